@@ -4,8 +4,8 @@
  * are accepted.
  */
 
-import { toType } from "../../../../protocol/command-text.ts";
-import { HypervisorError } from "../errors.ts";
+import { diskObstacles, disksOf, type XmlDisk } from "./disks.ts";
+import { immovable, type Obstacle, TAKE_OUT } from "./obstacle.ts";
 import { attributeAt, elementsAt, escaped, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
 
 export type LibvirtDomain = {
@@ -14,14 +14,10 @@ export type LibvirtDomain = {
   memoryBytes: number;
   emulator: string;
   machine: string;
-  /** `name`: the device's name, such as `vda`. Each disk becomes a vbd with this name. */
-  disks: readonly { name: string; path: string; element: XmlElement }[];
+  disks: readonly XmlDisk[];
   /** The networks of its cards, in the form that `migration.networksAllowed` has. */
   networks: readonly string[];
 };
-
-/** A part of the domain that cannot move. `element` knows its line in the XML. */
-type Obstacle = { element: XmlElement; why: string; remedy: string };
 
 const KIB = 1024;
 const UNITS: Readonly<Record<string, number>> = {
@@ -42,7 +38,6 @@ const DEVICES = new Set(
     " ",
   ),
 );
-const TAKE_OUT = "shut the guest down, and take it out with `virsh edit`";
 /** Why some elements cannot move, for those that people have. */
 const REASONS: Readonly<Record<string, { why: string; remedy?: string }>> = {
   hostdev: {
@@ -73,12 +68,7 @@ export function readDomain(xml: string): LibvirtDomain {
     memoryBytes: Number(memory?.text) * (UNITS[memory?.attributes.unit ?? "KiB"] ?? Number.NaN),
     emulator: textAt(domain, "devices", "emulator"),
     machine: attributeAt(domain, "machine", "os", "type"),
-    disks: elementsAt(domain, "devices", "disk")
-      .filter(isDisk)
-      .map((element) => {
-        const path = attributeAt(element, "file", "source") || attributeAt(element, "dev", "source");
-        return { name: attributeAt(element, "dev", "target"), path, element };
-      }),
+    disks: disksOf(domain),
     networks: elementsAt(domain, "devices", "interface").map(networkOf),
   };
 }
@@ -162,42 +152,6 @@ function* deviceObstacles(device: XmlElement): Generator<Obstacle> {
   }
 }
 
-function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
-  const { type, device = "disk" } = disk.attributes;
-  const target = attributeAt(disk, "dev", "target");
-  const source = elementsAt(disk, "source")[0];
-  if (!isDisk(disk)) {
-    const remedy = toType`virsh change-media DOMAIN ${target} --eject`;
-    if (source !== undefined)
-      yield { element: source, why: `a ${device} of this host is in the drive`, remedy };
-    return;
-  }
-  const format = attributeAt(disk, "type", "driver");
-  if (elementsAt(disk, "backingStore", "source").length > 0)
-    yield {
-      element: elementsAt(disk, "backingStore")[0]!,
-      why: "the disk is a snapshot above another file",
-      remedy: `${toType`virsh blockcommit DOMAIN ${target} --active --pivot`} makes it one file, while the guest runs`,
-    };
-  if (type !== "file" || source?.attributes.file === undefined)
-    yield { element: disk, why: `a disk of the type "${type}" does not move yet`, remedy: "use a raw file" };
-  if (format !== "raw") {
-    const remedy = "shut the guest down, and `qemu-img convert -O raw` makes a raw file of it";
-    yield {
-      element: disk,
-      why: `the disk has the format ${format || "that libvirt guesses"}, and only raw ones move yet`,
-      remedy,
-    };
-  }
-  const fixed = ["transient", "shareable", "readonly", "encryption", "mirror"];
-  for (const element of disk.children.filter(({ name }) => fixed.includes(name)))
-    yield { element, why: `a disk that is "${element.name}" does not move yet`, remedy: TAKE_OUT };
-}
-
-function isDisk({ attributes: { device = "disk" } }: XmlElement): boolean {
-  return device === "disk" || device === "lun";
-}
-
 function isLibvirts(path: string): boolean {
   return path.startsWith("/var/lib/libvirt/qemu/") || path.startsWith("/run/libvirt/qemu/");
 }
@@ -206,9 +160,4 @@ function networkOf(card: XmlElement): string {
   const source = elementsAt(card, "source")[0]?.attributes ?? {};
   if (card.attributes.type === "network") return `network:${source.network ?? ""}`;
   return card.attributes.type === "bridge" ? `bridge:${source.bridge ?? ""}` : "user";
-}
-
-function immovable({ element, why, remedy }: Obstacle): HypervisorError {
-  const reason = `line ${element.line} of its XML, \`${element.words}\`: ${why}`;
-  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
 }
