@@ -9,7 +9,7 @@ import { pageBuild } from "./node/page/build.ts";
 
 /** What every command loads, with what that needs. A chunk of all commands would load the modules of Node that only few use. */
 const COMMON =
-  /\/(protocol\/(errors|units)|storage\/errors|node\/(errors|api\/client|config\/socket-path|system\/(sizes|lines|rpc|escaped-json)))\b/;
+  /\/(protocol\/(errors|units)|storage\/errors|node\/(errors|contract\/client|config\/socket-path|system\/(sizes|lines|rpc|escaped-json)))\b/;
 const COMMANDS =
   /\/node\/cli\/(main|commands?|output|early-options|other-words|fitting-table|format|progress)\.ts$|\/node_modules\/commander\//;
 

@@ -19,13 +19,16 @@ const STRANGERS = ["node/data/hypervisor/", "node/data/attachment/", "node/netwo
 
 /** For each folder of `node/`, the folders that it must never import: see node/ARCHITECTURE.md. */
 const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
-  control: ["data", "cli"],
-  data: ["control", "cli"],
-  ipc: ["control", "data", "cli"],
-  network: ["api", "control", "data", "ipc", "cli"],
-  config: ["api", "control", "data", "ipc", "network", "cli"],
-  errors: ["api", "control", "data", "ipc", "network", "cli"],
-  system: ["api", "control", "data", "ipc", "network", "cli", "config"],
+  api: ["data", "cli"],
+  control: ["api", "data", "cli"],
+  data: ["api", "control", "cli"],
+  ipc: ["api", "control", "data", "cli"],
+  page: ["control", "data", "ipc", "network", "cli"],
+  contract: ["api", "control", "data", "ipc", "network", "cli"],
+  network: ["api", "contract", "control", "data", "ipc", "cli"],
+  config: ["api", "contract", "control", "data", "ipc", "network", "cli"],
+  errors: ["api", "contract", "control", "data", "ipc", "network", "cli"],
+  system: ["api", "contract", "control", "data", "ipc", "network", "cli", "config"],
 };
 
 /**
@@ -33,11 +36,11 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
  * also work while none runs.
  */
 export const CLI_MAY_IMPORT = [
-  "node/api/api.ts",
-  "node/api/caller-name.ts",
-  "node/api/client.ts",
-  "node/api/named-host.ts",
-  "node/api/nearest-host.ts",
+  "node/contract/api.ts",
+  "node/contract/caller-name.ts",
+  "node/contract/client.ts",
+  "node/contract/named-host.ts",
+  "node/contract/nearest-host.ts",
   "node/config/socket-path.ts",
   "node/errors/control-errors.ts",
   "node/errors/errors.ts",
@@ -68,7 +71,7 @@ export const CLI_MAY_IMPORT = [
   "node/network/identity.ts",
   "node/config/listen.ts",
   "node/package/places.ts",
-  "node/control/daemon.ts",
+  "node/daemon.ts",
   "node/control/cluster/local.ts",
   // For `operator-key` and `revoke`, which sign with a key that the daemon must never see.
   "node/control/cluster/operator-signing.ts",
@@ -94,7 +97,7 @@ const ADAPTERS: Record<string, string> = {
   DmAttachment: "node/data/attachment/",
 };
 
-const COMPOSITION_ROOTS = ["node/control/daemon.ts", "node/data/main.ts", "node/data/hypervisors.ts"];
+const COMPOSITION_ROOTS = ["node/daemon.ts", "node/data/main.ts", "node/data/hypervisors.ts"];
 
 /** Other files that may use a class of `ADAPTERS` directly, each with the reason. */
 export const ADAPTER_EXCEPTIONS: Record<string, readonly string[]> = {

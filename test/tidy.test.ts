@@ -112,7 +112,10 @@ describe("imports between files", () => {
     const text = 'import type { X } from "../control/x.ts";\n';
     expect(importsOfOtherRooms({ path: "node/data/a.ts", text })).toHaveLength(1);
     expect(importsOfOtherRooms({ path: "node/system/a.ts", text })).toHaveLength(1);
+    expect(importsOfOtherRooms({ path: "node/contract/a.ts", text })).toHaveLength(1);
     expect(importsOfOtherRooms({ path: "node/api/a.ts", text })).toEqual([]);
+    const back = 'import type { X } from "../api/x.ts";\n';
+    expect(importsOfOtherRooms({ path: "node/control/a.ts", text: back })).toHaveLength(1);
     expect(breaches(importsOfOtherRooms)).toEqual([]);
   });
 

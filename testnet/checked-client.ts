@@ -4,11 +4,9 @@
  */
 
 import type { z } from "zod";
-import type { Api, ApiEvent, ApiMethod } from "../node/api/api.ts";
-import { type CallOptions, ControlClient } from "../node/api/client.ts";
-import { apiEvents, apiResults } from "../node/api/results.ts";
-
-const EVENTS: Partial<Record<ApiMethod, z.ZodType>> = apiEvents;
+import type { Api, ApiEvent, ApiMethod } from "../node/contract/api.ts";
+import { type CallOptions, ControlClient } from "../node/contract/client.ts";
+import { questionOf } from "../node/contract/questions.ts";
 
 export class CheckedClient {
   readonly #client: ControlClient;
@@ -30,11 +28,11 @@ export class CheckedClient {
     const result = await this.#client.call(method, params, {
       ...options,
       onEvent: (event: ApiEvent<M>) => {
-        check(`an event of ${method}`, EVENTS[method], event);
+        check(`an event of ${method}`, questionOf(method).event, event);
         onEvent?.(event);
       },
     });
-    check(`the result of ${method}`, apiResults[method], result);
+    check(`the result of ${method}`, questionOf(method).result, result);
     return result;
   }
 
@@ -47,5 +45,5 @@ function check(what: string, schema: z.ZodType | undefined, value: unknown): voi
   const parsed = schema?.safeParse(value);
   if (parsed?.success) return;
   const issues = parsed?.error.issues.map(({ path, message }) => `${path.join(".")}: ${message}`);
-  throw new Error(`${what} is not as node/api/results.ts says: ${issues?.join("; ") ?? "it has no schema"}`);
+  throw new Error(`${what} is not as node/contract/ says: ${issues?.join("; ") ?? "it has no schema"}`);
 }

@@ -14,10 +14,10 @@
  */
 
 import { Command } from "commander";
-import type { HopReport } from "../node/api/api.ts";
 import { integer, size } from "../node/cli/arguments.ts";
 import { formatDuration } from "../node/cli/format.ts";
 import { type Column, formatTable } from "../node/cli/output.ts";
+import type { HopReport } from "../node/contract/api.ts";
 import { formatSize } from "../node/system/sizes.ts";
 import { messageOf } from "../protocol/errors.ts";
 import { Cluster, type ClusterHost } from "./cluster.ts";

@@ -1,6 +1,6 @@
 /** Measures how good the forecasts of a run's migrations were. */
 
-import type { Forecast, HopReport } from "../node/api/api.ts";
+import type { Forecast, HopReport } from "../node/contract/api.ts";
 import { median } from "./statistics.ts";
 
 type Quality = {

@@ -1,8 +1,8 @@
 /** Columns that the tables of migrations share, for all hypervisors. */
 
-import type { HopReport } from "../node/api/api.ts";
 import { formatDuration, formatResent } from "../node/cli/format.ts";
 import type { Column } from "../node/cli/output.ts";
+import type { HopReport } from "../node/contract/api.ts";
 import { formatSize } from "../node/system/sizes.ts";
 import type { Check } from "./tour-checks.ts";
 

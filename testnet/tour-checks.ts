@@ -1,6 +1,6 @@
 /** The checks after every migration. Where possible they use figures that do not come from the daemons. */
 
-import type { HopReport, VerifyReport } from "../node/api/api.ts";
+import type { HopReport, VerifyReport } from "../node/contract/api.ts";
 import { BLOCK_SIZE_BYTES } from "../protocol/units.ts";
 import type { GuestFigures } from "./guest.ts";
 

@@ -3,9 +3,9 @@
  * for people.
  */
 
-import type { HopReport } from "../node/api/api.ts";
 import { formatDuration } from "../node/cli/format.ts";
 import { type Column, formatTable } from "../node/cli/output.ts";
+import type { HopReport } from "../node/contract/api.ts";
 import { formatSize } from "../node/system/sizes.ts";
 import { formatForecastQuality } from "./forecast-quality.ts";
 import { failuresOf, HOP } from "./hop-columns.ts";

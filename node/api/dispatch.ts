@@ -4,42 +4,15 @@
  * client. The code for each transport reads the requests, finds out who sends them, and writes the answers.
  */
 
-import type { z } from "zod";
+import type { Answer, Answerer, Call, Client } from "../contract/answerer.ts";
+import type { Api, ApiErrorBody, ApiHandlers, ApiMethod, AskedChange } from "../contract/api.ts";
+import { type ChangeEnding, changeOf, doneEnding, failedEnding } from "../contract/audited-calls.ts";
+import { callerKey } from "../contract/caller-name.ts";
+import { explainIssues, isApiMethod, QUESTIONS } from "../contract/questions.ts";
 import { Allowance } from "../control/peers/allowance.ts";
 import { controlError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { Log } from "../system/log.ts";
-import type { Api, ApiErrorBody, ApiHandlers, ApiMethod, AskedChange, Caller } from "./api.ts";
-import { type ChangeEnding, changeOf, doneEnding, failedEnding } from "./audited-calls.ts";
-import { callerKey } from "./caller-name.ts";
-import { apiParams, explainIssues, isApiMethod } from "./params.ts";
-
-export type Call = { method: string; params: unknown };
-
-/** The client that sent a request, whichever transport it used. */
-export type Client = {
-  caller: Caller;
-  /** The client's address; `local` for the control socket. */
-  from: string;
-  /**
-   * Throws if this caller may not call the method. If the method would change something, the audit log records the
-   * refusal.
-   */
-  permit?(method: ApiMethod): void;
-  /**
-   * Sends an event to the client before the answer. The event may be dropped, for example if the client reads too
-   * slowly.
-   */
-  emit(event: unknown): void;
-  /**
-   * Aborted when the client has gone, or the daemon stops. Work that the handler started in other processes continues.
-   */
-  signal: AbortSignal;
-};
-
-export type Answer = { result: unknown } | { error: ApiErrorBody };
-
-const PARAMS: { readonly [M in ApiMethod]: z.ZodType<Api[M]["params"]> } = apiParams;
 
 /**
  * How many changes one caller may ask for over the network: so many at once, then one a second. Each change is in the
@@ -54,7 +27,7 @@ export type DispatcherParts = {
   audit: { begin(asked: AskedChange): (ending: ChangeEnding) => void };
 };
 
-export class Dispatcher {
+export class Dispatcher implements Answerer {
   readonly #handlers: ApiHandlers;
   readonly #log: DispatcherParts["log"];
   readonly #audit: DispatcherParts["audit"];
@@ -66,7 +39,6 @@ export class Dispatcher {
     this.#audit = audit;
   }
 
-  /** Carries out a request. Never rejects: a failure becomes an error in the answer. */
   async answer({ method, params }: Call, client: Client): Promise<Answer> {
     try {
       if (!isApiMethod(method)) throw controlError({ code: "CONTROL_UNKNOWN_METHOD", method });
@@ -93,7 +65,7 @@ export class Dispatcher {
 
   /** Runs the method. If the method changes something, the audit log gets the result, even if the client has gone. */
   async #recorded(method: ApiMethod, given: unknown, client: Client): Promise<unknown> {
-    const parsed = PARAMS[method].safeParse(given ?? {});
+    const parsed = QUESTIONS[method].params.safeParse(given ?? {});
     const asked = changeOf(parsed.success ? { method, params: parsed.data } : { method }, client);
     const record = asked && this.#audit.begin(asked);
     try {

@@ -3,20 +3,20 @@
  * came by the unix socket or by HTTP.
  */
 
-import { accessHandlers } from "./access-methods.ts";
-import { allowHandlers } from "./allow-methods.ts";
-import type { ApiHandlers } from "./api.ts";
-import { clusterHandlers } from "./cluster-methods.ts";
-import { domainHandlers } from "./domain-methods.ts";
-import { hostHandlers } from "./host-methods.ts";
-import { memberHandlers } from "./member-methods.ts";
-import { migrationHandlers } from "./migration-methods.ts";
-import { operatorHandlers } from "./operator-methods.ts";
+import type { ApiHandlers } from "../contract/api.ts";
+import { accessHandlers } from "./cluster/access-methods.ts";
+import { allowHandlers } from "./cluster/allow-methods.ts";
+import { clusterHandlers } from "./cluster/cluster-methods.ts";
+import { hostHandlers } from "./cluster/host-methods.ts";
+import { memberHandlers } from "./cluster/member-methods.ts";
+import { operatorHandlers } from "./cluster/operator-methods.ts";
+import { domainHandlers } from "./domains/domain-methods.ts";
+import { readingHandlers } from "./domains/reading-methods.ts";
+import { travellingHandlers } from "./domains/travelling-methods.ts";
+import { migrationHandlers } from "./migrations/migration-methods.ts";
 import type { ApiParts } from "./parts.ts";
-import { protectionHandlers } from "./protection-rows.ts";
-import { readingHandlers } from "./reading-methods.ts";
-import { statusHandlers } from "./status-methods.ts";
-import { travellingHandlers } from "./travelling-methods.ts";
+import { protectionHandlers } from "./protection/protection-methods.ts";
+import { statusHandlers } from "./status/status-methods.ts";
 import { withTypedNames } from "./typed-names.ts";
 
 export function apiHandlers(parts: ApiParts): ApiHandlers {

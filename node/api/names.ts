@@ -1,9 +1,9 @@
 /** Finds domains and hosts by the names or ids that users type, and returns the names of hosts for messages. */
 
+import type { DomainRow } from "../contract/api.ts";
+import { namedHost } from "../contract/named-host.ts";
 import { refuseOlderState } from "../control/recovery/older-state.ts";
 import { NodeError } from "../errors/errors.ts";
-import type { DomainRow } from "./api.ts";
-import { namedHost } from "./named-host.ts";
 import type { ApiParts } from "./parts.ts";
 
 /** The parts of the daemon that `hostNameOf` needs to turn a host's id into its name. */

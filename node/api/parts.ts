@@ -5,6 +5,7 @@
 
 import type { Metadata } from "../../storage/metadata.ts";
 import type { Doubt } from "../config/config-doubts.ts";
+import type { MigrationSummary } from "../contract/api.ts";
 import type { AuditLog } from "../control/audit/audit-log.ts";
 import type { Cluster } from "../control/cluster/cluster.ts";
 import type { HostCluster } from "../control/cluster/host-cluster.ts";
@@ -18,11 +19,10 @@ import type { HostPlacements } from "../control/placement/host-placements.ts";
 import type { Recovery } from "../control/recovery/recovery.ts";
 import type { DataSide } from "../ipc/data-side.ts";
 import type { Log } from "../system/log.ts";
-import type { MigrationSummary } from "./api.ts";
-import type { Happenings } from "./happenings.ts";
+import type { Happenings } from "./events/happenings.ts";
 import type { Visitors } from "./http/visitors.ts";
-import type { MigrationBook } from "./migration-book.ts";
-import type { PutAway } from "./put-away.ts";
+import type { MigrationBook } from "./migrations/migration-book.ts";
+import type { SingleCopyDomains } from "./status/single-copy-domains.ts";
 
 export type ApiParts = {
   self: string;
@@ -48,7 +48,7 @@ export type ApiParts = {
   migrations: MigrationBook;
   happenings: Happenings;
   visitors: Visitors;
-  putAway: PutAway;
+  putAway: SingleCopyDomains;
   /** The address of this host's HTTP interface; undefined if it has none. */
   httpUrl(): string | undefined;
   /** The configured address of the HTTP interface, while another program has its port. */

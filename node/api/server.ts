@@ -15,12 +15,12 @@ import { connect, createServer, type Server, type Socket } from "node:net";
 import { dirname } from "node:path";
 import { messageOf } from "../../protocol/errors.ts";
 import { checkSocketPath } from "../config/socket-path.ts";
+import { type ApiRequest, type ApiResponse, type Caller, REQUEST_LINE_SIZE_MAX } from "../contract/api.ts";
 import { ApiError, controlError } from "../errors/control-errors.ts";
 import { LineSplitter, LineTooLong } from "../system/lines.ts";
 import { listening } from "../system/listening.ts";
 import type { Log } from "../system/log.ts";
 import { peerUser } from "../system/peer-user.ts";
-import { type ApiRequest, type ApiResponse, type Caller, REQUEST_LINE_SIZE_MAX } from "./api.ts";
 import { Dispatcher, type DispatcherParts } from "./dispatch.ts";
 
 /** Maximum number of requests of one connection that are carried out at a time. People need one, tests a few. */

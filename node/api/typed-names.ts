@@ -3,12 +3,12 @@
  * for a name that does not exist, and its error names the most similar one.
  */
 
+import type { ApiHandlers, ApiMethod } from "../contract/api.ts";
+import { questionOf } from "../contract/questions.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError, type NodeErrorCode, type NodeErrorFacts } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { nearestName } from "../system/nearest-name.ts";
-import type { ApiHandlers, ApiMethod } from "./api.ts";
-import { isChange } from "./audited-calls.ts";
 import type { ApiParts } from "./parts.ts";
 
 type Parts = Pick<ApiParts, "metadata" | "placements" | "peers" | "hostName"> &
@@ -22,20 +22,11 @@ const ID_BEGINNING_MIN = 8;
 /** The letters of which ids of domains consist. Other texts can only be names. */
 const ID_BEGINNING = /^[0-9a-f-]{1,35}$/;
 
-/** Methods about copies on this host and about what happened. They also find those of removed domains by their names. */
-const ABOUT_THE_PAST: ReadonlySet<string> = new Set<ApiMethod>([
-  "purge",
-  "replicas",
-  "left-over",
-  "remove-left-over",
-  "events",
-  "audit",
-]);
-
 export function withTypedNames(parts: Parts, handlers: ApiHandlers): ApiHandlers {
   const guarded = Object.entries(handlers).map(([method, handler]) => {
     const answer = handler as (params: object, call: unknown) => unknown;
-    const isChanging = isChange(method as ApiMethod);
+    const { audited, findsRemovedDomains } = questionOf(method as ApiMethod);
+    const isChanging = audited !== false;
     return [
       method,
       async (params: { domain?: string }, call: unknown) => {
@@ -43,7 +34,7 @@ export function withTypedNames(parts: Parts, handlers: ApiHandlers): ApiHandlers
           const { domain } = params;
           if (domain === undefined) return await answer(params, call);
           const meant = ID_BEGINNING.test(domain) ? await meantDomain(parts, domain, isChanging) : domain;
-          const present = ABOUT_THE_PAST.has(method) ? meant : await presentDomain(parts, meant);
+          const present = findsRemovedDomains ? meant : await presentDomain(parts, meant);
           return await answer({ ...params, domain: present }, call);
         } catch (error) {
           throw (await withNearestName(parts, nodeErrorOf(error))) ?? error;

@@ -1,7 +1,7 @@
 /** `sojourn allow`: decides which other hosts may command the domains of this one. */
 
 import { type Command, InvalidArgumentError } from "commander";
-import type { AllowedHost, HostCommand } from "../api/api.ts";
+import type { AllowedHost, HostCommand } from "../contract/api.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { printable, UsageError } from "./output.ts";

@@ -1,7 +1,7 @@
 /** Functions that read the values of options. Their error messages are written for the user of the option. */
 
 import { InvalidArgumentError } from "commander";
-import type { BandwidthRule } from "../api/api.ts";
+import type { BandwidthRule } from "../contract/api.ts";
 import { parseDuration } from "../system/durations.ts";
 import { doubtUnit, explainSize, parseSize, withoutPerSecond } from "../system/sizes.ts";
 

@@ -1,8 +1,8 @@
 /** `sojourn audit`: who changed what on this host. */
 
 import type { Command } from "commander";
-import type { AuditEntry } from "../api/api.ts";
-import { callerName } from "../api/caller-name.ts";
+import type { AuditEntry } from "../contract/api.ts";
+import { callerName } from "../contract/caller-name.ts";
 import { integer } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

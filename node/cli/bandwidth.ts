@@ -1,7 +1,7 @@
 /** `sojourn bandwidth`: limits the speed of a migration that runs or waits. */
 
 import type { Command } from "commander";
-import type { BandwidthRule } from "../api/api.ts";
+import type { BandwidthRule } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";

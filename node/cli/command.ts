@@ -4,9 +4,9 @@
  */
 
 import type { Command } from "commander";
-import type { Api, FarMethod } from "../api/api.ts";
-import { type CallOptions, ControlClient } from "../api/client.ts";
 import { findSocketPath } from "../config/socket-path.ts";
+import type { Api, FarMethod } from "../contract/api.ts";
+import { type CallOptions, ControlClient } from "../contract/client.ts";
 import { printJson } from "./output.ts";
 
 /** The options of every command that connects to a daemon. */

@@ -3,8 +3,8 @@
 import { statSync } from "node:fs";
 import { type Command, Option } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Api, VbdRequest } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
+import type { Api, VbdRequest } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { collect, integer, memorySize, sizeWithUnit } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";

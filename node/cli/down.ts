@@ -2,8 +2,8 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
-import type { DomainDetail, DomainRow, HostInfo } from "../api/api.ts";
-import { ControlClient } from "../api/client.ts";
+import type { DomainDetail, DomainRow, HostInfo } from "../contract/api.ts";
+import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 

@@ -6,10 +6,10 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
-import type { DomainRow } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
-import { namedHost } from "../api/named-host.ts";
-import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst } from "../api/nearest-host.ts";
+import type { DomainRow } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { namedHost } from "../contract/named-host.ts";
+import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst } from "../contract/nearest-host.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";

@@ -1,10 +1,10 @@
 /** Finds the host for `drain` and `undrain`, its domains, and the notes about those that `drain` has shut down. */
 
 import { join } from "node:path";
-import type { DomainRow, HostRow } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
-import { namedHost } from "../api/named-host.ts";
 import { changeDrainNotes, type DrainNote, readDrainNotes } from "../config/drained-file.ts";
+import type { DomainRow, HostRow } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { namedHost } from "../contract/named-host.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { Turns } from "../system/turns.ts";

@@ -1,6 +1,6 @@
 /** Formats numbers, sizes and times for people. JSON output does not use this file. */
 
-import type { Forecast } from "../api/api.ts";
+import type { Forecast } from "../contract/api.ts";
 
 const ORDINALS = new Intl.PluralRules("en", { type: "ordinal" });
 const SUFFIXES: Readonly<Record<string, string>> = { one: "st", two: "nd", few: "rd" };

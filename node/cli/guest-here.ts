@@ -2,7 +2,7 @@
 
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import type { DomainRowState } from "../api/api.ts";
+import type { DomainRowState } from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
 import { type ApiOptions, withClient } from "./command.ts";
 

@@ -5,7 +5,7 @@
 
 import { open } from "node:fs/promises";
 import type { Command } from "commander";
-import type { CustodyChain, CustodyReport, HistoryRow } from "../api/api.ts";
+import type { CustodyChain, CustodyReport, HistoryRow } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

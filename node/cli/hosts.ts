@@ -1,7 +1,7 @@
 /** `sojourn hosts`: the cluster as this host sees it. */
 
 import type { Command } from "commander";
-import type { HostRow } from "../api/api.ts";
+import type { HostRow } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

@@ -1,7 +1,7 @@
 /** `sojourn info` and `sojourn version`: which daemon and which version of Sojourn run on this host. */
 
 import type { Command } from "commander";
-import type { HostInfo } from "../api/api.ts";
+import type { HostInfo } from "../contract/api.ts";
 import { VERSION } from "../version.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatDuration } from "./format.ts";

@@ -2,7 +2,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Invitation, InvitationRow } from "../api/api.ts";
+import type { Invitation, InvitationRow } from "../contract/api.ts";
 import { duration, integer } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

@@ -6,9 +6,9 @@
 
 import { existsSync } from "node:fs";
 import type { Command } from "commander";
-import { ControlClient } from "../api/client.ts";
 import { configFile } from "../config/data-folder.ts";
 import { findSocketPath } from "../config/socket-path.ts";
+import { ControlClient } from "../contract/client.ts";
 import { ApiError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { readHandedText } from "../system/handed-text.ts";

@@ -4,7 +4,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { ControlClient } from "../api/client.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";

@@ -2,7 +2,7 @@
 
 import type { Command } from "commander";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import type { DomainRow, ReplicaSummary } from "../api/api.ts";
+import type { DomainRow, ReplicaSummary } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

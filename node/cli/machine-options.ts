@@ -3,8 +3,8 @@
 import { existsSync } from "node:fs";
 import { resolve } from "node:path";
 import { InvalidArgumentError } from "commander";
-import type { VbdRequest } from "../api/api.ts";
 import { type HandedJson, readHandedJson } from "../config/handed-json.ts";
+import type { VbdRequest } from "../contract/api.ts";
 import { pathMeant, readHandedText } from "../system/handed-text.ts";
 import { parseSize } from "../system/sizes.ts";
 import { sizeWithUnit } from "./arguments.ts";

@@ -7,7 +7,7 @@
 
 import { Command, CommanderError } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { ApiErrorBody } from "../api/api.ts";
+import type { ApiErrorBody } from "../contract/api.ts";
 import { VERSION } from "../version.ts";
 import { addCommands } from "./commands.ts";
 import { arrange } from "./early-options.ts";

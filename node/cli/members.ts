@@ -1,7 +1,7 @@
 /** `sojourn members`: the members of the cluster, and which of them are alive as far as this host knows. */
 
 import type { Command } from "commander";
-import type { MemberRow } from "../api/api.ts";
+import type { MemberRow } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

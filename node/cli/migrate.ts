@@ -5,8 +5,8 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Api, BandwidthRule, HopReport, MigrateOptions } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
+import type { Api, BandwidthRule, HopReport, MigrateOptions } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";

@@ -1,7 +1,7 @@
 /** Asks the daemon for the plan of a migration to the nearest hosts only: in a large cluster, a plan for all is slow. */
 
-import type { Api, PlanRow } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
+import type { Api, PlanRow } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
 
 /** Daemons of earlier versions refuse the parameter `nearest`. They are asked for the whole plan. */
 export async function planNearest(

@@ -6,8 +6,8 @@
 
 import { existsSync } from "node:fs";
 import type { Command } from "commander";
-import type { OperatorReport } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
+import type { OperatorReport } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFields, UsageError } from "./output.ts";
 import { askHidden, readStandardInput } from "./secret-input.ts";

@@ -1,6 +1,6 @@
 /** The output of commands: tables and sentences for people, JSON for programs, errors on stderr. */
 
-import type { ApiErrorBody } from "../api/api.ts";
+import type { ApiErrorBody } from "../contract/api.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { escapedJson } from "../system/escaped-json.ts";
 import { printable } from "../system/printable.ts";

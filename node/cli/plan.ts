@@ -4,7 +4,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { HostDifference, PlanRow, PlanVbd } from "../api/api.ts";
+import type { HostDifference, PlanRow, PlanVbd } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

@@ -3,7 +3,7 @@
  * adds a line.
  */
 
-import type { Progress } from "../api/api.ts";
+import type { Progress } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { formatDuration, formatOrdinal } from "./format.ts";
 import { printable } from "./output.ts";

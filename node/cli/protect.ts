@@ -2,7 +2,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { BandwidthRule, Protected } from "../api/api.ts";
+import type { BandwidthRule, Protected } from "../contract/api.ts";
 import { bandwidth, duration } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { UsageError } from "./output.ts";

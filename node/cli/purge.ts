@@ -5,7 +5,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { LeftOver } from "../api/api.ts";
+import type { LeftOver } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { printable } from "./output.ts";

@@ -4,7 +4,7 @@
  */
 
 import { type Command, InvalidArgumentError } from "commander";
-import type { RecoverReport } from "../api/api.ts";
+import type { RecoverReport } from "../contract/api.ts";
 import { ownName } from "../system/own-user.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { printable } from "./output.ts";

@@ -2,7 +2,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Released } from "../api/api.ts";
+import type { Released } from "../contract/api.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { printable } from "./output.ts";
 

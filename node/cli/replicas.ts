@@ -1,7 +1,7 @@
 /** `sojourn replicas`: lists the copies of domains on other hosts, and how much each one lacks. */
 
 import type { Command } from "commander";
-import type { ReplicaRow } from "../api/api.ts";
+import type { ReplicaRow } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";

@@ -2,8 +2,8 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { AdmittedRow, Api } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
+import type { AdmittedRow, Api } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount } from "./format.ts";

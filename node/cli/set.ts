@@ -1,7 +1,7 @@
 /** `sojourn set`: changes a domain's name, and what its machine consists of. */
 
 import { type Command, InvalidArgumentError } from "commander";
-import type { SetParams, VbdRequest } from "../api/api.ts";
+import type { SetParams, VbdRequest } from "../contract/api.ts";
 import { collect, integer, memorySize } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { settingsText, vbdRequest } from "./machine-options.ts";

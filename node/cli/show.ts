@@ -2,7 +2,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { DomainDetail, HistoryRow, HopReport, VbdFile } from "../api/api.ts";
+import type { DomainDetail, HistoryRow, HopReport, VbdFile } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatDuration, formatSeen } from "./format.ts";

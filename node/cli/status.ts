@@ -4,8 +4,8 @@
  */
 
 import type { Command } from "commander";
-import type { Status } from "../api/api.ts";
-import type { ControlClient } from "../api/client.ts";
+import type { Status } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { printable, UsageError } from "./output.ts";
 

@@ -4,8 +4,8 @@
  */
 
 import type { Command } from "commander";
-import type { AccessToken, BrowserSession } from "../api/api.ts";
-import { callerName } from "../api/caller-name.ts";
+import type { AccessToken, BrowserSession } from "../contract/api.ts";
+import { callerName } from "../contract/caller-name.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { type Column, UsageError } from "./output.ts";

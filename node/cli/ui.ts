@@ -2,7 +2,7 @@
 
 import type { Command } from "commander";
 import { commandLine } from "../../protocol/command-text.ts";
-import type { PageLink } from "../api/api.ts";
+import type { PageLink } from "../contract/api.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { openSecretLink } from "./open-link.ts";
 

@@ -5,9 +5,9 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
-import { ControlClient } from "../api/client.ts";
 import type { DrainNote } from "../config/drained-file.ts";
 import { findSocketPath } from "../config/socket-path.ts";
+import { ControlClient } from "../contract/client.ts";
 import { duration } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
 import { attempt, type DrainedHost, drainedHost, printRows, type Row } from "./drained-host.ts";

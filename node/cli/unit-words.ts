@@ -5,7 +5,7 @@
  */
 
 import { CommanderError } from "commander";
-import type { ControlClient } from "../api/client.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { nearestName } from "../system/nearest-name.ts";
 import { type ApiOptions, withClient } from "./command.ts";
 import { type DrainOptions, planned } from "./drain.ts";

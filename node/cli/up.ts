@@ -65,7 +65,7 @@ async function up({ trustFolder = false, existingHost = false, ...options }: UpO
   if (!trustFolder) await checkGuarded(dataDir);
   const { config, doubts } = await loadConfig(dataDir, options);
   if (!trustFolder) await checkNamed(config);
-  const daemon: string = "../control/daemon.ts";
+  const daemon: string = "../daemon.ts";
   const { runDaemon } = (await import(daemon)) as DaemonModule;
   const { usableKinds } = await import("./doctor/hypervisors.ts");
   await runDaemon(config, { usableKinds: () => usableKinds(config), doubts });

@@ -4,7 +4,7 @@
  */
 
 import type { Command } from "commander";
-import type { VerifyReport } from "../api/api.ts";
+import type { VerifyReport } from "../contract/api.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatCount, formatDuration } from "./format.ts";
 import { formatFields, printable } from "./output.ts";

@@ -1,7 +1,7 @@
 /** `sojourn watch`: prints each change that this host learns of, one per line, until it is interrupted. */
 
 import type { Command } from "commander";
-import type { WatchEvent } from "../api/api.ts";
+import type { WatchEvent } from "../contract/api.ts";
 import { escapedJson } from "../system/escaped-json.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
 import { formatRough } from "./format.ts";

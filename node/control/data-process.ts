@@ -6,8 +6,8 @@
 import { type ChildProcess, fork } from "node:child_process";
 import { fileURLToPath } from "node:url";
 import { assert } from "../../protocol/errors.ts";
-import type { MigrationSummary } from "../api/api.ts";
 import type { NodeConfig } from "../config/config.ts";
+import type { MigrationSummary } from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
 import type { DataSide } from "../ipc/data-side.ts";

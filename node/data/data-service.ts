@@ -18,7 +18,7 @@ import type {
   PlanVbd,
   SetParams,
   VerifyReport,
-} from "../api/api.ts";
+} from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
 import { refusalOf } from "../errors/peer-words.ts";
 import type {

@@ -20,7 +20,7 @@ import type {
   PlanVbd,
   SetParams,
   VerifyReport,
-} from "../api/api.ts";
+} from "../contract/api.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
 
 /**

@@ -3,7 +3,7 @@
  * higher, the remaining data gets less.
  */
 
-import type { RatePoint } from "../api/api.ts";
+import type { RatePoint } from "../contract/api.ts";
 import { size } from "./words.ts";
 
 const WIDTH_MAX = 1112;

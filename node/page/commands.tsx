@@ -8,7 +8,7 @@ import { signal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { commandLine } from "../../protocol/command-text.ts";
-import type { DomainRow, Migration } from "../api/api.ts";
+import type { DomainRow, Migration } from "../contract/api.ts";
 import { ask, contact, part, Refused } from "./client.ts";
 import { mayCancel } from "./migrations.ts";
 import { refresh } from "./resources.ts";

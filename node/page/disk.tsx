@@ -1,8 +1,8 @@
 /** Shows a map of one disk, and below it what a migration to each host would send. */
 
 import { useState } from "preact/hooks";
-import type { DomainDetail, HistoryRow, HopReport, PlanRow } from "../api/api.ts";
-import type { VbdMap } from "../api/schemas/vbd-map.ts";
+import type { DomainDetail, HistoryRow, HopReport, PlanRow } from "../contract/api.ts";
+import type { VbdMap } from "../contract/schemas/vbd-map.ts";
 import { type List, part } from "./client.ts";
 import { isMovable, MoveButton } from "./commands.tsx";
 import { FarMoves, useRefusal } from "./far.tsx";

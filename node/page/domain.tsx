@@ -4,7 +4,7 @@
  */
 
 import { useState } from "preact/hooks";
-import type { DomainDetail, HistoryRow, Status } from "../api/api.ts";
+import type { DomainDetail, HistoryRow, Status } from "../contract/api.ts";
 import { type List, part } from "./client.ts";
 import { CopyHintButton, PowerButton } from "./commands.tsx";
 import { Disk } from "./disk.tsx";

@@ -3,7 +3,7 @@
  * a host (a drain) as one line.
  */
 
-import type { Happening } from "../api/schemas/records.ts";
+import type { Happening } from "../contract/schemas/records.ts";
 import { clock } from "./words.ts";
 
 /** One line of the history. If it stands for several events, `began` is the time of the first. */

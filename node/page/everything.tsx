@@ -3,7 +3,7 @@
  * user can search.
  */
 
-import type { DomainRow, MemberRow, Status } from "../api/api.ts";
+import type { DomainRow, MemberRow, Status } from "../contract/api.ts";
 import type { List } from "./client.ts";
 import { sought } from "./find.tsx";
 import type { Moves } from "./moving.tsx";

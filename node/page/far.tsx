@@ -4,7 +4,7 @@
  */
 
 import { commandLine } from "../../protocol/command-text.ts";
-import type { DomainDetail, HostCommand, MemberRow, TakenCommands } from "../api/api.ts";
+import type { DomainDetail, HostCommand, MemberRow, TakenCommands } from "../contract/api.ts";
 import { type List, part, type Refused } from "./client.ts";
 import { isMovable, MoveButton, PowerButton } from "./commands.tsx";
 import { useResource } from "./resources.ts";

@@ -3,7 +3,7 @@
  * the host that it reports about. If A hears B but B does not hear A, the network is broken in one direction.
  */
 
-import type { HostHears } from "../api/api.ts";
+import type { HostHears } from "../contract/api.ts";
 import { Mark } from "./marks.tsx";
 import { linkTo } from "./router.ts";
 import { ago, count } from "./words.ts";

@@ -1,7 +1,7 @@
 /** Shows what has happened, with the newest events first and a heading for each day. */
 
 import { useState } from "preact/hooks";
-import type { Happening } from "../api/schemas/records.ts";
+import type { Happening } from "../contract/schemas/records.ts";
 import type { List } from "./client.ts";
 import { drainsAsOne, type Line, outcomes } from "./event-lines.ts";
 import { found, sought } from "./find.tsx";

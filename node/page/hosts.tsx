@@ -1,6 +1,6 @@
 /** The view of all hosts, and which of them cannot hear each other. */
 
-import type { HostHears, MemberRow, Status } from "../api/api.ts";
+import type { HostHears, MemberRow, Status } from "../contract/api.ts";
 import type { List } from "./client.ts";
 import { found } from "./find.tsx";
 import { Hears, oneWay } from "./hears.tsx";

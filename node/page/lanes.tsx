@@ -6,7 +6,7 @@
  */
 
 import { useEffect, useRef } from "preact/hooks";
-import type { VbdMap } from "../api/schemas/vbd-map.ts";
+import type { VbdMap } from "../contract/schemas/vbd-map.ts";
 import { size } from "./words.ts";
 
 const BLOCK_BYTES = 4096;

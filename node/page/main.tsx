@@ -2,7 +2,7 @@
 
 import { render } from "preact";
 import { useEffect, useRef } from "preact/hooks";
-import type { Status } from "../api/api.ts";
+import type { Status } from "../contract/api.ts";
 import { contact } from "./client.ts";
 import { Dialog } from "./commands.tsx";
 import { Domain } from "./domain.tsx";

@@ -5,7 +5,7 @@
 
 import { useEffect, useRef } from "preact/hooks";
 import { commandLine } from "../../protocol/command-text.ts";
-import type { Forecast, HistoryRow, Pass, RatePoint, Migration as Row } from "../api/api.ts";
+import type { Forecast, HistoryRow, Pass, RatePoint, Migration as Row } from "../contract/api.ts";
 import { Chart } from "./chart.tsx";
 import { type List, part } from "./client.ts";
 import { CancelButton } from "./commands.tsx";

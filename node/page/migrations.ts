@@ -1,6 +1,6 @@
 /** Turns the numbers of a migration into texts and values for people who wait for its end. */
 
-import type { Migration, Progress } from "../api/api.ts";
+import type { Migration, Progress } from "../contract/api.ts";
 import { size, span } from "./words.ts";
 
 /** The address of the list of the newest migrations. Events from the daemon keep this list up to date. */

@@ -1,6 +1,6 @@
 /** The list of the migrations that are running now. */
 
-import type { Migration } from "../api/api.ts";
+import type { Migration } from "../contract/api.ts";
 import type { List } from "./client.ts";
 import { CancelButton } from "./commands.tsx";
 import { Bar, Mark } from "./marks.tsx";

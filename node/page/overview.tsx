@@ -3,15 +3,15 @@
  * and what has happened.
  */
 
-import type { Status } from "../api/api.ts";
-import type { Happening } from "../api/schemas/records.ts";
+import type { Status } from "../contract/api.ts";
+import type { Happening } from "../contract/schemas/records.ts";
 import type { List } from "./client.ts";
 import { Everything } from "./everything.tsx";
 import { Lately } from "./history.tsx";
 import { Moving, useMoves } from "./moving.tsx";
+import { Problems } from "./problems.tsx";
 import { useResource } from "./resources.ts";
 import { Waiting } from "./states.tsx";
-import { Wants } from "./wants.tsx";
 
 export function Overview() {
   const status = useResource<Status>("/status");
@@ -23,7 +23,7 @@ export function Overview() {
     <>
       <h1>{sentence}</h1>
       <p class="lede">As {hostName} sees it.</p>
-      <Wants wants={wants} />
+      <Problems wants={wants} />
       <Moving moves={moves} />
       <h2>Where everything is</h2>
       {counts.domains === 0 ? <NoDomain /> : <Everything counts={counts} moves={moves} />}

@@ -3,7 +3,7 @@
  * the answers are old.
  */
 
-import type { Status } from "../api/api.ts";
+import type { Status } from "../contract/api.ts";
 import { contact, type Refused } from "./client.ts";
 import { type Known, now, refresh, useResource } from "./resources.ts";
 import { refusal, session } from "./session.ts";

@@ -5,7 +5,7 @@
  */
 
 import { effect } from "@preact/signals";
-import type { DomainRow, MemberRow, Migration } from "../api/api.ts";
+import type { DomainRow, MemberRow, Migration } from "../contract/api.ts";
 import { type List, part } from "./client.ts";
 import { MIGRATIONS } from "./migrations.ts";
 import { edit, grewOld, isStreaming, put } from "./resources.ts";

@@ -3,7 +3,7 @@
  * columns, their names are shown as text.
  */
 
-import type { DomainRow, MemberRow, Migration, ReplicaSummary } from "../api/api.ts";
+import type { DomainRow, MemberRow, Migration, ReplicaSummary } from "../contract/api.ts";
 import type { List } from "./client.ts";
 import { found } from "./find.tsx";
 import { Bar, Mark } from "./marks.tsx";

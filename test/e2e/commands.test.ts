@@ -6,8 +6,8 @@
 import { mkdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import type { AuditEntry, HistoryRow, HopReport, Migration, Status } from "../../node/api/api.ts";
 import { hostPaths } from "../../node/config/host-paths.ts";
+import type { AuditEntry, HistoryRow, HopReport, Migration, Status } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";

@@ -14,7 +14,7 @@ import type {
   HistoryRow,
   MemberRow,
   RecoverReport,
-} from "../../node/api/api.ts";
+} from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";

@@ -6,8 +6,8 @@ import { link, open, readFile, rm, stat, symlink, writeFile } from "node:fs/prom
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import type { Purged } from "../../node/api/api.ts";
 import { configFile } from "../../node/config/data-folder.ts";
+import type { Purged } from "../../node/contract/api.ts";
 import { findOpenElsewhere } from "../../storage/file-identity.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { guestFigures } from "../../testnet/guest.ts";

@@ -4,7 +4,7 @@
  */
 
 import { afterAll, beforeAll, expect, test } from "vitest";
-import type { HistoryRow, HopReport, PlanRow, WatchEvent } from "../../node/api/api.ts";
+import type { HistoryRow, HopReport, PlanRow, WatchEvent } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, refusal, sojourn, sojournJson } from "./hosts.ts";

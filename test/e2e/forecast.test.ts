@@ -1,7 +1,7 @@
 /** Tests the times that `plan` predicts: before a domain has ever moved, afterwards, and after a restart. */
 
 import { expect, test } from "vitest";
-import type { HistoryRow, HopReport, PlanRow } from "../../node/api/api.ts";
+import type { HistoryRow, HopReport, PlanRow } from "../../node/contract/api.ts";
 import { createDomain, sojourn, sojournJson } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 

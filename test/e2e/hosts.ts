@@ -6,7 +6,7 @@
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { expect } from "vitest";
-import type { ApiErrorBody, DomainDetail, VerifyReport } from "../../node/api/api.ts";
+import type { ApiErrorBody, DomainDetail, VerifyReport } from "../../node/contract/api.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { guestIsFilled } from "../../testnet/guest.ts";
 import { type Outcome, runSojourn } from "../node/cli/run-sojourn.ts";

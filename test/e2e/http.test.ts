@@ -3,7 +3,7 @@
 import { spawnSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { afterAll, beforeAll, expect, test } from "vitest";
-import type { DomainRow, Migration } from "../../node/api/api.ts";
+import type { DomainRow, Migration } from "../../node/contract/api.ts";
 import { Cluster } from "../../testnet/cluster.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { brokenLines, metricLines } from "../released/interface-lines.ts";

@@ -7,7 +7,14 @@ import { mkdir, mkdtemp, readFile, rm, stat, writeFile } from "node:fs/promises"
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import type { ApiErrorBody, HostRow, Invitation, Joined, Rotation, WatchEvent } from "../../node/api/api.ts";
+import type {
+  ApiErrorBody,
+  HostRow,
+  Invitation,
+  Joined,
+  Rotation,
+  WatchEvent,
+} from "../../node/contract/api.ts";
 import { formatToken, parseToken } from "../../node/control/cluster/token.ts";
 import { ClusterHost, removeCluster } from "../../testnet/cluster.ts";
 import { freePorts } from "../../testnet/free-ports.ts";

@@ -20,7 +20,7 @@ import type {
   ReplicaRow,
   VerifyReport,
   WatchEvent,
-} from "../../node/api/api.ts";
+} from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/system/fault-points.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";

@@ -4,7 +4,7 @@
  */
 
 import { afterAll, beforeAll, expect, test } from "vitest";
-import type { RecoverReport } from "../../node/api/api.ts";
+import type { RecoverReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";

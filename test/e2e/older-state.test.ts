@@ -5,7 +5,7 @@
 
 import { cp, rm } from "node:fs/promises";
 import { expect, test } from "vitest";
-import type { RecoverReport } from "../../node/api/api.ts";
+import type { RecoverReport } from "../../node/contract/api.ts";
 import { killProcessesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson, vbdPath } from "./hosts.ts";

@@ -6,7 +6,7 @@
 import { once } from "node:events";
 import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import type { Api, ApiMethod } from "../../node/api/api.ts";
+import type { Api, ApiMethod } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";

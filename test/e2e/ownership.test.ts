@@ -6,7 +6,7 @@
 import { cp, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { expect, test } from "vitest";
-import type { DomainDetail } from "../../node/api/api.ts";
+import type { DomainDetail } from "../../node/contract/api.ts";
 import { ClusterHost } from "../../testnet/cluster.ts";
 import { freePorts } from "../../testnet/free-ports.ts";
 import { processesOf } from "../../testnet/processes.ts";

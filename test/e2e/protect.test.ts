@@ -1,7 +1,7 @@
 /** Tests copies that are kept fresh while their domain runs, with real daemons: what is left when a host is lost. */
 
 import { afterEach, beforeEach, expect, test } from "vitest";
-import type { DomainDetail, Protection, RecoverReport } from "../../node/api/api.ts";
+import type { DomainDetail, Protection, RecoverReport } from "../../node/contract/api.ts";
 import { WasmHypervisor } from "../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
 import type { FaultPoint } from "../../node/system/fault-points.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";

@@ -3,7 +3,7 @@
 import { chmod, mkdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import type { HopReport } from "../../node/api/api.ts";
+import type { HopReport } from "../../node/contract/api.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { killQuietly } from "../../testnet/processes.ts";

@@ -2,7 +2,7 @@
 
 import { existsSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import type { CustodyReport, DomainDetail, HistoryRow, RecoverReport } from "../../node/api/api.ts";
+import type { CustodyReport, DomainDetail, HistoryRow, RecoverReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { guestFigures } from "../../testnet/guest.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";

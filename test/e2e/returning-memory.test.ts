@@ -6,8 +6,8 @@
 import { existsSync, statSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { afterAll, beforeAll, expect, test } from "vitest";
-import type { HopReport } from "../../node/api/api.ts";
 import { hostPaths } from "../../node/config/host-paths.ts";
+import type { HopReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { expectUnharmed } from "./hosts.ts";

@@ -4,7 +4,7 @@ import { randomBytes } from "node:crypto";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, test } from "vitest";
-import type { AuditEntry, DomainRow, HopReport, PlanRow } from "../../node/api/api.ts";
+import type { AuditEntry, DomainRow, HopReport, PlanRow } from "../../node/contract/api.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson } from "./hosts.ts";

@@ -6,7 +6,7 @@
 import { readFileSync } from "node:fs";
 import { join as joinPath } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
-import type { Invitation, MemberRow } from "../../node/api/api.ts";
+import type { Invitation, MemberRow } from "../../node/contract/api.ts";
 import { ClusterHost } from "../../testnet/cluster.ts";
 import { freePorts } from "../../testnet/free-ports.ts";
 import { until } from "../../testnet/waiting.ts";

@@ -4,7 +4,7 @@
  */
 
 import { expect, test } from "vitest";
-import type { VbdMap } from "../../node/api/api.ts";
+import type { VbdMap } from "../../node/contract/api.ts";
 import { createDomain, VBD_BYTES } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 

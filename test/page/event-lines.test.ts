@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import type { Happening } from "../../node/api/schemas/records.ts";
+import type { Happening } from "../../node/contract/schemas/records.ts";
 import { drainsAsOne, outcomes } from "../../node/page/event-lines.ts";
 
 let number = 100;

@@ -18,32 +18,32 @@ type OpenApi = { paths: Record<string, Record<string, Schema>>; components: { sc
 
 /** Returns the interface of the sources in `root`. `openApi` is the description that their HTTP server publishes. */
 export async function interfaceLines(root: string, openApi: unknown): Promise<string[]> {
-  const [
-    { apiParams },
-    { apiResults, apiEvents },
-    { NodeConfigSchema },
-    { NODE_ERRORS },
-    { buildProgram },
-    zod,
-  ] = await Promise.all([
-    load<typeof import("../../node/api/params.ts")>(root, "node/api/params.ts"),
-    load<typeof import("../../node/api/results.ts")>(root, "node/api/results.ts"),
-    load<typeof import("../../node/config/config.ts")>(root, "node/config/config.ts"),
-    load<typeof import("../../node/errors/errors.ts")>(root, "node/errors/errors.ts"),
-    load<typeof import("../../node/cli/main.ts")>(root, "node/cli/main.ts"),
-    import("zod"),
-  ]);
+  const [{ API_METHODS, questionOf }, { NodeConfigSchema }, { NODE_ERRORS }, { buildProgram }, zod] =
+    await Promise.all([
+      load<typeof import("../../node/contract/questions.ts")>(root, "node/contract/questions.ts"),
+      load<typeof import("../../node/config/config.ts")>(root, "node/config/config.ts"),
+      load<typeof import("../../node/errors/errors.ts")>(root, "node/errors/errors.ts"),
+      load<typeof import("../../node/cli/main.ts")>(root, "node/cli/main.ts"),
+      import("zod"),
+    ]);
   const ofAll = (kind: string, io: Direction, schemas: Readonly<Record<string, z.ZodType>>): string[] =>
     Object.entries(schemas).flatMap(([name, schema]) => {
       const described = zod.z.toJSONSchema(schema, { io, unrepresentable: "any" }) as Schema;
       return new Fields(io).lines(described, `${kind} ${name}`);
     });
+  const schemasOf = (part: "params" | "result" | "event"): Record<string, z.ZodType> =>
+    Object.fromEntries(
+      API_METHODS.flatMap((method) => {
+        const schema = questionOf(method)[part];
+        return schema === undefined ? [] : [[method, schema]];
+      }),
+    );
   const up = await buildProgram(["up", "--help"]);
   const all = await buildProgram([]);
   const lines = [
-    ...ofAll("param", "input", apiParams),
-    ...ofAll("result", "output", apiResults),
-    ...ofAll("event", "output", apiEvents),
+    ...ofAll("param", "input", schemasOf("params")),
+    ...ofAll("result", "output", schemasOf("result")),
+    ...ofAll("event", "output", schemasOf("event")),
     ...ofAll("setting", "input", { "": NodeConfigSchema }),
     ...Object.entries(NODE_ERRORS).map(([code, { exitCode }]) => `error ${code} exit ${exitCode}`),
     ...all.commands.flatMap((command) => commandLines(command, "command")),

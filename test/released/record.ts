@@ -1,5 +1,5 @@
 /**
- * `npx node test/released/record.ts de56945` writes down the interface of a released version: see `interface-lines.ts`. It
+ * `npx node test/released/record.ts VERSION` writes down the interface of a version when it is released: see `interface-lines.ts`. It
  * asks that version's own sources and its own daemons.
  */
 

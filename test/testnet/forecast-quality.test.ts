@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import type { HopReport } from "../../node/api/api.ts";
+import type { HopReport } from "../../node/contract/api.ts";
 import { forecastQuality, formatForecastQuality } from "../../testnet/forecast-quality.ts";
 import { hopReport } from "../node/api/samples.ts";
 

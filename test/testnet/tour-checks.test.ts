@@ -1,5 +1,5 @@
 import { describe, expect, it } from "vitest";
-import type { HopReport } from "../../node/api/api.ts";
+import type { HopReport } from "../../node/contract/api.ts";
 import type { GuestFigures } from "../../testnet/guest.ts";
 import { bytesMax, checkHop, type HopEvidence } from "../../testnet/tour-checks.ts";
 import { hopsOf, parseTourOptions } from "../../testnet/tour-options.ts";

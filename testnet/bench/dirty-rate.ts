@@ -6,10 +6,10 @@
  */
 
 import { Command } from "commander";
-import type { HopReport, MigrateOptions } from "../../node/api/api.ts";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
+import type { HopReport, MigrateOptions } from "../../node/contract/api.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { Cluster } from "../cluster.ts";

@@ -3,7 +3,7 @@
  * that the recorded times are those of the changes themselves.
  */
 
-import type { MemberRow, WatchEvent } from "../../node/api/api.ts";
+import type { MemberRow, WatchEvent } from "../../node/contract/api.ts";
 import type { CheckedClient } from "../checked-client.ts";
 import type { ClusterHost } from "../cluster.ts";
 

@@ -7,7 +7,7 @@
 import { mkdirSync, writeFileSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
-import type { DomainRow } from "../../node/api/api.ts";
+import type { DomainRow } from "../../node/contract/api.ts";
 import type { CheckedClient } from "../checked-client.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { pause } from "../waiting.ts";

@@ -4,7 +4,7 @@
  * them. They are held at a fault point, which is a place in the code where a test can stop the daemon.
  */
 
-import type { HopReport } from "../../node/api/api.ts";
+import type { HopReport } from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/system/fault-points.ts";
 import { blocksWritten, type GuestFigures, guestFigures } from "../guest.ts";
 import { bytesMax } from "../tour-checks.ts";

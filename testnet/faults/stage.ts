@@ -1,7 +1,7 @@
 /** Two hosts whose connections can be broken, and the steps that all cases have in common. */
 
 import { closeSync, openSync, readFileSync, readSync, statSync } from "node:fs";
-import type { DomainRow, HopReport } from "../../node/api/api.ts";
+import type { DomainRow, HopReport } from "../../node/contract/api.ts";
 import { WasmHypervisor } from "../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
 import type { FaultPoint } from "../../node/system/fault-points.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";

@@ -1,8 +1,8 @@
 /** The output of `npm run qemu`: one line of JSON per migration for programs, a table for people. */
 
-import type { HopReport } from "../../node/api/api.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
+import type { HopReport } from "../../node/contract/api.ts";
 import { formatForecastQuality } from "../forecast-quality.ts";
 import { failuresOf, GUEST_ERRORS, HOP } from "../hop-columns.ts";
 import { formatStages, type PauseReport } from "../pause-stages.ts";

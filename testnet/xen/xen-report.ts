@@ -1,8 +1,8 @@
 /** The output of `npm run xen`: one line of JSON per migration for programs, a table for people. */
 
-import type { HopReport } from "../../node/api/api.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
+import type { HopReport } from "../../node/contract/api.ts";
 import { failuresOf, GUEST_ERRORS, HOP } from "../hop-columns.ts";
 import { formatStages, type Stage } from "../pause-stages.ts";
 import { bytesMax, type Check } from "../tour-checks.ts";

@@ -4,7 +4,7 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import type { DomainDetail, HopReport } from "../../node/api/api.ts";
+import type { DomainDetail, HopReport } from "../../node/contract/api.ts";
 import { type FioFigures, figuresOf, fioCommand } from "../qemu/guest-fio.ts";
 import { type Check, check } from "../tour-checks.ts";
 import type { Hop } from "../tour-options.ts";

@@ -1,6 +1,6 @@
 /** Calls methods of the control API for HTTP requests, as the unix socket's server does for its clients. */
 
-import type { ApiMethod, Caller } from "../api.ts";
+import type { ApiMethod, Caller } from "../../contract/api.ts";
 import type { Dispatcher } from "../dispatch.ts";
 import { CallError } from "./problem.ts";
 import type { Asked, CallHow } from "./route.ts";

@@ -4,17 +4,16 @@
  */
 
 import { z } from "zod";
+import type { Migration as MigrationRow } from "../../contract/api.ts";
+import { QUESTIONS } from "../../contract/questions.ts";
+import { Done } from "../../contract/schemas/domains.ts";
+import { Migration } from "../../contract/schemas/records.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Migration as MigrationRow } from "../api.ts";
-import { apiParams } from "../params.ts";
-import { apiResults } from "../results.ts";
-import { Done } from "../schemas/domains.ts";
-import { Migration } from "../schemas/records.ts";
 import { CallError, HttpError } from "./problem.ts";
 import { type Asked, type Reply, type Route, route } from "./route.ts";
 
 const command = { role: "operate" } as const;
-const generation = apiParams.start.shape.generation;
+const generation = QUESTIONS.start.params.shape.generation;
 /** If a command takes longer than this, the request is answered with 202, and the command continues. */
 const PATIENCE_MS = 10_000;
 
@@ -42,13 +41,18 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       ...{ ...command, verb: "put", path: "/domains/{domain}/copy-hint" },
       summary: "Whether `status` reminds of it while the domain has no copy on a second host",
       body: z.strictObject({ shown: z.boolean() }),
-      answers: { 200: apiResults["put-away"] },
+      answers: { 200: QUESTIONS["put-away"].result },
       run: async ({ path: { domain = "" }, body: { shown }, call }) => {
         return { status: 200, body: await call("put-away", { domain, back: shown }) };
       },
     }),
     route({
-      ...{ ...command, verb: "post", path: "/migrations", body: apiParams.migrate.omit({ anywhere: true }) },
+      ...{
+        ...command,
+        verb: "post",
+        path: "/migrations",
+        body: QUESTIONS.migrate.params.omit({ anywhere: true }),
+      },
       summary: "Move a domain to another host",
       answers: { 200: Migration, 202: Migration },
       run: async ({ body, call }) => {
@@ -96,7 +100,7 @@ async function power(domain: string, wish: z.infer<typeof Power>, call: Asked["c
   }
 }
 
-type Wish = z.infer<typeof apiParams.migrate>;
+type Wish = z.infer<typeof QUESTIONS.migrate.params>;
 
 /**
  * Looks for a running migration of the domain. Returns it if it goes to the requested host. Throws MIGRATION_BUSY if

@@ -5,10 +5,10 @@
 
 import { randomUUID } from "node:crypto";
 import { z } from "zod";
+import type { DomainRow, MemberRow } from "../../contract/api.ts";
+import { namedHost } from "../../contract/named-host.ts";
+import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst } from "../../contract/nearest-host.ts";
 import type { NodeError } from "../../errors/errors.ts";
-import type { DomainRow, MemberRow } from "../api.ts";
-import { namedHost } from "../named-host.ts";
-import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst } from "../nearest-host.ts";
 import { listOf } from "./lists.ts";
 import { CallError, HttpError } from "./problem.ts";
 import { type Asked, PathPart, type Route, route } from "./route.ts";

@@ -5,10 +5,10 @@
  */
 
 import { randomBytes } from "node:crypto";
+import type { WatchEvent } from "../../contract/api.ts";
 import { escapedJson } from "../../system/escaped-json.ts";
-import type { WatchEvent } from "../api.ts";
-import type { Happenings } from "../happenings.ts";
-import type { MigrationBook } from "../migration-book.ts";
+import type { Happenings } from "../events/happenings.ts";
+import type { MigrationBook } from "../migrations/migration-book.ts";
 import type { HttpMeter } from "./meter.ts";
 import { HttpError } from "./problem.ts";
 import { hostDetail, seenDomain } from "./resources.ts";

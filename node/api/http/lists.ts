@@ -4,7 +4,7 @@
  */
 
 import { z } from "zod";
-import { Count } from "../schemas/values.ts";
+import { Count } from "../../contract/schemas/values.ts";
 import { QueryCount } from "./route.ts";
 
 const LIMIT = 100;

@@ -1,10 +1,9 @@
 /** Makes the description of the HTTP interface in OpenAPI 3.1 from the table of routes. */
 
 import { z } from "zod";
-import { VERSION } from "../../version.ts";
-import { CustodyReport } from "../schemas/custody.ts";
-import { DomainRow, DomainRowState, ReplicaSummary } from "../schemas/domains.ts";
-import { MemberRow, Revocation } from "../schemas/hosts.ts";
+import { CustodyReport } from "../../contract/schemas/custody.ts";
+import { DomainRow, DomainRowState, ReplicaSummary } from "../../contract/schemas/domains.ts";
+import { MemberRow, Revocation } from "../../contract/schemas/hosts.ts";
 import {
   Forecast,
   HistoryRow,
@@ -12,9 +11,10 @@ import {
   MigrationSummary,
   PlanRow,
   Progress,
-} from "../schemas/migrations.ts";
-import { Happening, Migration } from "../schemas/records.ts";
-import { Status, Want } from "../schemas/status.ts";
+} from "../../contract/schemas/migrations.ts";
+import { Happening, Migration } from "../../contract/schemas/records.ts";
+import { Status, Want } from "../../contract/schemas/status.ts";
+import { VERSION } from "../../version.ts";
 import { Problem } from "./problem.ts";
 import { PathPart, type Route } from "./route.ts";
 

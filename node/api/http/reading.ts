@@ -1,15 +1,14 @@
 /** The routes that only read: status, hosts, domains, migrations and events. */
 
 import { z } from "zod";
-import { Kept } from "../kept.ts";
-import { TakenCommands } from "../schemas/commands.ts";
-import { CustodyReport } from "../schemas/custody.ts";
-import { DomainRow, DomainRowState } from "../schemas/domains.ts";
-import { HostHears, MemberRow } from "../schemas/hosts.ts";
-import { HistoryRow, PlanRow, RatePoint } from "../schemas/migrations.ts";
-import { Happening, Migration } from "../schemas/records.ts";
-import { Status } from "../schemas/status.ts";
-import { VbdMap } from "../schemas/vbd-map.ts";
+import { API_METHODS, questionOf } from "../../contract/questions.ts";
+import { TakenCommands } from "../../contract/schemas/commands.ts";
+import { DomainRow, DomainRowState } from "../../contract/schemas/domains.ts";
+import { HostHears, MemberRow } from "../../contract/schemas/hosts.ts";
+import { PlanRow } from "../../contract/schemas/migrations.ts";
+import { Happening, Migration } from "../../contract/schemas/records.ts";
+import { VbdMap } from "../../contract/schemas/vbd-map.ts";
+import { AnswerCache } from "../answer-cache.ts";
 import { ListQuery, listOf, partOf } from "./lists.ts";
 import { HttpError } from "./problem.ts";
 import { HostDetail, hostDetail, SeenDomain, seenDomain } from "./resources.ts";
@@ -23,8 +22,30 @@ type List = (part: object) => Reply;
 
 export function readingRoutes({ hostName, now }: { hostName: string; now(): number }): Route[] {
   const list: List = (part) => ok({ ...part, answeredBy: hostName, at: new Date(now()).toISOString() });
-  const kept = (): Kept => new Kept(KEPT_MS, now);
-  return [...hostRoutes(list, kept()), ...domainRoutes(list, kept()), ...recordRoutes(list)];
+  const kept = (): AnswerCache => new AnswerCache(KEPT_MS, now);
+  return [
+    ...hostRoutes(list, kept()),
+    ...domainRoutes(list, kept()),
+    ...recordRoutes(list),
+    ...questionRoutes(list),
+  ];
+}
+
+/** The routes that questions name themselves. */
+function questionRoutes(list: List): Route[] {
+  return API_METHODS.flatMap((method) => {
+    const { http, result } = questionOf(method);
+    if (http === undefined) return [];
+    const form = result instanceof z.ZodReadonly ? result.unwrap() : result;
+    const row = form instanceof z.ZodArray ? (form.element as z.ZodType) : undefined;
+    return route({
+      ...{ ...view, ...http, answers: { 200: row === undefined ? result : listOf(row) } },
+      run: async ({ call, path }) => {
+        const answer = await call(method, path);
+        return row === undefined ? ok(answer) : list({ items: answer });
+      },
+    });
+  });
 }
 
 function ok(body: unknown): Reply {
@@ -32,13 +53,8 @@ function ok(body: unknown): Reply {
 }
 
 /** The routes for the cluster's status and its hosts. */
-function hostRoutes(list: List, kept: Kept): Route[] {
+function hostRoutes(list: List, kept: AnswerCache): Route[] {
   return [
-    route({
-      ...{ ...view, path: "/status", answers: { 200: Status } },
-      summary: "Whether all is fine, and what needs attention",
-      run: async ({ call }) => ok(await call("status", {})),
-    }),
     route({
       ...{ ...view, path: "/hosts", query: ListQuery, answers: { 200: listOf(MemberRow) } },
       summary: "The members of the cluster, as this host sees them",
@@ -89,7 +105,7 @@ function isHeardBadly({ status, heardSecondsAgo }: HostHears["hears"][number]): 
 }
 
 /** The routes for domains: the list, one domain, its history and what a migration would cost. */
-function domainRoutes(list: List, plans: Kept): Route[] {
+function domainRoutes(list: List, plans: AnswerCache): Route[] {
   return [
     route({
       ...{ ...view, path: "/domains", answers: { 200: listOf(DomainRow) } },
@@ -136,11 +152,6 @@ function domainRoutes(list: List, plans: Kept): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/domains/{domain}/stays", answers: { 200: listOf(HistoryRow) } },
-      summary: "The domain's stays on hosts, and what each migration has cost",
-      run: async ({ call, path: { domain = "" } }) => list({ items: await call("history", { domain }) }),
-    }),
-    route({
       ...{ ...view, path: "/domains/{domain}/vbds/{vbd}/map", answers: { 200: VbdMap } },
       summary: "Where on a virtual disk each generation wrote last; drawn anew at most every 10 s",
       query: z.strictObject({
@@ -150,11 +161,6 @@ function domainRoutes(list: List, plans: Kept): Route[] {
       }),
       run: async ({ call, path: { domain = "", vbd = "" }, query }) =>
         ok(await call("map", { domain, vbd, ...query })),
-    }),
-    route({
-      ...{ ...view, path: "/domains/{domain}/custody", answers: { 200: CustodyReport } },
-      summary: "The signed record of the domain's moves, and its problems",
-      run: async ({ call, path: { domain = "" } }) => ok(await call("custody", { domain })),
     }),
   ];
 }
@@ -180,11 +186,6 @@ function recordRoutes(list: List): Route[] {
           throw new HttpError("HTTP_NOT_FOUND", "this host knows no migration of this id");
         return ok(found);
       },
-    }),
-    route({
-      ...{ ...view, path: "/migrations/{migration}/rates", answers: { 200: listOf(RatePoint) } },
-      summary: "How fast it was, over its whole time; empty if it ended in an earlier life of this daemon",
-      run: async ({ call, path: { migration = "" } }) => list({ items: await call("rates", { migration }) }),
     }),
     route({
       ...{ ...view, path: "/events", answers: { 200: listOf(Happening) } },

@@ -1,10 +1,10 @@
 /** Answers of the HTTP interface that differ from the results of the control API. */
 
 import { z } from "zod";
-import type { DomainDetail as Detail, DomainRow, MemberRow } from "../api.ts";
-import { DomainDetail, DomainRowState, VbdFile } from "../schemas/domains.ts";
-import { MemberRow as Member } from "../schemas/hosts.ts";
-import { Count, GenerationNumber, Seconds } from "../schemas/values.ts";
+import type { DomainDetail as Detail, DomainRow, MemberRow } from "../../contract/api.ts";
+import { DomainDetail, DomainRowState, VbdFile } from "../../contract/schemas/domains.ts";
+import { MemberRow as Member } from "../../contract/schemas/hosts.ts";
+import { Count, GenerationNumber, Seconds } from "../../contract/schemas/values.ts";
 
 /**
  * The fields of a domain that readers of the HTTP interface may see. The NBD addresses of its disks are missing, and

@@ -5,7 +5,7 @@
 
 import { z } from "zod";
 import { NAME_LENGTH_MAX } from "../../../protocol/limits.ts";
-import type { Api, ApiEvent, ApiMethod } from "../api.ts";
+import type { Api, ApiEvent, ApiMethod } from "../../contract/api.ts";
 
 export type Verb = "get" | "post" | "put" | "delete";
 

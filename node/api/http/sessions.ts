@@ -4,8 +4,8 @@
  */
 
 import { createHash, randomBytes } from "node:crypto";
+import type { BrowserSession, Caller } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
-import type { BrowserSession, Caller } from "../api.ts";
 
 export type Role = "view" | "operate";
 

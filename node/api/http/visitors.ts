@@ -3,8 +3,8 @@
  * in with a code from `sojourn ui`. Only the SHA-256 of each token and code is stored and compared.
  */
 
+import type { BrowserSession } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
-import type { BrowserSession } from "../api.ts";
 import {
   type EndedSession,
   hashOf,

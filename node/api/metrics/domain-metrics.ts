@@ -3,7 +3,7 @@
  * counts nothing twice.
  */
 
-import type { DomainRow, MetricFamily, Protection } from "../api.ts";
+import type { DomainRow, MetricFamily, Protection } from "../../contract/api.ts";
 import { byLabel, gauge } from "./family.ts";
 
 export type MeasuredDomain = DomainRow & {

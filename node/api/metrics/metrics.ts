@@ -2,16 +2,16 @@
 
 import { PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import { occupiedBytes } from "../../../storage/path-size.ts";
+import type { MemberRow, MetricFamily } from "../../contract/api.ts";
 import { offenceCounts } from "../../control/peers/offence-log.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
 import { VERSION } from "../../version.ts";
-import type { MemberRow, MetricFamily } from "../api.ts";
-import { looksOf, type SeenDomain } from "../domain-looks.ts";
-import { domainRow } from "../domain-rows.ts";
-import { lostDomains } from "../lost-hosts.ts";
-import { listedMembers, memberRows } from "../member-rows.ts";
-import { newestMigrations } from "../migration-rows.ts";
+import { listedMembers, memberRows } from "../cluster/member-rows.ts";
+import { looksOf, type SeenDomain } from "../domains/domain-looks.ts";
+import { domainRow } from "../domains/domain-rows.ts";
+import { newestMigrations } from "../migrations/migration-rows.ts";
 import type { ApiParts } from "../parts.ts";
+import { lostDomains } from "../status/lost-hosts.ts";
 import { domainFamilies, type MeasuredDomain } from "./domain-metrics.ts";
 import { byLabel, counter, gauge } from "./family.ts";
 import { MigrationCounts } from "./migration-counts.ts";

@@ -3,8 +3,8 @@
  * sent.
  */
 
-import type { HopReport, MetricFamily, Migration } from "../api.ts";
-import type { BookedMigration, MigrationBook } from "../migration-book.ts";
+import type { HopReport, MetricFamily, Migration } from "../../contract/api.ts";
+import type { BookedMigration, MigrationBook } from "../migrations/migration-book.ts";
 import { byLabel, counter, gauge, Histogram } from "./family.ts";
 
 const PHASES: Readonly<Record<string, string>> = {

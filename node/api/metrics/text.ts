@@ -1,6 +1,6 @@
 /** Writes figures in the text format that Prometheus reads. */
 
-import type { MetricFamily } from "../api.ts";
+import type { MetricFamily } from "../../contract/api.ts";
 
 export const METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8";
 

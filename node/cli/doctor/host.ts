@@ -6,7 +6,6 @@
 import { createSocket } from "node:dgram";
 import { createServer } from "node:net";
 import { networkInterfaces } from "node:os";
-import { ControlClient } from "../../api/client.ts";
 import { type NodeConfig, parseConfig } from "../../config/config.ts";
 import { loadConfig } from "../../config/config-file.ts";
 import { configFile } from "../../config/data-folder.ts";
@@ -14,6 +13,7 @@ import { doubtsOfHooks } from "../../config/hooks-folder.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { parseListen } from "../../config/listen.ts";
 import { doubtsOfPrograms } from "../../config/open-programs.ts";
+import { ControlClient } from "../../contract/client.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { examineCompletion } from "./completion.ts";
 import { examineDom0 } from "./dom0.ts";

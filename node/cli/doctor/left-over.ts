@@ -2,8 +2,8 @@
 
 import { readdir, stat } from "node:fs/promises";
 import { spaceOfFile } from "../../../storage/path-size.ts";
-import { ControlClient } from "../../api/client.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
+import { ControlClient } from "../../contract/client.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { formatCount } from "../format.ts";
 import { type Finding, RUN_TIMEOUT_MS } from "./finding.ts";

@@ -1,6 +1,6 @@
 /** Reads a domain of libvirt that Sojourn is to take over. libvirt goes on managing it. */
 
-import type { CreateParams } from "../../api/api.ts";
+import type { CreateParams } from "../../contract/api.ts";
 import { readDomain } from "../../data/hypervisor/libvirt/domain-xml.ts";
 import { isNoDomain, Virsh, VirshError } from "../../data/hypervisor/libvirt/virsh.ts";
 import { nearestName } from "../../system/nearest-name.ts";

@@ -10,9 +10,9 @@
 
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import type { AskedChange, AuditEntry } from "../../api/api.ts";
-import type { ChangeEnding } from "../../api/audited-calls.ts";
-import { callerKey } from "../../api/caller-name.ts";
+import type { AskedChange, AuditEntry } from "../../contract/api.ts";
+import type { ChangeEnding } from "../../contract/audited-calls.ts";
+import { callerKey } from "../../contract/caller-name.ts";
 import { escapedJson } from "../../system/escaped-json.ts";
 import type { Log } from "../../system/log.ts";
 import { Allowance } from "../peers/allowance.ts";

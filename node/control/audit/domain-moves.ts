@@ -5,7 +5,7 @@
 
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
-import type { AuditEntry } from "../../api/api.ts";
+import type { AuditEntry } from "../../contract/api.ts";
 import type { AuditLog } from "./audit-log.ts";
 
 export type DomainMovesParts = {

@@ -3,7 +3,7 @@
 import type { MemberList } from "../../../protocol/members/member-list.ts";
 import type { SignedStatement } from "../../../protocol/members/statement.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
-import type { AuditEntry } from "../../api/api.ts";
+import type { AuditEntry } from "../../contract/api.ts";
 import type { AuditLog } from "./audit-log.ts";
 
 /**

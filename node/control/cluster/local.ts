@@ -1,9 +1,9 @@
 /** Changes the cluster in a data folder while no daemon runs: for `init` and `join`. */
 
-import { namedHost } from "../../api/named-host.ts";
-import { HOST_COMMANDS } from "../../api/schemas/commands.ts";
 import { allowedHostsFile, clusterFile, keyFile } from "../../config/data-folder.ts";
 import { listenMultiaddrs, parseListen } from "../../config/listen.ts";
+import { namedHost } from "../../contract/named-host.ts";
+import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
 import { type Identity, loadOrCreateIdentity } from "../../network/identity.ts";
 import { systemClock } from "../../system/clock.ts";
 import { NO_LOG } from "../../system/log.ts";

@@ -9,7 +9,7 @@
 import { readFile } from "node:fs/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { HostCommand } from "../../api/api.ts";
+import type { HostCommand } from "../../contract/api.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { Turns } from "../../system/turns.ts";

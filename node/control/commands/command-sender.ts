@@ -6,7 +6,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import { HOST_COMMANDS, type HostCommand } from "../../api/schemas/commands.ts";
+import { HOST_COMMANDS, type HostCommand } from "../../contract/schemas/commands.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Channel } from "../../network/network.ts";

@@ -5,9 +5,9 @@
  */
 
 import { randomUUID } from "node:crypto";
-import type { HostCommand } from "../../api/api.ts";
-import type { Dispatcher } from "../../api/dispatch.ts";
-import { explainIssues } from "../../api/params.ts";
+import type { Answerer } from "../../contract/answerer.ts";
+import type { HostCommand } from "../../contract/api.ts";
+import { explainIssues } from "../../contract/questions.ts";
 import { controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { NetworkError } from "../../network/errors.ts";
@@ -20,7 +20,7 @@ import { Asked, COMMANDS_PROTOCOL, type Do, type Said, type TravellingMethod } f
 export type CommandTakerParts = {
   hostName: string;
   allowed: Pick<AllowedHosts, "allows" | "all">;
-  dispatcher: Pick<Dispatcher, "answer">;
+  dispatcher: Answerer;
   nameOf(host: string): string;
   /** Returns the other host that has the domain; undefined if none is known to have it. */
   hostOf(domain: string): Promise<string | undefined>;

@@ -15,7 +15,7 @@
  */
 
 import { z } from "zod";
-import { HOST_COMMANDS } from "../../api/schemas/commands.ts";
+import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
 
 export const COMMANDS_PROTOCOL = "/sojourn/commands/1.0.0";
 

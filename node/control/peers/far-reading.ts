@@ -6,9 +6,9 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Api } from "../../api/api.ts";
-import type { Dispatcher } from "../../api/dispatch.ts";
-import { apiResults } from "../../api/results.ts";
+import type { Answerer } from "../../contract/answerer.ts";
+import type { Api, ReadableMethod } from "../../contract/api.ts";
+import { API_METHODS, questionOf } from "../../contract/questions.ts";
 import { ApiError, controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../network/network.ts";
@@ -20,12 +20,8 @@ import { answerOn, askHost } from "./question.ts";
 
 export const READING_PROTOCOL = "/sojourn/reading/1.0.0";
 
-/** The methods of the control API that a host answers for another one. */
-const READABLE = ["plan", "map", "history", "events", "migrations"] as const;
-export type ReadableMethod = (typeof READABLE)[number];
-
 const Question = z.strictObject({
-  method: z.enum(READABLE),
+  method: z.enum(API_METHODS.filter((method) => questionOf(method).isOpenToMembers)),
   params: z.record(z.string(), z.unknown()),
 });
 
@@ -37,7 +33,7 @@ const QUESTIONS = { burst: 100, perSecond: 5 };
 const PLAN_COST = 5;
 
 export type ReadingAnswerParts = {
-  dispatcher: Pick<Dispatcher, "answer">;
+  dispatcher: Answerer;
   nameOf(host: string): string;
   /** Aborted when the daemon stops. */
   signal: AbortSignal;
@@ -108,6 +104,6 @@ export class FarReader {
     const said = Answer.safeParse(answer);
     if (!said.success) throw new NodeError("PEER_MISBEHAVED", { reason: "its answer cannot be read" });
     if ("error" in said.data) throw new ApiError(said.data.error);
-    return knownPart<unknown>(apiResults[question.method], said.data.result) as Api[M]["result"];
+    return knownPart<unknown>(questionOf(question.method).result, said.data.result) as Api[M]["result"];
   }
 }

@@ -5,7 +5,7 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
-import { namedHost } from "../../api/named-host.ts";
+import { namedHost } from "../../contract/named-host.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nowhere } from "../../network/dial-back.ts";
 import { ipOf, portOf } from "../../network/own-addresses.ts";

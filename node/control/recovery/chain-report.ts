@@ -11,7 +11,7 @@ import {
   verifyChain,
 } from "../../../protocol/custody.ts";
 import { CustodyRecord } from "../../../storage/records.ts";
-import type { CustodyChain } from "../../api/api.ts";
+import type { CustodyChain } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { custodyCrypto } from "../../network/certificates.ts";
 

@@ -5,7 +5,7 @@
 
 import { merged, type SignedCertificate } from "../../../protocol/custody.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { CustodyReport } from "../../api/api.ts";
+import type { CustodyReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { reportOf } from "./chain-report.ts";

@@ -5,7 +5,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { RecoverReport } from "../../api/api.ts";
+import type { RecoverReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HostRefusal } from "../peers/question.ts";
 import { type CopiesParts, findCopies } from "./copies.ts";

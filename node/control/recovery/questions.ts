@@ -9,7 +9,7 @@ import { NAME_LENGTH_MAX } from "../../../protocol/limits.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import type { Testimony } from "../../../protocol/recovery.ts";
 import { CustodyRecord } from "../../../storage/records.ts";
-import type { RecoverReport } from "../../api/api.ts";
+import type { RecoverReport } from "../../contract/api.ts";
 import type { Network } from "../../network/network.ts";
 import type { Links } from "../peers/links.ts";
 import { answerOn, askHost, DomainDescribed, IdText } from "../peers/question.ts";

@@ -2,7 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { Adoption, Decision, Testimony } from "../../../protocol/recovery.ts";
-import type { RecoverReport } from "../../api/api.ts";
+import type { RecoverReport } from "../../contract/api.ts";
 import type { Copy } from "./copies.ts";
 
 type Names = { self: string; hostName: string; nameOf(host: string): string };

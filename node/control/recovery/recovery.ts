@@ -17,7 +17,7 @@ import {
   type Testimony,
 } from "../../../protocol/recovery.ts";
 import type { Generation } from "../../../protocol/units.ts";
-import type { CustodyReport, RecoverReport } from "../../api/api.ts";
+import type { CustodyReport, RecoverReport } from "../../contract/api.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";

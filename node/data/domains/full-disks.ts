@@ -4,7 +4,7 @@ import { statSync } from "node:fs";
 import { dirname } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import type { DomainRecord } from "../../../storage/records.ts";
-import type { FullDisk } from "../../api/api.ts";
+import type { FullDisk } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DomainStatus } from "../hypervisor/hypervisor.ts";
 import type { HostVbds } from "./host-vbds.ts";

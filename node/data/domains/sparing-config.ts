@@ -1,6 +1,6 @@
 /** Keeps a test guest from writing to a file or device that existed before, unless the request allows it. */
 
-import type { CreateParams } from "../../api/api.ts";
+import type { CreateParams } from "../../contract/api.ts";
 import type { Hypervisor } from "../hypervisor/hypervisor.ts";
 
 /** `note` tells the user how the result differs from the request. */

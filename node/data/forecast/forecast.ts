@@ -1,7 +1,7 @@
 /** Foretells how long a migration takes, from what is known of earlier ones. */
 
 import type { MoveRecord } from "../../../storage/forecast-repository.ts";
-import type { Forecast } from "../../api/api.ts";
+import type { Forecast } from "../../contract/api.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { type Accuracy, accuracyOf, OUTCOMES_MIN, type Ratios, rangeOf } from "./accuracy.ts";
 import { type EndedMove, type Figures, figuresOf, type Journey, type Known } from "./known-figures.ts";

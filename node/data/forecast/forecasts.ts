@@ -16,7 +16,7 @@ import {
 } from "../../../storage/forecast-repository.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
-import type { PlanVbd } from "../../api/api.ts";
+import type { PlanVbd } from "../../contract/api.ts";
 import type { Foretold, Way } from "../../ipc/data-side.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";

@@ -8,7 +8,7 @@ import type { SourceContext } from "../../../protocol/source.ts";
 import type { SourceState, Trip } from "../../../protocol/source-state.ts";
 import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { MoveRecord } from "../../../storage/forecast-repository.ts";
-import type { Forecast, HopReport, Progress } from "../../api/api.ts";
+import type { Forecast, HopReport, Progress } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import { type Errand, forecastOf } from "./forecast.ts";

@@ -1,7 +1,7 @@
 /** Learns from migrations that were recorded before there were forecasts: their reports have sizes and times only. */
 
 import type { DomainRecord, HistoryRecord } from "../../../storage/records.ts";
-import type { HopReport } from "../../api/api.ts";
+import type { HopReport } from "../../contract/api.ts";
 import type { EndedMove } from "./known-figures.ts";
 
 export type MovedDomain = Pick<DomainRecord, "id" | "hypervisor" | "memoryBytes" | "vbds">;

@@ -1,7 +1,7 @@
 /** One migration out of this host, from the request until the end. The caller that asked for it waits on `result`. */
 
 import type { WaitingRecord } from "../../../storage/records.ts";
-import type { HopReport } from "../../api/api.ts";
+import type { HopReport } from "../../contract/api.ts";
 
 export class MigrationPlace {
   /** Names for messages: the domain's, and the destination host's. */

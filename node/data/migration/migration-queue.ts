@@ -11,7 +11,7 @@ import { messageOf, toError } from "../../../protocol/errors.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { DomainRecord, WaitingRecord } from "../../../storage/records.ts";
 import type { WaitingMigrations } from "../../../storage/waiting-repository.ts";
-import type { BandwidthRule, MigrateOptions, MigrationSummary } from "../../api/api.ts";
+import type { BandwidthRule, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { MigrationPlace } from "./migration-place.ts";

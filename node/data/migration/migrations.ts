@@ -9,7 +9,7 @@ import { MEMORY_PROTOCOL, MIGRATION_PROTOCOL } from "../../../protocol/limits.ts
 import * as source from "../../../protocol/source.ts";
 import { occupiedBytes } from "../../../storage/path-size.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
-import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../api/api.ts";
+import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../network/network.ts";
 import type { CopiesParts } from "../domains/copies.ts";

@@ -4,7 +4,7 @@
  * second. So the limit also holds over short times.
  */
 
-import type { BandwidthRule } from "../../api/api.ts";
+import type { BandwidthRule } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
 
 const BURST_MS = 100;

@@ -1,11 +1,11 @@
 import { userInfo } from "node:os";
 import { expect, test } from "vitest";
-import type { ApiMethod, AuditEntry, Caller } from "../../../node/api/api.ts";
-import { callerName } from "../../../node/api/caller-name.ts";
-import { clusterHandlers } from "../../../node/api/cluster-methods.ts";
+import { clusterHandlers } from "../../../node/api/cluster/cluster-methods.ts";
 import { Dispatcher, type DispatcherParts } from "../../../node/api/dispatch.ts";
-import { migrationHandlers } from "../../../node/api/migration-methods.ts";
+import { migrationHandlers } from "../../../node/api/migrations/migration-methods.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
+import type { ApiMethod, AuditEntry, Caller } from "../../../node/contract/api.ts";
+import { callerName } from "../../../node/contract/caller-name.ts";
 import { ApiError, controlError } from "../../../node/errors/control-errors.ts";
 import { CheckedClient } from "../../../testnet/checked-client.ts";
 import { hopReport, hostInfo } from "./samples.ts";

@@ -5,11 +5,11 @@
 
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
-import type { ApiHandlers } from "../../../node/api/api.ts";
-import { Happenings } from "../../../node/api/happenings.ts";
+import { Happenings } from "../../../node/api/events/happenings.ts";
 import { apiHandlers } from "../../../node/api/methods.ts";
-import { MigrationBook } from "../../../node/api/migration-book.ts";
+import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
+import type { ApiHandlers } from "../../../node/contract/api.ts";
 import { ClusterClock } from "../../../node/control/membership/cluster-clock.ts";
 import { Peers } from "../../../node/control/peers/peers.ts";
 import { hostSigner } from "../../../node/network/host-signer.ts";

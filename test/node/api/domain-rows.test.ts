@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
-import { domainRows } from "../../../node/api/domain-rows.ts";
-import { MigrationBook } from "../../../node/api/migration-book.ts";
+import { domainRows } from "../../../node/api/domains/domain-rows.ts";
+import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/memory-metadata.ts";

@@ -2,10 +2,10 @@ import { appendFile, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/pro
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { EventFile } from "../../../node/api/event-file.ts";
-import { Happenings } from "../../../node/api/happenings.ts";
-import { MigrationBook } from "../../../node/api/migration-book.ts";
-import { PutAway } from "../../../node/api/put-away.ts";
+import { EventFile } from "../../../node/api/events/event-file.ts";
+import { Happenings } from "../../../node/api/events/happenings.ts";
+import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
+import { SingleCopyDomains } from "../../../node/api/status/single-copy-domains.ts";
 import type { MembershipChange } from "../../../node/control/membership/host-membership.ts";
 
 let folder: string;
@@ -98,12 +98,12 @@ test("events that could not be written to the disk are written together with the
 
 test("`status --put-away` still hides a domain's reminder after a restart, unless its file is damaged", async () => {
   const file = join(folder, "put-away.json");
-  const putAway = await PutAway.load(file, log);
+  const putAway = await SingleCopyDomains.load(file, log);
   await Promise.all([putAway.set("id-1", true), putAway.set("id-2", true), putAway.set("id-1", false)]);
-  const again = await PutAway.load(file, log);
+  const again = await SingleCopyDomains.load(file, log);
   expect([again.has("id-1"), again.has("id-2")]).toEqual([false, true]);
   expect(warnings).toEqual([]);
   await writeFile(file, "{}");
-  expect((await PutAway.load(file, log)).has("id-2")).toBe(false);
+  expect((await SingleCopyDomains.load(file, log)).has("id-2")).toBe(false);
   expect(warnings).toHaveLength(1);
 });

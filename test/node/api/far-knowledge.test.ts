@@ -4,13 +4,13 @@
  */
 
 import { describe, expect, test } from "vitest";
-import type { Happening, HistoryRow, Migration } from "../../../node/api/api.ts";
-import { AskedMigrations } from "../../../node/api/asked-migrations.ts";
-import { withTold } from "../../../node/api/domain-history.ts";
-import { FarMigrations, type FarMigrationsParts } from "../../../node/api/far-migrations.ts";
-import { Happenings } from "../../../node/api/happenings.ts";
-import { MigrationBook } from "../../../node/api/migration-book.ts";
-import { learnMissedEvents } from "../../../node/api/missed-events.ts";
+import { withTold } from "../../../node/api/domains/domain-history.ts";
+import { Happenings } from "../../../node/api/events/happenings.ts";
+import { learnMissedEvents } from "../../../node/api/events/missed-events.ts";
+import { AskedMigrations } from "../../../node/api/migrations/asked-migrations.ts";
+import { FarMigrations, type FarMigrationsParts } from "../../../node/api/migrations/far-migrations.ts";
+import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
+import type { Happening, HistoryRow, Migration } from "../../../node/contract/api.ts";
 import type { MembershipChange } from "../../../node/control/membership/host-membership.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";

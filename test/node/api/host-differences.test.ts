@@ -4,10 +4,10 @@
  */
 
 import { beforeEach, expect, test } from "vitest";
-import type { ApiCall } from "../../../node/api/api.ts";
-import { differencesOf } from "../../../node/api/host-differences.ts";
-import { migrationHandlers } from "../../../node/api/migration-methods.ts";
+import { differencesOf } from "../../../node/api/migrations/host-differences.ts";
+import { migrationHandlers } from "../../../node/api/migrations/migration-methods.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
+import type { ApiCall } from "../../../node/contract/api.ts";
 import type { HostDifference, Needy } from "../../../node/ipc/data-side.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 import { MemoryMetadata } from "../../storage/memory-metadata.ts";

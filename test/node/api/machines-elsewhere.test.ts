@@ -1,7 +1,7 @@
 /** Tests which machine a new domain of QEMU gets in a cluster whose hosts have different versions of QEMU. */
 
 import { expect, test } from "vitest";
-import { settingsOfNew } from "../../../node/api/machines-elsewhere.ts";
+import { settingsOfNew } from "../../../node/api/domains/machines-elsewhere.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
 import { isMachineOpen, withMachine } from "../../../node/data/hypervisor/qemu/new-machine.ts";
 

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { type PurgeParts, purge } from "../../../node/api/purge.ts";
+import { type PurgeParts, purge } from "../../../node/api/domains/purge.ts";
 import { Recovery } from "../../../node/control/recovery/recovery.ts";
 import type { RecoveryParts } from "../../../node/control/recovery/recovery-parts.ts";
 import type { DomainRecord } from "../../../storage/records.ts";

@@ -5,8 +5,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { z } from "zod";
-import { apiEvents, apiResults } from "../../../node/api/results.ts";
 import { hostPaths } from "../../../node/config/host-paths.ts";
+import { QUESTIONS } from "../../../node/contract/questions.ts";
 import { LevelMetadata } from "../../../storage/metadata.ts";
 import { runSojourn } from "../cli/run-sojourn.ts";
 import { releasedEvents, releasedOutputs, releasedResults } from "./released-schemas.ts";
@@ -16,14 +16,14 @@ type JsonSchema = z.core.JSONSchema.JSONSchema;
 test.each(Object.entries(releasedResults))(
   "the result of %s has every field that the released version's had",
   (method, released) => {
-    expect(lostFields(released, apiResults[method as keyof typeof releasedResults])).toEqual([]);
+    expect(lostFields(released, QUESTIONS[method as keyof typeof releasedResults].result)).toEqual([]);
   },
 );
 
 test.each(Object.entries(releasedEvents))(
   "the events of %s have every field that the released version's had",
   (method, released) => {
-    expect(lostFields(released, apiEvents[method as keyof typeof releasedEvents])).toEqual([]);
+    expect(lostFields(released, QUESTIONS[method as keyof typeof releasedEvents].event)).toEqual([]);
   },
 );
 

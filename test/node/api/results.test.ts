@@ -1,13 +1,26 @@
 import { describe, expect, test } from "vitest";
-import { apiParams } from "../../../node/api/params.ts";
-import { apiResults } from "../../../node/api/results.ts";
+import { z } from "zod";
+import { API_METHODS, QUESTIONS, questionOf } from "../../../node/contract/questions.ts";
 import { CheckedClient } from "../../../testnet/checked-client.ts";
 import * as samples from "./samples.ts";
 import { startTestDaemon } from "./test-daemon.ts";
 
 describe("in the control API", () => {
-  test("every API method has a schema for its result", () => {
-    expect(Object.keys(apiResults).sort()).toEqual(Object.keys(apiParams).sort());
+  test("the audit log records only parameters that the question has", () => {
+    const strange = API_METHODS.flatMap((method) => {
+      const { params, audited } = questionOf(method);
+      const known = JSON.stringify(z.toJSONSchema(params, { io: "input", unrepresentable: "any" }));
+      return (audited || [])
+        .filter((name) => !known.includes(`"${name}":`))
+        .map((name) => `${method}: ${name}`);
+    });
+    expect(strange).toEqual([]);
+  });
+
+  test("members and visitors can ask no question that changes something", () => {
+    const open = API_METHODS.map(questionOf).filter(({ isOpenToMembers, http }) => isOpenToMembers || http);
+    expect(open.length).toBeGreaterThan(5);
+    expect(open.filter(({ audited }) => audited !== false)).toEqual([]);
   });
 
   test.each([
@@ -22,9 +35,9 @@ describe("in the control API", () => {
   ] as const)(
     "the result schema of %s accepts a valid result, and refuses one with an unknown field",
     (method, sample) => {
-      expect(apiResults[method].parse(sample)).toEqual(sample);
+      expect(QUESTIONS[method].result.parse(sample)).toEqual(sample);
       const row = Array.isArray(sample) ? [{ ...sample[0], colour: "blue" }] : { ...sample, colour: "blue" };
-      expect(apiResults[method].safeParse(row).success).toBe(false);
+      expect(QUESTIONS[method].result.safeParse(row).success).toBe(false);
     },
   );
 

@@ -13,7 +13,7 @@ import type {
   PlanRow,
   ReplicaRow,
   Status,
-} from "../../../node/api/api.ts";
+} from "../../../node/contract/api.ts";
 
 const MIB = 1 << 20;
 

@@ -1,11 +1,11 @@
 /** Tests clusters and hosts ten times as large as usual, with real records. */
 
 import { afterAll, describe, expect, test } from "vitest";
-import { domainRows } from "../../../node/api/domain-rows.ts";
-import { likelyFirst } from "../../../node/api/likely-hosts.ts";
-import { MigrationBook } from "../../../node/api/migration-book.ts";
+import { domainRows } from "../../../node/api/domains/domain-rows.ts";
+import { likelyFirst } from "../../../node/api/migrations/likely-hosts.ts";
+import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
+import { plan } from "../../../node/api/migrations/plan.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
-import { plan } from "../../../node/api/plan.ts";
 import type { LookedAt } from "../../../node/ipc/data-side.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/memory-metadata.ts";

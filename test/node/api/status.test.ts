@@ -1,9 +1,9 @@
 import { describe, expect, test } from "vitest";
-import type { DomainRow, HostRow, MemberRow, Migration, WantCode } from "../../../node/api/api.ts";
-import { lostDomains } from "../../../node/api/lost-hosts.ts";
-import { MigrationBook } from "../../../node/api/migration-book.ts";
-import { apiResults } from "../../../node/api/results.ts";
-import { type StatusFacts, statusOf } from "../../../node/api/status.ts";
+import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
+import { lostDomains } from "../../../node/api/status/lost-hosts.ts";
+import { type StatusFacts, statusOf } from "../../../node/api/status/status.ts";
+import type { DomainRow, HostRow, MemberRow, Migration, WantCode } from "../../../node/contract/api.ts";
+import { QUESTIONS } from "../../../node/contract/questions.ts";
 import { ApiError } from "../../../node/errors/control-errors.ts";
 import { runSojourn } from "../cli/run-sojourn.ts";
 import { domainRow, hopReport, hostRows, progress } from "./samples.ts";
@@ -37,7 +37,7 @@ describe("when a user asks for the status", () => {
       wants: [],
       sentence: "1 of 2 domains run, and 2 hosts are up.",
     });
-    expect(apiResults.status.parse(status)).toEqual(status);
+    expect(QUESTIONS.status.result.parse(status)).toEqual(status);
   });
 
   const stuck = { ...migration, linkLostAt: "2026-01-02T03:02:05Z" };

@@ -3,8 +3,8 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { ApiHandlers, ApiMethod } from "../../../node/api/api.ts";
 import { ControlServer } from "../../../node/api/server.ts";
+import type { ApiHandlers, ApiMethod } from "../../../node/contract/api.ts";
 import { AuditLog } from "../../../node/control/audit/audit-log.ts";
 
 export type LogLine = { level: string; message: string; fields?: Record<string, unknown> };

@@ -1,8 +1,8 @@
 import { describe, expect, test } from "vitest";
-import type { ApiCall } from "../../../node/api/api.ts";
-import { namedHost } from "../../../node/api/named-host.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
 import { withTypedNames } from "../../../node/api/typed-names.ts";
+import type { ApiCall } from "../../../node/contract/api.ts";
+import { namedHost } from "../../../node/contract/named-host.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { nearestName } from "../../../node/system/nearest-name.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";

@@ -6,7 +6,7 @@ import { chown, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { expect, test } from "vitest";
-import type { CustodyReport, MemberRow, RecoverReport } from "../../../node/api/api.ts";
+import type { CustodyReport, MemberRow, RecoverReport } from "../../../node/contract/api.ts";
 import { environmentOf } from "../../../testnet/executable.ts";
 import { hostInfo } from "../api/samples.ts";
 import { startTestDaemon } from "../api/test-daemon.ts";

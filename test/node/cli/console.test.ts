@@ -7,7 +7,7 @@ import { createServer, type Server } from "node:net";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import type { DomainDetail } from "../../../node/api/api.ts";
+import type { DomainDetail } from "../../../node/contract/api.ts";
 import { environmentOf } from "../../../testnet/executable.ts";
 import { isInstalled } from "../../../testnet/is-installed.ts";
 import { domainDetail, hostInfo } from "../api/samples.ts";

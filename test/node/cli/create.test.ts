@@ -2,7 +2,7 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import type { Api } from "../../../node/api/api.ts";
+import type { Api } from "../../../node/contract/api.ts";
 import { hostInfo } from "../api/samples.ts";
 import { startTestDaemon } from "../api/test-daemon.ts";
 import { runSojourn } from "./run-sojourn.ts";

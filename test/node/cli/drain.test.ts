@@ -3,7 +3,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import type { DomainRow } from "../../../node/api/api.ts";
+import type { DomainRow } from "../../../node/contract/api.ts";
 import { DrainNotes } from "../../../node/data/domains/drain-notes.ts";
 import { controlError } from "../../../node/errors/control-errors.ts";
 import { NodeError } from "../../../node/errors/errors.ts";

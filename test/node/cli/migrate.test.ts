@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { text } from "node:stream/consumers";
 import { describe, expect, test } from "vitest";
-import type { ApiHandlers } from "../../../node/api/api.ts";
+import type { ApiHandlers } from "../../../node/contract/api.ts";
 import { ApiError, controlError } from "../../../node/errors/control-errors.ts";
 import { hopReport, progress } from "../api/samples.ts";
 import { startTestDaemon } from "../api/test-daemon.ts";

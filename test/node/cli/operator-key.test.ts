@@ -10,7 +10,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import type { MemberRow } from "../../../node/api/api.ts";
+import type { MemberRow } from "../../../node/contract/api.ts";
 import { statementCrypto } from "../../../node/network/signing.ts";
 import { openOperatorStatement } from "../../../protocol/members/operator.ts";
 import { environmentOf } from "../../../testnet/executable.ts";

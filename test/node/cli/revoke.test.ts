@@ -2,7 +2,7 @@
 
 import { spawn } from "node:child_process";
 import { expect, test } from "vitest";
-import type { Api } from "../../../node/api/api.ts";
+import type { Api } from "../../../node/contract/api.ts";
 import { environmentOf } from "../../../testnet/executable.ts";
 import { isInstalled } from "../../../testnet/is-installed.ts";
 import { startTestDaemon, type TestDaemon } from "../api/test-daemon.ts";

@@ -2,7 +2,7 @@
 
 import type { SourceState } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
-import type { Pass } from "../../../api/api.ts";
+import type { Pass } from "../../../contract/api.ts";
 
 /**
  * At most this many passes are kept. Usually there are few, because pre-copy ends with a pass that takes longer than

@@ -3,7 +3,7 @@
  * is.
  */
 
-import type { HopReport } from "../../../api/api.ts";
+import type { HopReport } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
 
 export type Outcome =

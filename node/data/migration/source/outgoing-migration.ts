@@ -12,7 +12,7 @@ import {
 } from "../../../../protocol/source.ts";
 import { isOffState } from "../../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../../storage/records.ts";
-import type { BandwidthRule, HopReport, MigrationSummary, Progress } from "../../../api/api.ts";
+import type { BandwidthRule, HopReport, MigrationSummary, Progress } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";

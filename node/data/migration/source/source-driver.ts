@@ -18,7 +18,7 @@ import type {
 import { hasEnded, isBeforeHandover, step } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../../protocol/units.ts";
 import { allocatedNonZeroBlocks } from "../../../../storage/digests.ts";
-import type { BandwidthRule } from "../../../api/api.ts";
+import type { BandwidthRule } from "../../../contract/api.ts";
 import { splitRuns } from "../block-runs.ts";
 import { MachineDriver } from "../machine-driver.ts";
 import { Packer } from "../packing/packer.ts";

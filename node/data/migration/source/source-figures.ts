@@ -4,7 +4,7 @@ import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { PostCopyCounts, RungChoice, VbdIndex } from "../../../../protocol/messages.ts";
 import type { SourceEvent, SourceState } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
-import type { HopReport, Progress } from "../../../api/api.ts";
+import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { Connection } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
 import { DiskPasses } from "./disk-passes.ts";

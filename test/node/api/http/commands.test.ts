@@ -1,5 +1,5 @@
 import { describe, expect, test } from "vitest";
-import type { ApiCall } from "../../../../node/api/api.ts";
+import type { ApiCall } from "../../../../node/contract/api.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { domainDetail, domainRow, hopReport, hostRows, progress } from "../samples.ts";
 import { type Ask, startTestHttp, type TestHttp } from "./test-http.ts";

@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { type IncomingMessage, request } from "node:http";
 import { expect, test } from "vitest";
-import type { ApiCall } from "../../../../node/api/api.ts";
+import type { ApiCall } from "../../../../node/contract/api.ts";
 import { domainDetail, domainRow, progress, status } from "../samples.ts";
 import { startTestHttp, type TestHttp } from "./test-http.ts";
 

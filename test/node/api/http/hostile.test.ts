@@ -5,7 +5,7 @@
 
 import * as fc from "fast-check";
 import { expect, test } from "vitest";
-import type { ApiHandlers, ApiMethod } from "../../../../node/api/api.ts";
+import type { ApiHandlers, ApiMethod } from "../../../../node/contract/api.ts";
 import {
   custodyReport,
   domainDetail,
@@ -62,6 +62,7 @@ function handlers(changes: ApiMethod[]): Partial<ApiHandlers> {
     },
     ...{
       history: () => historyRows,
+      points: () => [],
       events: () => [],
       migrations: () => [],
       rates: () => [],

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { accessHandlers } from "../../../../node/api/access-methods.ts";
+import { accessHandlers } from "../../../../node/api/cluster/access-methods.ts";
 import { TokenFile } from "../../../../node/api/http/token-file.ts";
 import { Visitors } from "../../../../node/api/http/visitors.ts";
 import type { ApiParts } from "../../../../node/api/parts.ts";

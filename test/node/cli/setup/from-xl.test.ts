@@ -2,8 +2,8 @@ import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync }
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import type { CreateParams } from "../../../../node/api/api.ts";
 import { readXlDomain } from "../../../../node/cli/setup/from-xl.ts";
+import type { CreateParams } from "../../../../node/contract/api.ts";
 import { startTestDaemon } from "../../api/test-daemon.ts";
 import { runSojourn } from "../run-sojourn.ts";
 

@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { gunzipSync } from "node:zlib";
 import { afterAll, expect, test } from "vitest";
-import type { AskedChange, AuditEntry } from "../../../../node/api/api.ts";
+import type { AskedChange, AuditEntry } from "../../../../node/contract/api.ts";
 import { AuditFiles } from "../../../../node/control/audit/audit-files.ts";
 import { AuditLog } from "../../../../node/control/audit/audit-log.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import type { AuditEntry } from "../../../../node/api/api.ts";
+import type { AuditEntry } from "../../../../node/contract/api.ts";
 import { DomainMoves } from "../../../../node/control/audit/domain-moves.ts";
 import type { DomainRecord } from "../../../../storage/records.ts";
 import { domainRecord, historyRecord, replicaRecord } from "../../../contract/metadata-records.ts";

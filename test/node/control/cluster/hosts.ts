@@ -6,7 +6,7 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { AuditEntry } from "../../../../node/api/api.ts";
+import type { AuditEntry } from "../../../../node/contract/api.ts";
 import { Cluster } from "../../../../node/control/cluster/cluster.ts";
 import { ClusterGossip } from "../../../../node/control/cluster/gossip.ts";
 import { requestMembership, serveJoins } from "../../../../node/control/cluster/join.ts";

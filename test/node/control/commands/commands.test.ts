@@ -1,6 +1,6 @@
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import type { ApiCall } from "../../../../node/api/api.ts";
-import { apiParams } from "../../../../node/api/params.ts";
+import type { ApiCall } from "../../../../node/contract/api.ts";
+import { API_METHODS } from "../../../../node/contract/questions.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";
 import { decodeJson, encodeJson } from "../../../../node/control/peers/question.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
@@ -213,7 +213,7 @@ describe("when another host sends commands", () => {
 
   const travelling = ["start", "stop", "migrate", "cancel", "bandwidth", "drained"];
 
-  test.each(Object.keys(apiParams).filter((method) => !travelling.includes(method)))(
+  test.each(API_METHODS.filter((method) => !travelling.includes(method)))(
     "another host cannot ask for %s, whatever it is allowed to do",
     async (method) => {
       const { alpha, beta } = await stage();

@@ -6,14 +6,20 @@
 import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { ApiHandlers, AuditEntry, Caller, FarMethod, HostCommand } from "../../../../node/api/api.ts";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
-import { MigrationBook } from "../../../../node/api/migration-book.ts";
+import { travellingHandlers } from "../../../../node/api/domains/travelling-methods.ts";
+import { MigrationBook } from "../../../../node/api/migrations/migration-book.ts";
 import { domainElsewhere } from "../../../../node/api/names.ts";
 import type { ApiParts } from "../../../../node/api/parts.ts";
-import { travellingHandlers } from "../../../../node/api/travelling-methods.ts";
 import { type DrainNote, writeDrainNotes } from "../../../../node/config/drained-file.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
+import type {
+  ApiHandlers,
+  AuditEntry,
+  Caller,
+  FarMethod,
+  HostCommand,
+} from "../../../../node/contract/api.ts";
 import { AllowedHosts } from "../../../../node/control/commands/allowed-hosts.ts";
 import { CommandSender } from "../../../../node/control/commands/command-sender.ts";
 import { CommandTaker } from "../../../../node/control/commands/command-taker.ts";

@@ -1,14 +1,9 @@
 /** Tests the questions with which one host reads what only another one knows, over a network in memory. */
 
 import { expect, test } from "vitest";
-import type { ApiHandlers } from "../../../../node/api/api.ts";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
-import {
-  answerReading,
-  FarReader,
-  type ReadableMethod,
-  TellsNothing,
-} from "../../../../node/control/peers/far-reading.ts";
+import type { ApiHandlers, ReadableMethod } from "../../../../node/contract/api.ts";
+import { answerReading, FarReader, TellsNothing } from "../../../../node/control/peers/far-reading.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { MemoryHub } from "../../../../node/network/memory-network.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";

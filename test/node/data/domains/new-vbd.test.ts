@@ -12,8 +12,8 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import type { VbdRequest } from "../../../../node/api/api.ts";
 import { type HostPaths, hostPaths, makeDomainFolder } from "../../../../node/config/host-paths.ts";
+import type { VbdRequest } from "../../../../node/contract/api.ts";
 import { newVbds } from "../../../../node/data/domains/new-vbd.ts";
 import type { VbdRecord } from "../../../../storage/records.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "vitest";
-import type { Forecast } from "../../../../node/api/api.ts";
+import type { Forecast } from "../../../../node/contract/api.ts";
 import { accuracyFor, type Errand, forecastOf } from "../../../../node/data/forecast/forecast.ts";
 import type { EndedMove, Known } from "../../../../node/data/forecast/known-figures.ts";
 import { MIB, move } from "./moves.ts";

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { apiParams } from "../../../../node/api/params.ts";
+import { QUESTIONS } from "../../../../node/contract/questions.ts";
 import { parseQemuConfig } from "../../../../node/data/hypervisor/qemu/config.ts";
 import { parseXenConfig } from "../../../../node/data/hypervisor/xen/config.ts";
 
@@ -14,7 +14,7 @@ test.each(["00:16:3E:0A:00:01", "00-16-3e-0a-00-01", " 00:16:3e:0a:00:01 "])(
     // `create` stores the plain form, because a host with an earlier version knows no other.
     const common = { name: "a", hypervisor: "xen", memoryBytes: 1, vbds: [] };
     const stored = (config: string): unknown =>
-      JSON.parse(apiParams.create.parse({ ...common, config }).config);
+      JSON.parse(QUESTIONS.create.params.parse({ ...common, config }).config);
     expect(stored(xen)).toEqual({ vifs: [{ mac: plain, bridge: "br0" }] });
     expect(stored(qemu)).toEqual({
       ...{ nics: [{ mac: plain, backend: { type: "user" } }], append: `"mac": "${mac}"` },

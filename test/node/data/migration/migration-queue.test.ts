@@ -1,5 +1,5 @@
 import { afterEach, beforeEach, describe, expect, test, vi } from "vitest";
-import type { HopReport } from "../../../../node/api/api.ts";
+import type { HopReport } from "../../../../node/contract/api.ts";
 import type { MigrationPlace } from "../../../../node/data/migration/migration-place.ts";
 import { type BegunMigration, MigrationQueue } from "../../../../node/data/migration/migration-queue.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";

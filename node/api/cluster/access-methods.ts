@@ -1,0 +1,43 @@
+/**
+ * The control API's methods that manage access to the HTTP interface. They can be called on the unix socket only,
+ * never by HTTP.
+ */
+
+import type { ApiHandlers } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { ApiParts } from "../parts.ts";
+
+type Methods = "page-link" | "token-create" | "token-list" | "token-remove" | "session-list" | "session-end";
+
+export function accessHandlers({ visitors, httpUrl, httpTaken }: ApiParts): Pick<ApiHandlers, Methods> {
+  return {
+    "page-link": ({ role = "operate" }, { caller }) => {
+      const url = httpUrl();
+      if (url === undefined) {
+        const address = httpTaken();
+        throw address === undefined
+          ? new NodeError("HTTP_OFF", {})
+          : new NodeError("HTTP_PORT_TAKEN", { address });
+      }
+      const { code, expiresAtMs } = visitors.code({ caller, role });
+      // The sign-in code stands behind the #, because a browser sends that part of a link to no server. So the code
+      // appears in no log and in no proxy.
+      return { url: `${url}#code=${code}`, role, expiresAt: new Date(expiresAtMs).toISOString() };
+    },
+    "token-create": async ({ name, role = "view" }) => {
+      return { name, role, token: await visitors.createToken(name, role) };
+    },
+    "token-list": () => visitors.tokens(),
+    "token-remove": async ({ name }) => {
+      await visitors.removeToken(name);
+      return { name };
+    },
+    "session-list": () => visitors.sessions(),
+    "session-end": ({ session }) => {
+      const ended = visitors.endSessions(session);
+      if (ended > 0 || session === "all") return { ended };
+      const reason = `no browser is signed in with the session ${session}: \`sojourn token sessions\` lists them`;
+      throw new NodeError("USAGE", { reason });
+    },
+  };
+}

@@ -1,0 +1,72 @@
+/**
+ * The control API's methods with which a user decides which other hosts may command this one. `allow`, `allowed` and
+ * `disallow` can be called on the unix socket only, neither by HTTP nor by another host.
+ */
+
+import type { AllowedHost, ApiHandlers, TakenCommands } from "../../contract/api.ts";
+import { callerName } from "../../contract/caller-name.ts";
+import { namedHost } from "../../contract/named-host.ts";
+import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
+import { TakesNoCommands } from "../../control/commands/command-sender.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { nodeErrorOf } from "../../errors/told-errors.ts";
+import { hostCalled, hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+
+type Methods = "allow" | "allowed" | "disallow" | "taken-commands";
+
+export function allowHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+  const { allowed, peers, self, hostName } = parts;
+  const rows = (): AllowedHost[] =>
+    allowed.all().map(({ commands, ...row }) => ({
+      ...{ ...row, hostName: peers.nameOf(row.host) },
+      commands: HOST_COMMANDS.filter((command) => commands.includes(command)),
+    }));
+  return {
+    allow: async ({ host: query, only = HOST_COMMANDS }, { caller }) => {
+      const { host } = hostCalled(parts, query);
+      if (host === self)
+        throw new NodeError("USAGE", { reason: `${hostName} is this host, which needs no permission` });
+      const since = new Date().toISOString();
+      await allowed.allow({ host, commands: [...new Set(only)], since, by: callerName(caller) });
+      return rows().find((row) => row.host === host)!;
+    },
+    allowed: rows,
+    disallow: async ({ host: query }) => {
+      const known = rows();
+      // A host that has left the cluster may still be listed here, so look in this list first.
+      const named = known.filter(({ host, hostName: name }) => host === query || name === query);
+      if (named.length === 0) {
+        const reason = `${hostCalled(parts, query).hostName} may command nothing here`;
+        throw new NodeError("USAGE", { reason });
+      }
+      const row = namedHost(named, query);
+      await allowed.withdraw((host) => host === row.host);
+      return { host: row.host, hostName: row.hostName };
+    },
+    "taken-commands": ({ host }) => takenCommands(parts, host),
+  };
+}
+
+async function takenCommands(parts: ApiParts, query: string): Promise<TakenCommands> {
+  const { self, hostName, commands: sender } = parts;
+  const { host } = hostCalled(parts, query);
+  if (host === self) return { host: self, hostName, commands: HOST_COMMANDS };
+  const there = { host, hostName: hostNameOf(parts, host) };
+  try {
+    const commands = await sender.taken(host);
+    if (commands.length === HOST_COMMANDS.length) return { ...there, commands };
+    const lacking = HOST_COMMANDS.filter((command) => !commands.includes(command));
+    const { message, remedy = "" } = new NodeError("COMMANDS_NOT_TAKEN", {
+      ...{ host: there.hostName, from: hostName, command: lacking.join(" or ") },
+    });
+    return { ...there, commands, reason: message.replace("; nothing was done", ""), remedy };
+  } catch (error) {
+    if (error instanceof TakesNoCommands) {
+      const reason = `the version of ${there.hostName} takes no commands from other hosts`;
+      return { ...there, commands: [], reason, remedy: `install this version on ${there.hostName}` };
+    }
+    const { message, remedy } = nodeErrorOf(error);
+    return { ...there, commands: [], reason: message, ...(remedy !== undefined && { remedy }) };
+  }
+}

@@ -1,0 +1,123 @@
+/** The control API's methods for the cluster itself, such as inviting and revoking hosts. */
+
+import type { Api, ApiHandlers, InvitationRow } from "../../contract/api.ts";
+import { callerName } from "../../contract/caller-name.ts";
+import type { Cluster } from "../../control/cluster/cluster.ts";
+import { type Invitation, invitationId } from "../../control/cluster/invitations.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { hostCalled, hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { admittedRow, octets } from "./operator-methods.ts";
+
+/**
+ * How long an invitation is valid if the user does not say. An hour is enough to walk to the other machine,
+ * and a lost token soon expires.
+ */
+const EXPIRES_MS = 60 * 60_000;
+/**
+ * How long an old cluster secret stays valid if the user does not say. A host that was switched off overnight knows
+ * only the old secret. If it comes back within a day, it can still connect, and then gets the new secret.
+ */
+const OVERLAP_MS = 24 * 60 * 60_000;
+
+type Methods = "invite" | "invitations" | "withdraw" | "join" | "admitted" | "revoke" | "rotate-secret";
+
+export function clusterHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+  const { cluster, hostCluster, self, hostName } = parts;
+  const id = (): string => {
+    const known = cluster.id;
+    if (known === undefined) throw new NodeError("CLUSTER_NONE", {});
+    return known;
+  };
+  return {
+    invite: async ({ expiresMs = EXPIRES_MS, uses = 1 }, { caller }) => {
+      const invitation = await hostCluster.invite({ expiresMs, uses, madeBy: callerName(caller) });
+      const { expiresAtMs, ...rest } = invitation;
+      return { ...rest, cluster: id(), host: self, expiresAt: new Date(expiresAtMs).toISOString(), uses };
+    },
+    invitations: () => {
+      id();
+      return cluster.invitations().map(invitationRow);
+    },
+    withdraw: async ({ invitation }) => ({ withdrawn: await cluster.withdraw(invitation) }),
+    join: async ({ token }) => {
+      await hostCluster.join(token);
+      return { cluster: id(), host: self, hostName, members: cluster.members().length };
+    },
+    admitted: ({ host }) => {
+      id();
+      const under = cluster.list()!.admittedUnder(hostCalled(parts, host).host);
+      return under.map((member) => admittedRow(parts, member));
+    },
+    revoke: (params) => {
+      id();
+      return revoke(parts, params);
+    },
+    "rotate-secret": async ({ overlapMs = OVERLAP_MS }) => {
+      const { epoch, othersEndAtMs } = await cluster.rotateSecret(overlapMs);
+      return { epoch, othersEndAt: new Date(othersEndAtMs).toISOString() };
+    },
+  };
+}
+
+async function revoke(
+  parts: ApiParts,
+  {
+    host: query,
+    reason = "no reason given",
+    withAdmitted = false,
+    force = false,
+    signed = [],
+  }: Api["revoke"]["params"],
+): Promise<Api["revoke"]["result"]> {
+  const { cluster, peers, self } = parts;
+  const gone = revokedAs(cluster, query);
+  if (gone !== undefined && !cluster.members().some(({ name }) => name === query)) {
+    const reason = `${gone.name} was revoked already, by ${peers.nameOf(gone.by)}: ${gone.reason}`;
+    throw new NodeError("USAGE", { reason });
+  }
+  const { host } = hostCalled(parts, query);
+  if (host === self)
+    throw new NodeError("USAGE", { reason: "a host does not revoke itself: run this on another member" });
+  const name = peers.nameOf(host);
+  const domains = domainsOf(parts, host);
+  if (domains.length > 0 && !force) {
+    const described = domains.map(({ name: domain, copies }) => {
+      return `${domain} (${copies.length === 0 ? "no copy elsewhere" : `copies: ${copies.join(", ")}`})`;
+    });
+    throw new NodeError("HOST_HAS_DOMAINS", { host: name, domains: described });
+  }
+  const before = cluster.members().filter((member) => member.host !== host);
+  await cluster.revoke(host, { reason, withAdmitted, signed: signed.map(octets) });
+  const after = new Set(cluster.members().map((member) => member.host));
+  const excluded = before.filter((member) => !after.has(member.host)).map((member) => member.name);
+  return { host, hostName: name, members: after.size, domains, excluded };
+}
+
+function invitationRow(invitation: Invitation): InvitationRow {
+  const { madeAtMs, madeBy, expiresAtMs, usesLeft } = invitation;
+  return {
+    id: invitationId(invitation),
+    ...(madeAtMs === undefined ? {} : { madeAt: new Date(madeAtMs).toISOString() }),
+    ...(madeBy === undefined ? {} : { madeBy }),
+    expiresAt: new Date(expiresAtMs).toISOString(),
+    usesLeft,
+  };
+}
+
+function revokedAs(cluster: Cluster, query: string) {
+  const revoked = [...(cluster.list()?.revoked().values() ?? [])];
+  return revoked.find(({ host, name }) => host === query || name === query);
+}
+
+/** Returns the domains that a host says it has, each with the names of the other hosts that have a copy. */
+function domainsOf(parts: ApiParts, host: string): { name: string; copies: string[] }[] {
+  const claims = parts.placements.views().flatMap(({ claim }) => (claim.host === host ? [claim] : []));
+  return claims.map(({ name, replicas }) => ({
+    name,
+    copies: replicas
+      .filter((replica) => replica.host !== host)
+      .toSorted((a, b) => b.generation - a.generation)
+      .map((replica) => hostNameOf(parts, replica.host)),
+  }));
+}

@@ -1,0 +1,116 @@
+/** The control API's methods that list the members and their states, and report changes. */
+
+import type { ApiCall, ApiHandlers, WatchEvent } from "../../contract/api.ts";
+import { placedState } from "../domains/placed-rows.ts";
+import { FarMigrations } from "../migrations/far-migrations.ts";
+import type { BookedMigration } from "../migrations/migration-book.ts";
+import type { ApiParts } from "../parts.ts";
+import { hostMaps } from "./host-map.ts";
+import { listedMembers, memberRows, quarrelEvents } from "./member-rows.ts";
+
+type Methods = "hosts" | "members" | "host-map" | "watch" | "leave";
+
+export function memberHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+  const { self, hostName, membership } = parts;
+  const far = new FarMigrations(parts);
+  return {
+    hosts: () => memberRows(parts),
+    members: async () => listedMembers(parts, await memberRows(parts)),
+    "host-map": hostMaps(parts),
+    watch: async (_, call) => {
+      const stop = far.watch();
+      return watch(parts, call).finally(stop);
+    },
+    leave: async () => {
+      const domains = await parts.domainCount();
+      await membership.leave();
+      parts.stop();
+      return { host: self, hostName, domains };
+    },
+  };
+}
+
+type DomainEvent = Extract<WatchEvent, { kind: "domain" }>;
+
+async function watch(parts: ApiParts, { emit, signal }: ApiCall<"watch">): Promise<{ ended: true }> {
+  for (const event of quarrelEvents(parts)) emit(event);
+  const { membership, placements, peers, migrations } = parts;
+  const at = (): string => new Date().toISOString();
+  /**
+   * The last event that was sent about each domain and migration. A domain's record also changes in fields that
+   * events do not contain, so a new event is sent only if it differs from the last one.
+   */
+  const told = new Map<string, string>();
+  const tellDomain = (domain: string): void => {
+    const event = domainEvent(parts, domain);
+    const text = JSON.stringify(event);
+    if (told.get(domain) === text) return;
+    told.set(domain, text);
+    emit({ ...event, at: at() });
+  };
+  const tellMigration = (migration: BookedMigration): void => {
+    const event = migrationEvent(parts, migration);
+    const text = JSON.stringify(event);
+    if (told.get(migration.id) === text) return;
+    told.set(migration.id, text);
+    const { leftSeconds } = migration.progress ?? {};
+    const isRunning = migration.endedAt === undefined && leftSeconds !== undefined;
+    emit({ ...event, ...(isRunning && { leftSeconds }), at: at() });
+  };
+  const forget = [
+    membership.onChange(({ host, from, to }) => {
+      if (from === to) return;
+      const hostName = peers.nameOf(host);
+      emit({
+        kind: "member",
+        at: at(),
+        host,
+        hostName,
+        ...(from === undefined ? {} : { from }),
+        ...(to === undefined ? {} : { to }),
+      });
+    }),
+    placements.onChange(tellDomain),
+    migrations.onChange(tellMigration),
+  ];
+  try {
+    await new Promise<void>((resolve) => {
+      if (signal.aborted) resolve();
+      signal.addEventListener("abort", () => resolve(), { once: true });
+    });
+  } finally {
+    for (const each of forget) each();
+  }
+  return { ended: true };
+}
+
+/**
+ * Makes the event for a migration that has entered a new phase. Progress within a phase causes no event; `migrate`
+ * and `list` show it.
+ */
+function migrationEvent(
+  { placements }: ApiParts,
+  { domain, fromName, toName, state, progress }: BookedMigration,
+): Omit<Extract<WatchEvent, { kind: "migration" }>, "at"> {
+  const name = placements.view(domain)?.claim.name ?? domain;
+  const phase = state === "running" ? progress?.phase : undefined;
+  return { kind: "migration", domain, name, fromName, toName, state, ...(phase !== undefined && { phase }) };
+}
+
+function domainEvent(parts: ApiParts, domain: string): Omit<DomainEvent, "at"> {
+  const view = parts.placements.view(domain);
+  if (view === undefined) return { kind: "domain", domain };
+  const { claim, others } = view;
+  const { name, host, hostName, generation } = claim;
+  const conflict = others.map((other) => other.hostName);
+  return {
+    kind: "domain",
+    domain,
+    name,
+    host,
+    hostName,
+    generation,
+    state: placedState(parts, claim),
+    ...(conflict.length === 0 ? {} : { conflict }),
+  };
+}

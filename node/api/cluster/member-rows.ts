@@ -1,0 +1,138 @@
+/**
+ * Lists the hosts of the cluster in the form that the control API returns: their states, their conflicts over
+ * domains, and revoked hosts.
+ */
+
+import type { MemberRow, Revocation, WatchEvent } from "../../contract/api.ts";
+import type { MemberView } from "../../control/membership/host-membership.ts";
+import type { PeerView } from "../../control/peers/peers.ts";
+import { placedState } from "../domains/placed-rows.ts";
+import { hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+
+/** Returns a row for each host that the member list or gossip names, with this host first. */
+export async function memberRows(parts: ApiParts): Promise<MemberRow[]> {
+  const { self, hostName, peers, membership } = parts;
+  const own: MemberRow = {
+    host: self,
+    hostName,
+    self: true,
+    state: "alive",
+    addresses: parts.addresses(),
+    domains: await parts.domainCount(),
+    freeBytes: await parts.freeBytes(),
+    incarnation: membership.incarnation,
+    ...twiceFacts(membership, self),
+    seenBy: hostName,
+    ageSeconds: 0,
+  };
+  const views = new Map(membership.views().map((view) => [view.host, view]));
+  return [own, ...peers.views().map((peer) => rowOf(parts, peer, views.get(peer.host)))];
+}
+
+function rowOf(parts: ApiParts, peer: PeerView, view: MemberView | undefined): MemberRow {
+  const { hostName, membership } = parts;
+  const { host, hostName: name, addresses } = peer;
+  const common = { host, hostName: name, self: false, seenBy: hostName, addresses };
+  if (view === undefined) {
+    // This daemon has not heard of the host since it started.
+    const stateSeconds = Math.max(0, (Date.now() - parts.startedAtMs) / 1000);
+    return { ...common, state: "unknown", stateSeconds, ageSeconds: 0 };
+  }
+  const now = performance.now();
+  const accusers = view.accusers.map((host) => hostNameOf(parts, host));
+  return {
+    ...common,
+    state: view.status,
+    domains: view.domainCount,
+    freeBytes: view.freeBytes,
+    ...(view.rttMs === undefined ? {} : { roundTripMs: view.rttMs }),
+    incarnation: view.incarnation,
+    ...twiceFacts(membership, peer.host),
+    stateSeconds: (now - view.sinceMs) / 1000,
+    ...(accusers.length === 0 ? {} : { accusers }),
+    // How long ago this host last received a message from the other one. Other hosts may have heard from it since.
+    ageSeconds: (now - (view.heardAtMs ?? view.sinceMs)) / 1000,
+  };
+}
+
+function twiceFacts(
+  membership: ApiParts["membership"],
+  host: string,
+): Pick<MemberRow, "isTwice" | "twinAddresses"> {
+  return membership.isTwice(host) ? { isTwice: true, twinAddresses: membership.twinAddresses(host) } : {};
+}
+
+/**
+ * Returns the rows of members and of revoked hosts. Revoked hosts are included, because a user could take a missing
+ * host for a failure.
+ */
+export function listedMembers(parts: ApiParts, members: readonly MemberRow[]): MemberRow[] {
+  const rows = withConflicts(parts, members).map((row): MemberRow => {
+    const revoked = revocationOf(parts, row.host);
+    return revoked === undefined ? row : { ...row, state: "revoked", revoked };
+  });
+  const listed = new Set(rows.map(({ host }) => host));
+  return [...rows, ...revokedRows(parts).filter(({ host }) => !listed.has(host))];
+}
+
+/** Adds to each host's row the names of the domains that both this host and another one say they own. */
+function withConflicts({ placements }: ApiParts, rows: readonly MemberRow[]): MemberRow[] {
+  const quarrels = placements.views().filter(({ others }) => others.length > 0);
+  return rows.map((row) => {
+    const conflicts = quarrels
+      .filter(({ claim, others }) => [claim, ...others].some(({ host }) => host === row.host))
+      .map(({ claim }) => claim.name);
+    return conflicts.length === 0 ? row : { ...row, conflicts };
+  });
+}
+
+/**
+ * Returns an event for each present conflict over a domain. A client gets these when it begins to watch: a conflict
+ * may never change again, so no later event would report it.
+ */
+export function quarrelEvents({
+  placements,
+  membership,
+}: Pick<ApiParts, "placements" | "membership">): WatchEvent[] {
+  const quarrels = placements.views().filter(({ others }) => others.length > 0);
+  return quarrels.map(({ claim, others }) => {
+    const { domain, name, host, hostName, generation } = claim;
+    return {
+      kind: "domain",
+      at: new Date().toISOString(),
+      domain,
+      name,
+      host,
+      hostName,
+      generation,
+      state: placedState({ membership }, claim),
+      conflict: others.map((other) => other.hostName),
+    };
+  });
+}
+
+/** Returns who revoked the host, and why; undefined if it was not revoked. */
+export function revocationOf(
+  parts: Pick<ApiParts, "self" | "hostName" | "peers" | "cluster">,
+  host: string,
+): Revocation | undefined {
+  const revoked = parts.cluster.list()?.revoked().get(host);
+  if (revoked === undefined) return undefined;
+  const { by, reason } = revoked;
+  return { byName: hostNameOf(parts, by), reason };
+}
+
+function revokedRows(parts: ApiParts): MemberRow[] {
+  const revoked = parts.cluster.list()?.revoked().values() ?? [];
+  return [...revoked].map(({ host, name }) => ({
+    host,
+    hostName: name,
+    self: false,
+    state: "revoked",
+    addresses: [],
+    seenBy: parts.hostName,
+    ageSeconds: 0,
+    revoked: revocationOf(parts, host)!,
+  }));
+}

@@ -1,0 +1,92 @@
+/** The advice that `show` gives about a domain: what is safe to do now, and what is not. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { NOBODY } from "../../../protocol/recovery.ts";
+import type { HistoryRecord } from "../../../storage/records.ts";
+import type { DomainRow } from "../../contract/api.ts";
+import type { DomainLook } from "../../ipc/data-side.ts";
+import { olderText } from "./older-rows.ts";
+
+/**
+ * Returns a warning about the domain that the user must not overlook, such as a conflict over who owns it; undefined
+ * if there is none.
+ */
+export function alarmOf(row: DomainRow, newest: HistoryRecord | undefined): string | undefined {
+  const { conflict, name } = row;
+  const older = olderText(row);
+  if (older !== undefined)
+    return `OLDER STATE: ${older}; ${toType`sojourn recover ${name}`} says how to choose one`;
+  if (conflict !== undefined) {
+    const claims = conflict
+      .map(({ hostName, generation }) => `${hostName} generation ${generation}`)
+      .join(", ");
+    return `CONFLICT: ${claims}; neither copy is changed; ${toType`sojourn recover ${name}`} says how to settle it`;
+  }
+  if (newest?.outcome !== "fenced") return undefined;
+  const { files } = JSON.parse(newest.figures) as { files: readonly string[] };
+  return `FENCED: another host adopted the domain while it was here; what this host wrote since is kept as ${files.join(", ")}`;
+}
+
+/** Tells the user where the domain's only valid copy is, and which step is safe next. */
+export function adviceOf(
+  row: DomainRow,
+  {
+    isMine,
+    hypervisor,
+    seen,
+    ownerName,
+    wasOff,
+  }: {
+    isMine: boolean;
+    hypervisor: string;
+    seen: DomainLook | undefined;
+    ownerName: string;
+    /** The domain was off when it left this host. */
+    wasOff: boolean;
+  },
+): string {
+  if (row.restarting) {
+    return "this host's data process is restarting, so this state comes from the journal; run this again in a moment";
+  }
+  if (row.waitsForDisk) {
+    return "this host waits for a disk that is frozen or hangs, so this state comes from the journal; the domain goes on when the disk does";
+  }
+  if (row.state === "undecided" && !isMine) {
+    return `it was handed over to ${ownerName}, which has not confirmed yet; it is ${wasOff ? "off" : "frozen"} here and must not be started by hand`;
+  }
+  if (seen?.incoming === "prepared") {
+    return "a complete copy waits here, suspended, until the source hands the domain over or takes it back; keep both hosts up";
+  }
+  if (row.fullDisks !== undefined) {
+    const full = [...new Set(row.fullDisks.map(({ fullPath }) => fullPath))].join(" and ");
+    const away =
+      seen?.incoming === undefined ? `, or ${toType`sojourn migrate ${row.name} HOST`} moves it away` : "";
+    return `it runs here, and its writes wait because ${full} is full: make space there, and it continues by itself${away}`;
+  }
+  if (seen?.incoming !== undefined && isMine) {
+    return "it runs here and still fetches blocks from its source; keep both hosts up until the migration is complete";
+  }
+  if (row.state === "gone") {
+    return `${ownerName} removed the domain for good; this host has a replica: ${toType`sojourn create NAME --hypervisor ${hypervisor} --memory SIZE --image FILE`} makes a new domain of its vbd, ${toType`sojourn destroy ${row.name} --purge`} removes it`;
+  }
+  if (row.host === NOBODY) {
+    return `this host's journal was repaired, or it has a new key, and no host claims the domain; ${toType`sojourn recover ${row.name}`} says how to run it again`;
+  }
+  if (!isMine)
+    return `the domain is on ${ownerName}; this host keeps a replica, so that it can come back quickly`;
+  const how = row.state === "running" ? "runs" : `is ${row.state}`;
+  if (row.migration?.phase === "waiting")
+    return `it ${how} here, and waits for its turn to move to ${row.migration.toName}; cancelling is safe`;
+  if (row.migration !== undefined)
+    return `it ${how} here, on its way to ${row.migration.toName}; cancelling is safe`;
+  if (row.state === "running") return "it runs here, and the only up-to-date copy of its vbds is here";
+  return `it is ${row.state} here, and the only up-to-date copy of its vbds is here; ${toType`sojourn start ${row.name}`} runs it`;
+}
+
+export function revocationAdvice({ self }: { self: string }, row: DomainRow): string | undefined {
+  if (row.revoked === undefined) return undefined;
+  const { byName, reason } = row.revoked;
+  const why = `was revoked by ${byName} (${reason})`;
+  if (row.host === self) return `this host ${why}: the domain is here, out of the others' reach`;
+  return `its host ${row.hostName} ${why}, and may run it still; ${toType`sojourn recover ${row.name}`} says what can be done`;
+}

@@ -1,0 +1,98 @@
+/** Collects everything that this host knows of one domain, for `show`. */
+
+import { existsSync } from "node:fs";
+import { occupiedBytes } from "../../../storage/path-size.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
+import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
+import { rowCalled } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { adviceOf, alarmOf, revocationAdvice } from "./advice.ts";
+import { looksOf } from "./domain-looks.ts";
+import { domainRow, placedRow, withRevocation } from "./domain-rows.ts";
+import { leftOver } from "./left-over.ts";
+import { spaceWarnings } from "./space-warnings.ts";
+
+export async function showDomain(parts: ApiParts, query: string): Promise<DomainDetail> {
+  const detail = withRevocation(parts, await detailOf(parts, query));
+  return {
+    ...detail,
+    ...(parts.putAway.has(detail.id) && { isCopyPutAway: true }),
+    advice: revocationAdvice(parts, detail) ?? detail.advice,
+  };
+}
+
+async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
+  const { metadata, placements, self, peers } = parts;
+  const record = await metadata.domains.find(query);
+  if (record === undefined) {
+    const views = placements.views().filter(({ claim }) => claim.domain === query || claim.name === query);
+    const rows = await Promise.all(views.map((view) => placedRow(parts, view)));
+    const placement = rowCalled(rows, query, self);
+    const advice = `it is on ${placement.hostName}, as ${placement.seenBy} says; ask there for more`;
+    const stateDetail = await parts
+      .data()
+      .problemOf(placement.id)
+      .catch(() => undefined);
+    return {
+      ...placement,
+      hypervisor: "unknown",
+      advice,
+      ...(stateDetail === undefined ? {} : { stateDetail }),
+    };
+  }
+  const [looked] = await looksOf(parts, [record], { guest: record.owner === self });
+  const seen = looked!.look;
+  const row = domainRow(parts, looked!);
+  const vbds = filesOf(record, await metadata.vbds.list(record.id));
+  const history = await metadata.history.list(record.id);
+  const kept = vbds.some((vbd) => vbd.kept !== undefined) ? await keptCopies(parts, record) : [];
+  const lastHop = history.find(({ outcome }) => outcome === "completed");
+  const lastMove = record.owner === self ? await lastMoveOf(parts, record) : undefined;
+  return {
+    ...row,
+    hypervisor: record.hypervisor,
+    config: record.config,
+    createdAt: new Date(record.createdAt).toISOString(),
+    ...(seen?.detail === undefined ? {} : { stateDetail: seen.detail }),
+    vbdFiles: vbds.map(({ name, path }) => ({
+      name,
+      path,
+      attachment: seen?.attachment ?? "closed",
+      ...(existsSync(path) && { bytesAllocated: occupiedBytes(path) }),
+      ...(seen?.uris?.[name] && { uri: seen.uris[name] }),
+    })),
+    ...(seen?.guest === undefined ? {} : { guest: seen.guest }),
+    ...(await spaceWarnings(parts.dataDir, vbds)),
+    ...(kept.length > 0 && { kept }),
+    ...(lastHop === undefined ? {} : { lastHop: JSON.parse(lastHop.figures) as HopReport }),
+    ...(lastMove === undefined ? {} : { lastMove }),
+    advice:
+      alarmOf(row, history[0]) ??
+      adviceOf(row, {
+        ...{ isMine: record.owner === self, hypervisor: record.hypervisor, seen },
+        ...{ ownerName: peers.nameOf(record.owner), wasOff: record.leftAs !== undefined },
+      }),
+  };
+}
+
+/** Leaves out old copies of vbds that the domain no longer has. */
+export function filesOf({ vbds }: Pick<DomainRecord, "vbds">, files: readonly VbdRecord[]): VbdRecord[] {
+  return files.filter(({ name }) => vbds.some((vbd) => vbd.name === name));
+}
+
+async function keptCopies(parts: ApiParts, { id }: DomainRecord): Promise<LeftOver[]> {
+  const files = await leftOver(parts, id).catch(() => []);
+  return files.filter(({ generation }) => generation > 0);
+}
+
+/**
+ * Returns from which host the domain came, according to its chain of custody (the signed record of its moves);
+ * undefined if the domain was created here.
+ */
+async function lastMoveOf(
+  { recovery }: ApiParts,
+  { id, generation }: DomainRecord,
+): Promise<DomainDetail["lastMove"]> {
+  const source = await recovery.cameFrom(id, generation);
+  return source && { generation, fromName: source.name, at: new Date(source.timeMs).toISOString() };
+}

@@ -1,0 +1,89 @@
+/**
+ * Puts together on which hosts a domain was, and what each move between them has cost. Only the host that the domain
+ * left knows the cost, and only the host where a migration failed knows why. So this asks them all.
+ */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import type { HistoryRow } from "../../contract/api.ts";
+import { hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { domainRows } from "./domain-rows.ts";
+import { historyRows, withFailures } from "./history-rows.ts";
+
+const ANSWER_TIMEOUT_MS = 3_000;
+/** At most this many hosts are asked: those that the domain was on last. */
+const ASKED_MAX = 16;
+
+type Told = ReadonlyMap<string, readonly HistoryRow[]>;
+
+/** Returns the domain's history as all its hosts know it. Leaves out what a host knows that does not answer. */
+export async function wholeHistory(parts: ApiParts, query: string): Promise<readonly HistoryRow[]> {
+  const { metadata, self, membership } = parts;
+  const nameOf = (host: string): string => hostNameOf(parts, host);
+  const custody = await parts.recovery.custody(query);
+  const rows = await historyRows({ metadata, nameOf }, custody);
+  const stays = rows.length > 0 ? rows : await onlyStay(parts, custody.domain);
+  const failures = await metadata.failures.list(custody.domain);
+  const known = withFailures(stays, failures, nameOf);
+  const hosts = new Set(known.toReversed().map(({ host }) => host));
+  const others = [...hosts].filter((host) => host !== self && membership.statusOf(host) === "alive");
+  const answers = await Promise.all(
+    others.slice(0, ASKED_MAX).map(async (host) => [host, await ask(parts, host, custody.domain)] as const),
+  );
+  return withTold(known, new Map(answers));
+}
+
+/**
+ * Returns the part of a domain's history that only this host knows: its moves from here to other hosts, and the
+ * migrations from here that failed.
+ */
+export async function historyHere(parts: ApiParts, domain: string): Promise<readonly HistoryRow[]> {
+  const { metadata, self, hostName } = parts;
+  const nameOf = (host: string): string => hostNameOf(parts, host);
+  const moves = await historyRows({ metadata, nameOf }, { domain, certificates: [] });
+  const failures = await metadata.failures.list(domain);
+  const generations = new Set(failures.map(({ generation }) => generation));
+  const stays = [...generations].map((generation) => ({ generation, host: self, hostName }));
+  return [...moves, ...withFailures(stays, failures, nameOf)];
+}
+
+/**
+ * Returns the row of a domain that never moved. A certificate records a move, so this domain has none that names its
+ * host. The list of domains does.
+ */
+async function onlyStay(parts: ApiParts, domain: string): Promise<HistoryRow[]> {
+  const stay = (await domainRows(parts)).find(({ id }) => id === domain);
+  if (stay === undefined) return [];
+  const { generation, host, hostName } = stay;
+  return [{ generation, host, hostName }];
+}
+
+async function ask({ reader, log }: ApiParts, host: string, domain: string): Promise<readonly HistoryRow[]> {
+  try {
+    return await reader.read(host, { method: "history", params: { domain } }, ANSWER_TIMEOUT_MS);
+  } catch (error) {
+    log.debug("a domain's history was not told", { domain, source: host, reason: messageOf(error) });
+    return [];
+  }
+}
+
+/**
+ * Adds what the other hosts have told. From each host this takes only what that host alone knows: the cost of moves
+ * away from it, and the migrations that failed there.
+ */
+export function withTold(rows: readonly HistoryRow[], told: Told): HistoryRow[] {
+  return rows.map((row, index) => {
+    const from = rows[index - 1];
+    const isNext = from?.generation === row.generation - 1;
+    const tellers = { cost: isNext ? from.host : undefined, failures: row.host };
+    const of = (host: string | undefined): HistoryRow | undefined =>
+      told.get(host ?? "")?.find(({ generation }) => generation === row.generation);
+    const { hop } = of(tellers.cost) ?? {};
+    const { failures } = of(tellers.failures) ?? {};
+    return {
+      ...row,
+      ...(row.hop === undefined && row.recovered === undefined && hop !== undefined && { hop }),
+      ...(row.failures === undefined && failures !== undefined && { failures }),
+    };
+  });
+}

@@ -1,0 +1,89 @@
+/**
+ * Collects what this host knows of its domains, for the lists that people see. A list of a thousand domains takes as
+ * many questions to the database and to the data process as a list of one.
+ */
+
+import type { DomainRecord, ReplicaRecord } from "../../../storage/records.ts";
+import type { DomainRow, ReplicaSummary } from "../../contract/api.ts";
+import { nodeErrorOf } from "../../errors/told-errors.ts";
+import type { DomainLook, LookedAt, WholeLook } from "../../ipc/data-side.ts";
+import { hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { olderRow } from "./older-rows.ts";
+
+/** A domain of which this host has a record, and what this host knows of it. */
+export type SeenDomain = {
+  record: DomainRecord;
+  /** The data process's answer about the domain; undefined if it gave none. */
+  look: DomainLook | undefined;
+  /** The copies that this host knows of, except the one that the domain runs on. `host` is the id of the copy's host. */
+  copies: readonly { host: string; summary: ReplicaSummary }[];
+  /** Set if this host has had a later state of the domain. */
+  older: Pick<DomainRow, "older">;
+  /** How many blocks the guest has written since the domain came to this host; undefined if that is not known. */
+  writtenBlocks: number | undefined;
+};
+
+/** `guest`: whether the hypervisor's figures about the guest are needed, too. */
+export async function looksOf(
+  parts: ApiParts,
+  records: readonly DomainRecord[],
+  { guest = false } = {},
+): Promise<SeenDomain[]> {
+  const { metadata, placements, self } = parts;
+  const [only] = records.length === 1 ? records : [];
+  const replicas = Map.groupBy(await metadata.replicas.list(only?.id), ({ domain }) => domain);
+  const copiesOf = ({ id, owner }: DomainRecord): ReplicaRecord[] =>
+    (replicas.get(id) ?? []).filter(({ generation, host }) => generation > 0 && host !== owner);
+  const asked = records.map((record) => {
+    const generations = copiesOf(record).map(({ generation }) => generation);
+    // Only the domain's own host can tell what the copies lack.
+    return {
+      record,
+      guest,
+      generations: record.owner === self ? [...generations, record.generation - 1] : [],
+    };
+  });
+  const looks = await lookAtAll(parts, asked);
+  const seen = records.map(async (record, index): Promise<SeenDomain> => {
+    const look = looks[index];
+    const copies = copiesOf(record).map((replica, copy) => {
+      return { host: replica.host, summary: summaryOf(parts, replica, look?.lacking[copy]) };
+    });
+    const isSaidHere = record.owner === self || placements.view(record.id)?.claim.host === self;
+    const older = isSaidHere ? await olderRow(parts, record) : {};
+    return { record, look, copies, older, writtenBlocks: look?.lacking[copies.length] };
+  });
+  return Promise.all(seen);
+}
+
+/** If the data process cannot answer, returns the states in the journal, with the reason. */
+async function lookAtAll(
+  { data }: Pick<ApiParts, "data">,
+  asked: readonly LookedAt[],
+): Promise<(WholeLook | undefined)[]> {
+  try {
+    return await data().lookAtAll(asked);
+  } catch (error) {
+    const { code } = nodeErrorOf(error);
+    if (code !== "DATA_PROCESS_DOWN" && code !== "DATA_PROCESS_SILENT") return [];
+    const why =
+      code === "DATA_PROCESS_DOWN" ? { restarting: true as const } : { waitsForDisk: true as const };
+    return asked.map(({ record }) => ({ hypervisorState: record.state, ...why, lacking: [] }));
+  }
+}
+
+function summaryOf(
+  parts: ApiParts,
+  { host, generation, updatedAt }: ReplicaRecord,
+  dirtyBlocks: number | undefined,
+): ReplicaSummary {
+  return {
+    hostName: hostNameOf(parts, host),
+    generation,
+    // The domain's own host has counted the blocks just now.
+    ...(dirtyBlocks === undefined
+      ? { ageSeconds: Math.max(0, (Date.now() - updatedAt) / 1000) }
+      : { ageSeconds: 0, dirtyBlocks }),
+  };
+}

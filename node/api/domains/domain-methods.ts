@@ -1,0 +1,85 @@
+/**
+ * The control API's methods that act on a domain on its present host, such as `create`, `start` and `stop`.
+ */
+
+import type { DomainRecord } from "../../../storage/records.ts";
+import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
+import { domainHere } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { changeDomain } from "./change-domain.ts";
+import { showDomain } from "./domain-detail.ts";
+import { domainRows, withRevocation } from "./domain-rows.ts";
+import { leftOver, removeLeftOver } from "./left-over.ts";
+import { settingsOfNew } from "./machines-elsewhere.ts";
+import { purge, release } from "./purge.ts";
+import { replacedDisks } from "./replaced-disks.ts";
+import { replicaRows } from "./replica-rows.ts";
+import { vbdMap } from "./vbd-map.ts";
+
+type Methods =
+  | "create"
+  | "start"
+  | "stop"
+  | "destroy"
+  | "resize"
+  | "set"
+  | "purge"
+  | "release"
+  | "left-over"
+  | "remove-left-over"
+  | "list"
+  | "show"
+  | "replicas"
+  | "verify"
+  | "map";
+
+export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+  return {
+    create: async (params) => {
+      await parts.checkKernels(params);
+      const config = await settingsOfNew(parts, params);
+      const { record, notes } = await parts.data().create({ ...params, config });
+      return { ...done(record, "running"), ...(notes.length > 0 && { notes }) };
+    },
+    start: async ({ domain, generation }) => {
+      const id = await domainHere(parts, domain, generation);
+      const unheard = await parts.recovery.mayRun(id);
+      const notes = await replacedDisks(parts, id);
+      // Look the domain up again: it may have moved to another host meanwhile.
+      const started = done(await parts.data().start(await domainHere(parts, domain, generation)), "running");
+      return { ...started, ...(unheard.length > 0 && { unheard }), ...(notes.length > 0 && { notes }) };
+    },
+    stop: async ({ domain, drain = false, generation }) =>
+      done(
+        await parts.data().halt(await domainHere(parts, domain, generation), { isDrain: drain }),
+        "shutoff",
+      ),
+    destroy: async ({ domain, generation }) =>
+      done(await parts.data().destroy(await domainHere(parts, domain, generation)), "shutoff"),
+    resize: (params) => resize(parts, params),
+    set: (params) => changeDomain(parts, params),
+    purge: (params) => purge(parts, params),
+    release: async ({ domain }) => release(parts, await domainHere(parts, domain)),
+    "left-over": ({ domain }) => leftOver(parts, domain),
+    "remove-left-over": ({ domain }) => removeLeftOver(parts, domain),
+    list: async () => (await domainRows(parts)).map((row) => withRevocation(parts, row)),
+    show: ({ domain }) => showDomain(parts, domain),
+    replicas: ({ domain }) => replicaRows(parts, domain),
+    verify: async ({ domain }) => parts.data().verify(await domainHere(parts, domain)),
+    map: (params) => vbdMap(parts, params),
+  };
+}
+
+function done({ id, name }: DomainRecord, state: DomainRowState): Api["start"]["result"] {
+  return { domain: id, name, state };
+}
+
+async function resize(
+  parts: ApiParts,
+  { domain: query, ...wish }: Api["resize"]["params"],
+): Promise<Api["resize"]["result"]> {
+  const domain = await domainHere(parts, query);
+  const { name: vbd, sizeBytes } = await parts.data().resize(domain, wish);
+  const record = await parts.metadata.domains.get(domain);
+  return { domain, name: record?.name ?? query, vbd, sizeBytes };
+}

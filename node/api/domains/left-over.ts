@@ -1,0 +1,43 @@
+/**
+ * Lists and deletes left-over files: files of domains that are still on this host, although it does not use them any
+ * more.
+ */
+
+import type { Api, LeftOver } from "../../contract/api.ts";
+import { withHostNames } from "../../control/peers/host-names.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { hostNameOf, type Names } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+
+type Parts = Names & Pick<ApiParts, "metadata" | "placements" | "data">;
+
+/** Lists the left-over files of one domain, or of all domains. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS. */
+export async function leftOver(parts: Parts, query?: string): Promise<LeftOver[]> {
+  const { metadata, placements, data } = parts;
+  const rows: LeftOver[] = [];
+  for (const file of await data().leftOver()) {
+    const name = (await metadata.domains.get(file.domain))?.name ?? placements.view(file.domain)?.claim.name;
+    rows.push(withHostNames({ ...file, name: name ?? file.domain }, (host) => hostNameOf(parts, host)));
+  }
+  if (query === undefined) return rows;
+  const named = rows.filter(({ domain, name }) => domain === query || name === query);
+  const found = named.length > 0 ? named : rows.filter(({ domain }) => domain.startsWith(query));
+  const ids = [...new Set(found.map(({ domain }) => domain))];
+  if (ids.length > 1) throw new NodeError("DOMAIN_AMBIGUOUS", { query, matches: ids });
+  // If the domain exists and has no left-over files, return an empty list, not an error.
+  if (ids.length === 0 && (await metadata.domains.find(query)) === undefined) {
+    throw new NodeError("DOMAIN_UNKNOWN", { query });
+  }
+  return found;
+}
+
+export async function removeLeftOver(
+  parts: Parts,
+  query: string,
+): Promise<Api["remove-left-over"]["result"]> {
+  const files = await leftOver(parts, query);
+  const [first] = files;
+  if (first === undefined) return { removed: [], left: [] };
+  const left = await parts.data().removeLeftOver(first.domain);
+  return { removed: files.filter(({ path }) => !left.includes(path)), left };
+}

@@ -1,0 +1,42 @@
+/** Gives a new domain of QEMU a machine that the other hosts can build, too. Otherwise it could not move to them. */
+
+import type { CreateParams } from "../../contract/api.ts";
+import { aborted } from "../cluster/host-map.ts";
+import type { ApiParts } from "../parts.ts";
+
+const ANSWER_MS = 3_000;
+/** At most this many hosts are asked. */
+const ASKED_MAX = 64;
+
+/** Returns the settings with which the domain is created. */
+export async function settingsOfNew(
+  parts: Pick<ApiParts, "peers" | "membership" | "data">,
+  { hypervisor, config }: Pick<CreateParams, "hypervisor" | "config">,
+): Promise<string> {
+  if (hypervisor !== "qemu") return config;
+  const here = await parts.data().machines(config);
+  if (here.length === 0) return config;
+  return parts.data().withMachine(config, { here, elsewhere: await machinesElsewhere(parts) });
+}
+
+/**
+ * Asks the hosts that are alive. A host that does not answer in time has an empty list, and so has one of an earlier
+ * version, which refuses the question: its QEMU has the default machine.
+ */
+function machinesElsewhere({
+  peers,
+  membership,
+}: Pick<ApiParts, "peers" | "membership">): Promise<(readonly string[])[]> {
+  const signal = AbortSignal.timeout(ANSWER_MS);
+  const alive = membership.views().filter(({ status }) => status === "alive");
+  return Promise.all(
+    alive.slice(0, ASKED_MAX).map(async ({ host }) => {
+      try {
+        const asker = await Promise.race([peers.ask(host), aborted(signal)]);
+        return await asker.machines(signal);
+      } catch {
+        return [];
+      }
+    }),
+  );
+}

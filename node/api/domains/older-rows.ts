@@ -1,0 +1,54 @@
+/** Shows that this host has an older state of a domain than it had before, and which hosts have newer copies. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainRow, Want } from "../../contract/api.ts";
+import { describeStates, olderStateOf } from "../../control/recovery/older-state.ts";
+import { hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+
+/** `generation`: the domain's generation by this host's journal; 0 if the journal does not know the domain. */
+export async function olderRow(
+  parts: ApiParts,
+  { id, generation }: { id: string; generation: number },
+): Promise<Pick<DomainRow, "older">> {
+  const { self, metadata, placements } = parts;
+  // This is the usual case, and it needs no read from the disk.
+  if (placements.laterStay(id, generation) === undefined) return {};
+  const laterStay = placements.laterStay.bind(placements);
+  const older = await olderStateOf({ self, metadata, laterStay }, id);
+  if (older === undefined) return {};
+  const { had, writtenAtMs, copies } = older;
+  return {
+    older: {
+      ...{ generation: older.generation, had },
+      ...(writtenAtMs !== undefined && { writtenAt: new Date(writtenAtMs).toISOString() }),
+      copies: copies.map(({ host, generation, atMs }) => {
+        return { hostName: hostNameOf(parts, host), generation, at: new Date(atMs).toISOString() };
+      }),
+    },
+  };
+}
+
+/** Names both states with their times; undefined if the domain's state is the newest. */
+export function olderText({ older }: DomainRow): string | undefined {
+  if (older === undefined) return undefined;
+  const writtenAtMs = older.writtenAt === undefined ? undefined : Date.parse(older.writtenAt);
+  const copies = older.copies.map((copy) => ({ ...copy, host: copy.hostName, atMs: Date.parse(copy.at) }));
+  return describeStates(
+    { generation: older.generation, had: older.had, writtenAtMs, copies },
+    (host) => host,
+  );
+}
+
+export function olderStates({ domains }: { domains: readonly DomainRow[] }): Want[] {
+  return domains.flatMap((row) => {
+    const { name, hostName } = row;
+    const text = olderText(row);
+    if (text === undefined) return [];
+    return {
+      ...{ code: "DOMAIN_IN_DOUBT", isUrgent: true, domain: name, host: hostName },
+      says: `${name} is not up to date on ${hostName}: ${text}`,
+      remedy: `${toType`sojourn recover ${name}`} says how to choose one`,
+    };
+  });
+}

@@ -1,0 +1,67 @@
+/**
+ * Shows domains on other hosts in the form that the control API returns. The data comes from what these hosts
+ * publish.
+ */
+
+import type { Placement } from "../../../protocol/placement.ts";
+import type { DomainRow, DomainRowState, ReplicaSummary } from "../../contract/api.ts";
+import type { HostMembership } from "../../control/membership/host-membership.ts";
+import type { DomainView } from "../../control/placement/host-placements.ts";
+import { hostNameOf, type Names } from "../names.ts";
+
+type Twins = Names & { membership: Pick<HostMembership, "isTwice"> };
+
+/** The state that the domain's host last reported; `unknown` if that host is dead or no longer a member. */
+export function placedState(
+  { membership }: { membership: Pick<HostMembership, "statusOf" | "isMember"> },
+  { host, state }: Placement,
+): DomainRowState {
+  const status = membership.statusOf(host);
+  if (status === "dead" || status === "left" || !membership.isMember(host)) return "unknown";
+  switch (state) {
+    case "stopped":
+      return "shutoff";
+    case "gone":
+      return "unknown";
+    default:
+      return state;
+  }
+}
+
+/**
+ * Returns how old the last news of a domain from its host is. A host publishes each change at once. So if the host is
+ * alive, its last news was still true when this host last received a message from it.
+ */
+export function placedAgeSeconds(
+  { membership }: { membership: Pick<HostMembership, "statusOf" | "heardAtMs"> },
+  { host, timeMs }: Placement,
+): number {
+  const saidSeconds = (Date.now() - timeMs) / 1000;
+  const heardAtMs = membership.statusOf(host) === "alive" ? membership.heardAtMs(host) : undefined;
+  const heardSeconds = heardAtMs === undefined ? saidSeconds : (performance.now() - heardAtMs) / 1000;
+  return Math.max(0, Math.min(saidSeconds, heardSeconds));
+}
+
+export function placedReplicas(names: Names, { replicas }: Placement): ReplicaSummary[] {
+  return replicas.map(({ host, generation, atMs, dirtyBlocks }) => ({
+    hostName: hostNameOf(names, host),
+    generation,
+    ageSeconds: Math.max(0, (Date.now() - atMs) / 1000),
+    ...(dirtyBlocks === undefined ? {} : { dirtyBlocks }),
+  }));
+}
+
+/**
+ * Lists the hosts that say they have the domain, if there are several. Two daemons that run with the same host's key
+ * count as two, because both have the domain.
+ */
+export function conflictOf(names: Twins, { claim, others }: DomainView): Pick<DomainRow, "conflict"> {
+  const twin = names.membership.isTwice(claim.host) ? [claim] : [];
+  if (others.length + twin.length === 0) return {};
+  const conflict = [claim, ...twin, ...others].map(({ host, generation }) => ({
+    host,
+    hostName: hostNameOf(names, host),
+    generation,
+  }));
+  return { conflict };
+}

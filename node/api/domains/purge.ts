@@ -1,0 +1,93 @@
+/**
+ * Implements `destroy --purge` and `release`. `destroy --purge` removes a domain, or a copy of one, from this host
+ * for good. Before that, it checks that no data would be lost, and that no other host would bring the domain back.
+ * `release` lets the domain run on this host without Sojourn.
+ */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { Metadata } from "../../../storage/metadata.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
+import type { Api, Purged, Released } from "../../contract/api.ts";
+import type { HostMembership } from "../../control/membership/host-membership.ts";
+import type { Peers } from "../../control/peers/peers.ts";
+import type { HostPlacements } from "../../control/placement/host-placements.ts";
+import type { Recovery } from "../../control/recovery/recovery.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { DataSide } from "../../ipc/data-side.ts";
+
+export type PurgeParts = {
+  self: string;
+  metadata: Metadata;
+  peers: Pick<Peers, "nameOf">;
+  membership: Pick<HostMembership, "statusOf">;
+  placements: Pick<HostPlacements, "view">;
+  recovery: Pick<Recovery, "unfenced">;
+  data(): Pick<DataSide, "purge" | "release">;
+};
+
+/**
+ * Removes the domain, or this host's replica of it. Throws DOMAIN_UNKNOWN, PURGE_REFUSED, DOMAIN_STATE,
+ * MIGRATION_BUSY.
+ */
+export async function purge(
+  parts: PurgeParts,
+  { domain: query, onlyCopy = false }: Api["purge"]["params"],
+): Promise<Purged> {
+  const { metadata, self } = parts;
+  const record = await metadata.domains.find(query);
+  if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
+  const { id, name } = record;
+  const loss = onlyCopy ? undefined : lossOf(parts, record);
+  if (loss !== undefined) {
+    const remedy = "`--only-copy` removes it nevertheless";
+    throw new NodeError("PURGE_REFUSED", { domain: name, reason: loss, remedy });
+  }
+  if (record.owner === self) await refuseStray(parts, record);
+  const replicas = await replicasOf(parts, record);
+  const left = await parts.data().purge(id);
+  return { domain: id, name, left, replicas };
+}
+
+/**
+ * Gives the domain back to the tool that managed it before, such as xl. Throws RELEASE_REFUSED, PURGE_REFUSED,
+ * DOMAIN_STATE, MIGRATION_BUSY.
+ */
+export async function release(parts: PurgeParts, id: string): Promise<Released> {
+  const record = await parts.metadata.domains.get(id);
+  if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
+  await refuseStray(parts, record);
+  const replicas = await replicasOf(parts, record);
+  return { domain: id, name: record.name, ...(await parts.data().release(id)), replicas };
+}
+
+/**
+ * Checks that no other host would run the domain again after this host has removed it. Throws PURGE_REFUSED if one
+ * would.
+ */
+async function refuseStray({ recovery }: PurgeParts, { id, name: domain }: DomainRecord): Promise<void> {
+  const stray = await recovery.unfenced(id);
+  if (stray === undefined) return;
+  const reason = `it was adopted from ${stray}, which does not know that yet, and would run it again`;
+  const remedy = `bring ${stray} up, or take it out of the cluster with ${toType`sojourn revoke ${stray}`}`;
+  throw new NodeError("PURGE_REFUSED", { domain, reason, remedy });
+}
+
+/** Returns the names of the other hosts that have a copy of the domain. */
+async function replicasOf({ metadata, peers, self }: PurgeParts, record: DomainRecord): Promise<string[]> {
+  const replicas = await metadata.replicas.list(record.id);
+  return replicas
+    .filter(({ host, generation }) => host !== self && host !== record.owner && generation > 0)
+    .map(({ host }) => peers.nameOf(host));
+}
+
+/**
+ * Returns a reason why this host may have the domain's only complete copy; undefined if another host certainly has
+ * one.
+ */
+function lossOf({ self, placements, membership }: PurgeParts, record: DomainRecord): string | undefined {
+  if (record.owner === self) return "the only complete copy is here";
+  const claim = placements.view(record.id)?.claim;
+  if (claim === undefined) return "no host claims the domain, and this may be the last copy";
+  if (membership.statusOf(claim.host) === "alive") return undefined;
+  return `${claim.hostName}, which has the domain, does not answer, and this may be the last copy`;
+}

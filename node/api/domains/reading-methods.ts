@@ -1,0 +1,80 @@
+/**
+ * Answers questions that only a domain's host can answer, wherever the user asks them. If the domain is on another
+ * host, this host asks there. It also answers such questions of other hosts, but only about its own domains: so no
+ * question is passed on.
+ */
+
+import type { Api, ApiHandlers, PlanRow } from "../../contract/api.ts";
+import { TellsNothing } from "../../control/peers/far-reading.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { AnswerCache } from "../answer-cache.ts";
+import { type DomainElsewhere, domainElsewhere } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { historyHere, wholeHistory } from "./domain-history.ts";
+
+type Methods = "plan" | "map" | "history";
+
+/** For a plan, the domain's host asks all others, and some may not answer. HTTP clients wait for 30 s. */
+const PLAN_TIMEOUT_MS = 25_000;
+const MAP_TIMEOUT_MS = 5_000;
+/** How long a plan for other hosts is kept. Many of them may ask for the same one. */
+const PLAN_KEPT_MS = 10_000;
+
+/** `own` are the handlers for domains that are on this host. */
+export function readingHandlers(
+  parts: ApiParts,
+  own: Pick<ApiHandlers, "plan" | "map">,
+): Pick<ApiHandlers, Methods> {
+  const plans = new AnswerCache(PLAN_KEPT_MS, () => performance.now());
+  return {
+    plan: async (params, call) => {
+      const { domain, measure, nearest } = params;
+      const part = nearest === undefined ? {} : { nearest };
+      if (call.caller.kind === "host") {
+        const answer = async (): Promise<PlanRow[]> =>
+          (await own.plan({ domain, ...part }, call)).map(withoutPaths);
+        return plans.get(`${nearest} ${domain}`, answer);
+      }
+      const there = await domainElsewhere(parts, domain);
+      if (there === undefined) return own.plan(params, call);
+      // A measurement sends data from the domain's host to all others. Only a user of that host may cause this.
+      if (measure) throw elsewhere(parts, there);
+      const question = { method: "plan", params: {}, timeoutMs: PLAN_TIMEOUT_MS } as const;
+      if (nearest === undefined) return ask(parts, there, question);
+      return ask(parts, there, { ...question, params: part }).catch((error: unknown) => {
+        // A host of an earlier version refuses the parameter `nearest`.
+        if ((error as { code?: string }).code !== "CONTROL_BAD_PARAMS") throw error;
+        return ask(parts, there, question);
+      });
+    },
+    map: async ({ domain, ...part }, call) => {
+      const there = call.caller.kind === "host" ? undefined : await domainElsewhere(parts, domain);
+      if (there === undefined) return own.map({ domain, ...part }, call);
+      return ask(parts, there, { method: "map", params: part, timeoutMs: MAP_TIMEOUT_MS });
+    },
+    history: ({ domain }, { caller }) =>
+      caller.kind === "host" ? historyHere(parts, domain) : wholeHistory(parts, domain),
+  };
+}
+
+async function ask<M extends "plan" | "map">(
+  parts: ApiParts,
+  there: DomainElsewhere,
+  { method, params, timeoutMs }: { method: M; params: object; timeoutMs: number },
+): Promise<Api[M]["result"]> {
+  const question = { method, params: { ...params, domain: there.id } };
+  try {
+    return await parts.reader.read(there.host, question, timeoutMs);
+  } catch (error) {
+    throw error instanceof TellsNothing ? elsewhere(parts, there) : error;
+  }
+}
+
+function elsewhere({ peers }: ApiParts, { name, host }: DomainElsewhere): NodeError {
+  return new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: peers.nameOf(host) });
+}
+
+/** Leaves out the paths of image files, which are no other host's business. */
+function withoutPaths(row: PlanRow): PlanRow {
+  return { ...row, vbds: row.vbds.map(({ origin: _, ...vbd }) => vbd) };
+}

@@ -1,0 +1,46 @@
+/**
+ * Notices that another program replaced a domain's disk while the domain was off, as a restored backup does. The domain
+ * may start: that is how a disk is restored on purpose. But if an older disk came back by itself, the user has to learn
+ * that another host has a newer copy.
+ */
+
+import { stat } from "node:fs/promises";
+import { type FileIdentity, fingerprint } from "../../../storage/file-identity.ts";
+import type { VbdRecord } from "../../../storage/records.ts";
+import { hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+
+/** Returns a text for the user for each replaced disk. Call it before the domain starts. */
+export async function replacedDisks(
+  parts: Pick<ApiParts, "self" | "hostName" | "peers" | "metadata">,
+  domain: string,
+): Promise<string[]> {
+  const { metadata, self } = parts;
+  const copies = (await metadata.replicas.list(domain)).filter(
+    ({ host, generation }) => host !== self && generation > 0,
+  );
+  const [newest] = copies.toSorted((a, b) => b.generation - a.generation);
+  if (newest === undefined) return [];
+  const at = new Date(newest.updatedAt).toISOString();
+  const notes: string[] = [];
+  for (const vbd of await metadata.vbds.list(domain)) {
+    if (!(await isReplaced(vbd).catch(() => false))) continue;
+    notes.push(
+      `another program wrote the disk ${vbd.name} while the domain was off; if an older state came back, ${hostNameOf(parts, newest.host)} has a copy of generation ${newest.generation}, of ${at}`,
+    );
+  }
+  return notes;
+}
+
+/** Whether the disk has other contents than when it was closed. Its size alone may change: an operator enlarges disks. */
+async function isReplaced({ path, identity }: VbdRecord): Promise<boolean> {
+  // A running domain's disks have no identity, and neither have those of a crashed one.
+  if (identity === undefined) return false;
+  const before = identity as unknown as FileIdentity;
+  const info = await stat(path, { bigint: true });
+  // This is the usual case, and it needs no read.
+  if (info.isFile() && String(info.mtimeNs) === before.mtimeNs) return false;
+  const { seed, sizeBytes, spotHashes } = before;
+  const now = await fingerprint(path, { seed, sizeBytes });
+  return spotHashes.some((hash, index) => hash !== now.spotHashes[index]);
+}

@@ -1,0 +1,134 @@
+/**
+ * Carries out commands for a domain wherever the domain is. If the domain is on another host, this host sends the
+ * command there. The other host carries the command out if it allows this host to command it. This host does not pass
+ * on a command that came from another host. Otherwise that host could use rights that only this host has.
+ */
+
+import { commandLine } from "../../../protocol/command-text.ts";
+import { readDrainNotes } from "../../config/drained-file.ts";
+import { hostPaths } from "../../config/host-paths.ts";
+import type {
+  Api,
+  ApiCall,
+  ApiEvent,
+  ApiHandlers,
+  Caller,
+  FarMethod,
+  HopReport,
+} from "../../contract/api.ts";
+import { callerName } from "../../contract/caller-name.ts";
+import { QUESTIONS } from "../../contract/questions.ts";
+import { knownPart, MovedOn, TakesNoCommands } from "../../control/commands/command-sender.ts";
+import { isShort } from "../../control/peers/far-reading.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { nodeErrorOf } from "../../errors/told-errors.ts";
+import { type DomainElsewhere, domainElsewhere, hostCalled } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+
+type Own = Pick<ApiHandlers, FarMethod>;
+type Asked<M extends FarMethod> = { method: M; params: Api[M]["params"]; call: ApiCall<M> };
+
+/**
+ * Returns the handlers of the commands that also work for a domain on another host. `own` are the handlers for
+ * domains that are on this host.
+ */
+export function travellingHandlers(parts: ApiParts, own: Own): Own & Pick<ApiHandlers, "drained"> {
+  const at = <M extends FarMethod>(asked: Asked<M>): Promise<Api[M]["result"]> =>
+    atItsHost(parts, asked, async () => own[asked.method](asked.params, asked.call));
+  return {
+    start: (params, call) => at({ method: "start", params, call }),
+    stop: (params, call) => at({ method: "stop", params, call }),
+    migrate: (params, call) => at({ method: "migrate", params, call }),
+    cancel: (params, call) => at({ method: "cancel", params, call }),
+    bandwidth: (params, call) => at({ method: "bandwidth", params, call }),
+    drained: ({ host }, { caller }) => drained(parts, { host, caller }),
+  };
+}
+
+async function atItsHost<M extends FarMethod>(
+  parts: ApiParts,
+  asked: Asked<M>,
+  here: () => Promise<Api[M]["result"]>,
+): Promise<Api[M]["result"]> {
+  const { method, params, call } = asked;
+  if (params.anywhere !== true || call.caller.kind === "host") return here();
+  const there = await domainElsewhere(parts, params.domain);
+  if (there === undefined) return here();
+  // A mistyped destination is refused here, before the domain's host is asked.
+  if ("to" in params) hostCalled(parts, params.to);
+  const isAboutMigration = method === "cancel" || method === "bandwidth";
+  if (isAboutMigration && (await isLeaving(parts, there))) return here();
+  try {
+    return await atOtherHost(parts, there, asked);
+  } catch (error) {
+    if (!(error instanceof MovedOn)) throw error;
+    return error.movedTo === parts.self
+      ? here()
+      : atOtherHost(parts, { ...there, host: error.movedTo }, asked);
+  }
+}
+
+/**
+ * Whether this host has handed the domain over but has not finished the migration yet. Until the migration is
+ * finished, only this host knows how it ends.
+ */
+async function isLeaving({ metadata, data }: ApiParts, { id }: DomainElsewhere): Promise<boolean> {
+  const record = await metadata.domains.get(id);
+  if (record === undefined) return false;
+  const [seen] = await data()
+    .lookAtAll([{ record, generations: [] }])
+    .catch(() => []);
+  return seen?.outgoing !== undefined;
+}
+
+async function atOtherHost<M extends FarMethod>(
+  parts: ApiParts,
+  { id, name, host }: DomainElsewhere,
+  { method, params, call }: Asked<M>,
+): Promise<Api[M]["result"]> {
+  const { migrations, commands, peers } = parts;
+  const { anywhere: _, ...wish } = params;
+  const command = { method, params: { ...wish, domain: id }, by: callerName(call.caller) };
+  try {
+    let migration: string | undefined;
+    const answer = await commands.send(host, command, (event) => {
+      const progress = progressIn(event);
+      // One command causes one migration.
+      if (progress === undefined || progress.migration !== (migration ??= progress.migration)) return;
+      migrations.note(id, progress, host);
+      call.emit(progress as ApiEvent<M>);
+    });
+    const result = knownPart<unknown>(QUESTIONS[method].result, answer) as Api[M]["result"];
+    if (method === "migrate" && isShort(result)) migrations.completed(result as HopReport, host);
+    if (method === "cancel") {
+      const facts = { domain: name, host: peers.nameOf(host), reason: "the operator" };
+      migrations.failed(id, new NodeError("MIGRATION_CANCELLED", facts), host);
+    }
+    return result;
+  } catch (error) {
+    if (method === "migrate") migrations.failed(id, nodeErrorOf(error), host);
+    if (!(error instanceof TakesNoCommands)) throw error;
+    const typed = commandLine`sojourn ${method} ${[name, ...("to" in params ? [params.to] : [])]}`;
+    throw new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: peers.nameOf(host), command: typed });
+  }
+}
+
+function progressIn(event: unknown): ApiEvent<"migrate"> | undefined {
+  try {
+    return isShort(event) ? knownPart(QUESTIONS.migrate.event, event) : undefined;
+  } catch {
+    // Ignore progress that cannot be read. The migration's result is more important.
+    return undefined;
+  }
+}
+
+async function drained(
+  parts: ApiParts,
+  { host: query, caller }: { host: string | undefined; caller: Caller },
+): Promise<Api["drained"]["result"]> {
+  const { self, dataDir, commands } = parts;
+  const { host } = query === undefined || caller.kind === "host" ? { host: self } : hostCalled(parts, query);
+  if (host === self) return readDrainNotes(hostPaths(dataDir).drained);
+  const answer = await commands.send(host, { method: "drained", params: {}, by: callerName(caller) });
+  return knownPart(QUESTIONS.drained.result, answer);
+}

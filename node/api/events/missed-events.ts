@@ -1,0 +1,133 @@
+/**
+ * Asks the other hosts what happened while this daemon did not run, or while the network was parted, and adds it to this
+ * host's events. Asks each host as soon as it is heard again.
+ */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { isPlainName } from "../../../protocol/names.ts";
+import { isName } from "../../../protocol/wire/fields.ts";
+import type { Happening } from "../../contract/api.ts";
+import type { HostMembership } from "../../control/membership/host-membership.ts";
+import { type FarReader, isShort } from "../../control/peers/far-reading.ts";
+import type { Peers } from "../../control/peers/peers.ts";
+import type { Log } from "../../system/log.ts";
+import type { Absence, Happenings } from "./happenings.ts";
+
+export type MissedEventsParts = {
+  happenings: Pick<Happenings, "absence" | "addTold">;
+  membership: Pick<HostMembership, "views" | "onChange">;
+  peers: Pick<Peers, "nameOf">;
+  reader: Pick<FarReader, "read">;
+  log: Pick<Log, "debug">;
+  now(): number;
+};
+
+const ANSWER_TIMEOUT_MS = 10_000;
+/** So many events of one host are kept at most, so that hosts cannot push out what this host has noticed itself. */
+const EVENTS_MAX = 250;
+/**
+ * So many hosts are asked about the same time. All notice the same events, but each knows most of its own domains'
+ * migrations.
+ */
+const HOSTS_MAX = 16;
+/** Two times are the same if they begin and end within this long of each other. */
+const SAME_MS = 2 * 60_000;
+/** How many times are remembered about which hosts have told. */
+const TOLD_MAX = 256;
+/**
+ * So many hosts are asked at once. After a long partition half of a cluster comes back within seconds, and each host may
+ * answer with all its events.
+ */
+const AT_ONCE_MAX = 4;
+
+/**
+ * A host counts as dead only some time after its last message. So this host asks for events from this long before it
+ * noticed the death.
+ */
+const NOTICE_MS = 60_000;
+
+/** Begins to ask. Call it when `happenings` has started. */
+export function learnMissedEvents(parts: MissedEventsParts): void {
+  const { happenings, membership, now } = parts;
+  const { absence } = happenings;
+  /** For each host that this one has not heard: since when. */
+  const lost = new Map<string, number>();
+  const asked = new Set<string>();
+  /** About which times hosts have told, and about which they are being asked. */
+  const told: Absence[] = [];
+  const asking = new Set<Absence>();
+  /** For each host that has yet to be asked: about which time. */
+  const waiting = new Map<string, Absence>();
+  const askNext = async (): Promise<void> => {
+    for (const [host, time] of waiting) {
+      const isKnown = countOf(told, time) >= HOSTS_MAX;
+      if (isKnown) waiting.delete(host);
+      // If a host does not answer, another one is asked in its place. So wait for those that were asked.
+      if (isKnown || countOf([...told, ...asking], time) >= HOSTS_MAX) continue;
+      if (asking.size >= AT_ONCE_MAX) return;
+      waiting.delete(host);
+      asking.add(time);
+      if (await askFor(parts, host, time)) told.push(time);
+      asking.delete(time);
+      if (told.length > TOLD_MAX) told.shift();
+      void askNext();
+      return;
+    }
+  };
+  const learn = (host: string): void => {
+    const fromMs = lost.get(host);
+    lost.delete(host);
+    if (fromMs !== undefined) waiting.set(host, { fromMs, toMs: now() });
+    else if (absence !== undefined && !asked.has(host)) {
+      asked.add(host);
+      waiting.set(host, { ...absence });
+    }
+    void askNext();
+  };
+  const lose = (host: string): void => {
+    // If the host is lost again before it was asked, it will be asked about the earlier time, too.
+    const fromMs = waiting.get(host)?.fromMs ?? now() - NOTICE_MS;
+    waiting.delete(host);
+    lost.set(host, fromMs);
+  };
+  membership.onChange(({ host, to }) => {
+    if (to === "alive") learn(host);
+    else if (to === "dead" && !lost.has(host)) lose(host);
+    else if (to === undefined || to === "left") {
+      lost.delete(host);
+      waiting.delete(host);
+    }
+  });
+  for (const { host, status } of membership.views()) if (status === "alive") learn(host);
+}
+
+/** Returns how many of `times` are the same as `time`, or contain it. */
+function countOf(times: readonly Absence[], { fromMs, toMs }: Absence): number {
+  return times.filter((other) => other.fromMs <= fromMs + SAME_MS && other.toMs >= toMs - SAME_MS).length;
+}
+
+/** Returns whether the host has answered. */
+async function askFor(parts: MissedEventsParts, host: string, time: Absence): Promise<boolean> {
+  const { happenings, peers, reader, log } = parts;
+  try {
+    const params = { since: new Date(time.fromMs).toISOString(), limit: EVENTS_MAX };
+    const told = await reader.read(host, { method: "events", params }, ANSWER_TIMEOUT_MS);
+    const toldBy = peers.nameOf(host);
+    const events = told
+      .slice(0, EVENTS_MAX)
+      // This host knows by itself when the other one was silent.
+      .filter(({ kind, host: about }) => kind !== "host" || about !== toldBy)
+      .filter((event) => isShort(event) && hasHonestNames(event));
+    happenings.addTold(events, { toldBy, ...time });
+    return true;
+  } catch (error) {
+    log.debug("missed events were not told", { source: host, reason: messageOf(error) });
+    return false;
+  }
+}
+
+/** Whether an honest host may have told this event: its names follow the rules for names. */
+function hasHonestNames({ host, from, domain }: Happening): boolean {
+  const hosts = [host, from].filter((name) => name !== undefined);
+  return hosts.every(isName) && (domain === undefined || isPlainName(domain));
+}

@@ -1,0 +1,128 @@
+/**
+ * Learns which domains are moving between other hosts. Only the source of a migration knows its progress, so this host
+ * asks the others while a user watches the cluster, here or in a browser. One question serves all who watch.
+ */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Migration } from "../../contract/api.ts";
+import { isShort } from "../../control/peers/far-reading.ts";
+import type { ApiParts } from "../parts.ts";
+
+/** How often this host looks for new migrations. */
+const LOOK_EVERY_MS = 10_000;
+/** How often a host is asked while one of its migrations runs. */
+const FOLLOW_EVERY_MS = 2_000;
+const ANSWER_TIMEOUT_MS = 2_000;
+/** At most this many hosts are asked in one look. In a larger cluster, the next look asks the next ones. */
+const ASKED_MAX = 16;
+/**
+ * In a cluster with more hosts than this, none is asked: this host would have to keep a connection with each of them.
+ */
+const HOSTS_MAX = 64;
+/** At most this many migrations of one host are followed. */
+const MIGRATIONS_MAX = 32;
+
+export type FarMigrationsParts = Pick<
+  ApiParts,
+  "membership" | "peers" | "placements" | "migrations" | "reader" | "log" | "hostName"
+>;
+
+export class FarMigrations {
+  readonly #parts: FarMigrationsParts;
+  readonly #now: () => number;
+  #watchers = 0;
+  #timer: NodeJS.Timeout | undefined;
+  /** How many hosts this round has asked already, so that the others are next. */
+  #turn = 0;
+  #lookAtMs = 0;
+  /** The hosts on which a migration ran when they were last asked. */
+  readonly #moving = new Set<string>();
+
+  constructor(parts: FarMigrationsParts, now: () => number = () => performance.now()) {
+    this.#parts = parts;
+    this.#now = now;
+  }
+
+  /** Begins to ask, unless it is done already. Returns a function that ends it when nobody else watches. */
+  watch(): () => void {
+    this.#watchers += 1;
+    if (this.#watchers === 1) {
+      this.#lookAtMs = 0;
+      this.#next(0);
+    }
+    return () => {
+      this.#watchers -= 1;
+      if (this.#watchers > 0) return;
+      clearTimeout(this.#timer);
+      this.#parts.migrations.forgetWatched();
+    };
+  }
+
+  #next(afterMs: number): void {
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(async () => {
+      const isMoving = await this.ask();
+      if (this.#watchers > 0) this.#next(isMoving ? FOLLOW_EVERY_MS : LOOK_EVERY_MS);
+      else this.#parts.migrations.forgetWatched();
+    }, afterMs).unref();
+  }
+
+  /**
+   * Asks the hosts whose migrations this host follows and, if it is time for a look, some others. Returns whether a
+   * migration runs on one of them. Never rejects.
+   */
+  async ask(): Promise<boolean> {
+    const views = this.#parts.membership.views();
+    const alive = views.filter(({ status }) => status === "alive").map(({ host }) => host);
+    if (alive.length > HOSTS_MAX) return false;
+    const followed = alive.filter((host) => this.#moving.has(host)).slice(0, ASKED_MAX);
+    const asked = new Set([...followed, ...this.#look(alive)]);
+    this.#moving.clear();
+    await Promise.all(
+      [...asked].map(async (host) => {
+        if (await this.#askHost(host)) this.#moving.add(host);
+      }),
+    );
+    return this.#moving.size > 0;
+  }
+
+  /** Returns the hosts whose turn it is, or none if the last look was a short time ago. */
+  #look(alive: readonly string[]): readonly string[] {
+    const now = this.#now();
+    if (now < this.#lookAtMs) return [];
+    this.#lookAtMs = now + LOOK_EVERY_MS;
+    const first = this.#turn < alive.length ? this.#turn : 0;
+    this.#turn = first + ASKED_MAX;
+    return alive.slice(first, this.#turn);
+  }
+
+  async #askHost(host: string): Promise<boolean> {
+    const { peers, migrations, reader, log, hostName } = this.#parts;
+    try {
+      const question = { method: "migrations", params: { lately: true } } as const;
+      const rows = await reader.read(host, question, ANSWER_TIMEOUT_MS);
+      // A host tells of its own migrations only. This host knows those that begin here itself.
+      const source = peers.nameOf(host);
+      const own = rows
+        .filter(({ fromName }) => fromName === source && fromName !== hostName)
+        .filter((row) => isShort(row) && this.#isSource(host, row))
+        .slice(0, MIGRATIONS_MAX);
+      for (const row of own) migrations.told(row, host);
+      return own.some(({ state }) => state === "running");
+    } catch (error) {
+      log.debug("a host did not tell of its migrations", { source: host, reason: messageOf(error) });
+      return false;
+    }
+  }
+
+  /** Whether the host has the domain, or had it until the last move. No other host can be the source of a migration. */
+  #isSource(host: string, { domain }: Migration): boolean {
+    const view = this.#parts.placements.view(domain);
+    const claims = view === undefined ? [] : [view.claim, ...view.others];
+    return claims.some(({ host: owner, generation, replicas }) => {
+      return (
+        owner === host || replicas.some((copy) => copy.host === host && copy.generation === generation - 1)
+      );
+    });
+  }
+}

@@ -1,0 +1,36 @@
+/**
+ * Asks another host what it lacks to run a domain, for example processor features or networks. This is done before
+ * anything is copied.
+ */
+
+import type { HostAsker } from "../../control/peers/host-questions.ts";
+import type { HostDifference } from "../../ipc/data-side.ts";
+import type { ApiParts } from "../parts.ts";
+
+const ANSWER_MS = 30_000;
+
+/**
+ * Returns a function that asks one host what it lacks to run the domain. `asked`: the answer of `peers.ask`, if the
+ * caller has it already. If the host cannot be asked, because it is
+ * away or runs an earlier version, the function returns an empty list.
+ */
+export async function differencesOf(
+  { data, metadata, peers }: Pick<ApiParts, "data" | "metadata" | "peers">,
+  id: string,
+): Promise<(host: string, asked?: Promise<HostAsker>) => Promise<readonly HostDifference[]>> {
+  const needs = await data()
+    .needs(id)
+    .catch(() => undefined);
+  const record = await metadata.domains.get(id);
+  if (needs === undefined || record === undefined) return async () => [];
+  const { name, hypervisor, memoryBytes, config, vbds } = record;
+  return async (host, asked = peers.ask(host)) => {
+    try {
+      const asker = await asked;
+      const domain = { id, name, hypervisor, memoryBytes, config, vbds };
+      return await asker.differences({ domain, needs }, AbortSignal.timeout(ANSWER_MS));
+    } catch {
+      return [];
+    }
+  };
+}

@@ -1,0 +1,170 @@
+/**
+ * Finds out, for each host, how much a migration of a domain to it would send, how long it would take, and whether
+ * the host would refuse.
+ */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
+import { occupiedBytes } from "../../../storage/path-size.ts";
+import type { PlanRow } from "../../contract/api.ts";
+import { isUnfit } from "../../contract/nearest-host.ts";
+import type { HostAsker } from "../../control/peers/host-questions.ts";
+import type { PeerView } from "../../control/peers/peers.ts";
+import { TAKES_NO_OFF_DOMAINS, wordsOf } from "../../errors/peer-words.ts";
+import type { Candidate, Foretold, HostDifference, Probe } from "../../ipc/data-side.ts";
+import { filesOf } from "../domains/domain-detail.ts";
+import type { ApiParts } from "../parts.ts";
+import { differencesOf } from "./host-differences.ts";
+import { likelyFirst } from "./likely-hosts.ts";
+
+type Answer = { host: string; hostName: string; probe: Probe; reachable: boolean };
+
+const ASKED_MS = 30_000;
+const ASKED_FOR_MS = 2_000;
+
+export type PlanOptions = {
+  /** First measures how fast the links to these hosts are. */
+  measure?: boolean | undefined;
+  /**
+   * Asks the hosts that are likely to lack least of the domain, until this many of them would take it. By default all
+   * hosts are asked.
+   */
+  nearest?: number | undefined;
+};
+
+/** Forecasts a migration of the domain to each host, or to the nearest ones. */
+export async function plan(
+  parts: ApiParts,
+  id: string,
+  { measure = false, nearest }: PlanOptions = {},
+): Promise<PlanRow[]> {
+  const { metadata, membership } = parts;
+  const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await parts.data().fitting(id);
+  const files = filesOf({ vbds }, await metadata.vbds.list(id));
+  const candidate = {
+    domain: { id, name, hypervisor, memoryBytes, config, vbds },
+    generation,
+    bytesNeeded: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
+  };
+  const differencesAt = await differencesOf(parts, id);
+  const answers = await askInTurn(parts, { candidate, nearest }, async (peer) => {
+    const asked = parts.peers.ask(peer.host);
+    const [answer, differences] = await Promise.all([
+      ask(parts, { ...peer, asked }, { candidate, state }),
+      differencesAt(peer.host, asked),
+    ]);
+    return { ...answer, differences };
+  });
+  const plans = await parts.data().plan(
+    id,
+    answers.map(({ probe }) => probe),
+  );
+  const unmeasured = measure ? await measureLinks(parts, answers) : new Map<string, string>();
+  const foretold = await parts.data().forecast(
+    id,
+    answers.map(({ host }, index) => {
+      const roundTripMs = membership.view(host)?.rttMs;
+      return { host, vbds: plans[index]!, ...(roundTripMs !== undefined && { roundTripMs }) };
+    }),
+  );
+  return answers.map(({ host, hostName, probe, reachable, differences }, index) => {
+    const rows = plans[index]!;
+    return {
+      host,
+      hostName,
+      reachable,
+      vbds: rows,
+      bytes: rows.reduce((sum, { bytes }) => sum + bytes, 0),
+      ...("refusal" in probe
+        ? { refusal: probe.refusal }
+        : withReason(foretold[index]!, unmeasured.get(host))),
+      ...(differences.length > 0 && { differences }),
+    };
+  });
+}
+
+type Compared = Answer & { differences: readonly HostDifference[] };
+
+/**
+ * Asks all hosts at once. With `nearest`, asks that many at a time, the likeliest first, until as many would take the
+ * domain. Returns the answers in the order of the hosts' names.
+ */
+async function askInTurn(
+  parts: ApiParts,
+  { candidate, nearest }: { candidate: Candidate; nearest: number | undefined },
+  askOne: (peer: PeerView) => Promise<Compared>,
+): Promise<Compared[]> {
+  const all = parts.peers.views();
+  const isForAll = nearest === undefined || all.length <= nearest;
+  const { domain, bytesNeeded } = candidate;
+  const left = isForAll ? [...all] : await likelyFirst(parts, { id: domain.id, bytesNeeded });
+  const answers: Compared[] = [];
+  for (let takers = 0; left.length > 0 && (isForAll || takers < nearest); ) {
+    answers.push(...(await Promise.all(left.splice(0, isForAll ? left.length : nearest).map(askOne))));
+    takers = answers.filter(({ probe, differences }) => "copies" in probe && !isUnfit(differences)).length;
+  }
+  return answers.sort((a, b) => (a.hostName < b.hostName ? -1 : 1));
+}
+
+async function ask(
+  parts: ApiParts,
+  { host, hostName, asked }: PeerView & { asked: Promise<HostAsker> },
+  wish: { candidate: Candidate; state: string },
+): Promise<Answer> {
+  try {
+    const asker = await asked;
+    const [probe] = await Promise.all([probeOf(asker, wish), learnMoves(parts, asker)]);
+    const told = "refusal" in probe ? { refusal: wordsOf(hostName, probe.refusal) } : probe;
+    return { host, hostName, probe: told, reachable: true };
+  } catch (error) {
+    return { host, hostName, probe: { refusal: messageOf(error) }, reachable: false };
+  }
+}
+
+/**
+ * Asks whether the host would take the domain. A host of an earlier version takes a domain only if it runs, and refuses
+ * another one for its settings. Such a host is recognised by its answer to the same question about a running domain.
+ */
+async function probeOf(
+  asker: Pick<HostAsker, "probe">,
+  { candidate, state }: { candidate: Candidate; state: string },
+): Promise<Probe> {
+  const { domain } = candidate;
+  const travelling = { ...domain, config: travellingConfig(state, domain.config) };
+  const answer = await asker.probe({ ...candidate, domain: travelling }, AbortSignal.timeout(ASKED_MS));
+  if ("copies" in answer || !isOffState(state)) return answer;
+  const ifItRan = await asker.probe(candidate, AbortSignal.timeout(ASKED_MS));
+  return "copies" in ifItRan ? { refusal: TAKES_NO_OFF_DOMAINS } : ifItRan;
+}
+
+/**
+ * Asks a host how fast its migrations to this host were. This improves the forecast for a migration to that host.
+ * Never rejects.
+ */
+export async function learnMoves({ data }: Pick<ApiParts, "data">, asker: HostAsker): Promise<void> {
+  try {
+    await data().learnMoves(asker.host, await asker.moves(AbortSignal.timeout(ASKED_FOR_MS)));
+  } catch {
+    // The host does not answer, or runs an earlier version. The forecast is then made without its answer.
+  }
+}
+
+/**
+ * Measures one link after the other, because all of them share this host's own network link. Returns the reasons why
+ * some could not be measured.
+ */
+async function measureLinks(parts: ApiParts, answers: readonly Answer[]): Promise<Map<string, string>> {
+  const failures = new Map<string, string>();
+  for (const { host, probe } of answers) {
+    const failure = "copies" in probe ? await parts.data().measureLink(host) : undefined;
+    if (failure !== undefined) failures.set(host, failure);
+  }
+  return failures;
+}
+
+function withReason(
+  foretold: Foretold,
+  failure = "its link was never measured",
+): Foretold & Pick<PlanRow, "noForecast"> {
+  return foretold.forecast === undefined ? { ...foretold, noForecast: failure } : foretold;
+}

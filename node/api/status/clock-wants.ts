@@ -1,0 +1,43 @@
+/** Names clocks that are wrong, for `status`: without the right time, hosts do not believe each other. */
+
+import type { Want } from "../../contract/api.ts";
+import { named, roughly } from "./status-words.ts";
+
+export type ClockFacts = {
+  /** Whether this host's clock shows a time that is possible. */
+  isSet: boolean;
+  /** The hosts whose clocks are so far ahead of this one's that this host refuses what they say. */
+  ahead: readonly { host: string; hostName: string; seconds: number }[];
+};
+
+const SET_IT = "`timedatectl set-ntp true`";
+
+export function wrongClocks({
+  hostName,
+  now,
+  clock = { isSet: true, ahead: [] },
+}: {
+  hostName: string;
+  now: Date;
+  clock?: ClockFacts;
+}): Want[] {
+  const wants: Want[] = [];
+  if (!clock.isSet) {
+    wants.push({
+      ...{ code: "CLOCK_WRONG", isUrgent: false, host: hostName },
+      says: `The clock of ${hostName} was never set: it shows ${now.toISOString().slice(0, 10)}. Until it is, dates there are wrong, and its invitations will expire at once`,
+      remedy: `${SET_IT} on ${hostName}`,
+    });
+  }
+  if (clock.ahead.length > 0) {
+    const names = named(clock.ahead.map((each) => each.hostName));
+    const least = Math.min(...clock.ahead.map(({ seconds }) => seconds));
+    const isOne = clock.ahead.length === 1;
+    wants.push({
+      ...{ code: "CLOCK_WRONG", isUrgent: true, host: hostName },
+      says: `The clock${isOne ? "" : "s"} of ${names} ${isOne ? "is" : "are"} at least ${roughly(least)} ahead of that of ${hostName}, so ${hostName} does not see ${isOne ? "its" : "their"} domains`,
+      remedy: `\`date\` on each host says which clock is wrong; ${SET_IT} there sets it`,
+    });
+  }
+  return wants;
+}

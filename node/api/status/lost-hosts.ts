@@ -1,0 +1,118 @@
+/**
+ * Finds the hosts of the cluster that do not answer or were shut out, and the domains that were there. No host runs
+ * these domains now, so `status` names them until they run again or are given up.
+ */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import { named, roughly } from "./status-words.ts";
+
+/**
+ * A host that this daemon has never heard counts as silent only after this time: when a daemon starts, it has heard
+ * none.
+ */
+const FIRST_WORD_WITHIN_SECONDS = 60;
+/** Maximum number of names in the list that comes with the sentence, for programs that show all names. */
+export const NAMED_MAX = 100;
+
+/** Whether the host is believed dead, or has not been heard since this daemon started. */
+function isSilent({ state, self, stateSeconds = 0 }: MemberRow): boolean {
+  if (self) return false;
+  return state === "dead" || (state === "unknown" && stateSeconds >= FIRST_WORD_WITHIN_SECONDS);
+}
+
+/** Returns the ids of the hosts that are silent or are no members any more. */
+export function lostAmong(members: readonly MemberRow[]): ReadonlySet<string> {
+  return new Set(members.filter(isLost).map(({ host }) => host));
+}
+
+/**
+ * Counts the domains that a silent or shut-out host had and that can be brought back. While there is one, `status` is
+ * not fine, and the alert fires.
+ */
+export function lostDomains(
+  members: readonly MemberRow[],
+  claims: readonly { host: string; state: string; replicas: readonly unknown[] }[],
+): number {
+  const byHost = new Map(members.map((member) => [member.host, member]));
+  return claims.filter(({ host, state, replicas }) => {
+    const member = byHost.get(host);
+    if (member === undefined || !isLost(member) || state === "gone") return false;
+    return isSilent(member) || replicas.length > 0;
+  }).length;
+}
+
+function isLost(member: MemberRow): boolean {
+  return isSilent(member) || (!member.self && (member.state === "revoked" || member.state === "left"));
+}
+
+export function lostHosts({
+  members,
+  domains,
+  isPutAway,
+}: {
+  members: readonly MemberRow[];
+  domains: readonly DomainRow[];
+  isPutAway(domain: string): boolean;
+}): Want[] {
+  const there = Map.groupBy(
+    domains.filter(({ state }) => state !== "gone"),
+    ({ host }) => host,
+  );
+  const wants = members.filter(isLost).flatMap((member): Want[] => {
+    const all = there.get(member.host) ?? [];
+    if (isSilent(member)) return [silent(member, all)];
+    // The operator has given this host up. If a domain has no copy and is meant to have none, nothing is left to do.
+    const lost = all.filter(({ id, replicas }) => replicas.length > 0 || !isPutAway(id));
+    return lost.length === 0 ? [] : [shutOut(member, lost)];
+  });
+  return wants.toSorted((a, b) => Number(b.isUrgent) - Number(a.isUrgent));
+}
+
+function silent({ hostName, state, stateSeconds = 0 }: MemberRow, domains: readonly DomainRow[]): Want {
+  const names = domains.map(({ name }) => name);
+  const since = state === "dead" ? "" : "at least ";
+  const were = names.length === 0 ? "no domain was there" : `${named(names)} ${was(names)} there`;
+  const look = `look at ${hostName} and its network; \`sojourn members\` says who misses it`;
+  return {
+    ...{ code: "HOST_SILENT", isUrgent: names.length > 0, host: hostName },
+    says: `${hostName} is silent for ${since}${roughly(stateSeconds)}; ${were}`,
+    remedy: names.length === 0 ? look : `${look}. If ${hostName} is lost, ${whatIsLeft(domains)}`,
+    ...about(names),
+  };
+}
+
+function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]): Want {
+  const names = domains.map(({ name }) => name);
+  const went = state === "revoked" ? "was revoked" : "left the cluster";
+  return {
+    ...{ code: "HOST_SILENT", isUrgent: domains.some(hasCopy), host: hostName },
+    says: `${hostName} ${went}; ${named(names)} ${was(names)} there, and no other host has taken over`,
+    remedy: domains.some(hasCopy)
+      ? whatIsLeft(domains)
+      : `${whatIsLeft(domains)}; ${toType`sojourn status --put-away ${names.length === 1 ? names[0]! : "DOMAIN"}`} ends this reminder`,
+    ...about(names),
+  };
+}
+
+/** Names the line to type. It is the same for each domain, so one line is enough. */
+function whatIsLeft(domains: readonly DomainRow[]): string {
+  const first = domains.find(hasCopy);
+  const others = domains.length === 1 ? "" : ", and so for each domain that was there";
+  if (first !== undefined)
+    return `${toType`sojourn recover ${first.name}`} says which host can run it from a copy${others}`;
+  return `${toType`sojourn recover ${domains[0]!.name}`} asks the other hosts for a copy${others}; if there is none, restore a backup`;
+}
+
+function hasCopy({ replicas }: DomainRow): boolean {
+  return replicas.length > 0;
+}
+
+function about(names: readonly string[]): Pick<Want, "domain" | "domains"> {
+  if (names.length === 0) return {};
+  return { ...(names.length === 1 && { domain: names[0]! }), domains: names.slice(0, NAMED_MAX) };
+}
+
+function was(names: readonly string[]): string {
+  return names.length === 1 ? "was" : "were";
+}

@@ -1,0 +1,286 @@
+/** Makes one sentence that says whether all is fine, and a list of what needs attention. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { DOMAINS_PER_HOST_MAX } from "../../../protocol/placement-table.ts";
+import type { Doubt } from "../../config/config-doubts.ts";
+import type { DomainRow, MemberRow, Migration, Status, Want } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { olderStates } from "../domains/older-rows.ts";
+import { type ClockFacts, wrongClocks } from "./clock-wants.ts";
+import { lostAmong, lostHosts, NAMED_MAX } from "./lost-hosts.ts";
+import { named, roughly } from "./status-words.ts";
+
+/** Everything that `statusOf` looks at. */
+export type StatusFacts = {
+  hostName: string;
+  now: Date;
+  members: readonly MemberRow[];
+  domains: readonly DomainRow[];
+  /** The newest migration of each of this host's domains. */
+  migrations: readonly Migration[];
+  /** How many seconds the domain has been in its present state, as far as this daemon knows. */
+  stateSeconds(domain: string): number;
+  /** True if the user has said that the domain is meant to have a single copy. */
+  isPutAway(domain: string): boolean;
+  /** This host's HTTP interface. `takenAddress`: its configured address, while another program has that port. */
+  http?: { url: string | undefined; takenAddress: string | undefined };
+  /** Free space and size of the file system that holds this host's virtual disks. */
+  disk: { freeBytes: number; sizeBytes: number };
+  clock?: ClockFacts;
+  /** The IP addresses to which large packets get lost on the way. */
+  narrowPaths?: readonly string[];
+  /** This host's settings that most likely do not say what the user means. */
+  doubts?: readonly Doubt[];
+};
+
+/**
+ * Report a problem only if it lasts longer than this. Shorter ones are common and end by themselves: a daemon that
+ * restarts, a handover, a switch that reboots.
+ */
+const PATIENCE_SECONDS = 60;
+const FREE_SHARE_MIN = 0.05;
+/** A failed migration is reported for a day. After that it is no longer interesting. */
+const DAY_MS = 24 * 60 * 60_000;
+
+export function statusOf(facts: StatusFacts): Status {
+  const { hostName, now, members, domains, migrations } = facts;
+  const wants = RULES.flatMap((rule) => rule(facts));
+  const listed = members.filter(({ state }) => state !== "revoked" && state !== "left");
+  const lost = lostAmong(members);
+  const counts = {
+    hosts: listed.length,
+    hostsAlive: listed.filter(({ state }) => state === "alive" || state === "suspect").length,
+    domains: domains.length,
+    domainsRunning: domains.filter(({ state, host }) => state === "running" && !lost.has(host)).length,
+    migrations: migrations.filter(({ state }) => state === "running").length,
+  };
+  const urgent = wants.filter(({ isUrgent }) => isUrgent);
+  const sentences = [describeDomains(counts)];
+  const [first] = urgent;
+  if (first !== undefined) sentences.push(first.says);
+  if (urgent.length > 1)
+    sentences.push(`${urgent.length - 1} more ${urgent.length === 2 ? "is" : "are"} urgent`);
+  const sentence = `${sentences.join(". ")}.`;
+  return { isFine: urgent.length === 0, sentence, wants, counts, hostName, at: now.toISOString() };
+}
+
+/**
+ * Each rule finds one kind of problem. Problems are reported in the order of these rules, so the most urgent come
+ * first.
+ */
+const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
+  ({ domains }) =>
+    domains.flatMap(({ name, conflict }) => {
+      if (conflict === undefined) return [];
+      const claims = conflict.map(({ hostName, generation }) => `${hostName} (generation ${generation})`);
+      return {
+        ...{ code: "DOMAIN_CONFLICT", isUrgent: true, domain: name },
+        says: `${claims.join(" and ")} both claim ${name}; neither copy is changed`,
+        remedy: `${toType`sojourn recover ${name}`} says how to settle it`,
+      };
+    }),
+  ({ members }) =>
+    members.flatMap(({ hostName, isTwice, twinAddresses = [] }) => {
+      if (isTwice !== true) return [];
+      const at = twinAddresses.map((address) => address.split("/")[2] ?? address);
+      const where = new Set(at).size < 2 ? "" : `, at ${named(at)}`;
+      return {
+        ...{ code: "HOST_TWICE", isUrgent: true, host: hostName },
+        says: `Two daemons run as ${hostName}, on copies of one data folder${where}`,
+        remedy:
+          "stop one of the two, and the guests on its machine. If the copy is to be a host of its own, move host.key out of its data folder, and `sojourn join` there",
+      };
+    }),
+  olderStates,
+  ({ domains, stateSeconds }) =>
+    domains.flatMap(({ id, name, state, hostName, migration }) => {
+      if (state !== "undecided" && state !== "suspended") return [];
+      if (stateSeconds(id) < PATIENCE_SECONDS) return [];
+      const awaited = migration === undefined ? "" : `, and waits for ${migration.toName}`;
+      return {
+        ...{ code: "DOMAIN_IN_DOUBT", isUrgent: true, domain: name, host: hostName },
+        says:
+          state === "suspended"
+            ? `${name} is frozen on ${hostName} for ${roughly(stateSeconds(id))}${awaited}`
+            : `It is not known for ${roughly(stateSeconds(id))} on which host ${name} is`,
+        remedy: toType`sojourn recover ${name}`,
+      };
+    }),
+  ({ domains }) =>
+    domains.flatMap(({ name, state, hostName, older }) => {
+      if (state !== "crashed" || older !== undefined) return [];
+      return {
+        ...{ code: "DOMAIN_CRASHED", isUrgent: true, domain: name, host: hostName },
+        says: `${name} crashed on ${hostName}; its disks are whole`,
+        remedy: `${toType`sojourn start ${name}`} on ${hostName}`,
+      };
+    }),
+  wrongClocks,
+  // A host whose records are refused because of a clock is not silent.
+  ({ members, clock, ...facts }) =>
+    lostHosts({
+      ...facts,
+      members: members.filter(({ host }) => clock?.ahead.every((each) => each.host !== host) ?? true),
+    }),
+  takenPort,
+  troubledMigrations,
+  ({ hostName, doubts = [] }) =>
+    doubts.map(({ found, costs, remedy }) => ({
+      ...{ code: "SETTING_DOUBTFUL", isUrgent: true, host: hostName },
+      ...{ says: `On ${hostName} ${found}; ${costs}`, remedy },
+    })),
+  ({ hostName, domains }) => {
+    const own = domains.filter((domain) => domain.hostName === hostName).length;
+    if (own <= DOMAINS_PER_HOST_MAX) return [];
+    return [
+      {
+        ...{ code: "DOMAINS_UNLISTED", isUrgent: false, host: hostName },
+        says: `Other hosts list ${DOMAINS_PER_HOST_MAX} of the ${own} domains of ${hostName}`,
+        remedy: `${toType`sojourn list`} on ${hostName} shows all`,
+      },
+    ];
+  },
+  narrowPath,
+  ({ hostName, disk: { freeBytes, sizeBytes } }) => {
+    if (freeBytes >= sizeBytes * FREE_SHARE_MIN) return [];
+    const percent = Math.floor((freeBytes / sizeBytes) * 100);
+    return [
+      {
+        ...{ code: "DISK_NEARLY_FULL", isUrgent: false, host: hostName },
+        says: `${percent} % of the disk of ${hostName} is free; when it is full, guests' writes wait`,
+        remedy: "`sojourn replicas` lists old copies; `sojourn destroy NAME --purge` removes one",
+      },
+    ];
+  },
+  endingAtReboot,
+  ({ domains }) =>
+    domains.flatMap(({ name, hostName, untrusted }) => {
+      if (untrusted === undefined) return [];
+      return {
+        ...{ code: "TRACKER_NOT_TRUSTED", isUrgent: false, domain: name, host: hostName },
+        says: `The next migration of ${name} compares the whole disk: ${untrusted}`,
+      };
+    }),
+  lateCopies,
+  ({ domains, members, isPutAway }) => {
+    const lost = lostAmong(members);
+    const alone = domains.filter(
+      ({ id, host, state, replicas, protection = [] }) =>
+        state !== "gone" &&
+        replicas.length === 0 &&
+        protection.length === 0 &&
+        !isPutAway(id) &&
+        !lost.has(host),
+    );
+    if (alone.length === 0) return [];
+    const only = alone.length === 1 ? alone[0]!.name : undefined;
+    return [
+      {
+        ...{ code: "COPY_MISSING", isUrgent: false },
+        ...(only !== undefined && { domain: only }),
+        says: `${named(alone.map(({ name }) => name))} ${alone.length === 1 ? "has" : "have"} no copy on a second host`,
+        remedy: `a migration leaves a copy behind; if one copy is enough, ${toType`sojourn status --put-away ${only ?? "DOMAIN"}`}`,
+        domains: alone.slice(0, NAMED_MAX).map(({ name }) => name),
+      },
+    ];
+  },
+];
+
+/** Copies that should be kept fresh, and are not. */
+function lateCopies({ domains }: StatusFacts): Want[] {
+  return domains.flatMap(({ name, state, hostName, protection = [] }) =>
+    protection.flatMap(({ hostName: copyHost, point, late }): Want[] => {
+      if (late === undefined || point === undefined || state !== "running") return [];
+      return [
+        {
+          ...{ code: "COPY_LATE", isUrgent: false, domain: name, host: hostName },
+          says: `The copy of ${name} on ${copyHost} is ${roughly(point.ageSeconds)} old: ${late}`,
+        },
+      ];
+    }),
+  );
+}
+
+function takenPort({ hostName, http }: StatusFacts): Want[] {
+  if (http?.takenAddress === undefined) return [];
+  const { message, remedy = "" } = new NodeError("HTTP_PORT_TAKEN", { address: http.takenAddress });
+  const want = { code: "HTTP_PORT_TAKEN", host: hostName } as const;
+  if (http.url === undefined) {
+    return [{ ...want, isUrgent: true, says: `${message[0]?.toUpperCase()}${message.slice(1)}`, remedy }];
+  }
+  const says = `Another program has ${http.takenAddress}, so the page of ${hostName} is at ${http.url}`;
+  return [{ ...want, isUrgent: false, says }];
+}
+
+/** Domains that an earlier version of Sojourn has moved to this host with a fault. */
+function endingAtReboot({ domains, members, hostName }: StatusFacts): Want[] {
+  const names = domains.flatMap(({ name, endsAtReboot }) => (endsAtReboot ? [name] : []));
+  const [first] = names;
+  if (first === undefined) return [];
+  const isAlone = names.length === 1;
+  const other = members.find(({ state, self }) => state === "alive" && !self);
+  const mends = other
+    ? `${toType`sojourn migrate ${first} ${other.hostName}`} mends`
+    : `${toType`sojourn stop ${first}`} and ${toType`sojourn start ${first}`} mend`;
+  return [
+    {
+      ...{ code: "DOMAIN_ENDS_AT_REBOOT", isUrgent: false, host: hostName },
+      ...(isAlone && { domain: first }),
+      says:
+        `An earlier version moved ${named(names)} here with a fault: QEMU ends when the guest reboots or powers off, ` +
+        "and the domain is booted again",
+      remedy: `${mends} ${isAlone ? "that" : `it for ${first}; do the same for the others`}`,
+      domains: names.slice(0, NAMED_MAX),
+    },
+  ];
+}
+
+function narrowPath({ hostName, narrowPaths = [] }: StatusFacts): Want[] {
+  if (narrowPaths.length === 0) return [];
+  return [
+    {
+      ...{ code: "PATH_NARROW", isUrgent: false, host: hostName },
+      says: `Large packets from ${hostName} to ${named(narrowPaths)} get lost on the way, and no router says so; migrations use smaller ones`,
+      remedy:
+        'let ICMP\'s "fragmentation needed" through the firewalls on the way, or set the MTU of the network cards to what the path carries',
+    },
+  ];
+}
+
+function troubledMigrations({ migrations, now }: StatusFacts): Want[] {
+  return migrations.flatMap((migration): Want[] => {
+    const { name, fromName, toName, state, linkLostAt, problem, domainIs, endedAt } = migration;
+    const isOld = endedAt !== undefined && now.getTime() - Date.parse(endedAt) > DAY_MS;
+    if (state === "failed" && !isOld) {
+      const where = domainIs === "at-destination" ? toName : fromName;
+      return [
+        {
+          ...{ code: "MIGRATION_FAILED", isUrgent: true, domain: name, host: where },
+          says: `The migration of ${name} to ${toName} failed: ${problem?.message ?? "its cause is not known"}`,
+          ...(problem?.remedy !== undefined && { remedy: problem.remedy }),
+        },
+      ];
+    }
+    const waits = linkLostAt === undefined ? 0 : (now.getTime() - Date.parse(linkLostAt)) / 1000;
+    if (state !== "running" || waits < PATIENCE_SECONDS) return [];
+    return [
+      {
+        ...{ code: "MIGRATION_STUCK", isUrgent: true, domain: name, host: fromName },
+        says: `The migration of ${name} waits for its link to ${toName} for ${roughly(waits)}`,
+        remedy: `it goes on by itself when ${toName} can be reached`,
+      },
+    ];
+  });
+}
+
+function describeDomains({ hosts, hostsAlive, domains, domainsRunning }: Status["counts"]): string {
+  const alive =
+    hosts === hostsAlive
+      ? `${hosts} host${hosts === 1 ? " is" : "s are"} up`
+      : `${hostsAlive} of ${hosts} hosts are up`;
+  if (domains === 0) return `There is no domain yet, and ${alive}`;
+  if (domains === 1) return `The only domain ${domainsRunning === 1 ? "runs" : "does not run"}, and ${alive}`;
+  const running =
+    domainsRunning === domains ? `All ${domains} domains run` : `${domainsRunning} of ${domains} domains run`;
+  return `${running}, and ${alive}`;
+}

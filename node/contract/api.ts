@@ -1,0 +1,82 @@
+/**
+ * The control API: every method of the daemon's local socket, with its parameters, result and events. The command line,
+ * the HTTP interface and the tests are its clients.
+ *
+ * The schemas are in `questions/` and `schemas/`; this file has their types, and loads none of them.
+ */
+
+import type { z } from "zod";
+import type { ApiErrorBody } from "../errors/control-errors.ts";
+import type { QUESTIONS } from "./questions.ts";
+import type { Caller } from "./schemas/audit.ts";
+
+export type { BandwidthRule } from "./fields.ts";
+export type { CreateParams, SetParams, VbdRequest } from "./questions/domains.ts";
+export type { MigrateOptions } from "./questions/migrations.ts";
+export type * from "./schemas/access.ts";
+export type * from "./schemas/audit.ts";
+export type * from "./schemas/cluster.ts";
+export type * from "./schemas/commands.ts";
+export type * from "./schemas/custody.ts";
+export type * from "./schemas/domains.ts";
+export type * from "./schemas/hosts.ts";
+export type * from "./schemas/metrics.ts";
+export type * from "./schemas/migrations.ts";
+export type * from "./schemas/protection.ts";
+export type * from "./schemas/records.ts";
+export type * from "./schemas/status.ts";
+export type * from "./schemas/vbd-map.ts";
+export type { ApiErrorBody };
+
+type Questions = typeof QUESTIONS;
+
+/** All methods of the control API. */
+export type Api = {
+  [M in keyof Questions]: {
+    params: z.output<Questions[M]["params"]>;
+    result: z.output<Questions[M]["result"]>;
+  };
+};
+
+export type ApiMethod = keyof Api;
+export type ApiEvent<M extends ApiMethod> = Questions[M] extends { event: infer Event }
+  ? z.output<Event>
+  : never;
+
+/** The methods that a host answers for every member of the cluster. */
+export type ReadableMethod = {
+  [M in ApiMethod]: Questions[M] extends { isOpenToMembers: true } ? M : never;
+}[ApiMethod];
+
+/**
+ * The caller of a method, and the means by which its handler reports events. The handler gets them besides the
+ * method's parameters.
+ */
+export type ApiCall<M extends ApiMethod> = {
+  caller: Caller;
+  /** Sends an event to the client. If the client reads too slowly, events are left out, but never the result. */
+  emit(event: ApiEvent<M>): void;
+  /** Aborted when the client has gone or the server stops, so the result is no longer needed. */
+  signal: AbortSignal;
+};
+
+export type ApiHandlers = {
+  [M in ApiMethod]: (
+    params: Api[M]["params"],
+    call: ApiCall<M>,
+  ) => Api[M]["result"] | Promise<Api[M]["result"]>;
+};
+
+/** Longest request line that the daemon reads, in bytes. Answers may be longer. */
+export const REQUEST_LINE_SIZE_MAX = 1 << 20;
+
+/** A request from the client, as one line of JSON. */
+export type ApiRequest = { id: number; method: string; params: unknown };
+
+/** The daemon's answer, one line of JSON each: any number of events, then a result or an error. */
+export type ApiResponse =
+  | { id: number; event: unknown }
+  | { id: number; result: unknown }
+  | { id: number; error: ApiErrorBody }
+  /** An error without an id: the server could not read the request, and closes the connection. */
+  | { id: null; error: ApiErrorBody };

@@ -1,0 +1,62 @@
+/** The fields that many questions share. `domain` is a domain's id or name; `host` and `to` are a host's id or name. */
+
+import { z } from "zod";
+import { NAME_LENGTH_MAX } from "../../protocol/limits.ts";
+import { PLAIN_NAME } from "../../protocol/names.ts";
+
+const PATH_LENGTH_MAX = 4096;
+
+const NAME_RULE = "must begin with a letter or digit, and hold only letters, digits, '.', '_' and '-'";
+
+export const name = z.string().min(1).max(NAME_LENGTH_MAX).regex(PLAIN_NAME, NAME_RULE);
+export const reference = z.string().min(1).max(NAME_LENGTH_MAX);
+export const path = z
+  .string()
+  .max(PATH_LENGTH_MAX)
+  .startsWith("/", "must be an absolute path")
+  .refine((value) => !value.includes("\0"), "must not hold a zero byte");
+export const sizeBytes = z.int().min(1);
+
+export const noParams = z.strictObject({});
+export const domainParams = z.strictObject({ domain: reference });
+
+/**
+ * The domain's generation, a number that grows with each move between hosts. A client that sends it makes sure that a
+ * repeated request does not move the domain a second time: the command is refused if the domain has another
+ * generation by then.
+ */
+export const generation = z.int().min(1).exactOptional();
+export const commandParams = z.strictObject({ domain: reference, generation });
+
+/**
+ * Allows a command to reach a domain on another host. Without this parameter, it reaches only domains of the host
+ * that is asked.
+ */
+export const anywhere = z
+  .boolean()
+  .describe("if another host has the domain, have that host carry this out")
+  .exactOptional();
+export const travellingParams = z.strictObject({ ...commandParams.shape, anywhere });
+
+const hour = z.int().min(0).max(23);
+
+/**
+ * Limits of a migration's speed, each for certain hours of the day. The first limit that applies now is used. If none
+ * applies, the speed is not limited.
+ */
+export const bandwidth = z
+  .array(
+    z.strictObject({
+      bytesPerSecond: z.int().min(1),
+      hours: z
+        .strictObject({ from: hour, to: hour })
+        .describe("by the clock of the domain's host, `to` not included: 22 to 6 is a night")
+        .exactOptional(),
+    }),
+  )
+  .max(24);
+export type BandwidthRule = z.infer<typeof bandwidth>[number];
+
+export const DAY_MS = 24 * 60 * 60_000;
+
+export const Texts = z.array(z.string()).readonly();

@@ -1,0 +1,40 @@
+/** All questions to the daemon. Each subject has a file in `questions/`. */
+
+import type { z } from "zod";
+import type { Question } from "./question.ts";
+import { clusterQuestions } from "./questions/cluster.ts";
+import { domainQuestions } from "./questions/domains.ts";
+import { hostQuestions } from "./questions/host.ts";
+import { migrationQuestions } from "./questions/migrations.ts";
+import { protectionQuestions } from "./questions/protection.ts";
+import { statusQuestions } from "./questions/status.ts";
+
+export const QUESTIONS = {
+  ...clusterQuestions,
+  ...domainQuestions,
+  ...hostQuestions,
+  ...migrationQuestions,
+  ...protectionQuestions,
+  ...statusQuestions,
+};
+
+type Method = keyof typeof QUESTIONS;
+
+export const API_METHODS = Object.keys(QUESTIONS) as readonly Method[];
+
+export function isApiMethod(method: string): method is Method {
+  return Object.hasOwn(QUESTIONS, method);
+}
+
+/** Returns a question with all its optional fields, for code that treats all questions alike. */
+export function questionOf(method: Method): Question {
+  return QUESTIONS[method];
+}
+
+/** Turns a schema's errors into a text for the user: the first five wrong parameters, each with its path. */
+export function explainIssues(error: z.ZodError): string {
+  return error.issues
+    .slice(0, 5)
+    .map((issue) => (issue.path.length === 0 ? issue.message : `${issue.path.join(".")}: ${issue.message}`))
+    .join("; ");
+}

@@ -1,0 +1,43 @@
+/** The questions about fresh copies of a running domain on other hosts. */
+
+import { z } from "zod";
+import { bandwidth, DAY_MS, domainParams, reference } from "../fields.ts";
+import { question } from "../question.ts";
+import { Protected, Protection } from "../schemas/protection.ts";
+
+export const protectionQuestions = {
+  /**
+   * Has another host keep a fresh copy of the running domain: it gets a point, the state of all disks at one instant, every
+   * `everyMs`. If the host has such a copy already, changes how often, and the limits of the rate.
+   */
+  protect: question({
+    params: z.strictObject({
+      domain: reference,
+      host: reference,
+      everyMs: z
+        .int()
+        .min(10_000, "a point takes at least 10 s")
+        .max(365 * DAY_MS),
+      bandwidth: bandwidth.exactOptional(),
+    }),
+    /** How fresh the domain's copies are now. */
+    result: Protected,
+    audited: ["host", "everyMs", "bandwidth"],
+  }),
+  /** Ends that for one host; without `host`, for all. The copies stay. */
+  unprotect: question({
+    params: z.strictObject({ domain: reference, host: reference.exactOptional() }),
+    result: Protected,
+    audited: ["host"],
+  }),
+  /** Lists the points that copies of the domain are at. */
+  points: question({
+    params: domainParams,
+    result: z.array(Protection).readonly(),
+    audited: false,
+    http: {
+      path: "/domains/{domain}/points",
+      summary: "The points that the domain's copies on other hosts are at",
+    },
+  }),
+};

@@ -1,0 +1,462 @@
+/**
+ * Builds the control process's parts, starts them in order and stops them in reverse.
+ *
+ * The control process holds the database and answers the command line and the other hosts. Its child, the
+ * data process, moves disk and memory data (ARCHITECTURE.md), so a running copy never delays an answer.
+ */
+
+import { mkdirSync } from "node:fs";
+import { PROTOCOL_VERSION } from "../protocol/limits.ts";
+import type { HostDescription } from "../protocol/membership/messages.ts";
+import { LevelMetadata } from "../storage/metadata.ts";
+import { SpaceReserve } from "../storage/space-reserve.ts";
+import { Dispatcher } from "./api/dispatch.ts";
+import { EventFile } from "./api/events/event-file.ts";
+import { Happenings } from "./api/events/happenings.ts";
+import { learnMissedEvents } from "./api/events/missed-events.ts";
+import { HttpInterface } from "./api/http/http-interface.ts";
+import { TokenFile } from "./api/http/token-file.ts";
+import { Visitors } from "./api/http/visitors.ts";
+import { apiHandlers } from "./api/methods.ts";
+import { MigrationBook } from "./api/migrations/migration-book.ts";
+import { domainElsewhere } from "./api/names.ts";
+import type { ApiParts } from "./api/parts.ts";
+import { ControlServer } from "./api/server.ts";
+import { SingleCopyDomains } from "./api/status/single-copy-domains.ts";
+import type { NodeConfig } from "./config/config.ts";
+import type { Doubt } from "./config/config-doubts.ts";
+import { allowedHostsFile, keyFile, tokenFile } from "./config/data-folder.ts";
+import { doubtsOfHooks } from "./config/hooks-folder.ts";
+import { freeBytesOf, type HostPaths, hostPaths } from "./config/host-paths.ts";
+import { listenMultiaddrs } from "./config/listen.ts";
+import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
+import { tooLongForDomains } from "./config/socket-path.ts";
+import type { AskedChange, Happening, MigrationSummary } from "./contract/api.ts";
+import { withDomainName } from "./contract/audited-calls.ts";
+import { AuditLog } from "./control/audit/audit-log.ts";
+import { DomainMoves } from "./control/audit/domain-moves.ts";
+import { HostCluster } from "./control/cluster/host-cluster.ts";
+import { reachable, reachableAt } from "./control/cluster/reachable.ts";
+import { ClusterView } from "./control/cluster-view.ts";
+import { AllowedHosts, allowMembersOnly } from "./control/commands/allowed-hosts.ts";
+import { CommandSender } from "./control/commands/command-sender.ts";
+import { CommandTaker } from "./control/commands/command-taker.ts";
+import { DataProcess } from "./control/data-process.ts";
+import { ClusterClock } from "./control/membership/cluster-clock.ts";
+import { heardBy } from "./control/membership/heard.ts";
+import { answerReading, FarReader } from "./control/peers/far-reading.ts";
+import { answerQuestions, type HostAnswers } from "./control/peers/host-questions.ts";
+import { OffenceLog } from "./control/peers/offence-log.ts";
+import { takeOverFolder } from "./control/recovery/new-key.ts";
+import { Recovery } from "./control/recovery/recovery.ts";
+import { nodeErrorOf } from "./errors/told-errors.ts";
+import { type Identity, loadOrCreateIdentity } from "./network/identity.ts";
+import type { KeyRing } from "./network/key-ring.ts";
+import { Libp2pNetwork } from "./network/libp2p-network.ts";
+import { systemClock } from "./system/clock.ts";
+import { beginDaemonProcess } from "./system/daemon-process.ts";
+import type { Log } from "./system/log.ts";
+import { returnMemoryAtRest } from "./system/memory-return.ts";
+import { VERSION } from "./version.ts";
+
+/** This host's configuration, key, database and cluster, as loaded from its data folder. */
+type Host = {
+  config: NodeConfig;
+  /** The data folder's path and this host's name, in an object that can be passed to the daemon's parts as it is. */
+  names: { dataDir: string; hostName: string };
+  paths: HostPaths;
+  log: Log;
+  identity: Identity;
+  clock: ClusterClock;
+  metadata: LevelMetadata;
+  cluster: HostCluster;
+  audit: AuditLog;
+  visitors: Visitors;
+  events: EventFile;
+  past: readonly Happening[];
+  putAway: SingleCopyDomains;
+  allowed: AllowedHosts;
+  /** A promise that resolves when the daemon is asked to stop, and rejects when the daemon cannot go on. */
+  stopped: PromiseWithResolvers<void>;
+};
+
+type DaemonParts = {
+  network: Libp2pNetwork;
+  gossip: ClusterView;
+  data: DataProcess;
+  recovery: Recovery;
+  commands: CommandSender;
+  reader: FarReader;
+  moves: DomainMoves;
+  watchers: ProgressWatchers;
+  migrations: MigrationBook;
+  happenings: Happenings;
+  freeBytes(): Promise<number>;
+  domainCount(): Promise<number>;
+};
+
+/** Passed on by the command line: this host's hypervisors, and its doubtful settings. */
+type Known = { usableKinds(): Promise<readonly string[]>; doubts: readonly Doubt[] };
+
+/** Resolves when the daemon has stopped, after a signal or a `stop-daemon` request. */
+export async function runDaemon(config: NodeConfig, known: Known): Promise<void> {
+  const host = await openHost(config);
+  for (const doubt of known.doubts) host.log.warn("a setting is doubtful", doubt);
+  const parts = buildParts(host);
+  const api = buildApi(host, parts, known);
+  await runUntil(host.stopped, inOrder(host, parts, api));
+  host.log.info("daemon has stopped");
+}
+
+async function openHost(config: NodeConfig): Promise<Host> {
+  const { dataDir, name: hostName } = config;
+  const log = beginDaemonProcess({ process: "control", host: hostName });
+  const paths = hostPaths(dataDir);
+  mkdirSync(dataDir, { recursive: true, mode: 0o700 });
+  const identity = await loadOrCreateIdentity(keyFile(dataDir));
+  const metadata = await openMetadata(paths, { hostId: identity.hostId, log });
+  const names = { dataDir, hostName };
+  const audit = new AuditLog({ folder: paths.audit, log });
+  const clock = new ClusterClock(systemClock);
+  const cluster = await HostCluster.load({ ...names, identity, clock, log, audit });
+  const file = await TokenFile.load(tokenFile(dataDir), log);
+  const visitors = new Visitors({ file, clock: systemClock });
+  const events = new EventFile(paths.events, log);
+  const [past, putAway] = [await events.load(), await SingleCopyDomains.load(paths.putAway, log)];
+  const stopped = Promise.withResolvers<void>();
+  const allowed = await AllowedHosts.load(allowedHostsFile(dataDir), log);
+  const kept = { clock, events, past, putAway, allowed };
+  return { config, names, paths, log, identity, metadata, cluster, audit, visitors, ...kept, stopped };
+}
+
+/**
+ * Builds the daemon's parts, which refer to one another, without starting them. `inOrder` lists them in the
+ * order of their start.
+ */
+function buildParts(host: Host): DaemonParts {
+  const { config, names, paths, log, identity, clock, metadata, cluster, events, past, stopped } = host;
+  const { privateKey, hostId } = identity;
+  const onFound: OnFound = (peer, addresses) => gossip.redial.found(peer, addresses);
+  const network = controlNetwork(config, { privateKey, log, keys: cluster.keys, onFound });
+  const freeBytes = (): Promise<number> => freeBytesOf(paths);
+  const domainCount = async (): Promise<number> =>
+    (await metadata.domains.list()).filter(({ owner }) => owner === hostId).length;
+  const describe = async (): Promise<HostDescription> => ({
+    name: config.name,
+    addresses: reachable(network.addresses()),
+    freeBytes: await freeBytes(),
+    domainCount: await domainCount(),
+  });
+  const dialBulk = (address: string, nonce: string): Promise<void> => data.service().dialBack(address, nonce);
+  const gossip = new ClusterView({ identity, network, metadata, clock, log, describe, dialBulk }, config);
+  const { peers, placements, membership } = gossip;
+  const watchers = new ProgressWatchers();
+  const now = clock.wallMs;
+  const migrations = new MigrationBook(now);
+  const known = { hostName: names.hostName, past };
+  const happenings = new Happenings({ ...known, peers, placements, membership, migrations, now });
+  events.follow(happenings);
+  network.onAddresses(() => tellAddresses(cluster, gossip));
+  const data = new DataProcess(
+    {
+      ...{ log, metadata, admission: () => cluster.snapshot() },
+      peers,
+      askToDial: (host, nonce) => gossip.dialBack.askForBulk(host, nonce),
+      mayRun: (domain) => recovery.mayRun(domain),
+      doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
+    },
+    {
+      config,
+      onChanged: (domain) => {
+        placements.update(domain).catch((error) => log.error("placement", { domain, error }));
+        moves.changed(domain).catch((error) => log.error("audit of a move", { domain, error }));
+        void membership.announce();
+      },
+      onProgress: (domain, progress) => {
+        migrations.note(domain, progress);
+        watchers.tell(domain, progress);
+      },
+      onAddresses: () => tellAddresses(cluster, gossip),
+      onFailure: (error) => stopped.reject(error),
+    },
+  );
+  placements.measureWith(async (domain, generations) => data.service().lacking(domain, generations));
+  const recovery = Recovery.over(gossip, {
+    ...{ ...names, identity, metadata, clock, log },
+    data: () => data.service(),
+  });
+  const nameOf = (member: string): string => peers.nameOf(member);
+  const commands = new CommandSender({ links: gossip.links, nowMs: clock.nowMs, nameOf });
+  const reader = new FarReader({ links: gossip.links, nameOf });
+  const moves = new DomainMoves({
+    ...{ ...names, self: hostId, metadata, audit: host.audit, nameOf },
+    isAskedFor: (domain) => {
+      const newest = migrations.newest(domain);
+      return newest?.toName === config.name && migrations.isOurs(newest);
+    },
+  });
+  const counts = { freeBytes, domainCount };
+  const far = { commands, reader };
+  return { network, gossip, data, recovery, ...far, moves, watchers, migrations, happenings, ...counts };
+}
+
+/** Tells the other hosts that this one has other addresses than before. */
+function tellAddresses(cluster: HostCluster, { membership }: ClusterView): void {
+  void membership.announce();
+  cluster.announceSoon();
+}
+
+/** `serve` registers the handlers of other hosts' questions and commands. Call it before the network starts. */
+type Api = Part & { serve(): Promise<void> };
+
+/** Builds the servers that carry out commands: the control socket's, HTTP, and the one for other hosts. */
+function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known): Api {
+  const { config, names, log, identity, clock, metadata, cluster, visitors, putAway, allowed, stopped } =
+    host;
+  const { network, gossip, data, recovery, commands, reader, watchers, migrations, happenings } = built;
+  const { freeBytes, domainCount } = built;
+  const { peers, placements, membership } = gossip;
+  const { hostId } = identity;
+  const { hostName } = names;
+  const http = new HttpInterface(config.http);
+  const parts: ApiParts = {
+    ...names,
+    migrationsAtOnceMax: config.migration.atOnceMax,
+    self: hostId,
+    cluster: cluster.cluster,
+    hostCluster: cluster,
+    metadata,
+    ...{ peers, membership, placements, recovery, migrations, happenings, allowed, commands, reader },
+    clock,
+    get startedAtMs() {
+      return clock.startedAtMs;
+    },
+    data: () => data.service(),
+    narrowPaths: () => data.narrowPaths(),
+    addresses: () => reachableAt(network.addresses(), hostId),
+    ...{ freeBytes, domainCount, audit: host.audit, log, hypervisors: usableKinds },
+    onProgress: (domain, listener) => watchers.add(domain, listener),
+    ...{ visitors, putAway, httpUrl: () => http.url, httpTaken: () => http.takenAddress },
+    dataRestarts: () => data.restarts,
+    doubts: async () => [...doubts, ...(await doubtsOfHooks(config)), ...(await doubtsOfPrograms(config))],
+    checkKernels: (domain) => refuseOpenKernels(config, domain),
+    stop: () => stopped.resolve(),
+  };
+  const handlers = apiHandlers(parts);
+  const nameOf = (domain: string): string | undefined => happenings.nameOf(domain);
+  const audit = { begin: (asked: AskedChange) => host.audit.begin(withDomainName(asked, nameOf)) };
+  const socket = new ControlServer({ handlers, log, audit }, { socketPath: config.api.socketPath });
+  const dispatcher = new Dispatcher({ handlers, log, audit });
+  const nameOfHost = (member: string): string => peers.nameOf(member);
+  const stopping = new AbortController();
+  const taker = new CommandTaker({
+    ...{ hostName, allowed, dispatcher, nowMs: systemClock.nowMs, nameOf: nameOfHost },
+    hostOf: async (domain) => (await domainElsewhere(parts, domain))?.host,
+  });
+  return {
+    serve: async () => {
+      await taker.serve(network);
+      await answerReading(network, { dispatcher, nameOf: nameOfHost, signal: stopping.signal });
+    },
+    start: async () => {
+      await socket.start();
+      await http.start({
+        handlers,
+        audit,
+        visitors,
+        happenings,
+        migrations,
+        hostName,
+        log,
+        now: clock.wallMs,
+      });
+    },
+    stop: async () => {
+      commands.stop();
+      taker.stop();
+      stopping.abort(new Error("this host stops"));
+      await Promise.all([socket.stop(), http.stop()]);
+      await visitors.idle();
+    },
+  };
+}
+
+/** Builds the handlers of other hosts' questions, such as whether a domain would fit on this host. */
+function buildAnswers(
+  { names: { hostName }, identity: { hostId } }: Host,
+  { gossip, data, freeBytes, domainCount }: DaemonParts,
+): HostAnswers {
+  return {
+    facts: async () => ({
+      host: hostId,
+      hostName,
+      version: VERSION,
+      protocolVersion: PROTOCOL_VERSION,
+      dataAddresses: reachableAt(data.addresses(), hostId),
+      domains: await domainCount(),
+      freeBytes: await freeBytes(),
+    }),
+    hears: () => heardBy(gossip.membership),
+    moves: (peer) => data.service().movesTo(peer),
+    probe: (peer, { domain, generation, bytesNeeded }) =>
+      data.service().probe({ domain, generation, bytesNeeded, source: peer }),
+    differences: (needy) => data.service().differences(needy),
+    machines: () => data.service().machines(),
+    dialBack: gossip.dialBack.answer,
+  };
+}
+
+/**
+ * Lists the daemon's parts in the order of their start: each part can already answer when a later one asks
+ * it.
+ */
+function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
+  const { log, identity, clock, metadata, cluster, audit } = host;
+  const { network, gossip, data, recovery } = parts;
+  return [
+    {
+      start: async () => {
+        cluster.introduce(gossip.peers);
+        await allowMembersOnly(host.allowed, {
+          cluster: cluster.cluster,
+          membership: gossip.membership,
+          log,
+        });
+      },
+      stop: async () => {
+        // Wait until these files are written. Parts that have just stopped may have caused the last changes.
+        await Promise.all([host.events.idle(), host.allowed.idle()]);
+        await metadata.close();
+      },
+    },
+    { start: () => audit.open().then(() => parts.moves.load()), stop: () => audit.close() },
+    { start: () => data.start(), stop: () => data.stop() },
+    {
+      start: async () => {
+        await gossip.serve();
+        await recovery.serve(network);
+        await api.serve();
+        await cluster.attach({ network, peers: gossip.peers, data });
+      },
+      stop: () => recovery.stop().then(() => cluster.stop()),
+    },
+    { start: () => network.start(), stop: () => network.stop() },
+    {
+      start: async () => {
+        await answerQuestions(network, buildAnswers(host, parts));
+        await cluster.announce();
+        await gossip.start();
+      },
+      stop: () => gossip.stop(),
+    },
+    { start: () => recovery.start(), stop: () => recovery.stop() },
+    {
+      start: async () => {
+        parts.happenings.start();
+        const { membership, peers } = gossip;
+        const { happenings, reader } = parts;
+        learnMissedEvents({ happenings, reader, membership, peers, log, now: clock.wallMs });
+        await api.start();
+        const { hostId } = identity;
+        log.info("daemon is up", { hostId, control: network.addresses(), data: data.addresses() });
+      },
+      stop: () => api.stop(),
+    },
+    {
+      // The audit log may be large, so nothing waits until it is read.
+      start: async () => {
+        parts.moves.findMissing().catch((error) => log.error("audit of arrivals", { error }));
+      },
+      stop: () => parts.moves.stop(),
+    },
+  ];
+}
+
+async function openMetadata(
+  paths: HostPaths,
+  { hostId, log }: { hostId: string; log: Log },
+): Promise<LevelMetadata> {
+  const { metadata: folder, reserve: file } = paths;
+  const reserve = new SpaceReserve(folder, file);
+  const metadata = await LevelMetadata.open({ folder, reserve }).catch((error: unknown) => {
+    throw nodeErrorOf(error);
+  });
+  reserve.keep();
+  const before = await metadata.follow(paths);
+  const tooLong = tooLongForDomains(paths.dataDir);
+  if (tooLong !== undefined) log.warn("no domain can start here", tooLong);
+  if (before.length > 0) log.info("the data folder was moved", { before, now: paths.dataDir });
+  await takeOverFolder(metadata, hostId, log);
+  return metadata;
+}
+
+type Part = { start(): Promise<unknown>; stop(): Promise<void> };
+
+/**
+ * Starts the parts in order and waits until `stopped` settles. Then stops them in reverse order, including
+ * one that failed to start.
+ */
+async function runUntil(stopped: PromiseWithResolvers<void>, parts: readonly Part[]): Promise<void> {
+  const onSignal = (): void => stopped.resolve();
+  process.once("SIGTERM", onSignal);
+  process.once("SIGINT", onSignal);
+  // `stopped` may reject before the code below waits for it. Without this handler, Node would end the
+  // process.
+  stopped.promise.catch(() => undefined);
+  const begun: Part[] = [];
+  try {
+    for (const part of parts) {
+      begun.push(part);
+      await part.start();
+    }
+    returnMemoryAtRest();
+    await stopped.promise;
+  } finally {
+    process.off("SIGTERM", onSignal);
+    process.off("SIGINT", onSignal);
+    for (const part of begun.reverse()) await part.stop();
+  }
+}
+
+function controlNetwork(
+  { control: { listen, announce }, discovery }: NodeConfig,
+  { keys, onFound, ...parts }: ControlNetworkParts,
+): Libp2pNetwork {
+  const offences = new OffenceLog(parts.log, "gossip");
+  return new Libp2pNetwork(parts, {
+    role: "control",
+    keys,
+    listen: listenMultiaddrs(listen),
+    gossip: { onOffence: (peer, kind, detail) => offences.note(peer, kind, detail) },
+    ...(announce === undefined ? {} : { announce }),
+    ...(discovery.mdns ? { mdns: { onFound } } : {}),
+  });
+}
+
+type ControlNetworkParts = {
+  privateKey: Identity["privateKey"];
+  log: Log;
+  keys: KeyRing;
+  onFound: OnFound;
+};
+/** Called when mDNS finds a peer on the local network. */
+type OnFound = (peer: string, addresses: readonly string[]) => void;
+
+/** Passes the progress of each domain's migration to the clients that watch it. */
+class ProgressWatchers {
+  readonly #listeners = new Map<string, Set<(progress: MigrationSummary) => void>>();
+
+  /**
+   * Calls `listener` whenever the domain's migration makes progress. Returns a function that removes the
+   * listener.
+   */
+  add(domain: string, listener: (progress: MigrationSummary) => void): () => void {
+    const all = this.#listeners.get(domain) ?? new Set();
+    this.#listeners.set(domain, all.add(listener));
+    return () => all.delete(listener);
+  }
+
+  tell(domain: string, progress: MigrationSummary): void {
+    for (const listener of this.#listeners.get(domain) ?? []) listener(progress);
+  }
+}

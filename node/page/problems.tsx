@@ -1,0 +1,76 @@
+/**
+ * The list of problems that need attention, the most urgent first. Each has a fact, its consequence, and a link to
+ * more.
+ */
+
+import { useState } from "preact/hooks";
+import type { Status } from "../contract/api.ts";
+import { CopyHintButton } from "./commands.tsx";
+import { Mark } from "./marks.tsx";
+import { linkTo } from "./router.ts";
+import { Remedy } from "./states.tsx";
+import { asSentence } from "./words.ts";
+
+type Want = Status["wants"][number];
+
+/** At most this many problems are shown. More would push the rest of the page out of sight. */
+const SHOWN_MAX = 8;
+
+export function Problems({ wants }: { wants: readonly Want[] }) {
+  const [isAll, showAll] = useState(false);
+  if (wants.length === 0) return null;
+  const shown = isAll ? wants : wants.slice(0, SHOWN_MAX);
+  return (
+    <>
+      <ul class="asks">
+        {shown.map((want) => (
+          <li key={`${want.code} ${want.domain} ${want.host}`}>
+            <Mark name={want.isUrgent ? "warn" : "note"} label={want.isUrgent ? "urgent" : "to note"} />
+            <div>
+              <b>{want.says}.</b> {want.remedy && <Remedy text={asSentence(want.remedy)} />}
+              {want.code === "COPY_MISSING" && want.domains && want.domains.length > 1 && (
+                <Alone names={want.domains} />
+              )}
+            </div>
+            <Act want={want} />
+          </li>
+        ))}
+      </ul>
+      {shown.length < wants.length && (
+        <button type="button" class="link after" onClick={() => showAll(true)}>
+          {wants.length - shown.length} more
+        </button>
+      )}
+    </>
+  );
+}
+
+function Act({ want: { code, domain, host } }: { want: Want }) {
+  if (domain === undefined && host === undefined) return null;
+  return (
+    <div class="act">
+      {domain !== undefined && code === "COPY_MISSING" && <CopyHintButton name={domain} isShown />}
+      {domain === undefined ? (
+        <a href={linkTo("hosts", host)}>Look at {host}</a>
+      ) : (
+        <a href={linkTo("domains", domain)}>Look at {domain}</a>
+      )}
+    </div>
+  );
+}
+
+/** Lists the domains without a copy on a second host. For each one, the user can say that this is intended. */
+function Alone({ names }: { names: readonly string[] }) {
+  return (
+    <details>
+      <summary>Is that meant?</summary>
+      <ul class="plain">
+        {names.map((name) => (
+          <li key={name}>
+            <a href={linkTo("domains", name)}>{name}</a> <CopyHintButton name={name} isShown />
+          </li>
+        ))}
+      </ul>
+    </details>
+  );
+}
