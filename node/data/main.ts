@@ -38,12 +38,14 @@ import { watchSizes } from "./domains/size-watch.ts";
 import { Forecasts } from "./forecast/forecasts.ts";
 import { answerMeasurements, measureLink } from "./forecast/link-measurement.ts";
 import { Hooks } from "./hooks/hooks.ts";
+import { Virsh } from "./hypervisor/libvirt/virsh.ts";
 import { hypervisorsOf } from "./hypervisors.ts";
 import { ReceptionRoom } from "./migration/destination/reception-room.ts";
 import { Migrations } from "./migration/migrations.ts";
 import { IncomingPoints } from "./protection/incoming-points.ts";
 import { Protections } from "./protection/protections.ts";
 import { listenForGuests } from "./qmp/guest-sockets.ts";
+import { Freezer } from "./quiesce/freezer.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
 
 /**
@@ -182,7 +184,9 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     addressOf: (peer: string) => control.peers.dataAddressOf(peer),
     nameOf: async (peer: string) => control.peers.nameOf(peer),
   };
-  const shared = { ...host, ...peers, domains, isMoving, link: config.migration };
+  const freezer = new Freezer({ ...host, runDir: paths.runDir, virsh: new Virsh(config.libvirt.virsh) });
+  void freezer.thawLeft();
+  const shared = { ...host, ...peers, freezer, domains, isMoving, link: config.migration };
   const points = new IncomingPoints(shared);
   const protections = new Protections(shared);
   const migrations = new Migrations({

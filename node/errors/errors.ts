@@ -4,6 +4,7 @@
  */
 import { toType } from "../../protocol/command-text.ts";
 import { ApiError } from "./control-errors.ts";
+import { COURIER_ERRORS } from "./courier-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
@@ -464,6 +465,7 @@ export const NODE_ERRORS = {
   ...DOMAINS_AND_HOSTS,
   ...MIGRATIONS,
   ...REFUSALS,
+  ...COURIER_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,
 } as const;

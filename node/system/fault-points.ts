@@ -35,6 +35,7 @@ export const FAULT_POINTS = {
   "destination-superseding-write": "a guest write over a missing block was issued and not acknowledged",
   "destination-before-synchronised-persist":
     "nothing is missing, all is flushed; the journal does not say so yet",
+  "source-point-frozen": "the guest's file systems are frozen; the cut is not taken yet",
   "source-point-sending":
     "a point of a running domain was taken; some of its blocks are about to be read and sent",
   "destination-point-arriving": "blocks of a point arrived and are about to be written",

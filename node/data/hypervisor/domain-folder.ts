@@ -7,6 +7,7 @@
  *     exit.json     how the process ended, if it could still write this
  *     control       unix socket on which the process takes commands; each hypervisor has its own protocol
  *     serial        `qemu`: unix socket of the guest's serial console; console.log has its output
+ *     agent         `qemu`: unix socket of the guest agent; the file `frozen` exists while it may have frozen the guest
  *     guest.log     the process's output
  *     *.log.1       what was cut from a log that had become long (bounded-logs.ts)
  */

@@ -76,6 +76,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
     ...{ domain: "web", host: "bravo", networks: ["stream:/run/net"] },
     allowed: ["bridge:*", "stream:/run/net"],
   },
+  GUEST_AGENT: { domain: "web", reason: "its guest agent does not answer", remedy: "start the agent" },
   DESTINATION_FULL: { host: "bravo", neededBytes: 4097, freeBytes: 1023, reservedBytes: 77 },
   DESTINATION_MEMORY: { host: "bravo", neededBytes: 4097, freeBytes: 1023, reservedBytes: 77 },
   PROTECTION_REFUSED: { domain: "web", host: "beta", reason: "its disk is full", remedy: "choose another" },

@@ -10,6 +10,7 @@ import { badSpec } from "../errors.ts";
 import type { DomainSpec, VbdAttachment } from "../hypervisor.ts";
 import { kernelFile } from "../settings.ts";
 import { placeholderNode } from "../vbd-switch.ts";
+import { agentArguments, agentSocketOf } from "./agent-channel.ts";
 import { isPc, type Nic, type QemuConfig, type QemuHostOptions } from "./config.ts";
 
 const MEMORY_BYTES_MIN = 16 << 20;
@@ -27,6 +28,7 @@ export type OpenedNames = {
   control: number;
   serial: number;
   console: number;
+  agent?: number;
   kvm?: number;
   kernel?: string;
   initrd?: string;
@@ -75,6 +77,10 @@ export function qemuArguments(
     ...config.nics.flatMap((nic, index) =>
       nicArguments(nic, { index, netdev: opened?.netdevs[index] ?? netdevOf(nic.backend) }),
     ),
+    // After the disks and the cards, so that these keep their places on the bus.
+    ...(config.agent === true
+      ? agentArguments(opened ? `fd=${opened.agent}` : `path=${quoted(agentSocketOf(folder))}`)
+      : []),
     ...config.arguments,
     // For a domain that is being received: start QEMU without running the guest. The guest is started later, when its
     // memory is loaded and the domain belongs to this host.
@@ -118,16 +124,17 @@ function accelerationArguments({ acceleration }: QemuHostOptions, opened: Opened
 /** Throws `HYPERVISOR_BAD_SPEC` for a domain that no host can run. */
 export function checkQemuSpec(
   { memoryBytes, vbds }: DomainSpec,
-  { machine, nics, arguments: args }: QemuConfig,
+  { machine, nics, agent, arguments: args }: QemuConfig,
 ): void {
   if (memoryBytes % MIB !== 0 || memoryBytes < MEMORY_BYTES_MIN) {
     throw badSpec("memoryBytes", `must be whole MiB, ${MEMORY_BYTES_MIN / MIB} at least`);
   }
-  const tooMany = vbds.length + nics.length - PC_PLACES;
+  const places = PC_PLACES - (agent === true ? 1 : 0);
+  const tooMany = vbds.length + nics.length - places;
   // The domain's own arguments may let several cards share a place.
   if (!isPc(machine) || args.length > 0 || tooMany <= 0) return;
   const has = `${vbds.length} disks${nics.length === 0 ? "" : ` and ${nics.length} network cards`}`;
-  const reason = `the machine has ${PC_PLACES} places for them and for network cards, and this domain has ${has}; leave out ${tooMany}`;
+  const reason = `the machine has ${places} places for them and for network cards, and this domain has ${has}; leave out ${tooMany}`;
   throw badSpec("vbds", reason);
 }
 

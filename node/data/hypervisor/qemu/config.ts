@@ -58,6 +58,12 @@ export const QemuConfig = z.strictObject({
         '`{"type": "tap", "interface": "tap0"}`, `{"type": "stream", "path": SOCKET}` or `{"type": "user"}`. ' +
         '"model" is another card than virtio-net-pci',
     ),
+  agent: z
+    .boolean()
+    .optional()
+    .describe(
+      "a channel to the QEMU guest agent, for `--quiesce`. Hosts of earlier versions refuse a domain with this setting",
+    ),
   arguments: z
     .array(z.string().max(TEXT_MAX))
     .max(ARGUMENTS_MAX)

@@ -11,6 +11,7 @@ import { descriptorCalls } from "../../../system/descriptors.ts";
 import { GUEST_SOCKETS_FD } from "../../qmp/guest-sockets.ts";
 import type { DomainFolder } from "../domain-folder.ts";
 import { kernelFile } from "../settings.ts";
+import { agentSocketOf } from "./agent-channel.ts";
 import type { OpenedNames } from "./command-line.ts";
 import type { QemuConfig, QemuHostOptions } from "./config.ts";
 import { KVM } from "./kvm-access.ts";
@@ -52,6 +53,7 @@ export async function openParts(
       control: add(listenAt(folder.controlPath)),
       serial: add(listenAt(folder.serialPath)),
       console: add(openSync(folder.consoleLogPath, "a", 0o600)),
+      ...(config.agent === true && { agent: add(listenAt(agentSocketOf(folder))) }),
       ...(passesKvm && { kvm: add(openSync(KVM, "r+")) }),
       ...(config.kernel !== undefined && { kernel: await addKernel(config.kernel) }),
       ...(config.initrd !== undefined && { initrd: await addKernel(config.initrd) }),

@@ -3,6 +3,7 @@
 import { statSync } from "node:fs";
 import { commandLine } from "../../../../protocol/command-text.ts";
 import type { DomainSpec, Release } from "../hypervisor.ts";
+import { AGENT_LINK } from "./agent-channel.ts";
 import { qemuArguments } from "./command-line.ts";
 import { parseQemuConfig, type QemuHostOptions } from "./config.ts";
 
@@ -17,6 +18,7 @@ export function releaseToQemu(spec: DomainSpec, host: QemuHostOptions): Release 
   const paths = spec.vbds.map(({ path = "" }) => path);
   const own = kept
     .filter((arg) => arg !== "-no-shutdown")
+    .map((arg) => (arg.endsWith(AGENT_LINK) ? arg.slice(0, -AGENT_LINK.length) : arg))
     .map((arg) => (arg.startsWith('{"driver":"nbd"') ? ownDisk(arg, paths.shift()!) : arg));
   const command = commandLine`${[host.executable, ...own, "-serial", "mon:stdio"]}`;
   return { lines: [`this starts it: ${command}`] };

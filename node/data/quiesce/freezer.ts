@@ -1,0 +1,201 @@
+/**
+ * Freezes a guest's file systems around a cut, so that the point needs no recovery. A guest that is never thawed is as good
+ * as dead. So a note is written before the freeze, and removed only when the agent has confirmed the thaw; the next daemon
+ * thaws every guest that has a note. The note is in the domain's run folder and is not synced: a freeze ends with the
+ * guest's process, and so does the need for the note.
+ */
+
+import { existsSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import { z } from "zod";
+import { messageOf } from "../../../protocol/errors.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { FaultPoints } from "../../system/fault-points.ts";
+import type { Log } from "../../system/log.ts";
+import { AgentError, type GuestAgent } from "./agent-socket.ts";
+import { type AgentDomain, type AgentParts, agentOf } from "./guest-agent.ts";
+
+export type FreezerParts = AgentParts & {
+  metadata: { domains: { get(id: string): Promise<AgentDomain | undefined> } };
+  log: Log;
+  faults: Pick<FaultPoints, "point">;
+};
+
+export type FreezeTimes = {
+  /** The thaw is asked for this long after the freeze, at the latest. */
+  frozenMs: number;
+  /** How long an agent gets for a simple question. */
+  answerMs: number;
+  /** How long an agent gets to freeze or to thaw, before it is asked to thaw in a new conversation. */
+  workMs: number;
+  /** The pause between two attempts to thaw. */
+  retryMs: number;
+};
+
+/** `notFrozen`: why the file systems were not frozen during all of the cut; undefined if they were. */
+export type Quiesced<T> = { result: T; notFrozen: string | undefined };
+
+/** `frozenMs` leaves the thaw some time within the two seconds that users are promised. */
+const TIMES: FreezeTimes = { frozenMs: 1_700, answerMs: 5_000, workMs: 20_000, retryMs: 1_000 };
+
+const AgentInfo = z.object({
+  supported_commands: z.array(z.object({ name: z.string(), enabled: z.boolean() })),
+});
+
+export class Freezer {
+  readonly #parts: FreezerParts;
+  readonly #times: FreezeTimes;
+  /** The domains whose guests may be frozen now. */
+  readonly #frozen = new Set<string>();
+
+  constructor(parts: FreezerParts, times: Partial<FreezeTimes> = {}) {
+    this.#parts = parts;
+    this.#times = { ...TIMES, ...times };
+  }
+
+  /** Throws GUEST_AGENT unless the guest's agent answers, and may freeze and thaw. */
+  async refuseWithout(domain: AgentDomain): Promise<void> {
+    let agent: GuestAgent | undefined;
+    try {
+      agent = agentOf(domain, this.#parts);
+      const info = AgentInfo.safeParse(await agent.ask("guest-info", this.#times.answerMs));
+      const commands = info.data?.supported_commands ?? [];
+      for (const wanted of ["guest-fsfreeze-freeze", "guest-fsfreeze-thaw"]) {
+        // An agent turns `freeze` off while the guest is frozen, so a point of this daemon must not count as a refusal.
+        if (this.#frozen.has(domain.id) || commands.some(({ name, enabled }) => name === wanted && enabled))
+          continue;
+        throw new AgentError(`its guest agent does not allow ${wanted}`, {
+          remedy: "allow it in the agent's configuration in the guest, or leave out --quiesce",
+        });
+      }
+    } catch (error) {
+      if (!(error instanceof AgentError)) throw error;
+      const install = "install and start qemu-guest-agent in the guest, or leave out --quiesce";
+      const remedy = error.isOff ? "start the domain first, or leave out --quiesce" : error.remedy;
+      throw new NodeError("GUEST_AGENT", {
+        ...{ domain: domain.name, reason: error.message },
+        remedy: remedy ?? install,
+      });
+    } finally {
+      agent?.close();
+    }
+  }
+
+  /** Runs `cut` while the guest's file systems are frozen. If they cannot be, runs it all the same. Rejects only if `cut` does. */
+  async around<T>(domain: AgentDomain, cut: () => Promise<T>): Promise<Quiesced<T>> {
+    const { frozenMs, workMs, answerMs } = this.#times;
+    const agent = await this.#prepare(domain).catch(messageOf);
+    if (typeof agent === "string") return { result: await cut(), notFrozen: agent };
+    const freezing = agent.ask("guest-fsfreeze-freeze", workMs).then(problemOfCount, messageOf);
+    const over = Promise.withResolvers<string>();
+    const late = `freezing and the cut took more than ${frozenMs / 1000} s`;
+    let isLate = false;
+    const timer = setTimeout(() => {
+      isLate = true;
+      over.resolve(late);
+    }, frozenMs);
+    // An agent does one thing at a time: a freeze that is in progress cannot be ended.
+    const thawing = Promise.all([freezing, over.promise]).then(() => this.#thaw(domain, agent));
+    let problem = await Promise.race([freezing, over.promise]);
+    let result: T;
+    try {
+      if (problem === undefined) await this.#parts.faults.point("source-point-frozen");
+      result = await cut();
+      if (isLate) problem ??= late;
+    } finally {
+      clearTimeout(timer);
+      over.resolve(late);
+    }
+    const unconfirmed = pause(answerMs, "its guest agent has not confirmed the thaw", { ref: false });
+    const afterwards = await Promise.race([thawing, unconfirmed]);
+    return { result, notFrozen: problem ?? afterwards };
+  }
+
+  /**
+   * Thaws the guests that an earlier daemon has left frozen. Resolves when all are thawed or gone; never rejects. The daemon's
+   * start must not wait for this: a guest may need its disks from the daemon before it can answer.
+   */
+  async thawLeft(): Promise<void> {
+    const { runDir, metadata, log } = this.#parts;
+    try {
+      const ids = readdirSync(runDir).filter((id) => existsSync(this.#noteOf(id)));
+      for (const id of ids) this.#frozen.add(id);
+      const thaw = async (id: string): Promise<void> => {
+        const domain = await metadata.domains.get(id);
+        log.warn("an earlier daemon may have left a guest's file systems frozen", { domain: id });
+        await (domain === undefined ? this.#forget(id) : this.#thaw(domain));
+      };
+      await Promise.all(ids.map(thaw));
+    } catch (error) {
+      log.error("guests that were left frozen could not be thawed", { error });
+    }
+  }
+
+  /** Makes sure that the agent answers, and notes the freeze. Throws the reason why the guest must not be frozen. */
+  async #prepare(domain: AgentDomain): Promise<GuestAgent> {
+    if (this.#frozen.has(domain.id)) throw new Error("its guest agent has not confirmed the last thaw");
+    const agent = agentOf(domain, this.#parts);
+    try {
+      const status = await agent.ask("guest-fsfreeze-status", this.#times.answerMs);
+      // A thaw would end the other program's freeze too early.
+      if (status !== "thawed") throw new Error("another program has frozen its file systems");
+      writeFileSync(this.#noteOf(domain.id), "");
+    } catch (error) {
+      agent.close();
+      throw error;
+    }
+    this.#frozen.add(domain.id);
+    return agent;
+  }
+
+  /**
+   * Asks for the thaw until the agent confirms it, or the guest is gone. Returns why the guest may not have been frozen until
+   * now; undefined if it was. Never rejects.
+   */
+  async #thaw(domain: AgentDomain, open?: GuestAgent): Promise<string | undefined> {
+    const { workMs, retryMs } = this.#times;
+    const { id } = domain;
+    for (let agent = open, attempt = 1; ; agent = undefined, attempt++) {
+      try {
+        agent ??= agentOf(domain, this.#parts);
+        const count = await agent.ask("guest-fsfreeze-thaw", workMs);
+        this.#forget(id);
+        return problemOfCount(count) && "its file systems were thawed before the cut was over";
+      } catch (error) {
+        // A guest that boots anew gets a new run folder.
+        if ((error instanceof AgentError && error.isOff) || !existsSync(this.#noteOf(id))) {
+          this.#forget(id);
+          return "its guest ended";
+        }
+        if (attempt === 2)
+          this.#parts.log.error("a guest's file systems may be frozen; the thaw is tried on", {
+            ...{ domain: id, reason: messageOf(error) },
+          });
+      } finally {
+        agent?.close();
+      }
+      if (attempt > 1) await pause(retryMs, undefined, { ref: false });
+    }
+  }
+
+  #forget(domain: string): void {
+    this.#frozen.delete(domain);
+    try {
+      rmSync(this.#noteOf(domain), { force: true });
+    } catch {
+      // A note that stays only costs the next daemon a thaw.
+    }
+  }
+
+  #noteOf(domain: string): string {
+    return join(this.#parts.runDir, domain, "frozen");
+  }
+}
+
+/** The agent answers with the number of file systems that it has frozen or thawed. */
+function problemOfCount(count: unknown): string | undefined {
+  return typeof count === "number" && count > 0
+    ? undefined
+    : "its guest has no file system that can be frozen";
+}

@@ -1,0 +1,183 @@
+/** Tests the freezer with an agent on a socket that behaves like qemu-guest-agent. `npm run points` has the real one. */
+
+import { existsSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createServer, type Server, type Socket } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, test } from "vitest";
+import { Virsh } from "../../../../node/data/hypervisor/libvirt/virsh.ts";
+import { Freezer, type FreezeTimes } from "../../../../node/data/quiesce/freezer.ts";
+import { FaultPoints } from "../../../../node/system/fault-points.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
+
+const web = { id: "d1", name: "web", hypervisor: "qemu", config: '{"agent":true}' };
+
+/** Does one thing at a time, like the real agent. `before` may delay a command, or answer in its place. */
+class Agent {
+  isFrozen = false;
+  readonly asked: string[] = [];
+  before: (command: string, socket: Socket) => unknown = () => undefined;
+  readonly server: Server = createServer((socket) => this.#serve(socket));
+  #turn: Promise<unknown> = Promise.resolve();
+
+  #serve(socket: Socket): void {
+    socket.on("error", () => undefined);
+    // What an earlier client has not read.
+    socket.write('rn": 7}\n{"return": "frozen"}\n{"retu');
+    socket.on("data", (chunk) => {
+      for (const line of chunk.toString("latin1").replaceAll("\xff", "").split("\n").filter(Boolean))
+        this.#turn = this.#turn.then(() => this.#answer(JSON.parse(line), socket));
+    });
+  }
+
+  async #answer(question: { execute: string; arguments?: { id: number } }, socket: Socket): Promise<void> {
+    const command = question.execute.replace(/^guest-(fsfreeze-)?/, "");
+    if (command === "sync-delimited")
+      return void socket.write(Buffer.from(`\xff{"return": ${question.arguments!.id}}\n`, "latin1"));
+    this.asked.push(command);
+    const answer = (await this.before(command, socket)) ?? { return: this.#do(command) };
+    socket.write(`${JSON.stringify(answer)}\n`);
+  }
+
+  #do(command: string): unknown {
+    if (command === "status") return this.isFrozen ? "frozen" : "thawed";
+    const names = ["guest-fsfreeze-freeze", "guest-fsfreeze-thaw"];
+    if (command === "info") return { supported_commands: names.map((name) => ({ name, enabled: true })) };
+    const count = command === "freeze" || this.isFrozen ? 2 : 0;
+    this.isFrozen = command === "freeze";
+    return count;
+  }
+}
+
+let runDir: string;
+let agent: Agent;
+const isNoted = (): boolean => existsSync(join(runDir, "d1", "frozen"));
+
+function freezer(times: Partial<FreezeTimes> = {}): Freezer {
+  const metadata = { domains: { get: async () => web } };
+  const faults = new FaultPoints({ enabled: false });
+  const parts = { runDir, metadata, faults, log: NO_LOG, virsh: new Virsh(join(runDir, "virsh")) };
+  return new Freezer(parts, { frozenMs: 60_000, answerMs: 60_000, retryMs: 1, ...times });
+}
+
+function untilAsked(wanted: string): Promise<void> {
+  const { before } = agent;
+  return new Promise((resolve) => {
+    agent.before = (command, socket) => {
+      if (command === wanted) resolve();
+      return before(command, socket);
+    };
+  });
+}
+
+beforeEach(async () => {
+  runDir = mkdtempSync(join(tmpdir(), "sj-freeze-"));
+  mkdirSync(join(runDir, "d1"));
+  agent = new Agent();
+  await new Promise<void>((resolve) => agent.server.listen(join(runDir, "d1", "agent"), resolve));
+});
+afterEach(() => {
+  agent.server.close();
+  rmSync(runDir, { recursive: true });
+});
+
+test("the freeze is noted first, the cut is taken while the guest is frozen, and the thaw follows", async () => {
+  const noted: boolean[] = [];
+  agent.before = () => void noted.push(isNoted());
+  const done = await freezer().around(web, async () => agent.isFrozen);
+  expect(done).toEqual({ result: true, notFrozen: undefined });
+  expect([agent.asked, noted]).toEqual([
+    ["status", "freeze", "thaw"],
+    [false, true, true],
+  ]);
+  expect([agent.isFrozen, isNoted()]).toEqual([false, false]);
+});
+
+test("a cut that fails is followed by the thaw", async () => {
+  const thawed = untilAsked("thaw");
+  await expect(freezer().around(web, () => Promise.reject(new Error("full")))).rejects.toThrow("full");
+  await thawed;
+});
+
+test("a slow cut does not keep the guest frozen, and does not count as frozen", async () => {
+  const thawed = untilAsked("thaw");
+  const { notFrozen } = await freezer({ frozenMs: 200 }).around(web, () => thawed);
+  expect([notFrozen, agent.isFrozen]).toEqual(["freezing and the cut took more than 0.2 s", false]);
+});
+
+test("the cut does not wait for a slow freeze, and the thaw follows that", async () => {
+  const cut = Promise.withResolvers<void>();
+  agent.before = (command) => (command === "freeze" ? cut.promise : undefined);
+  const { notFrozen } = await freezer({ frozenMs: 20 }).around(web, async () => cut.resolve());
+  expect(notFrozen).toMatch(/took more than/);
+  expect([agent.asked.at(-1), agent.isFrozen, isNoted()]).toEqual(["thaw", false, false]);
+});
+
+test("a guest that was thawed during the cut does not count as frozen", async () => {
+  const { notFrozen } = await freezer().around(web, async () => (agent.isFrozen = false));
+  expect(notFrozen).toMatch(/thawed before the cut was over/);
+});
+
+test("another program's freeze is left alone", async () => {
+  agent.isFrozen = true;
+  const done = await freezer().around(web, async () => 1);
+  expect(done).toEqual({ result: 1, notFrozen: "another program has frozen its file systems" });
+  expect([agent.asked, isNoted()]).toEqual([["status"], false]);
+});
+
+test("the next daemon thaws what a killed one left frozen, however often the agent fails", async () => {
+  const frozen = Promise.withResolvers<void>();
+  void freezer().around(web, () => new Promise(() => frozen.resolve()));
+  await frozen.promise;
+  let failures = 3;
+  agent.before = () => (failures-- > 0 ? { error: { desc: "busy" } } : undefined);
+  const next = freezer();
+  const thawing = next.thawLeft();
+  expect((await next.around(web, async () => 1)).notFrozen).toMatch(/not confirmed the last thaw/);
+  await thawing;
+  expect([agent.isFrozen, isNoted(), failures]).toEqual([false, false, -1]);
+});
+
+test("the note of a guest that is gone is removed", async () => {
+  writeFileSync(join(runDir, "d1", "frozen"), "");
+  await new Promise((resolve) => agent.server.close(resolve));
+  await freezer().thawLeft();
+  expect(isNoted()).toBe(false);
+});
+
+test("without an agent that can freeze, the refusal has the cause and the remedy", async () => {
+  const refusal = (domain: typeof web, answerMs = 60_000): Promise<unknown> =>
+    freezer({ answerMs })
+      .refuseWithout(domain)
+      .catch(({ code, detail }) => `${code}: ${detail.reason}; ${detail.remedy}`);
+  expect(await refusal(web)).toBeUndefined();
+  expect(await refusal({ ...web, hypervisor: "xen" })).toMatch(/^GUEST_AGENT: only .*leave out --quiesce/);
+  expect(await refusal({ ...web, config: "{}" })).toContain(`sojourn set web --config '{"agent":true}'`);
+  expect(await refusal({ ...web, id: "off" })).toMatch(/it does not run; start the domain/);
+  agent.before = () => ({
+    return: { supported_commands: [{ name: "guest-fsfreeze-freeze", enabled: false }] },
+  });
+  expect(await refusal(web)).toMatch(/does not allow guest-fsfreeze-freeze/);
+  agent.before = () => ({ return: "x".repeat(1 << 17) });
+  expect(await refusal(web)).toMatch(/too long/);
+  agent.before = () => new Promise(() => undefined);
+  expect(await refusal(web, 20)).toMatch(/does not answer; install and start qemu-guest-agent/);
+});
+
+test("a domain of libvirt is frozen through virsh", async () => {
+  const script = `#!/bin/sh
+for last; do :; done
+[ -e "$0.none" ] && { echo "error: argument unsupported: QEMU guest agent is not configured" >&2; exit 1; }
+case "$last" in *status*) echo '{"return":"thawed"}';; *freeze-freeze*) touch "$0.frozen"; echo '{"return":1}';;
+*thaw*) rm "$0.frozen"; echo '{"return":1}';; esac`;
+  writeFileSync(join(runDir, "virsh"), script, { mode: 0o755 });
+  const config = JSON.stringify({ uuid: "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11" });
+  const domain = { ...web, hypervisor: "libvirt", config };
+  const isFrozen = async (): Promise<boolean> => existsSync(join(runDir, "virsh.frozen"));
+  expect(await freezer().around(domain, isFrozen)).toEqual({ result: true, notFrozen: undefined });
+  expect(await isFrozen()).toBe(false);
+  writeFileSync(join(runDir, "virsh.none"), "");
+  await expect(freezer().refuseWithout(domain)).rejects.toMatchObject({
+    detail: { remedy: expect.stringContaining("org.qemu.guest_agent.0") },
+  });
+});
