@@ -5,6 +5,7 @@ import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES, DIGESTS_PER_MESSAGE_MAX } fr
 import type { CopyAtDestination, DestinationMessage } from "../messages.ts";
 import type { FieldReader, FieldWriter } from "./fields.ts";
 import type { MessageBodies } from "./message-body.ts";
+import { FIELD, plainBody } from "./plain-body.ts";
 import {
   CODE_LENGTH_MAX,
   digestCountOf,
@@ -71,19 +72,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
       };
     },
   },
-  refuse: {
-    number: 0x0102,
-    write({ code, reason }, to) {
-      to.name(code, CODE_LENGTH_MAX);
-      to.text(reason);
-      return undefined;
-    },
-    read: (from) => ({
-      type: "refuse",
-      code: from.name("code", CODE_LENGTH_MAX),
-      reason: from.text("reason"),
-    }),
-  },
+  refuse: plainBody("refuse", 0x0102, { code: FIELD.code, reason: FIELD.text }),
   hashes: {
     number: 0x0103,
     write({ vbd, level, start, digests }, to) {
@@ -108,14 +97,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
       return { type: "hashes", vbd, level, start, digests };
     },
   },
-  stored: {
-    number: 0x0104,
-    write({ ticket }, to) {
-      to.integer(ticket);
-      return undefined;
-    },
-    read: (from) => ({ type: "stored", ticket: from.integer("ticket") }),
-  },
+  stored: plainBody("stored", 0x0104, { ticket: FIELD.integer }),
   lacking: {
     number: 0x010f,
     write({ ticket, places }, to) {
@@ -130,22 +112,8 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
       return { type: "lacking", ticket, places };
     },
   },
-  "memory-ready": {
-    number: 0x0105,
-    write({ attempt }, to) {
-      to.integer(attempt);
-      return undefined;
-    },
-    read: (from) => ({ type: "memory-ready", attempt: from.integer("attempt") }),
-  },
-  "memory-taken": {
-    number: 0x0106,
-    write({ offset }, to) {
-      to.integer(offset);
-      return undefined;
-    },
-    read: (from) => ({ type: "memory-taken", offset: from.integer("offset") }),
-  },
+  "memory-ready": plainBody("memory-ready", 0x0105, { attempt: FIELD.integer }),
+  "memory-taken": plainBody("memory-taken", 0x0106, { offset: FIELD.integer }),
   "known-pages": {
     number: 0x0110,
     write({ digests }) {
@@ -159,24 +127,8 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
       return { type: "known-pages", digests };
     },
   },
-  "lacking-pages": {
-    number: 0x0111,
-    write({ attempt, offset }, to) {
-      to.integer(attempt);
-      to.integer(offset);
-      return undefined;
-    },
-    read: (from) => ({
-      type: "lacking-pages",
-      attempt: from.integer("attempt"),
-      offset: from.integer("offset"),
-    }),
-  },
-  prepared: {
-    number: 0x0107,
-    write: () => undefined,
-    read: () => ({ type: "prepared" }),
-  },
+  "lacking-pages": plainBody("lacking-pages", 0x0111, { attempt: FIELD.integer, offset: FIELD.integer }),
+  prepared: plainBody("prepared", 0x0107, {}),
   resumed: {
     number: 0x0108,
     bitmapSets: 1,
@@ -217,36 +169,10 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
       return { type: "synchronised", counts };
     },
   },
-  failed: {
-    number: 0x010b,
-    write({ code, reason }, to) {
-      to.name(code, CODE_LENGTH_MAX);
-      to.text(reason);
-      return undefined;
-    },
-    read: (from) => ({
-      type: "failed",
-      code: from.name("code", CODE_LENGTH_MAX),
-      reason: from.text("reason"),
-    }),
-  },
-  aborted: {
-    number: 0x010c,
-    write({ migration }, to) {
-      to.name(migration, ID_LENGTH_MAX);
-      return undefined;
-    },
-    read: (from) => ({ type: "aborted", migration: from.name("migration", ID_LENGTH_MAX) }),
-  },
-  "held-up": {
-    // This number has the bit `OPTIONAL`, so an older source skips the message.
-    number: 0x810d,
-    write({ reason }, to) {
-      to.text(reason);
-      return undefined;
-    },
-    read: (from) => ({ type: "held-up", reason: from.text("reason") }),
-  },
+  failed: plainBody("failed", 0x010b, { code: FIELD.code, reason: FIELD.text }),
+  aborted: plainBody("aborted", 0x010c, { migration: FIELD.id }),
+  // This number has the bit `OPTIONAL`, so an older source skips the message.
+  "held-up": plainBody("held-up", 0x810d, { reason: FIELD.text }),
 };
 
 function writeCopy(copy: CopyAtDestination, to: FieldWriter): void {

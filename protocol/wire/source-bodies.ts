@@ -16,6 +16,7 @@ import type { BlocksPurpose, DomainDescription, Rung, SourceMessage, VbdDescript
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../units.ts";
 import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape } from "./fields.ts";
 import type { MessageBodies } from "./message-body.ts";
+import { FIELD, plainBody } from "./plain-body.ts";
 import {
   digestCountOf,
   GENERATION,
@@ -109,32 +110,12 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     },
     read: readBlocks,
   },
-  "memory-begin": {
-    number: 0x0005,
-    write({ attempt }, to) {
-      to.integer(attempt);
-      return undefined;
-    },
-    read: (from) => ({ type: "memory-begin", attempt: from.integer("attempt") }),
-  },
-  "memory-open": {
-    number: 0x0006,
-    write({ migration, attempt, offset }, to) {
-      to.name(migration, ID_LENGTH_MAX);
-      to.integer(attempt);
-      to.integer(offset);
-      return undefined;
-    },
-    read(from) {
-      const migration = from.name("migration", ID_LENGTH_MAX);
-      return {
-        type: "memory-open",
-        migration,
-        attempt: from.integer("attempt"),
-        offset: from.integer("offset"),
-      };
-    },
-  },
+  "memory-begin": plainBody("memory-begin", 0x0005, { attempt: FIELD.integer }),
+  "memory-open": plainBody("memory-open", 0x0006, {
+    migration: FIELD.id,
+    attempt: FIELD.integer,
+    offset: FIELD.integer,
+  }),
   memory: {
     number: 0x0007,
     isBulk: true,
@@ -185,50 +166,10 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
       return { type: "prepare", attempt, written, missing: from.bitmaps("missing") };
     },
   },
-  "memory-ended": {
-    number: 0x000d,
-    write({ attempt, memoryBytes }, to) {
-      to.integer(attempt);
-      to.integer(memoryBytes);
-      return undefined;
-    },
-    read(from) {
-      const attempt = from.integer("attempt");
-      return { type: "memory-ended", attempt, memoryBytes: from.integer("memoryBytes") };
-    },
-  },
-  handover: {
-    number: 0x000a,
-    write({ migration, generation }, to) {
-      to.name(migration, ID_LENGTH_MAX);
-      to.integer(generation);
-      return undefined;
-    },
-    read(from) {
-      const migration = from.name("migration", ID_LENGTH_MAX);
-      return { type: "handover", migration, generation: from.integer("generation", GENERATION) };
-    },
-  },
-  abort: {
-    number: 0x000b,
-    write({ migration, reason }, to) {
-      to.name(migration, ID_LENGTH_MAX);
-      to.text(reason);
-      return undefined;
-    },
-    read(from) {
-      const migration = from.name("migration", ID_LENGTH_MAX);
-      return { type: "abort", migration, reason: from.text("reason") };
-    },
-  },
-  finished: {
-    number: 0x000c,
-    write({ migration }, to) {
-      to.name(migration, ID_LENGTH_MAX);
-      return undefined;
-    },
-    read: (from) => ({ type: "finished", migration: from.name("migration", ID_LENGTH_MAX) }),
-  },
+  "memory-ended": plainBody("memory-ended", 0x000d, { attempt: FIELD.integer, memoryBytes: FIELD.integer }),
+  handover: plainBody("handover", 0x000a, { migration: FIELD.id, generation: FIELD.generation }),
+  abort: plainBody("abort", 0x000b, { migration: FIELD.id, reason: FIELD.text }),
+  finished: plainBody("finished", 0x000c, { migration: FIELD.id }),
   packed: {
     number: 0x000e,
     write({ sizeBytes, data }, to) {
@@ -274,11 +215,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
       return { type: "offer", ...head, digests: from.rest("digests", { min: length, max: length }) };
     },
   },
-  "ask-pages": {
-    number: 0x0010,
-    write: () => undefined,
-    read: () => ({ type: "ask-pages" }),
-  },
+  "ask-pages": plainBody("ask-pages", 0x0010, {}),
   "memory-short": {
     number: 0x0011,
     isBulk: true,
