@@ -36,3 +36,23 @@ test("plan predicts no time for an unmeasured link, a guess once it is measured,
   expect(again!.forecast!.restsOn[0]).toContain("last migrations there");
   expect(again!.accuracy).toMatchObject({ forecasts: 1 });
 });
+
+test("a migration's forecast counts with the limit that was typed for it", async () => {
+  await createDomain(alpha, "slow");
+  await alpha.call("plan", { domain: "slow", measure: true });
+  const options = { bandwidthMaxBytesPerSecond: 1024 };
+  const forecast = Promise.withResolvers<number>();
+  const moving = alpha
+    .call(
+      "migrate",
+      { domain: "slow", to: "beta", options },
+      {
+        onEvent: (progress) => progress.forecast && forecast.resolve(progress.forecast.total.likelyMs),
+      },
+    )
+    .catch((error) => forecast.reject(error));
+  // Its memory alone has megabytes.
+  expect(await forecast.promise).toBeGreaterThan(1_000_000);
+  await alpha.call("cancel", { domain: "slow" });
+  await moving;
+});

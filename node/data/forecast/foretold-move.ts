@@ -26,7 +26,7 @@ export class ForetoldMove {
   readonly meter: MoveMeter;
   readonly #parts: ForetoldMoveParts;
   readonly #context: SourceContext;
-  readonly #bytesPerMsMax: number;
+  readonly #bytesPerSecondMax: () => number;
   readonly #record: MoveRecord;
   #errand: Errand | undefined;
   #forecast: Forecast | undefined;
@@ -37,13 +37,13 @@ export class ForetoldMove {
   constructor(
     parts: ForetoldMoveParts,
     context: SourceContext,
-    { bytesPerSecondMax, ...sent }: { bytesPerSecondMax: number | undefined } & SentSoFar,
+    { bytesPerSecondMax, ...sent }: { bytesPerSecondMax(): number } & SentSoFar,
   ) {
     const { migration, domain, destination } = context;
     this.meter = new MoveMeter(parts.clock, sent);
     this.#parts = parts;
     this.#context = context;
-    this.#bytesPerMsMax = (bytesPerSecondMax ?? Number.POSITIVE_INFINITY) / 1000;
+    this.#bytesPerSecondMax = bytesPerSecondMax;
     this.#record = {
       ...{ kind: "move", id: migration, domain: domain.id, hypervisor: domain.hypervisor },
       ...{ from: parts.self, to: destination, atMs: parts.clock.wallMs() },
@@ -154,7 +154,7 @@ export class ForetoldMove {
         isOff,
         memorySizeBytes: isOff ? 0 : domain.memoryBytes,
         roundTripMs: 0,
-        bytesPerMsMax: this.#bytesPerMsMax,
+        bytesPerMsMax: this.#bytesPerSecondMax() / 1000,
       },
       rules: this.#context,
     };

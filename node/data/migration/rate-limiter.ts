@@ -39,9 +39,14 @@ export class RateLimiter {
 
   /** The present limit; infinite without one. */
   get bytesPerSecond(): number {
+    return Math.min(this.ruledBytesPerSecond, this.#planned);
+  }
+
+  /** The limit that the rules set for this hour, whatever a deadline needs; infinite without one. */
+  get ruledBytesPerSecond(): number {
     const hour = new Date(this.#clock.wallMs()).getHours();
     const rule = this.#rules.find(({ hours }) => hours === undefined || includes(hours, hour));
-    return Math.min(rule?.bytesPerSecond ?? Number.POSITIVE_INFINITY, this.#planned);
+    return rule?.bytesPerSecond ?? Number.POSITIVE_INFINITY;
   }
 
   /**

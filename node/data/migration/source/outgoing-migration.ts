@@ -21,6 +21,7 @@ import { ForetoldMove } from "../../forecast/foretold-move.ts";
 import type { HookFacts } from "../../hooks/hooks.ts";
 import { isOff } from "../../hypervisor/hypervisor.ts";
 import { PhaseNews } from "../phase-news.ts";
+import { RateLimiter } from "../rate-limiter.ts";
 import { reasonOf } from "../session.ts";
 import { Limit, wait } from "../stall-watch.ts";
 import { HandoverRecords } from "./handover-records.ts";
@@ -60,7 +61,7 @@ export class OutgoingMigration {
   #lastProgressMs = 0;
   #lastPhase: SourceState["phase"] | undefined;
   #cancelReason: string | undefined;
-  #bandwidth: readonly BandwidthRule[] | undefined;
+  readonly #limiter: RateLimiter;
   #hasLeft: boolean;
   #isInHistory = false;
   readonly #turns: SharedTurns;
@@ -91,9 +92,10 @@ export class OutgoingMigration {
     this.settled = this.#settle.promise;
     this.ended = this.#end.promise;
     this.#startedAtMs = parts.clock.wallMs();
-    const { stallTimeoutMs, bandwidthMaxBytesPerSecond } = parts.link;
+    const { stallTimeoutMs, bandwidthMaxBytesPerSecond: bytesPerSecond } = parts.link;
+    this.#limiter = new RateLimiter(parts.clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
     this.#foretold = new ForetoldMove(parts, context, {
-      bytesPerSecondMax: bandwidthMaxBytesPerSecond,
+      bytesPerSecondMax: () => this.#limiter.ruledBytesPerSecond,
       memorySent: () => this.#driver?.meter.report().memoryBytesSent ?? 0,
       zeroesSent: () => this.#driver?.meter.zeroBytes ?? 0,
     });
@@ -181,10 +183,13 @@ export class OutgoingMigration {
         loading: () => this.#records.prepare(),
         changed: (state) => this.#changed(state),
       },
-      { ...this.#parts.link, address: () => this.#parts.addressOf(context.destination) },
+      {
+        ...this.#parts.link,
+        limiter: this.#limiter,
+        address: () => this.#parts.addressOf(context.destination),
+      },
     );
     this.#driver = driver;
-    if (this.#bandwidth !== undefined) driver.limitBandwidth(this.#bandwidth);
     await driver.start(effects);
     // The migration may have been cancelled while the hook ran.
     if (this.#cancelReason !== undefined) driver.cancel(this.#cancelReason);
@@ -237,8 +242,7 @@ export class OutgoingMigration {
 
   /** Limits the rate at which the migration sends from now on, instead of the host's configuration. */
   limitBandwidth(rules: readonly BandwidthRule[]): void {
-    this.#bandwidth = rules;
-    this.#driver?.limitBandwidth(rules);
+    this.#limiter.change(rules);
   }
 
   /** Asks the migration to stop. Resolves when it is known where the domain is: a handover may have been faster. */

@@ -43,7 +43,7 @@ export type OutgoingParts = {
     | "sentInVainMax"
     | "leftSecondsMax"
   >;
-  link: Omit<SourceOptions, "address">;
+  link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
   keptMemory: KeptMemory;
   forecasts: Forecasts;

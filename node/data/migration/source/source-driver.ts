@@ -18,11 +18,10 @@ import type {
 import { hasEnded, isBeforeHandover, step } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../../protocol/units.ts";
 import { allocatedNonZeroBlocks } from "../../../../storage/digests.ts";
-import type { BandwidthRule } from "../../../contract/api.ts";
 import { splitRuns } from "../block-runs.ts";
 import { MachineDriver } from "../machine-driver.ts";
 import { Packer } from "../packing/packer.ts";
-import { RateLimiter } from "../rate-limiter.ts";
+import type { RateLimiter } from "../rate-limiter.ts";
 import { isHandoverRefused } from "../records.ts";
 import { codec, reasonOf, type Session } from "../session.ts";
 import { compareDigests, readBlocks } from "./block-reader.ts";
@@ -73,8 +72,7 @@ export class SourceDriver {
       failed: (error, state) => this.#failed(error, state),
       workFailed: (error) => this.#workFailed(error),
     });
-    const { bandwidthMaxBytesPerSecond: bytesPerSecond } = options;
-    const limiter = new RateLimiter(parts.clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
+    const { limiter } = options;
     this.#limiter = limiter;
     this.#offers = new Offers(limiter);
     this.#pushes = new PushWindow(parts.clock, context.inFlightBlocksMax);
@@ -152,10 +150,6 @@ export class SourceDriver {
     await this.#machine.begin(effects);
     this.#parts.changed(this.state);
     this.#link.keep();
-  }
-
-  limitBandwidth(rules: readonly BandwidthRule[]): void {
-    this.#limiter.change(rules);
   }
 
   cancel(reason: string): void {

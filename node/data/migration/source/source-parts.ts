@@ -88,7 +88,7 @@ export type SourceOptions = {
   address(): Promise<string>;
   stallTimeoutMs: number;
   freezeTimeoutMs: number;
-  bandwidthMaxBytesPerSecond?: number;
+  limiter: RateLimiter;
   /** A connection that has carried this many bytes is replaced while the guest runs. */
   connectionBytesMax: number;
   reconnectDelayMs: { min: number; max: number };

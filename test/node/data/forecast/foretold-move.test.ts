@@ -16,7 +16,7 @@ test("an error in a forecast is logged, and the migration goes on without a fore
     typeof ForetoldMove
   >[0];
   const move = new ForetoldMove(parts, story.context, {
-    bytesPerSecondMax: undefined,
+    bytesPerSecondMax: () => Number.POSITIVE_INFINITY,
     memorySent: broken,
     zeroesSent: () => 0,
   });

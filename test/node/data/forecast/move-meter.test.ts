@@ -51,7 +51,7 @@ test("zero blocks do not count as sent, because they take almost nothing of the 
   story.dirty();
   story.receives({ type: "memory-ready", attempt: 1 });
   story.meter.memoryBegins(0);
-  story.on({ type: "memory-round", attempt: 1, converged: true });
+  story.on({ type: "memory-pass", attempt: 1, converged: true });
   story.dirty();
   expect(story.outcome()?.disk).toEqual({ ms: 10, bytes: BLOCK });
 });
@@ -67,7 +67,7 @@ test("a migration's record has the data that was lacking, sent and written, and 
   story.memoryBytes = 900;
   story.at(60).meter.memoryPassed(300);
   story.at(70).meter.memoryPassed(100);
-  story.on({ type: "memory-round", attempt: 1, converged: true });
+  story.on({ type: "memory-pass", attempt: 1, converged: true });
   story.dirty();
   expect(story.state.phase).toBe("freezing");
   expect(story.outcome()).toMatchObject({
@@ -93,7 +93,7 @@ test("a migration's recorded duration leaves out the time for which it waited", 
   story.dirty();
   story.at(5_000).meter.memoryBegins(1_000);
   story.receives({ type: "memory-ready", attempt: 1 });
-  story.on({ type: "memory-round", attempt: 1, converged: true });
+  story.on({ type: "memory-pass", attempt: 1, converged: true });
   story.dirty();
   expect(story.outcome()!.totalMs).toBe(5_000);
 });
@@ -108,7 +108,7 @@ test("a migration that had to begin again leaves no record for forecasts", () =>
   const noneWritten = { type: "dirty", attempt: 2, atMs: 10, carriedBlocks: 0, blocks: [blocks()] } as const;
   story.on(noneWritten);
   story.receives({ type: "memory-ready", attempt: 2 });
-  story.on({ type: "memory-round", attempt: 2, converged: true });
+  story.on({ type: "memory-pass", attempt: 2, converged: true });
   story.on(noneWritten);
   expect(story.state.phase).toBe("freezing");
   expect(story.outcome()).toBeUndefined();

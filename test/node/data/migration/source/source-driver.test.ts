@@ -3,6 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import type { Attachment } from "../../../../../node/data/attachment/attachment.ts";
+import { RateLimiter } from "../../../../../node/data/migration/rate-limiter.ts";
 import { codec, Session } from "../../../../../node/data/migration/session.ts";
 import { SourceDriver } from "../../../../../node/data/migration/source/source-driver.ts";
 import type { SourceOptions, SourceParts } from "../../../../../node/data/migration/source/source-parts.ts";
@@ -47,7 +48,7 @@ async function startSource(
     content = [],
     attachment,
     nowMs = () => 0,
-    ...options
+    bandwidthMaxBytesPerSecond: bytesPerSecond,
   }: {
     state: SourceState;
     inFlightBlocksMax: number;
@@ -83,7 +84,7 @@ async function startSource(
       address: async () => there.addresses()[0]!,
       ...{ stallTimeoutMs: 60_000, freezeTimeoutMs: 1000, connectionBytesMax: Number.POSITIVE_INFINITY },
       reconnectDelayMs: { min: 10, max: 10 },
-      ...options,
+      limiter: new RateLimiter(clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]),
     } satisfies SourceOptions,
   );
   onTestFinished(async () => {
