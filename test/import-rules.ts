@@ -23,7 +23,7 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   control: ["api", "data", "cli"],
   data: ["api", "control", "cli"],
   ipc: ["api", "control", "data", "cli"],
-  page: ["control", "data", "ipc", "network", "cli"],
+  page: ["api", "control", "data", "ipc", "network", "cli"],
   contract: ["api", "control", "data", "ipc", "network", "cli"],
   network: ["api", "contract", "control", "data", "ipc", "cli"],
   config: ["api", "contract", "control", "data", "ipc", "network", "cli"],

@@ -20,6 +20,7 @@ export type * from "./schemas/commands.ts";
 export type * from "./schemas/custody.ts";
 export type * from "./schemas/domains.ts";
 export type * from "./schemas/hosts.ts";
+export type * from "./schemas/http.ts";
 export type * from "./schemas/metrics.ts";
 export type * from "./schemas/migrations.ts";
 export type * from "./schemas/protection.ts";

@@ -2,7 +2,7 @@
 
 import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
-import type { Drain } from "../api/http/drains.ts";
+import type { Drain } from "../contract/api.ts";
 import { ask, type List, part } from "./client.ts";
 import { AskingButton } from "./commands.tsx";
 import { useRefusal } from "./far.tsx";

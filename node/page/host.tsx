@@ -1,8 +1,7 @@
 /** The view of one host: which domains would be lost if it died, which copies it keeps, and its details. */
 
 import { commandLine } from "../../protocol/command-text.ts";
-import type { HostDetail } from "../api/http/resources.ts";
-import type { HostHears, MemberRow, Migration } from "../contract/api.ts";
+import type { HostDetail, HostHears, MemberRow, Migration } from "../contract/api.ts";
 import { type List, part } from "./client.ts";
 import { DrainButton, LastDrain } from "./drain.tsx";
 import { Mark } from "./marks.tsx";

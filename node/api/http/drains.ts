@@ -8,30 +8,12 @@ import { z } from "zod";
 import type { DomainRow, MemberRow } from "../../contract/api.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst } from "../../contract/nearest-host.ts";
+import { Drain } from "../../contract/schemas/http.ts";
 import type { NodeError } from "../../errors/errors.ts";
 import { listOf } from "./lists.ts";
 import { CallError, HttpError } from "./problem.ts";
 import { type Asked, PathPart, type Route, route } from "./route.ts";
 
-const Drain = z.strictObject({
-  id: z.string(),
-  state: z.enum(["running", "completed", "cancelled"]),
-  startedAt: z.iso.datetime(),
-  hostName: z.string().describe("the host that is emptied"),
-  to: z.string().describe("the host to which all domains go").exactOptional(),
-  nearest: z.literal(true).describe("each domain goes to the host that lacks least of it").exactOptional(),
-  domains: z.array(
-    z.strictObject({
-      domain: z.string().describe("the domain's id"),
-      name: z.string(),
-      outcome: z.enum(["waiting", "moved", "stopped", "failed"]),
-      to: z.string().describe("the host to which it goes").exactOptional(),
-      migration: z.string().exactOptional(),
-      reason: z.string().describe("why it failed; the domain runs on").exactOptional(),
-    }),
-  ),
-});
-export type Drain = z.infer<typeof Drain>;
 type Part = Drain["domains"][number];
 
 /** The parameters with which a command names the domain. */

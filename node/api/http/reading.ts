@@ -5,13 +5,14 @@ import { API_METHODS, questionOf } from "../../contract/questions.ts";
 import { TakenCommands } from "../../contract/schemas/commands.ts";
 import { DomainRow, DomainRowState } from "../../contract/schemas/domains.ts";
 import { HostHears, MemberRow } from "../../contract/schemas/hosts.ts";
+import { HostDetail, SeenDomain } from "../../contract/schemas/http.ts";
 import { PlanRow } from "../../contract/schemas/migrations.ts";
 import { Happening, Migration } from "../../contract/schemas/records.ts";
 import { VbdMap } from "../../contract/schemas/vbd-map.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import { ListQuery, listOf, partOf } from "./lists.ts";
 import { HttpError } from "./problem.ts";
-import { HostDetail, hostDetail, SeenDomain, seenDomain } from "./resources.ts";
+import { hostDetail, seenDomain } from "./resources.ts";
 import { PathPart, QueryCount, type Reply, type Route, route } from "./route.ts";
 
 const view = { verb: "get", role: "view" } as const;

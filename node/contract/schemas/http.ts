@@ -1,0 +1,72 @@
+/** Answers of the HTTP interface that differ from the results of the control API. */
+
+import { z } from "zod";
+import { DomainDetail, DomainRowState, VbdFile } from "./domains.ts";
+import { MemberRow } from "./hosts.ts";
+import { Count, GenerationNumber, Seconds } from "./values.ts";
+
+/**
+ * The fields of a domain that readers of the HTTP interface may see. The NBD addresses of its disks are missing, and
+ * so are settings that may hold passwords.
+ */
+export const SeenDomain = z.strictObject({
+  ...DomainDetail.omit({ config: true }).shape,
+  vbdFiles: z
+    .array(VbdFile.omit({ uri: true }))
+    .readonly()
+    .exactOptional(),
+});
+export type SeenDomain = z.infer<typeof SeenDomain>;
+
+const Loss = z.strictObject({
+  domain: z.string().describe("the domain's id"),
+  name: z.string(),
+  state: DomainRowState,
+  copyOn: z
+    .string()
+    .describe("the host with the newest copy; absent if the domain would be lost")
+    .exactOptional(),
+  copyGeneration: GenerationNumber.exactOptional(),
+  copyLacksBlocks: Count.describe("blocks of 4 KiB written since that copy").exactOptional(),
+  copyCountedSecondsAgo: Seconds.exactOptional(),
+});
+
+export const HostDetail = z.strictObject({
+  ...MemberRow.shape,
+  ifItDied: z
+    .array(Loss)
+    .readonly()
+    .describe("this host's domains, and what is left of each if the host is lost"),
+  copies: z
+    .array(
+      z.strictObject({
+        ...{ domain: z.string(), name: z.string(), generation: GenerationNumber },
+        hostName: z.string().describe("the domain's host"),
+        lacksBlocks: Count.describe("blocks of 4 KiB written since this copy").exactOptional(),
+      }),
+    )
+    .readonly()
+    .describe("copies of other hosts' domains that it keeps"),
+});
+
+export type HostDetail = z.infer<typeof HostDetail>;
+
+export const Drain = z.strictObject({
+  id: z.string(),
+  state: z.enum(["running", "completed", "cancelled"]),
+  startedAt: z.iso.datetime(),
+  hostName: z.string().describe("the host that is emptied"),
+  to: z.string().describe("the host to which all domains go").exactOptional(),
+  nearest: z.literal(true).describe("each domain goes to the host that lacks least of it").exactOptional(),
+  domains: z.array(
+    z.strictObject({
+      domain: z.string().describe("the domain's id"),
+      name: z.string(),
+      outcome: z.enum(["waiting", "moved", "stopped", "failed"]),
+      to: z.string().describe("the host to which it goes").exactOptional(),
+      migration: z.string().exactOptional(),
+      reason: z.string().describe("why it failed; the domain runs on").exactOptional(),
+    }),
+  ),
+});
+export type Drain = z.infer<typeof Drain>;
