@@ -11,6 +11,18 @@
  *                                          completed ◀─flushed─ (flushing) ◀─nothing── post-copy
  *                                                                            missing
  *
+ * The way of a block:
+ *
+ * | phase     | the block                                  | the death of this daemon costs     | it goes on in           |
+ * | --------- | ------------------------------------------ | ---------------------------------- | ----------------------- |
+ * | examining | may be here already, in a replica          | nothing                            | this file               |
+ * | receiving | is written, and not yet durable            | a comparison of the copies         | this file               |
+ * | loading   | is durable, or durably listed as missing   | the same, and the memory           | this file               |
+ * | prepared  | the same; the guest waits                  | nothing                            | destination-postcopy.ts |
+ * | resuming  | the same; the guest is about to run        | time: the next daemon runs it      | destination-postcopy.ts |
+ * | post-copy | is written only if it is still missing     | blocks not yet marked as present   | destination-postcopy.ts |
+ * | completed | is durable; the source is no longer needed | nothing                            | destination-postcopy.ts |
+ *
  * Only the source decides. A destination in `prepared` is in doubt: it neither runs the domain nor forgets it, across
  * lost links and restarts, until the source says `handover` or `abort`. From `owner` on, only this host runs the
  * domain, and a block that the guest writes is newest here.

@@ -90,11 +90,11 @@ export function isOutrun(
 }
 
 /**
- * Why pre-copy ends and the guest is frozen. The rules are checked in this order, and the first that applies is the
+ * Why the rounds over the disk end, and the copy of the memory begins. The rules are checked in this order, and the first that applies is the
  * reason.
  */
-export type FreezeReason =
-  /** So few blocks are left that the guest can be frozen. */
+export type StopReason =
+  /** So few blocks are left that another round would gain nothing. */
   | "little-remains"
   /** The domain writes at least as fast as we send, so another iteration would leave as much. */
   | "dirty-rate-too-high"
@@ -109,7 +109,7 @@ export type PrecopyVerdict = (
   | { readonly decision: "iterate"; readonly reason: "converging" }
   /** Iterate, with the domain's writes limited to `share` of their normal rate. */
   | { readonly decision: "throttle"; readonly reason: "dirty-rate-too-high"; readonly share: number }
-  | { readonly decision: "stop-copying"; readonly reason: FreezeReason }
+  | { readonly decision: "stop-copying"; readonly reason: StopReason }
 ) & { readonly dirtyBlocksPerSecond: number | undefined; readonly sentBlocksPerSecond: number | undefined };
 
 export function precopyPolicy(statistics: IterationStatistics, limits: PrecopyLimits): PrecopyVerdict {
@@ -117,17 +117,17 @@ export function precopyPolicy(statistics: IterationStatistics, limits: PrecopyLi
   const dirtyBlocksPerSecond = perSecond(statistics.dirtiedBlocks, statistics.elapsedMs);
   const sentBlocksPerSecond = perSecond(statistics.sentBlocks, statistics.elapsedMs);
   const rates = { dirtyBlocksPerSecond, sentBlocksPerSecond };
-  const reason = reasonToFreeze(statistics, limits);
+  const reason = reasonToStop(statistics, limits);
   const share = reason === "dirty-rate-too-high" ? shareToKeep(statistics, limits) : undefined;
   if (share !== undefined) return { decision: "throttle", reason: "dirty-rate-too-high", share, ...rates };
   if (reason !== undefined) return { decision: "stop-copying", reason, ...rates };
   return { decision: "iterate", reason: "converging", ...rates };
 }
 
-function reasonToFreeze(
+function reasonToStop(
   { iteration, dirtiedBlocks, sentBlocks, remainingBlocks, totalSentBlocks, diskBlocks }: IterationStatistics,
   { remainingBlocksToFreeze, iterationsMax, totalSentFactorMax }: PrecopyLimits,
-): FreezeReason | undefined {
+): StopReason | undefined {
   if (remainingBlocks <= remainingBlocksToFreeze) return "little-remains";
   // The domain wrote at least as many blocks as were sent in the same time, so another iteration would leave as many.
   // An iteration that sent nothing does not show how fast we can send.

@@ -87,7 +87,7 @@ export function memoryCopy(
   context: SourceContext,
 ): SourceStep {
   const { memory } = state;
-  if (event.type === "memory-round") {
+  if (event.type === "memory-pass") {
     if (event.attempt !== memory.attempt) return [state, []];
     const next = { ...state, memory: { ...memory, converged: event.converged } };
     return [next, isQuiet(next) ? collect(next.trip) : []];

@@ -108,7 +108,7 @@ export type SourceEvent =
    */
   | { type: "withheld"; ticket: number; runs: readonly BlockRun[] }
   /** The hypervisor has gone through all memory once. `converged`: the rest is small enough to freeze the domain. */
-  | { type: "memory-round"; attempt: number; converged: boolean }
+  | { type: "memory-pass"; attempt: number; converged: boolean }
   | { type: "domain-frozen"; attempt: number }
   /** The domain is frozen, and all of its memory was sent. `memoryBytes` is the length of the whole stream. */
   | { type: "memory-ended"; attempt: number; memoryBytes: number }

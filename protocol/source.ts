@@ -13,6 +13,22 @@
  *                      ▼
  *                  completed
  *
+ * The way of a block:
+ *
+ * | phase        | the block                          | a lost link or daemon costs      | it goes on in         |
+ * | ------------ | ---------------------------------- | -------------------------------- | --------------------- |
+ * | negotiating  | waits                              | nothing                          | source-negotiation.ts |
+ * | reconciling  | is chosen by the ladder            | the comparison                   | source-negotiation.ts |
+ * | pre-copy     | is sent; again if the guest writes | blocks not yet acknowledged      | source-precopy.ts     |
+ * | memory-copy  | the same, after each memory pass   | the same                         | source-precopy.ts     |
+ * | freezing     | is listed as missing, if not sent  | the freeze: the guest runs on    | source-handover.ts    |
+ * | preparing    | waits                              | the same                         | source-handover.ts    |
+ * | handing-over | waits                              | time: the guest stays frozen     | source-handover.ts    |
+ * | post-copy    | is pushed, or pulled by a read     | time: reads of it wait           | source-handover.ts    |
+ * | finishing    | stays here as part of a replica    | nothing                          | source-handover.ts    |
+ *
+ * The death of this host's daemon before `handing-over` costs the whole attempt. `precopy-policy.ts` ends pre-copy.
+ *
  * The double arrow is the point of no return: `persist handed-over` precedes `send handover`. Before it the
  * source owns the domain and may always take it back; after it the destination may be running the domain,
  * so the source never runs it again, whatever happens to the link or to either daemon. If the journal refuses the

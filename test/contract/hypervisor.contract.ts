@@ -68,8 +68,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
     /** Migrates the domain, but does not resume it at the target. The test has to do that. */
     async function move(): Promise<Move> {
       const begun = await begin();
-      await converged(begun.outgoing);
-      await begun.outgoing.freeze();
+      await freezeWhenReady(begun.outgoing);
       await begun.incoming.loaded(await begun.outgoing.ended());
       return begun;
     }
@@ -86,6 +85,15 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
     async function finish({ outgoing, pumped }: Move): Promise<void> {
       await outgoing.cancel();
       await pumped;
+    }
+
+    /** Completes the migration, and checks that the guest works at the target without an error. */
+    async function runsAtTarget(moved: Move): Promise<void> {
+      await target.resume(id);
+      await finish(moved);
+      await source.destroy(id);
+      await fixture.works(target);
+      expect(await fixture.faults(target)).toEqual([]);
     }
 
     it("a domain that was never started is shut off and cannot be suspended", async () => {
@@ -171,11 +179,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       const moved = await move();
       expect(await target.status(id)).toEqual({ state: "suspended" });
       expect((await source.status(id)).state).toBe("suspended");
-      await target.resume(id);
-      await finish(moved);
-      await source.destroy(id);
-      await fixture.works(target);
-      expect(await fixture.faults(target)).toEqual([]);
+      await runsAtTarget(moved);
     });
 
     it("a domain can be migrated to the target and back", async () => {
@@ -227,8 +231,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
     it("neither side does any I/O between the freeze and the resume", async () => {
       await startWorking();
       const { outgoing, incoming, pumped } = await begin();
-      await converged(outgoing);
-      await outgoing.freeze();
+      await freezeWhenReady(outgoing);
       const before = fixture.requests();
       await incoming.loaded(await outgoing.ended());
       for (let i = 0; i < 50; i++) {
@@ -267,8 +270,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
     it("after a thaw the domain runs on at the source, and can be frozen and migrated later in the same stream", async () => {
       await startWorking();
       const { outgoing, incoming, pumped } = await begin();
-      await converged(outgoing);
-      await outgoing.freeze();
+      await freezeWhenReady(outgoing);
       const first = await outgoing.ended();
       await outgoing.thaw();
       await runsOn();
@@ -276,11 +278,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       const second = await outgoing.ended();
       expect(second).toBeGreaterThan(first);
       await incoming.loaded(second);
-      await target.resume(id);
-      await finish({ outgoing, incoming, pumped });
-      await source.destroy(id);
-      await fixture.works(target);
-      expect(await fixture.faults(target)).toEqual([]);
+      await runsAtTarget({ outgoing, incoming, pumped });
     });
 
     it("after a thaw during the freeze the domain runs on, and can be frozen and migrated later", async () => {
@@ -290,31 +288,21 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       frozen.catch(() => {});
       await outgoing.thaw();
       await runsOn();
-      await converged(outgoing);
-      await outgoing.freeze();
+      await freezeWhenReady(outgoing);
       await incoming.loaded(await outgoing.ended());
-      await target.resume(id);
-      await finish({ outgoing, incoming, pumped });
-      await source.destroy(id);
-      await fixture.works(target);
-      expect(await fixture.faults(target)).toEqual([]);
+      await runsAtTarget({ outgoing, incoming, pumped });
     });
 
     it("the target accepts more memory if the source was thawed after all memory had been loaded", async () => {
       await startWorking();
       const { outgoing, incoming, pumped } = await begin();
-      await converged(outgoing);
-      await outgoing.freeze();
+      await freezeWhenReady(outgoing);
       await incoming.loaded(await outgoing.ended());
       await outgoing.thaw();
       await fixture.works(source);
       await outgoing.freeze();
       await incoming.loaded(await outgoing.ended());
-      await target.resume(id);
-      await finish({ outgoing, incoming, pumped });
-      await source.destroy(id);
-      await fixture.works(target);
-      expect(await fixture.faults(target)).toEqual([]);
+      await runsAtTarget({ outgoing, incoming, pumped });
     });
 
     it("the target accepts more memory even if the source was frozen twice before any data arrived", async () => {
@@ -324,8 +312,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       const pumped = (async () => {
         for await (const chunk of outgoing.stream) kept.push(Uint8Array.from(chunk));
       })();
-      await converged(outgoing);
-      await outgoing.freeze();
+      await freezeWhenReady(outgoing);
       const first = await outgoing.ended();
       await outgoing.thaw();
       await runsOn();
@@ -338,11 +325,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       incoming.loaded(first).catch(() => undefined);
       for (const chunk of kept) await incoming.write(chunk);
       await incoming.loaded(second);
-      await target.resume(id);
-      await finish({ outgoing, incoming, pumped });
-      await source.destroy(id);
-      await fixture.works(target);
-      expect(await fixture.faults(target)).toEqual([]);
+      await runsAtTarget({ outgoing, incoming, pumped });
     });
 
     it("if a migration is cancelled before the freeze, the domain keeps running at the source", async () => {
@@ -360,8 +343,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
     it("if a migration is cancelled after the freeze, the domain stays suspended and can be resumed", async () => {
       await startWorking();
       const begun = await begin();
-      await converged(begun.outgoing);
-      await begun.outgoing.freeze();
+      await freezeWhenReady(begun.outgoing);
       await finish(begun);
       await begun.incoming.discard();
       expect((await source.status(id)).state).toBe("suspended");
@@ -381,8 +363,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       expect((await source.status(id)).state).toBe("suspended");
 
       const { outgoing, incoming, pumped } = await begin();
-      await converged(outgoing);
-      await outgoing.freeze();
+      await freezeWhenReady(outgoing);
       await incoming.loaded(await outgoing.ended());
       await finish({ outgoing, incoming, pumped });
       expect([(await source.status(id)).state, (await target.status(id)).state]).toEqual([
@@ -401,11 +382,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       await finish(begun);
       await begun.incoming.discard();
       const moved = await move();
-      await target.resume(id);
-      await finish(moved);
-      await source.destroy(id);
-      await fixture.works(target);
-      expect(await fixture.faults(target)).toEqual([]);
+      await runsAtTarget(moved);
     });
 
     it("a domain keeps running if the reader of its memory stream disappears", async () => {
@@ -426,8 +403,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       const pumped = (async () => {
         for await (const chunk of outgoing.stream) kept.push(Uint8Array.from(chunk));
       })();
-      await converged(outgoing);
-      await outgoing.freeze();
+      await freezeWhenReady(outgoing);
       const whole = Buffer.concat([...kept]).length;
       const totalBytes = await outgoing.ended();
       expect(totalBytes).toBeGreaterThanOrEqual(whole);
@@ -461,9 +437,14 @@ async function pump(outgoing: OutgoingMemory, incoming: IncomingMemory): Promise
   }
 }
 
+async function freezeWhenReady(outgoing: OutgoingMemory): Promise<void> {
+  await converged(outgoing);
+  await outgoing.freeze();
+}
+
 function converged(outgoing: OutgoingMemory): Promise<void> {
   return new Promise((resolve) => {
-    outgoing.onRound((round) => {
+    outgoing.onPass((round) => {
       if (round.converged) resolve();
     });
   });

@@ -166,7 +166,7 @@ function ofSource(world: World, host: Host, machine: SourceMachine): Move[] {
       label: `${name}: a pass over memory ends`,
       stepOf: name,
       apply(draft, cut) {
-        feed(draft, name, migration, { type: "memory-round", attempt, converged: true }, cut);
+        feed(draft, name, migration, { type: "memory-pass", attempt, converged: true }, cut);
         return true;
       },
     });

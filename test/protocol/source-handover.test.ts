@@ -44,7 +44,7 @@ describe("while the source freezes the domain", () => {
     story.on({ type: "domain-frozen", attempt: 1 });
     story.reconnects();
     story.accepted();
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     // While the effect `fence` (stop all writes to the vbds) is unanswered, neither another freeze nor another round
     // may begin.
     expect(story.effects).toEqual([]);
@@ -56,7 +56,7 @@ describe("while the source freezes the domain", () => {
     const story = new SourceStory().toFreezing();
     story.reconnects();
     story.accepted();
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     story.dirty();
     expect(story.effects).toEqual([{ type: "freeze-domain", attempt: 2 }]);
     story.on({ type: "domain-frozen", attempt: 1 });

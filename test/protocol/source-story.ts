@@ -140,7 +140,7 @@ export class SourceStory {
   toFreezing(): this {
     this.toMemoryCopy();
     this.receives({ type: "memory-ready", attempt: 1 });
-    this.on({ type: "memory-round", attempt: 1, converged: true });
+    this.on({ type: "memory-pass", attempt: 1, converged: true });
     this.dirty();
     return this;
   }

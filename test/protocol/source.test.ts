@@ -236,7 +236,7 @@ describe("while the source sends blocks in pre-copy", () => {
     story.on({ type: "dirty", attempt: 1, atMs: 10, carriedBlocks: 0, blocks: none });
     expect(story.sent).toEqual(["log", "memory-begin"]);
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     expect(story.names).toEqual([]);
     expect(store(60, 64)).toEqual(["collect-dirty"]);
     story.on({ type: "dirty", attempt: 1, atMs: 20, carriedBlocks: 0, blocks: none });
@@ -304,10 +304,10 @@ describe("while the source sends the guest's memory", () => {
   it("the source freezes the domain only when memory has converged and no block or round is outstanding", () => {
     const story = new SourceStory().toMemoryCopy();
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: false });
+    story.on({ type: "memory-pass", attempt: 1, converged: false });
     story.dirty();
     expect(story.state.phase).toBe("memory-copy");
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     expect(story.names).toEqual(["collect-dirty"]);
     story.dirty();
     expect(story.effects).toEqual([{ type: "freeze-domain", attempt: 1 }]);
@@ -316,21 +316,21 @@ describe("while the source sends the guest's memory", () => {
   it("while memory has not converged, the source sends even the last few written blocks", () => {
     const story = new SourceStory({ remainingBlocksToFreeze: 8 }).toMemoryCopy();
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: false });
+    story.on({ type: "memory-pass", attempt: 1, converged: false });
     story.dirty(9);
     expect(story.handedOut).toEqual([9]);
   });
 
   it("the source ignores rounds of another memory stream", () => {
     const story = new SourceStory().toMemoryCopy();
-    story.on({ type: "memory-round", attempt: 7, converged: true });
+    story.on({ type: "memory-pass", attempt: 7, converged: true });
     expect(story.state).toMatchObject({ memory: { converged: false } });
   });
 
   it("if the domain writes faster than the link sends, the source throttles its writes once before it freezes it", () => {
     const story = new SourceStory({ writeSlowdownMax: 0.5, hotSendsMax: 9 }).toMemoryCopy();
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     story.dirty(5, 6);
     expect(story.handedOut).toEqual([6, 5]);
     story.storeAll();
@@ -349,10 +349,10 @@ describe("while the source sends the guest's memory", () => {
     expect(story.names).toEqual(["send log", "send memory-begin"]);
     story.receives({ type: "stored", ticket: 2 });
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: false });
+    story.on({ type: "memory-pass", attempt: 1, converged: false });
     story.dirty(5);
     expect(story.effects).toEqual([]);
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     story.dirty();
     expect(story.names).toEqual(["freeze-domain"]);
     story.on({ type: "domain-frozen", attempt: 1 });
@@ -373,7 +373,7 @@ describe("while the source sends the guest's memory", () => {
     expect(story.sent).toEqual(["log", "memory-begin"]);
     expect(story.handedOut).toEqual([]);
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     dirty({ atMs: 900, carriedBlocks: 4 }, 2, 4, 5, 8);
     expect(story.handedOut).toHaveLength(2);
   });
@@ -385,7 +385,7 @@ describe("while the source sends the guest's memory", () => {
     story.on({ type: "withheld", ticket: 2, runs: [{ start: 8, count: 1 }] });
     story.receives({ type: "stored", ticket: 2 });
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     story.dirty(8);
     expect(story.names).toEqual(["freeze-domain"]);
   });
@@ -393,7 +393,7 @@ describe("while the source sends the guest's memory", () => {
   it("the source leaves blocks that are written again and again for post-copy", () => {
     const story = new SourceStory({ hotSendsMax: 1 }).toMemoryCopy();
     story.receives({ type: "memory-ready", attempt: 1 });
-    story.on({ type: "memory-round", attempt: 1, converged: true });
+    story.on({ type: "memory-pass", attempt: 1, converged: true });
     story.dirty(5);
     expect(story.handedOut).toEqual([]);
     expect(story.state.phase).toBe("freezing");

@@ -87,7 +87,7 @@ class Play {
       for (let leftMs = 1; leftMs > 0; ) leftMs -= this.#sendOne();
       if (this.#nowMs >= this.#memoryEndsAtMs) {
         this.#memoryEndsAtMs = this.#nowMs + 1;
-        this.#events.push({ type: "memory-round", attempt: 1, converged: true });
+        this.#events.push({ type: "memory-pass", attempt: 1, converged: true });
       }
       for (let event = this.#events.shift(); event !== undefined; event = this.#events.shift()) {
         const [state, effects] = step(this.#state, event, this.#context);

@@ -300,7 +300,7 @@ export class SourceDriver {
       process,
       {
         produced: () => this.#pumpMemory(),
-        round: (converged) => this.#machine.post({ type: "memory-round", attempt, converged }),
+        round: (converged) => this.#machine.post({ type: "memory-pass", attempt, converged }),
         frozen: () => this.#machine.post({ type: "domain-frozen", attempt: this.#freezeAttempt }),
         ended: (memoryBytes) =>
           this.#machine.post({ type: "memory-ended", attempt: this.#freezeAttempt, memoryBytes }),
@@ -319,7 +319,7 @@ export class SourceDriver {
       if (state.phase !== "memory-copy" && state.phase !== "freezing" && state.phase !== "preparing") return;
       if (state.memory.attempt !== attempt) return;
       if (state.phase === "memory-copy")
-        this.#machine.post({ type: "memory-round", attempt, converged: true });
+        this.#machine.post({ type: "memory-pass", attempt, converged: true });
       this.#passNothing(attempt);
     });
   }

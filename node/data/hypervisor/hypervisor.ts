@@ -9,6 +9,7 @@
 
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { ExtentFinder } from "./memory-extents.ts";
+import type { MemoryPass } from "./memory-passes.ts";
 
 /** The kinds of domains. TypeScript refuses a table of hypervisors that lacks one of them. */
 export type HypervisorKind = "libvirt" | "qemu" | "wasm" | "xen";
@@ -75,7 +76,7 @@ export interface OutgoingMemory {
    * Calls `listener` after each pass over the memory. `converged`: so little memory is left that the guest can be
    * frozen for the rest.
    */
-  onRound(listener: (round: { round: number; remainingBytes: number; converged: boolean }) => void): void;
+  onPass(listener: (pass: MemoryPass) => void): void;
   /**
    * Stops the domain. Resolves when it no longer runs and issues no more I/O. Further passes may be needed before that, so
    * keep reading the stream. Rejects if `thaw` or `cancel` comes first.

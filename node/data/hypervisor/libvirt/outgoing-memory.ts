@@ -40,8 +40,8 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     return this.#memory.extents;
   }
 
-  onRound(listener: Parameters<OutgoingMemory["onRound"]>[0]): void {
-    this.#memory.onRound(listener);
+  onPass(listener: Parameters<OutgoingMemory["onPass"]>[0]): void {
+    this.#memory.onPass(listener);
   }
 
   async freeze(): Promise<void> {

@@ -19,6 +19,7 @@ import type { RunState } from "../../qmp/commands.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import type { OutgoingMemory } from "../hypervisor.ts";
+import { type MemoryPass, MemoryPasses } from "../memory-passes.ts";
 import { frameHead } from "../stream-frames.ts";
 import { announce } from "./announcement.ts";
 import { gone, type OutgoingStream } from "./outgoing-stream.ts";
@@ -26,8 +27,6 @@ import { type MigrationStatus, QemuMigration } from "./qemu-migration.ts";
 import { stateOf } from "./run-state.ts";
 import { stopLimit } from "./stop-limit.ts";
 import { QemuExtents } from "./stream-extents.ts";
-
-type Round = { round: number; remainingBytes: number; converged: boolean };
 
 /** Goal for the downtime: sending the last memory of the stopped guest may take this long at the measured rate. */
 const TAIL_GOAL_MS = 20;
@@ -73,9 +72,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   readonly #client: QmpClient;
   readonly #options: OutgoingOptions;
   readonly #wasRunning: boolean;
-  readonly #listeners: ((round: Round) => void)[] = [];
+  readonly #passes = new MemoryPasses();
   #migration: QemuMigration | undefined;
-  #lastRound: Round | undefined;
   #isAsking = false;
   #isPaced = false;
   /** During a freeze, QEMU may stop the guest when at most this much memory is left. */
@@ -128,10 +126,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     return outgoing;
   }
 
-  /** Calls `listener` after each pass over the memory, and at once if a pass has ended already. */
-  onRound(listener: (round: Round) => void): void {
-    this.#listeners.push(listener);
-    if (this.#lastRound) listener(this.#lastRound);
+  onPass(listener: (pass: MemoryPass) => void): void {
+    this.#passes.listen(listener);
   }
 
   async freeze(): Promise<void> {
@@ -143,8 +139,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     const migration = this.#running();
     this.#tailBytes = TAIL_BYTES_MIN;
     // Tell QEMU at which remaining size it may stop the guest. Before the first pass has ended, that size is unknown.
-    if (this.#lastRound !== undefined && !isStill(migration.status))
-      await this.#steer(this.#lastRound.remainingBytes);
+    if (this.#passes.last !== undefined && !isStill(migration.status))
+      await this.#steer(this.#passes.last.remainingBytes);
     const loosening = setInterval(() => void this.#loosen().catch(() => {}), LOOSEN_EVERY_MS);
     const status = await this.#stopped(migration).finally(() => clearInterval(loosening));
     if (this.#guestEnd !== undefined) throw this.#guestEnd;
@@ -253,7 +249,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   async #beginNext(): Promise<void> {
     // Forget the result of the last pass only now. Until here it was still right, because it shows that the guest
     // writes almost nothing.
-    this.#lastRound = undefined;
+    this.#passes.forget();
     const further = this.#further;
     this.#further = Promise.withResolvers();
     // Do not begin if the guest has ended: QEMU would migrate the machine even without a running guest.
@@ -311,7 +307,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
       const { ram } = await this.#client.execute("query-migrate");
       if (ram === undefined || !arePasses()) return;
       if (!this.#isPaced) this.#mbps = ram.mbps ?? 0;
-      this.#tell(judge(ram.remaining, { pass, mbps: this.#mbps, before: this.#lastRound }));
+      this.#passEnded(judge(ram.remaining, { pass, mbps: this.#mbps, before: this.#passes.last }));
     } catch {
       // Ignore the error: the migration's status tells what happened to the migration.
     } finally {
@@ -319,12 +315,11 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     }
   }
 
-  #tell(round: Round): void {
-    this.#lastRound = round;
-    for (const listener of this.#listeners) listener(round);
+  #passEnded(pass: MemoryPass): void {
+    this.#passes.ended(pass);
     // If QEMU does not answer, the migration's status tells why.
-    if (this.#state === "freezing") void this.#steer(round.remainingBytes).catch(() => undefined);
-    else if (round.converged !== this.#isPaced) void this.#pace(round).catch(() => undefined);
+    if (this.#state === "freezing") void this.#steer(pass.remainingBytes).catch(() => undefined);
+    else if (pass.converged !== this.#isPaced) void this.#pace(pass).catch(() => undefined);
   }
 
   /**
@@ -332,7 +327,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
    * takes them. The data in flight would never decrease, and the last memory of a frozen guest would have to wait
    * behind it.
    */
-  async #pace({ converged, remainingBytes }: Round): Promise<void> {
+  async #pace({ converged, remainingBytes }: MemoryPass): Promise<void> {
     this.#isPaced = converged;
     await this.#client.execute("migrate-set-parameters", {
       "max-bandwidth": converged ? pacedBandwidth(remainingBytes) : 0,
@@ -364,7 +359,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     clearTimeout(this.#unasked);
     const { unaskedStopMs = UNASKED_STOP_MS } = this.#options;
     this.#unasked = setTimeout(() => this.#undoUnasked(), unaskedStopMs);
-    this.#tell({ round: (this.#lastRound?.round ?? 1) + 1, remainingBytes: 0, converged: true });
+    this.#passEnded({ round: (this.#passes.last?.round ?? 1) + 1, remainingBytes: 0, converged: true });
   }
 
   /**
@@ -439,8 +434,8 @@ function bytesPerSecond(mbps: number): number {
 
 function judge(
   remaining: number,
-  { pass, mbps, before }: { pass: number; mbps: number; before: Round | undefined },
-): Round {
+  { pass, mbps, before }: { pass: number; mbps: number; before: MemoryPass | undefined },
+): MemoryPass {
   const goal = goalBytes(mbps);
   const isStuck = pass > 3 && before !== undefined && remaining > before.remainingBytes * SHRINK_RATIO;
   // Once little memory was left, the passes were slowed to one in a tenth of a second. The guest writes more in that

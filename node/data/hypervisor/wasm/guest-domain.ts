@@ -27,7 +27,7 @@ export type GuestDomainOptions = {
 
 type Outgoing = { migration: OutgoingMigration; pipe: StreamPipe };
 export type OutgoingEvents = {
-  onRound: (round: Round) => void;
+  onPass: (round: Round) => void;
   onEnded: (ended: { totalBytes: number }) => void;
 };
 
@@ -158,10 +158,7 @@ export class GuestDomain {
    * Begins to send the domain's memory, and returns the path of a new socket from which it can be read. Nothing is
    * lost until a reader has connected to the socket: the sender waits.
    */
-  async migrateOut({
-    onRound,
-    onEnded,
-  }: OutgoingEvents): Promise<{ streamPath: string; cancel: () => void }> {
+  async migrateOut({ onPass, onEnded }: OutgoingEvents): Promise<{ streamPath: string; cancel: () => void }> {
     if (this.#outgoing) throw badState("migrate-out", "migrating");
     // A suspended domain can migrate, too: a single pass sends all of its memory.
     this.#expect("migrate-out", "running", "suspended");
@@ -170,7 +167,7 @@ export class GuestDomain {
     const migration = new OutgoingMigration({
       machine: this.#machine,
       send: (bytes) => pipe.send(bytes),
-      onRound,
+      onPass,
       onEnded,
     });
     const outgoing: Outgoing = { migration, pipe };

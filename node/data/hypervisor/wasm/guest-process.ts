@@ -61,7 +61,7 @@ async function handle(domain: GuestDomain, json: Json, { emit, closed }: Request
       return { result: await domain.verify() };
     case "migrate-out": {
       const { streamPath, cancel } = await domain.migrateOut({
-        onRound: (round) => emit({ event: "round", ...round }),
+        onPass: (round) => emit({ event: "round", ...round }),
         onEnded: (ended) => emit({ event: "ended", ...ended }),
       });
       void closed.then(cancel);

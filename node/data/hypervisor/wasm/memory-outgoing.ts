@@ -19,7 +19,7 @@ export type OutgoingOptions = {
   machine: GuestMachine;
   /** Resolves when the reader has room for more. Rejects if the reader has gone. */
   send: (bytes: Buffer) => Promise<void>;
-  onRound: (round: Round) => void;
+  onPass: (round: Round) => void;
   /** Called when the last memory and the end mark have been given to `send`. */
   onEnded: (ended: { totalBytes: number }) => void;
 };
@@ -182,7 +182,7 @@ export class OutgoingMigration {
     this.#remainingPages = remaining;
     const stuck = this.#round > 2 && remaining > before * SHRINK_RATIO;
     const converged = remaining <= GOAL_PAGES || stuck || this.#round >= ROUNDS_MAX;
-    this.#options.onRound({ round: this.#round, remainingBytes: remaining * PAGE_BYTES, converged });
+    this.#options.onPass({ round: this.#round, remainingBytes: remaining * PAGE_BYTES, converged });
     return converged;
   }
 

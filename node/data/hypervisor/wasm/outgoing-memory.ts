@@ -44,7 +44,7 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   }
 
   /** Calls `listener` after each pass over the memory, and at once if a pass has ended already. */
-  onRound(listener: (round: Round) => void): void {
+  onPass(listener: (round: Round) => void): void {
     this.#listeners.push(listener);
     if (this.#lastRound) listener(this.#lastRound);
   }

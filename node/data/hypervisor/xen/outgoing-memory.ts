@@ -12,13 +12,12 @@
 
 import { badState, HypervisorError } from "../errors.ts";
 import type { OutgoingMemory } from "../hypervisor.ts";
+import { type MemoryPass, MemoryPasses } from "../memory-passes.ts";
 import { frameHead, PageFrames } from "../stream-frames.ts";
 import { XenExtents } from "./stream-extents.ts";
 import { withTheirScript } from "./vif-script.ts";
 import type { XlMigrate } from "./xl-migrate.ts";
 import { XlStreamReader } from "./xl-stream.ts";
-
-type Round = { round: number; remainingBytes: number; converged: boolean };
 
 export type OutgoingParts = {
   memoryBytes: number;
@@ -49,11 +48,10 @@ export class XenOutgoingMemory implements OutgoingMemory {
   readonly stream: AsyncIterable<Uint8Array>;
   readonly extents = new XenExtents();
   readonly #parts: OutgoingParts;
-  readonly #listeners: ((round: Round) => void)[] = [];
+  readonly #passes = new MemoryPasses();
   #migrate: XlMigrate;
   #state: "passes" | "freezing" | "frozen" | "cancelled" = "passes";
   #givenBytes = 0;
-  #lastRound: Round | undefined;
   #freezingSinceMs = 0;
   /**
    * When the guest was suspended. That is later than `#freezingSinceMs`, because `freeze` may first need further
@@ -90,9 +88,8 @@ export class XenOutgoingMemory implements OutgoingMemory {
     return this.#state === "freezing" || this.#state === "frozen";
   }
 
-  onRound(listener: (round: Round) => void): void {
-    this.#listeners.push(listener);
-    if (this.#lastRound) listener(this.#lastRound);
+  onPass(listener: (pass: MemoryPass) => void): void {
+    this.#passes.listen(listener);
   }
 
   async freeze(): Promise<void> {
@@ -128,7 +125,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     if (isUnderWay) await this.#migrate.abandon();
     await this.#parts.resume();
     this.#released = Promise.withResolvers();
-    this.#lastRound = undefined;
+    this.#passes.forget();
     this.#migrate = await this.#parts.begin();
     const further = this.#further;
     this.#further = Promise.withResolvers();
@@ -181,7 +178,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
         this.#state === "freezing" ? Math.round(performance.now() - this.#freezingSinceMs) : 0;
       this.#parts.whole({ passes: reader.progress.pass, bytes: this.#givenBytes, sinceFreezeMs });
       end.resolve(this.#givenBytes);
-      this.#tell({ round: reader.progress.pass, remainingBytes: 0, converged: true });
+      this.#passes.ended({ round: reader.progress.pass, remainingBytes: 0, converged: true });
       yield whole;
     } else if (!this.#isCancelled()) {
       await migrate.abandon();
@@ -194,15 +191,10 @@ export class XenOutgoingMemory implements OutgoingMemory {
   async #hold({ progress }: XlStreamReader): Promise<void> {
     const pages = this.#parts.memoryBytes / PAGE_BYTES;
     if (progress.pass === 1 && progress.nextPage < pages - HELD_PAGES) return;
-    if (progress.pass === 0 || this.#lastRound !== undefined) return;
+    if (progress.pass === 0 || this.#passes.last !== undefined) return;
     const remainingBytes = Math.max(0, pages - progress.nextPage) * PAGE_BYTES;
-    this.#tell({ round: progress.pass, remainingBytes, converged: true });
+    this.#passes.ended({ round: progress.pass, remainingBytes, converged: true });
     await this.#released.promise;
-  }
-
-  #tell(round: Round): void {
-    this.#lastRound = round;
-    for (const listener of this.#listeners) listener(round);
   }
 
   #give(bytes: Uint8Array): Uint8Array {

@@ -55,7 +55,7 @@ export class MemoryCopy {
       run: () => parts.beforeFreeze(),
       tell: (converged) => {
         if (this.#stream === undefined) return;
-        machine.post({ type: "memory-round", attempt: this.#stream.attempt, converged });
+        machine.post({ type: "memory-pass", attempt: this.#stream.attempt, converged });
       },
     });
     this.#flushAhead = new FlushAhead(() => parts.attachment.flush());
@@ -123,7 +123,7 @@ export class MemoryCopy {
       pages: isSlow && source.extents && new MemoryPages(source.extents, { known: this.#known, file }),
     });
     this.#stream = { attempt, source, relay };
-    source.onRound(({ converged, remainingBytes }) => {
+    source.onPass(({ converged, remainingBytes }) => {
       parts.memoryPassed(remainingBytes);
       relay.shorten();
       void this.#flushAhead.once();

@@ -9,7 +9,7 @@ import type { Resting } from "./source-parts.ts";
 /** Passes go on until the freeze, as with a guest's memory: the migration freezes a domain only after a pass. */
 const PASS_EVERY_MS = 50;
 
-type Listener = Parameters<OutgoingMemory["onRound"]>[0];
+type Listener = Parameters<OutgoingMemory["onPass"]>[0];
 
 export class NoMemory implements OutgoingMemory {
   readonly stream: AsyncIterable<Uint8Array> = nothing();
@@ -29,7 +29,7 @@ export class NoMemory implements OutgoingMemory {
     return new NoMemory(resting);
   }
 
-  onRound(listener: Listener): void {
+  onPass(listener: Listener): void {
     this.#tell = listener;
     this.#go();
   }

@@ -18,7 +18,7 @@ function outgoing(bytes: Uint8Array): OutgoingMemory {
   }
   return {
     stream: stream(),
-    onRound: () => undefined,
+    onPass: () => undefined,
     freeze: async () => undefined,
     ended: async () => bytes.length,
     thaw: async () => undefined,

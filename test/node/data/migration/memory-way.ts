@@ -28,7 +28,7 @@ export function outgoing(pieces: readonly Uint8Array[]): OutgoingMemory {
   }
   const none = async (): Promise<undefined> => undefined;
   return {
-    ...{ stream: stream(), onRound: () => undefined, ended: async () => 0 },
+    ...{ stream: stream(), onPass: () => undefined, ended: async () => 0 },
     ...{ freeze: none, thaw: none, cancel: none },
   };
 }

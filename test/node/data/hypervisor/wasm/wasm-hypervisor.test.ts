@@ -82,7 +82,7 @@ describe("while a host runs a test guest", () => {
     const pumped = (async () => {
       for await (const chunk of outgoing.stream) await incoming.write(chunk);
     })();
-    await new Promise<void>((resolve) => outgoing.onRound((round) => round.converged && resolve()));
+    await new Promise<void>((resolve) => outgoing.onPass((round) => round.converged && resolve()));
     await outgoing.freeze();
     await incoming.loaded(await outgoing.ended());
     await target.resume(ID);

@@ -70,7 +70,7 @@ describe("when the memory of a Xen domain is sent", () => {
   }
 
   function converged(): Promise<{ round: number; remainingBytes: number }> {
-    return new Promise((resolve) => outgoing.onRound((round) => round.converged && resolve(round)));
+    return new Promise((resolve) => outgoing.onPass((round) => round.converged && resolve(round)));
   }
 
   const data = (): Buffer => Buffer.concat(taken.map(({ bytes }) => bytes));

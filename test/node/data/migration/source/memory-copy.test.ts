@@ -46,7 +46,7 @@ it.each([
     stream: (async function* () {
       yield Buffer.alloc(10_000, 1);
     })(),
-    onRound: () => undefined,
+    onPass: () => undefined,
     cancel: async () => undefined,
   };
   const run = {

@@ -1,0 +1,30 @@
+/** Tells a migration of the hypervisor's passes over a domain's memory. */
+
+/** `round` counts the passes. `converged`: the rest is small enough to freeze the domain. */
+export type MemoryPass = { round: number; remainingBytes: number; converged: boolean };
+
+export class MemoryPasses {
+  readonly #listeners: ((pass: MemoryPass) => void)[] = [];
+  #last: MemoryPass | undefined;
+
+  /** The last pass of the present stream; undefined until its first pass has ended. */
+  get last(): MemoryPass | undefined {
+    return this.#last;
+  }
+
+  /** Calls `listener` after each pass, and at once if a pass has ended already. */
+  listen(listener: (pass: MemoryPass) => void): void {
+    this.#listeners.push(listener);
+    if (this.#last !== undefined) listener(this.#last);
+  }
+
+  ended(pass: MemoryPass): void {
+    this.#last = pass;
+    for (const listener of this.#listeners) listener(pass);
+  }
+
+  /** Call this when another stream begins, which sends all memory again. */
+  forget(): void {
+    this.#last = undefined;
+  }
+}
