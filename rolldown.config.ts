@@ -19,6 +19,7 @@ export const program = defineConfig({
     // They lie beside one another, and find each other by these names.
     bin: "node/bin.ts",
     main: "node/data/main.ts",
+    fuse: "node/fuse/fuse.ts",
     "guest-process": "node/data/hypervisor/wasm/guest-process.ts",
     "libxl-resume": "node/data/hypervisor/xen/libxl-resume.ts",
   },

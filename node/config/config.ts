@@ -254,6 +254,18 @@ const Hooks = z.strictObject({
   }),
 });
 
+const Restart = z.strictObject({
+  watchdog: option(z.boolean().default(false), {
+    description:
+      "reset this host if its fuse stands still for 5 s while a domain that restarts by itself runs here",
+    reason: "a reset ends all other domains of the host, too",
+  }),
+  watchdogDevice: option(z.exactOptional(Path), {
+    description: "the watchdog for that; Xen's own in dom0 and `/dev/watchdog` elsewhere unless set",
+    placeholder: "path",
+  }),
+});
+
 const Xen = z.strictObject({
   xl: option(Path.default("xl"), {
     description: "the command of Xen's toolstack, in dom0",
@@ -344,6 +356,7 @@ export const NodeConfigSchema = z
     xen: Xen.prefault({}),
     libvirt: Libvirt.prefault({}),
     hooks: Hooks.prefault({}),
+    restart: Restart.prefault({}),
     faults: option(z.boolean().default(false), {
       description: "allow tests to make this daemon fail on purpose; never set it where domains matter",
       reason: "with it, any client of the control socket can crash the daemon",

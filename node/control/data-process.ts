@@ -11,6 +11,7 @@ import type { MigrationSummary } from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
 import type { DataSide } from "../ipc/data-side.ts";
+import type { LeaseSide } from "../ipc/lease-side.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
 import type { Log } from "../system/log.ts";
 import { Rpc, RpcError, type RpcPort } from "../system/rpc.ts";
@@ -54,6 +55,8 @@ export class DataProcess {
   readonly #reads = new DataReads();
   #child: ChildProcess | undefined;
   #rpc: Rpc | undefined;
+  /** The newest data process, also before it is ready. */
+  #newest: Rpc | undefined;
   #addresses: readonly string[] = [];
   #narrowPaths: readonly string[] = [];
   #stopping = false;
@@ -90,6 +93,15 @@ export class DataProcess {
     return this.#reads.of(this.#rpc.remote<DataSide>(["service"]) as unknown as DataSide);
   }
 
+  /**
+   * The data process's methods for leases. They answer before it is ready, because guests must not wait for that. Use it
+   * after `start` has been called. Calls fail while there is no data process.
+   */
+  leases(): LeaseSide {
+    assert(this.#newest !== undefined, "the data process is asked before it has started");
+    return this.#newest.remote<LeaseSide>(["leases"]);
+  }
+
   /** Tells the data process which hosts may connect to it. It cuts the connections of all others. */
   admit(snapshot: AdmissionSnapshot): void {
     this.#rpc?.notify("admission", snapshot);
@@ -112,6 +124,7 @@ export class DataProcess {
     this.#child = child;
     const ready = Promise.withResolvers<void>();
     const rpc = new Rpc(childPort(child), this.#served);
+    this.#newest = rpc;
     rpc.onNotice<DataReady>("ready", (message) => {
       this.#addresses = message.addresses;
       ready.resolve();

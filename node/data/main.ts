@@ -40,6 +40,8 @@ import { answerMeasurements, measureLink } from "./forecast/link-measurement.ts"
 import { Hooks } from "./hooks/hooks.ts";
 import { Virsh } from "./hypervisor/libvirt/virsh.ts";
 import { hypervisorsOf } from "./hypervisors.ts";
+import { hostLeases } from "./leases/host-leases.ts";
+import type { Leases } from "./leases/leases.ts";
 import { ReceptionRoom } from "./migration/destination/reception-room.ts";
 import { Migrations } from "./migration/migrations.ts";
 import { IncomingPoints } from "./protection/incoming-points.ts";
@@ -54,7 +56,7 @@ import { DomainRecovery } from "./recovery/domain-recovery.ts";
  */
 const HARVEST_EVERY_MS = 60_000;
 
-const served: { service?: DataService } = {};
+const served: { service?: DataService; leases?: Leases } = {};
 const rpc = new Rpc(parentPort(), served);
 
 /** The parts of this process that are the same for all domains. */
@@ -88,6 +90,7 @@ type DomainParts = {
   /** The copies that this host keeps fresh on other hosts, and those that it gets points of. */
   protections: Protections;
   points: IncomingPoints;
+  leases: Leases;
 };
 
 async function main(): Promise<void> {
@@ -95,6 +98,7 @@ async function main(): Promise<void> {
   const host = await openHost(config);
   const parts = buildDomains(config, host);
   const { exported } = parts;
+  served.leases = parts.leases;
   served.service = buildService({ ...host, ...parts });
   await exported.listen({ unixPath: host.paths.nbdSocket });
   await listenForGuests(exported, host.paths);
@@ -167,7 +171,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const { control, paths, log } = host;
   const exports = new ExportRegistry();
   const exported = new NbdServer({ exports, log });
-  const hypervisors = hypervisorsOf({
+  const { hypervisors: unleased, attach } = hypervisorsOf({
     ...{ config, paths, log, harvestEveryMs: HARVEST_EVERY_MS },
     serveExports: (unixPath) => exported.listen({ unixPath }),
     onEnd: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
@@ -178,8 +182,14 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   });
   const isMoving = (domain: string): boolean =>
     migrations.outgoing(domain) !== undefined || migrations.incoming(domain) !== undefined;
+  const leases = hostLeases({
+    ...{ ...host, config, isMoving, hypervisors: unleased },
+    outgoing: (domain) => migrations.outgoing(domain),
+    ended: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
+  });
+  const { hypervisors } = leases;
   const refuseBusy: HostDomainsParts["refuseBusy"] = (domain) => migrations.refuseBusy(domain);
-  const domains = new HostDomains({ ...host, ...hypervisors, exports, isMoving, refuseBusy });
+  const domains = new HostDomains({ ...host, hypervisors, attach, exports, isMoving, refuseBusy });
   const peers = {
     addressOf: (peer: string) => control.peers.dataAddressOf(peer),
     nameOf: async (peer: string) => control.peers.nameOf(peer),
@@ -193,11 +203,12 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     ...shared,
     limits: config.migration,
     mayRun: (domain) => control.mayRun(domain),
+    lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease!(domain, to) : undefined),
     withoutPoints: (domain, work) => protections.without(domain, work),
     settleCopy: (domain) => points.settle(domain),
   });
   return {
-    ...{ exports, exported, hypervisors: hypervisors.hypervisors, domains, migrations },
+    ...{ exports, exported, hypervisors, domains, migrations, leases },
     ...{ protections, points },
   };
 }
@@ -223,6 +234,7 @@ function buildService(parts: HostParts & DomainParts): DataService {
       await protections.stop();
       await points.stop();
       await migrations.stop();
+      parts.leases.stop();
       await domains.stopAll();
       await exported.stop();
       await network.stop();
@@ -245,6 +257,7 @@ async function startDomains(parts: HostParts & DomainParts): Promise<void> {
   await network.start();
   await domains.openOwned();
   await migrations.start();
+  parts.leases.vbdsAreOpen();
   await protections.start();
 }
 

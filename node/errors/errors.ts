@@ -7,6 +7,7 @@ import { ApiError } from "./control-errors.ts";
 import { COURIER_ERRORS } from "./courier-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
+import { LEASE_ERRORS } from "./lease-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
 
 /** Errors in what the user provides: the command, the configuration, and files. */
@@ -468,6 +469,7 @@ export const NODE_ERRORS = {
   ...COURIER_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,
+  ...LEASE_ERRORS,
 } as const;
 
 export type NodeErrorCode = keyof typeof NODE_ERRORS;

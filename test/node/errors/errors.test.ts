@@ -50,6 +50,8 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   GENERATION_PASSED: { domain: "web", asked: 41, generation: 43 },
   NOT_OWNER: { domain: "web", owner: "bravo", generation: 41 },
   OWNERSHIP_UNCERTAIN: { domain: "web", reason: "repaired" },
+  NO_LEASE: { domain: "web" },
+  FUSE_FAILED: { domain: "web", reason: "the fuse does not answer" },
   HOST_TWICE: { host: "alpha" },
   DOMAIN_OUTDATED: { domain: "web", states: "beta has a newer copy" },
   HOST_UNKNOWN: { query: "charlie" },

@@ -11,6 +11,7 @@
 import { existsSync } from "node:fs";
 import { mkdir, open, readFile, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
+import { guardedLines } from "../../leases/libvirt-starts.ts";
 import { startTimeOf } from "../domain-folder.ts";
 
 export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
@@ -99,6 +100,7 @@ export function hookText(dataDir: string, mark: string): string {
 folder='${elsewhereFolder(dataDir).replaceAll("'", "'\\''")}'
 case $2 in prepare | migrate) ;; *) exit 0 ;; esac
 xml=$(cat)
+arrives=
 for file in "$folder"/*-*; do
   case $file in *.new) continue ;; esac
   [ -e "$file" ] || continue
@@ -107,7 +109,7 @@ for file in "$folder"/*-*; do
     if [ "$state" = arriving ]; then
       stat=$(cat "/proc/$pid/stat" 2>/dev/null)
       set -- "$1" \${stat##*) }
-      [ "\${21}" = "$start" ] && continue
+      [ "\${21}" = "$start" ] && arrives=yes && continue
     fi
     echo "$1 is on another host now, and would run twice: \\\`sojourn show $1\\\` says where, \\\`sojourn migrate $1\\\` there brings it back" >&2
     exit 1 ;;
@@ -116,5 +118,5 @@ for file in "$folder"/*-*; do
     case $xml in *"'$disk'"*) echo "$disk is an old copy of a disk whose domain is on another host now" >&2; exit 1 ;; esac
   done || exit 1
 done
-`;
+${guardedLines(dataDir)}`;
 }

@@ -194,7 +194,7 @@ export class MemoryCopy {
       const stream = this.#stream;
       // First let the link drain, and flush the disk. Otherwise the frozen guest would have to wait for both.
       const flushed = Promise.race([this.#flushAhead.once(), wait(FLUSH_PATIENCE_MS, stopping)]);
-      await Promise.all([stream?.relay.narrow(stopping), flushed]);
+      await Promise.all([stream?.relay.narrow(stopping), flushed, parts.lendLease?.()]);
       if (!isWanted() || stream === undefined) return undefined;
       // Stop slowing writes: a guest that waits for a delayed write would be frozen only after it.
       parts.attachment.throttleWrites?.(1);

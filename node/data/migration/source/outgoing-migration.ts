@@ -178,6 +178,7 @@ export class OutgoingMigration {
         },
         memoryPassed: (remainingBytes) => this.#foretold.meter.memoryPassed(remainingBytes),
         beforeFreeze: () => this.#beforeFreeze(),
+        lendLease: () => this.#parts.lendLease(context.domain.id, context.destination),
         keepReplica: (generation) => this.#keepReplica(generation, attachment),
         fenced: (written) => this.#records.fenced(written),
         loading: () => this.#records.prepare(),

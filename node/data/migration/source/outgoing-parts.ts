@@ -54,6 +54,8 @@ export type OutgoingParts = {
   /** The host's name for messages. */
   nameOf(host: string): Promise<string>;
   changed(domain: string): void;
+  /** Gives the destination of a guarded domain a lease. Does nothing for other domains. */
+  lendLease(domain: string, destination: string): Promise<void>;
 };
 
 /** Locks and signals that all migrations of this host share. */

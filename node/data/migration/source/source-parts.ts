@@ -64,6 +64,8 @@ export type SourceParts = {
    * resolved.
    */
   beforeFreeze(): Promise<void>;
+  /** Called just before each freeze. If the domain is guarded, gives the destination a lease, or rejects. */
+  lendLease?(): Promise<void>;
   /**
    * Closes the vbds and keeps them as a replica, which has the domain's state at the end of `generation` (one stay on
    * a host). Also stores their identity, by which later changes are noticed.

@@ -1,0 +1,142 @@
+/** The data process's connection to the fuse. It starts a fuse whenever the host needs one and has none. */
+
+import type { Socket } from "node:net";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { setTimeout as pause } from "node:timers/promises";
+import { messageOf } from "../../../protocol/errors.ts";
+import { type Answer, type Order, SOCKET_NAME, type Wick } from "../../fuse/orders.ts";
+import { connectUnix } from "../../system/connect-unix.ts";
+import type { Log } from "../../system/log.ts";
+import { uptimeMs } from "../../system/uptime.ts";
+import { launchFuse, makeFuseFolder } from "./fuse-launch.ts";
+
+export type FuseLinkParts = {
+  folder: string;
+  watchdog: string | undefined;
+  log: Log;
+};
+
+const CONNECT_EVERY_MS = 50;
+const LAUNCH_EVERY_MS = 1_000;
+const SILENT_AFTER_MS = 3_000;
+
+export class FuseLink {
+  readonly #parts: FuseLinkParts;
+  readonly #wicks: Record<string, Wick> = {};
+  #waiting: { number: number; atMs: number; answered(): void }[] = [];
+  #number = 1;
+  #isDue = false;
+  #socket: Socket | undefined;
+  #isConnecting = false;
+  #isClosed = false;
+  #launching: Promise<void> | undefined;
+  #failure: string | undefined;
+  #last: Answer | undefined;
+
+  constructor(parts: FuseLinkParts) {
+    this.#parts = parts;
+  }
+
+  /** What the fuse has said last. */
+  get last(): Answer | undefined {
+    return this.#last;
+  }
+
+  get problem(): string | undefined {
+    const oldest = this.#waiting[0];
+    if (oldest !== undefined && uptimeMs() - oldest.atMs > SILENT_AFTER_MS)
+      return this.#failure === undefined
+        ? "the fuse does not answer"
+        : `the fuse does not start: ${this.#failure}`;
+    const watchdog = this.#last?.watchdogProblem;
+    return watchdog && `the watchdog cannot be fed: ${watchdog}`;
+  }
+
+  /** Gives the fuse a domain's wick, or takes it away. Resolves when the fuse has acknowledged that, which may be never. */
+  tell(domain: string, wick: Wick | undefined): Promise<void> {
+    if (wick === undefined) delete this.#wicks[domain];
+    else this.#wicks[domain] = wick;
+    // All changes of one moment share an order.
+    if (!this.#isDue) queueMicrotask(() => this.#send());
+    this.#isDue = true;
+    return new Promise((answered) =>
+      this.#waiting.push({ number: this.#number, atMs: uptimeMs(), answered }),
+    );
+  }
+
+  /** The fuse burns on. */
+  close(): void {
+    this.#isClosed = true;
+    this.#socket?.destroy();
+  }
+
+  #send(): void {
+    this.#isDue = false;
+    if (this.#socket === undefined) return void this.#connect();
+    const { watchdog } = this.#parts;
+    const order: Order = { number: this.#number++, wicks: this.#wicks, ...(watchdog && { watchdog }) };
+    this.#socket.write(`${JSON.stringify(order)}\n`);
+  }
+
+  async #connect(): Promise<void> {
+    if (this.#isConnecting) return;
+    this.#isConnecting = true;
+    while (!this.#isClosed && this.#socket === undefined) {
+      try {
+        makeFuseFolder(this.#parts.folder);
+        this.#socket = await connectUnix(join(this.#parts.folder, SOCKET_NAME)).catch(() => undefined);
+        if (this.#socket === undefined) this.#launching ??= this.#launch();
+      } catch (error) {
+        this.#failure = messageOf(error);
+      }
+      if (this.#socket === undefined) await pause(CONNECT_EVERY_MS, undefined, { ref: false });
+    }
+    this.#isConnecting = false;
+    if (this.#isClosed) this.#socket?.destroy();
+    else if (this.#socket !== undefined) this.#listen(this.#socket);
+  }
+
+  async #launch(): Promise<void> {
+    const soonest = pause(LAUNCH_EVERY_MS, undefined, { ref: false });
+    this.#failure = await launchFuse(this.#parts.folder).catch(messageOf);
+    await soonest;
+    this.#launching = undefined;
+  }
+
+  #listen(socket: Socket): void {
+    this.#failure = undefined;
+    socket.once("close", () => {
+      if (this.#socket !== socket) return;
+      this.#socket = undefined;
+      if (this.#isClosed) return;
+      this.#parts.log.error("the fuse has ended: another one is started");
+      void this.#connect();
+    });
+    const lines = createInterface({ input: socket }).on("error", () => undefined);
+    lines.on("line", (line) => this.#heard(line));
+    this.#send();
+  }
+
+  #heard(line: string): void {
+    let answer: Answer;
+    try {
+      answer = JSON.parse(line) as Answer;
+    } catch {
+      // A fuse that is killed may leave half a line.
+      return;
+    }
+    const { lacks, watchdogProblem } = answer;
+    if (this.#last === undefined && lacks.length > 0)
+      this.#parts.log.warn("the fuse may be late on an overloaded host", { lacks });
+    if (watchdogProblem !== undefined && watchdogProblem !== this.#last?.watchdogProblem)
+      this.#parts.log.error("the watchdog cannot be fed", { reason: watchdogProblem });
+    this.#last = answer;
+    for (const { number, answered } of this.#waiting) if (number <= answer.number) answered();
+    this.#waiting = this.#waiting.filter(({ number }) => number > answer.number);
+    if (this.#waiting.length > 0 || Object.keys(this.#wicks).length > 0) return;
+    // The fuse ends when it has neither a domain nor a data process.
+    this.#socket?.end();
+    this.#socket = undefined;
+  }
+}

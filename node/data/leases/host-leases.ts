@@ -1,0 +1,37 @@
+/** Connects the leases to the journal and to the migrations of this host. */
+
+import { isBeforeHandover } from "../../../protocol/source.ts";
+import type { Metadata } from "../../../storage/metadata.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { OutgoingMigration } from "../migration/source/outgoing-migration.ts";
+import { Leases, type LeasesParts } from "./leases.ts";
+
+export type HostLeasesParts = Omit<LeasesParts, "ownGeneration" | "refuseLeaving" | "cancelMigration"> & {
+  self: string;
+  metadata: Metadata;
+  outgoing(id: string): OutgoingMigration | undefined;
+};
+
+export function hostLeases({ self, metadata, outgoing, ...parts }: HostLeasesParts): Leases {
+  const cancelled = new WeakSet<OutgoingMigration>();
+  return new Leases({
+    ...parts,
+    ownGeneration: async (id) => {
+      const record = await metadata.domains.get(id);
+      return record?.owner === self ? record.generation : undefined;
+    },
+    refuseLeaving: ({ id, name }) => {
+      const migration = outgoing(id)?.context.migration;
+      if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration });
+    },
+    cancelMigration: (id, reason) => {
+      const migration = outgoing(id);
+      if (migration === undefined) return false;
+      if (migration.isLeaving) return true;
+      if (!cancelled.has(migration) && isBeforeHandover(migration.state))
+        void migration.cancel(reason).catch(() => undefined);
+      cancelled.add(migration);
+      return false;
+    },
+  });
+}

@@ -1,0 +1,101 @@
+/**
+ * Wraps a hypervisor so that no caller can let a guarded guest run without a lease. Every start, reboot, thaw and resume of
+ * the daemon passes through here. Other domains are not affected.
+ */
+
+import { NodeError } from "../../errors/errors.ts";
+import { uptimeMs } from "../../system/uptime.ts";
+import { type DomainSpec, type Hypervisor, isOff, type OutgoingMemory } from "../hypervisor/hypervisor.ts";
+import type { GuardedGuest } from "./guarded-guest.ts";
+
+export type LeasedParts = {
+  /** Undefined if the domain is not guarded. */
+  guestOf(id: string): GuardedGuest | undefined;
+  /** Runs `start` so that libvirt's hook lets it through. */
+  permitted(id: string, start: () => Promise<void>): Promise<void>;
+};
+
+export const ENDED_DETAIL = "it was ended because its lease was over";
+
+export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedParts): Hypervisor {
+  const boot = async ({ id, name }: DomainSpec, start: () => Promise<void>): Promise<void> => {
+    const guest = guestOf(id);
+    if (guest === undefined) return start();
+    if (!guest.mayRun) throw new NodeError("NO_LEASE", { domain: name });
+    void guest.tell({ startedAtMs: uptimeMs(), isHeld: false });
+    guest.stream = undefined;
+    return guest.during(() => permitted(id, start));
+  };
+  /** The caller wants the guest suspended or ended, so the next lease must not resume it. */
+  const unhold = (id: string): void => {
+    if (guestOf(id)?.isHeld) void guestOf(id)!.tell({ isHeld: false });
+  };
+  const { adopt } = hypervisor;
+  return overridden(hypervisor, {
+    start: (spec) => boot(spec, () => hypervisor.start(spec)),
+    ...(adopt && { adopt: (spec) => boot(spec, () => adopt.call(hypervisor, spec)) }),
+    // Without a lease the guest is held, and goes on with the next one. The end of a migration must not fail for that.
+    resume: async (id) => {
+      const guest = guestOf(id);
+      if (guest === undefined) return hypervisor.resume(id);
+      guest.stream = undefined;
+      if (guest.mayRun) return guest.during(() => hypervisor.resume(id));
+      void guest.tell({ isHeld: true });
+    },
+    suspend: (id) => {
+      unhold(id);
+      return hypervisor.suspend(id);
+    },
+    destroy: async (id) => {
+      unhold(id);
+      await hypervisor.destroy(id);
+      const guest = guestOf(id);
+      if (guest === undefined) return;
+      guest.stream = undefined;
+      if (guest.wasEnded) void guest.tell({ startedAtMs: uptimeMs() });
+    },
+    migrateIn: (spec) => {
+      void guestOf(spec.id)?.tell({ startedAtMs: uptimeMs(), isHeld: false });
+      return hypervisor.migrateIn(spec);
+    },
+    migrateOut: async (id) => {
+      const guest = guestOf(id);
+      if (guest === undefined) return hypervisor.migrateOut(id);
+      if (!guest.mayRun || guest.isHeld) throw new Error("its guest is suspended, because it has no lease");
+      return guest.during(async () => leasedStream(await hypervisor.migrateOut(id), guest));
+    },
+    // A guest that the fuse has ended has crashed, even if its hypervisor takes the end for an orderly one.
+    status: async (id) => {
+      const status = await hypervisor.status(id);
+      const wasEnded = isOff(status.state) && status.isSilent !== true && guestOf(id)?.wasEnded === true;
+      return wasEnded ? { state: "crashed", detail: ENDED_DETAIL } : status;
+    },
+  });
+}
+
+function leasedStream(memory: OutgoingMemory, guest: GuardedGuest): OutgoingMemory {
+  guest.stream = memory;
+  return overridden(memory, {
+    thaw: async () => {
+      if (!guest.mayRun) throw new Error("its guest cannot go on, because it has no lease");
+      return guest.during(() => memory.thaw());
+    },
+    cancel: async (options) => {
+      // QEMU resumes a guest whose migration is cancelled, with or without a lease, unless it has been handed over.
+      const staysFrozen = guest.isQuiet && options?.mayRun !== true;
+      await (staysFrozen ? memory.cancel(options) : guest.during(() => memory.cancel(options)));
+      if (guest.stream === memory) guest.stream = undefined;
+    },
+  });
+}
+
+/** Returns an object that is like `target`, but for the methods in `own`. */
+function overridden<T extends object>(target: T, own: Partial<T>): T {
+  return new Proxy(target, {
+    get: (_, name) => {
+      if (Object.hasOwn(own, name)) return own[name as keyof T];
+      const value: unknown = target[name as keyof T];
+      return typeof value === "function" ? value.bind(target) : value;
+    },
+  });
+}

@@ -1,0 +1,239 @@
+/**
+ * The guarded domains of this host, as the data process sees them: see `ipc/lease-side.ts`. A host without such domains has
+ * no fuse and no timer.
+ */
+
+import { setTimeout as pause } from "node:timers/promises";
+import { NodeError } from "../../errors/errors.ts";
+import { readSaved, type Wick } from "../../fuse/orders.ts";
+import type { Guardable, Lease, LeaseLook, LeaseSide } from "../../ipc/lease-side.ts";
+import type { Log } from "../../system/log.ts";
+import { uptimeMs } from "../../system/uptime.ts";
+import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
+import { fuseFolder, makeFuseFolder } from "./fuse-launch.ts";
+import { FuseLink } from "./fuse-link.ts";
+import { GRACE_MS, GuardedGuest } from "./guarded-guest.ts";
+import { leased } from "./leased-hypervisor.ts";
+import { withPermit } from "./libvirt-starts.ts";
+import { type Mark, readMarks, removeMark, writeMark } from "./marks.ts";
+import { type HostFacts, markOf, obstacleOf, placeOf, watchdogOf } from "./obstacles.ts";
+
+export type LeasesParts = HostFacts & {
+  log: Log;
+  /** The hypervisors themselves. All other code gets `Leases.hypervisors`. */
+  hypervisors: ReadonlyMap<string, Hypervisor>;
+  /** Returns the domain's generation if the journal gives it to this host. */
+  ownGeneration(id: string): Promise<number | undefined>;
+  isMoving(id: string): boolean;
+  /** Throws MIGRATION_BUSY if the domain is leaving this host. */
+  refuseLeaving(domain: Guardable): void;
+  /** Cancels the domain's migration. Returns true if the domain is handed over already. */
+  cancelMigration(id: string, reason: string): boolean;
+  changed(id: string): void;
+  /** Called when a guest has been ended because it had no lease. */
+  ended(id: string): void;
+};
+
+const TICK_MS = 100;
+const ANSWER_MS = 1_000;
+/** How long a new fuse may take to answer. */
+const LAUNCH_MS = 10_000;
+
+export class Leases implements LeaseSide {
+  readonly hypervisors: ReadonlyMap<string, Hypervisor>;
+  readonly #parts: LeasesParts;
+  readonly #fuse: FuseLink;
+  readonly #guarded = new Map<string, { guest: GuardedGuest; mark: Mark; isEndTold: boolean }>();
+  /** Domains that get their first lease now. No other host can take them over yet, so their guests run on. */
+  readonly #starting = new Set<string>();
+  readonly #started = Promise.withResolvers<void>();
+  #timer: NodeJS.Timeout | undefined;
+  #changes: Promise<unknown> = Promise.resolve();
+
+  /** Takes up the leases that the fuse has from an earlier data process. */
+  constructor(parts: LeasesParts) {
+    const { paths, config, log } = parts;
+    this.#parts = parts;
+    const folder = fuseFolder(paths.dataDir);
+    this.#fuse = new FuseLink({ folder, log, watchdog: watchdogOf(config.restart) });
+    const guestOf = (id: string): GuardedGuest | undefined => this.#guarded.get(id)?.guest;
+    const permitted = (id: string, start: () => Promise<void>): Promise<void> => {
+      const uuid = this.#guarded.get(id)?.mark.uuid;
+      return uuid === undefined ? start() : withPermit(paths.dataDir, uuid, start);
+    };
+    this.hypervisors = new Map(
+      [...parts.hypervisors].map(([kind, each]) => [kind, leased(each, { guestOf, permitted })]),
+    );
+    const marks = readMarks(paths.dataDir);
+    if (marks.size === 0) return;
+    makeFuseFolder(folder);
+    const { order, endedAtMs } = readSaved(folder);
+    for (const [id, mark] of marks) void this.#add(id, mark, order.wicks[id], endedAtMs[id]).tell();
+  }
+
+  /** Call this when the daemon has opened its guests' vbds. No held guest goes on before. */
+  vbdsAreOpen(): void {
+    this.#started.resolve();
+  }
+
+  has(id: string): boolean {
+    return this.#guarded.has(id);
+  }
+
+  async obstacle(domain: Guardable): Promise<string | undefined> {
+    const hypervisor = this.#parts.hypervisors.get(domain.hypervisor);
+    if (hypervisor === undefined) return `this host cannot run domains of ${domain.hypervisor}`;
+    const isFirst = (await this.#parts.ownGeneration(domain.id)) === 1;
+    const isTheirs = isFirst && (hypervisor.adopts?.(domain.config) ?? false);
+    return obstacleOf({ ...domain, isTheirs }, this.#parts);
+  }
+
+  guard(domain: Guardable, lease: Lease): Promise<void> {
+    return this.#inTurn(async () => {
+      const known = this.#guarded.get(domain.id);
+      if (known?.mark.hypervisor === domain.hypervisor) return this.#arm(domain, known.guest, lease);
+      const reason = await this.obstacle(domain);
+      if (reason !== undefined) throw new NodeError("FUSE_FAILED", { domain: domain.name, reason });
+      const mark = markOf(domain);
+      await writeMark(this.#parts.paths.dataDir, domain.id, mark);
+      try {
+        // A migration that has begun without the mark would give its destination no lease.
+        if (known === undefined) this.#parts.refuseLeaving(domain);
+        await this.#begin(domain, mark, lease);
+      } catch (error) {
+        if (known !== undefined) throw error;
+        await this.#unguard(domain.id, { staysSuspended: false });
+        await removeMark(this.#parts.paths.dataDir, domain.id);
+        throw error;
+      } finally {
+        this.#starting.delete(domain.id);
+      }
+    });
+  }
+
+  async renew(leases: readonly ({ domain: string } & Lease)[]): Promise<LeaseLook[]> {
+    const renewed = leases.map(async (lease) => {
+      const guest = this.#guarded.get(lease.domain)?.guest;
+      await guest?.take(lease);
+      await guest?.settle();
+    });
+    await within(Promise.all(renewed), ANSWER_MS);
+    return [...this.#guarded.values()].map(({ guest }) => guest.look());
+  }
+
+  unguard(id: string, { staysSuspended = false } = {}): Promise<void> {
+    return this.#inTurn(() => this.#unguard(id, { staysSuspended }));
+  }
+
+  forget(id: string): Promise<boolean> {
+    return this.#inTurn(async () => {
+      const { hypervisors, ownGeneration, isMoving } = this.#parts;
+      const known = this.#guarded.get(id);
+      if (known === undefined) return true;
+      if (!(await within(this.#started.promise, 0)) || isMoving(id)) return false;
+      const status = await hypervisors.get(known.mark.hypervisor)?.status(id);
+      if (status !== undefined && (!isOff(status.state) || status.isSilent)) return false;
+      if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
+      await this.#unguard(id, { staysSuspended: true });
+      return true;
+    });
+  }
+
+  /** The fuse burns on. */
+  stop(): void {
+    clearInterval(this.#timer);
+    this.#fuse.close();
+  }
+
+  /** Begins to guard a domain whose guest may be running. It runs on while the fuse starts. */
+  async #begin(domain: Guardable, mark: Mark, lease: Lease): Promise<void> {
+    const { id, name } = domain;
+    const hypervisor = this.#parts.hypervisors.get(mark.hypervisor)!;
+    this.#guarded.get(id)?.guest.release();
+    const guest = this.#add(id, mark, undefined);
+    this.#starting.add(id);
+    await this.#arm(domain, guest, lease);
+    let reason = this.#fuse.problem;
+    const isFound = this.#fuse.last?.found.includes(id);
+    if (!isFound && (await hypervisor.status(id)).state === "running")
+      reason = "the fuse does not find its guest";
+    if (reason !== undefined) throw new NodeError("FUSE_FAILED", { domain: name, reason });
+  }
+
+  async #arm({ name }: Guardable, guest: GuardedGuest, lease: Lease): Promise<void> {
+    if (await within(guest.take(lease), LAUNCH_MS)) return;
+    throw new NodeError("FUSE_FAILED", {
+      domain: name,
+      reason: this.#fuse.problem ?? "the fuse does not answer",
+    });
+  }
+
+  #add(id: string, mark: Mark, saved: Wick | undefined, endedAtMs = 0): GuardedGuest {
+    const { hypervisors, log, ownGeneration, cancelMigration, changed } = this.#parts;
+    const parts = {
+      ...{ id, log, fuse: this.#fuse, hypervisor: hypervisors.get(mark.hypervisor) },
+      isOurs: () => this.#started.promise.then(async () => (await ownGeneration(id)) !== undefined),
+      cancelMigration: () => cancelMigration(id, "this host has no lease for the domain"),
+      changed: () => changed(id),
+    };
+    const fresh = {
+      suspendAtMs: 0,
+      endAtMs: uptimeMs() + GRACE_MS,
+      isStill: false,
+      isHeld: false,
+      startedAtMs: 0,
+    };
+    const guest = new GuardedGuest(
+      parts,
+      { ...fresh, ...saved, guest: placeOf(id, mark, this.#parts) },
+      endedAtMs,
+    );
+    this.#guarded.set(id, { guest, mark, isEndTold: false });
+    this.#timer ??= setInterval(() => this.#tick(), TICK_MS).unref();
+    return guest;
+  }
+
+  async #unguard(id: string, { staysSuspended }: { staysSuspended: boolean }): Promise<void> {
+    const known = this.#guarded.get(id);
+    if (known === undefined) return;
+    const { guest, mark } = known;
+    const { told, stepped } = guest.release();
+    // The fuse first: without the mark, the next data process would not take the wick away.
+    await within(Promise.all([told, stepped]), LAUNCH_MS);
+    this.#guarded.delete(id);
+    if (this.#guarded.size === 0) {
+      clearInterval(this.#timer);
+      this.#timer = undefined;
+    }
+    await removeMark(this.#parts.paths.dataDir, id);
+    const hypervisor = this.#parts.hypervisors.get(mark.hypervisor);
+    if (!guest.isHeld || staysSuspended || (await this.#parts.ownGeneration(id)) === undefined) return;
+    if ((await hypervisor?.status(id))?.state === "suspended") await hypervisor!.resume(id);
+    this.#parts.changed(id);
+  }
+
+  #tick(): void {
+    for (const [id, known] of this.#guarded) {
+      if (!this.#starting.has(id)) void known.guest.settle();
+      const { wasEnded } = known.guest;
+      if (wasEnded && !known.isEndTold) {
+        this.#parts.log.error("a guarded guest was ended: its lease was over", { domain: id });
+        this.#parts.ended(id);
+      }
+      known.isEndTold = wasEnded;
+    }
+  }
+
+  #inTurn<T>(work: () => Promise<T>): Promise<T> {
+    const turn = this.#changes.then(work);
+    this.#changes = turn.catch(() => undefined);
+    return turn;
+  }
+}
+
+/** True if `work` has resolved in time. */
+async function within(work: Promise<unknown>, ms: number): Promise<boolean> {
+  const over = new AbortController();
+  const late = pause(ms, false, { signal: over.signal }).catch(() => false);
+  return Promise.race([work.then(() => true), late]).finally(() => over.abort());
+}

@@ -1,0 +1,61 @@
+/** Says how the fuse finds each hypervisor's guests, and when it could not end one for certain. */
+
+import { existsSync, readFileSync } from "node:fs";
+import { join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { NodeConfig } from "../../config/config.ts";
+import type { HostPaths } from "../../config/host-paths.ts";
+import type { GuestPlace } from "../../fuse/orders.ts";
+import type { Guardable } from "../../ipc/lease-side.ts";
+import { parseLibvirtConfig } from "../hypervisor/libvirt/config.ts";
+import { HOOK_PATH } from "../hypervisor/libvirt/elsewhere.ts";
+import { xenRole } from "../hypervisor/xen/dom0.ts";
+import { guardedLines } from "./libvirt-starts.ts";
+import type { Mark } from "./marks.ts";
+
+export type HostFacts = { paths: HostPaths; config: Pick<NodeConfig, "restart" | "xen"> };
+
+const LIBVIRT_PROCESSES = "/run/libvirt/qemu";
+
+export function markOf({ hypervisor, config }: Guardable): Mark {
+  return { hypervisor, ...(hypervisor === "libvirt" && { uuid: parseLibvirtConfig(config).uuid }) };
+}
+
+export function placeOf(id: string, { hypervisor, uuid }: Mark, { paths, config }: HostFacts): GuestPlace {
+  if (hypervisor === "xen") return { kind: "xen", uuid: id, xl: config.xen.xl };
+  if (uuid !== undefined) return { kind: "libvirt", folder: LIBVIRT_PROCESSES, uuid };
+  return { kind: "process", file: join(paths.runDir, id, "process.json") };
+}
+
+/** Returns the watchdog that the fuse feeds: a device, or "xen". */
+export function watchdogOf({ watchdog, watchdogDevice }: NodeConfig["restart"]): string | undefined {
+  if (!watchdog) return undefined;
+  return watchdogDevice ?? (xenRole() === "dom0" ? "xen" : "/dev/watchdog");
+}
+
+/** `isTheirs`: another program starts the domain's process whenever it has ended. */
+export async function obstacleOf(
+  { name, hypervisor, isTheirs }: Guardable & { isTheirs: boolean },
+  { paths, config }: HostFacts,
+): Promise<string | undefined> {
+  if (hypervisor === "qemu" && isTheirs)
+    return `another program starts the QEMU of ${name}, and would start it without a lease; after ${toType`sojourn migrate ${name}`} Sojourn starts it`;
+  if (hypervisor === "libvirt" && !hookOfLibvirt().includes(guardedLines(paths.dataDir)))
+    return `libvirt would start ${name} without a lease, because its hook is missing or old; \`sojourn setup --libvirt\` writes it`;
+  const watchdog = watchdogOf(config.restart);
+  if (watchdog !== undefined && watchdog !== "xen" && !existsSync(watchdog))
+    return `restart.watchdog is set, and there is no ${watchdog}; \`modprobe softdog\` makes one on a machine without a watchdog`;
+  try {
+    const calls = await import("../../fuse/calls.ts");
+    if (hypervisor === "xen") calls.xen();
+    return undefined;
+  } catch (error) {
+    const needs = hypervisor === "xen" ? "glibc and Xen's library libxenctrl" : "a system with glibc";
+    return `the fuse could not end ${name} (${messageOf(error)}); it needs ${needs}`;
+  }
+}
+
+function hookOfLibvirt(): string {
+  return existsSync(HOOK_PATH) ? readFileSync(HOOK_PATH, "utf8") : "";
+}

@@ -1,0 +1,20 @@
+/** Errors of domains that run only with a lease. */
+
+import { toType } from "../../protocol/command-text.ts";
+import { entry } from "./error-entry.ts";
+
+export const LEASE_ERRORS = {
+  NO_LEASE: entry<{ domain: string }>(
+    1,
+    "The domain restarts by itself, and this host has no lease for it.",
+    ({ domain }) =>
+      `${domain} may not run on this host now: it restarts by itself, and this host has no lease for it`,
+    ({ domain }) => `${toType`sojourn show ${domain}`} says which voters answer`,
+  ),
+  FUSE_FAILED: entry<{ domain: string; reason: string }>(
+    1,
+    "This host could not end the domain's guest for certain when its lease is over.",
+    ({ domain, reason }) => `${domain} cannot restart by itself, because it could run twice: ${reason}`,
+    () => "mend that, and run this again; the domain is as it was",
+  ),
+} as const;

@@ -1,0 +1,47 @@
+/** The fuse's calls into the kernel and into Xen, for which Node has no functions. */
+
+import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
+
+type Koffi = typeof import("koffi");
+
+const koffi = createRequire(import.meta.url)("koffi") as Koffi;
+const libc = koffi.load("libc.so.6");
+
+export const flock = libc.func("int flock(int fd, int operation)");
+export const ioctl = libc.func("int ioctl(int fd, unsigned long request, void *argument)");
+export const mlockall = libc.func("int mlockall(int flags)");
+export const setScheduler = libc.func("int sched_setscheduler(int pid, int policy, void *priority)");
+export const syscall = libc.func("long syscall(long number, long a, long b, long c, long d)");
+
+export type Xen = {
+  /** Writes the facts of the first domain from `domid` on into `facts`. Returns 1, or 0 if there is none. */
+  next(domid: number, facts: Buffer): number;
+  pause(domid: number): number;
+  /** Timer 0 makes a new timer and returns it. 0 seconds remove a timer. */
+  watchdog(timer: number, seconds: number): number;
+};
+
+let opened: Xen | undefined;
+
+/** Throws if Xen's library is missing, or does not reach the hypervisor. */
+export function xen(): Xen {
+  if (opened !== undefined) return opened;
+  const part = (name: string): string => readFileSync(`/sys/hypervisor/version/${name}`, "utf8").trim();
+  const library = koffi.load(`libxenctrl.so.${part("major")}.${part("minor")}`);
+  const handle: unknown = library.func("void *xc_interface_open(void *, void *, unsigned int)")(
+    null,
+    null,
+    0,
+  );
+  if (handle === null) throw new Error("xc_interface_open failed");
+  const list = library.func("int xc_domain_getinfolist(void *, uint32_t, unsigned int, void *)");
+  const pause = library.func("int xc_domain_pause(void *, uint32_t)");
+  const watchdog = library.func("int xc_watchdog(void *, uint32_t, uint32_t)");
+  opened = {
+    next: (domid, facts) => list(handle, domid, 1, facts),
+    pause: (domid) => pause(handle, domid),
+    watchdog: (timer, seconds) => watchdog(handle, timer, seconds),
+  };
+  return opened;
+}

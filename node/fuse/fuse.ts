@@ -1,0 +1,157 @@
+/**
+ * The fuse: `fuse FOLDER`. It ends the guest of a guarded domain whose lease is over, whatever the daemon does. The data
+ * process starts it with the host's first guarded domain, and it ends with the last one.
+ *
+ * FOLDER lies in memory, and has the fuse's socket and its saved deadlines. The fuse writes no log and loads no code after
+ * its start, so neither a disk that hangs nor an update of the program can stop it.
+ */
+
+import { openSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { createServer, type Socket } from "node:net";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { uptimeMs } from "../system/uptime.ts";
+import { flock, mlockall, setScheduler } from "./calls.ts";
+import { type Guest, guestAt } from "./guests.ts";
+import { type Answer, type Order, readSaved, SAVED_NAME, SOCKET_NAME } from "./orders.ts";
+import { Watchdog } from "./watchdog.ts";
+
+const TICK_MS = 100;
+/** A fuse with nothing to do waits this long for a data process. */
+const LINGER_MS = 10_000;
+const LOCK_EX_NB = 2 | 4;
+const MCL_CURRENT_FUTURE_ONFAULT = 1 | 2 | 4;
+const SCHED_FIFO_RESET_ON_FORK = 1 | 0x4000_0000;
+
+const folder = process.argv[2]!;
+// A second fuse would end guests by deadlines that only the first one has heard renewed.
+if (flock(openSync(folder, "r"), LOCK_EX_NB) !== 0) process.exit(0);
+
+const saved = readSaved(folder);
+const watchdog = new Watchdog(saved.xenTimer);
+const guests = new Map<string, Guest>();
+const lacks = harden();
+let client: Socket | undefined;
+let hadClient = false;
+let neededAtMs = uptimeMs();
+let isAskedToEnd = false;
+
+/** Returns what the system has denied. */
+function harden(): string[] {
+  const denied: string[] = [];
+  if (mlockall(MCL_CURRENT_FUTURE_ONFAULT) !== 0) denied.push("locked memory");
+  if (setScheduler(0, SCHED_FIFO_RESET_ON_FORK, new Int32Array([50])) !== 0)
+    denied.push("real-time priority");
+  try {
+    writeFileSync("/proc/self/oom_score_adj", "-1000");
+  } catch {
+    denied.push("protection from the OOM killer");
+  }
+  return denied;
+}
+
+async function obey(order: Order): Promise<void> {
+  saved.order = order;
+  for (const domain of guests.keys()) {
+    if (domain in order.wicks) continue;
+    guests.delete(domain);
+    delete saved.endedAtMs[domain];
+  }
+  for (const [domain, { guest }] of Object.entries(order.wicks))
+    if (!guests.has(domain)) guests.set(domain, guestAt(guest));
+  feedWatchdog();
+  // Save before the answer: the data process relies on this order from then on.
+  if (!save()) return;
+  const asker = client;
+  await Promise.all([...guests.values()].map((guest) => guest.find()));
+  if (client === asker) answer(order.number);
+}
+
+function burn(): void {
+  const nowMs = uptimeMs();
+  for (const [domain, { endAtMs, isStill, guest: place }] of Object.entries(saved.order.wicks)) {
+    if (nowMs < endAtMs || (isStill && place.kind !== "xen")) continue;
+    const guest = guests.get(domain)!;
+    // Go on looking: a daemon that was paused may start a guest long after its lease.
+    void guest.find();
+    if (!guest.end(isStill)) continue;
+    saved.endedAtMs[domain] = nowMs;
+    save();
+    answer(0);
+  }
+  feedWatchdog();
+  endIfNeedless(nowMs);
+}
+
+function endIfNeedless(nowMs: number): void {
+  if (client !== undefined || [...guests.values()].some((guest) => guest.exists())) {
+    neededAtMs = nowMs;
+    return;
+  }
+  const isDismissed = isAskedToEnd || (guests.size === 0 && hadClient);
+  if (!isDismissed && (isBurning() || nowMs - neededAtMs < LINGER_MS)) return;
+  watchdog.feed(undefined);
+  save();
+  process.exit(0);
+}
+
+/** True while a guarded guest may run. */
+function isBurning(): boolean {
+  const nowMs = uptimeMs();
+  return Object.entries(saved.order.wicks).some(
+    ([domain, { endAtMs, isStill }]) => !isStill && (nowMs < endAtMs || guests.get(domain)!.exists()),
+  );
+}
+
+function feedWatchdog(): void {
+  const name = saved.order.watchdog;
+  watchdog.feed(name !== undefined && isBurning() ? name : undefined);
+  if (watchdog.xenTimer !== saved.xenTimer) save();
+}
+
+function save(): boolean {
+  saved.xenTimer = watchdog.xenTimer;
+  const path = join(folder, SAVED_NAME);
+  try {
+    writeFileSync(`${path}.new`, JSON.stringify(saved));
+    renameSync(`${path}.new`, path);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+function answer(number: number): void {
+  const found = [...guests].flatMap(([domain, guest]) => (guest.exists() ? [domain] : []));
+  const news: Answer = { number, found, endedAtMs: saved.endedAtMs, lacks };
+  if (watchdog.problem !== undefined) news.watchdogProblem = watchdog.problem;
+  client?.write(`${JSON.stringify(news)}\n`);
+}
+
+/** Only the newest data process counts: a late order of an earlier one must not replace its orders. */
+function serve(socket: Socket): void {
+  client?.destroy();
+  client = socket;
+  hadClient = true;
+  socket.on("close", () => {
+    if (client === socket) client = undefined;
+  });
+  const lines = createInterface({ input: socket }).on("error", () => undefined);
+  lines.on("line", (line) => {
+    try {
+      if (client === socket) void obey(JSON.parse(line) as Order);
+    } catch {
+      // The data process has died in the middle of a line.
+    }
+  });
+}
+
+// The host shuts down. The fuse stays as long as a daemon or a guest is there.
+process.on("SIGTERM", () => {
+  isAskedToEnd = true;
+});
+void obey({ ...saved.order, number: 0 });
+rmSync(join(folder, SOCKET_NAME), { force: true });
+createServer(serve).listen(join(folder, SOCKET_NAME));
+// `setImmediate` lets a fuse that was paused read the waiting orders first.
+setInterval(() => setImmediate(burn), TICK_MS);

@@ -1,0 +1,141 @@
+/** Finds a domain's guest and ends it, without the daemon and without waiting for a disk. */
+
+import { execFile } from "node:child_process";
+import { closeSync, readFileSync } from "node:fs";
+import { readdir, readFile } from "node:fs/promises";
+import { join } from "node:path";
+import { syscall, xen } from "./calls.ts";
+import type { GuestPlace } from "./orders.ts";
+
+export type Guest = {
+  /** Looks whether the domain has a new guest. Never rejects. */
+  find(): Promise<void>;
+  exists(): boolean;
+  /** Ends the guest that was found. `isStill`: it is said to be suspended, and is spared. Returns true if it ended one. */
+  end(isStill: boolean): boolean;
+};
+
+export function guestAt(place: GuestPlace): Guest {
+  return place.kind === "xen" ? new XenGuest(place) : new ProcessGuest(place);
+}
+
+/** The start time tells a process from a later one with the same id. */
+type Process = { pid: number; startTime: string };
+
+const [PIDFD_SEND_SIGNAL, PIDFD_OPEN, SIGKILL] = [424, 434, 9];
+
+class ProcessGuest implements Guest {
+  readonly #place: Exclude<GuestPlace, { kind: "xen" }>;
+  #process: Process | undefined;
+  #finding: Promise<void> | undefined;
+
+  constructor(place: Exclude<GuestPlace, { kind: "xen" }>) {
+    this.#place = place;
+  }
+
+  async find(): Promise<void> {
+    // Signal 0 does nothing. It brings the code that kills into memory.
+    if (this.#signal(0)) return;
+    const read = async (): Promise<void> => {
+      this.#process = await processAt(this.#place).catch(() => undefined);
+      this.#finding = undefined;
+    };
+    this.#finding ??= read();
+    await this.#finding;
+  }
+
+  exists(): boolean {
+    return this.#process !== undefined && startTimeOf(this.#process.pid) === this.#process.startTime;
+  }
+
+  end(isStill: boolean): boolean {
+    return !isStill && this.#signal(SIGKILL);
+  }
+
+  #signal(signal: number): boolean {
+    if (this.#process === undefined) return false;
+    // Open the process before the check: the descriptor stays with it, even if another process gets its id.
+    const fd = Number(syscall(PIDFD_OPEN, this.#process.pid, 0, 0, 0));
+    try {
+      if (!this.exists()) return false;
+      // Kernels before 5.3 have no such descriptors.
+      if (fd < 0) return process.kill(this.#process.pid, signal);
+      return Number(syscall(PIDFD_SEND_SIGNAL, fd, signal, 0, 0)) === 0;
+    } catch {
+      return false;
+    } finally {
+      if (fd >= 0) closeSync(fd);
+    }
+  }
+}
+
+async function processAt(place: Exclude<GuestPlace, { kind: "xen" }>): Promise<Process | undefined> {
+  if (place.kind === "process") return JSON.parse(await readFile(place.file, "utf8")) as Process;
+  const textOf = (path: string): Promise<string> => readFile(path, "latin1").catch(() => "");
+  for (const name of await readdir(place.folder)) {
+    if (!name.endsWith(".pid")) continue;
+    const pid = Number(await textOf(join(place.folder, name)));
+    const startTime = startTimeOf(pid);
+    const isIt = (await textOf(`/proc/${pid}/cmdline`)).includes(`\0-uuid\0${place.uuid}\0`);
+    if (isIt && startTime !== undefined) return { pid, startTime };
+  }
+  return undefined;
+}
+
+/** Undefined if there is no such process, or only a zombie. */
+function startTimeOf(pid: number): string | undefined {
+  try {
+    const stat = readFileSync(`/proc/${pid}/stat`, "latin1");
+    const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
+    return fields[0] === "Z" || fields[0] === "X" ? undefined : fields[19];
+  } catch {
+    return undefined;
+  }
+}
+
+/** Places and flags in Xen's `xen_domctl_getdomaininfo`. */
+const [DOMID_AT, FLAGS_AT, UUID_AT] = [0, 4, 76];
+const [DYING, SHUT_DOWN, PAUSED] = [1, 4, 8];
+const facts = Buffer.alloc(1024);
+
+class XenGuest implements Guest {
+  readonly #uuid: string;
+  readonly #xl: string;
+  readonly #destroying = new Set<number>();
+  #domains: { domid: number; flags: number }[] = [];
+
+  constructor({ uuid, xl }: { uuid: string; xl: string }) {
+    this.#uuid = uuid.replaceAll("-", "");
+    this.#xl = xl;
+  }
+
+  async find(): Promise<void> {
+    this.#domains = [];
+    try {
+      for (let from = 1; xen().next(from, facts) === 1; from = facts.readUInt16LE(DOMID_AT) + 1) {
+        const [domid, flags] = [facts.readUInt16LE(DOMID_AT), facts.readUInt32LE(FLAGS_AT)];
+        const isIt = facts.toString("hex", UUID_AT, UUID_AT + 16) === this.#uuid;
+        if (isIt && (flags & DYING) === 0) this.#domains.push({ domid, flags });
+      }
+    } catch {
+      // The data process sees that no guest is found.
+    }
+  }
+
+  exists(): boolean {
+    return this.#domains.length > 0;
+  }
+
+  /** Xen itself says whether a domain is suspended, so one that was unpaused by hand is not spared. */
+  end(isStill: boolean): boolean {
+    const doomed = this.#domains.filter(({ flags }) => !isStill || (flags & (PAUSED | SHUT_DOWN)) === 0);
+    for (const { domid, flags } of doomed) {
+      // The pause takes effect at once. xl may take long to start.
+      if ((flags & PAUSED) === 0) xen().pause(domid);
+      if (this.#destroying.has(domid)) continue;
+      this.#destroying.add(domid);
+      execFile(this.#xl, ["destroy", String(domid)], () => this.#destroying.delete(domid));
+    }
+    return doomed.length > 0;
+  }
+}

@@ -1,0 +1,61 @@
+/**
+ * What the data process and the fuse say to each other: lines of JSON on a unix socket. A fuse outlives updates of the
+ * program, so these forms may only get new fields.
+ */
+
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+
+/** How the fuse finds a domain's guest, whichever process or domid it has at the moment. */
+export type GuestPlace =
+  /** `file` names the process and its start time, as `DomainFolder` writes them. */
+  | { kind: "process"; file: string }
+  /** `folder` has a file with the process id for each QEMU of libvirt. */
+  | { kind: "libvirt"; folder: string; uuid: string }
+  | { kind: "xen"; uuid: string; xl: string };
+
+/** One guarded domain. Times are those of `uptimeMs`. */
+export type Wick = {
+  guest: GuestPlace;
+  /** From this time on the fuse ends every guest of the domain, unless `isStill`. */
+  endAtMs: number;
+  /** The guest is suspended or off. The data process withdraws this, and waits for the answer, before it lets a guest run. */
+  isStill: boolean;
+  /** The fuse only keeps these for the next data process. */
+  suspendAtMs: number;
+  isHeld: boolean;
+  startedAtMs: number;
+};
+
+/** Replaces all that the fuse was told before. `watchdog`: a device, or "xen". */
+export type Order = { number: number; wicks: Record<string, Wick>; watchdog?: string };
+
+/**
+ * The answer to order `number`; with 0, news. `found`: the domains that have a guest. `endedAtMs`: when the fuse has last
+ * ended a domain's guest. `lacks`: what the system has denied the fuse.
+ */
+export type Answer = {
+  number: number;
+  found: string[];
+  endedAtMs: Record<string, number>;
+  lacks: string[];
+  watchdogProblem?: string;
+};
+
+/** What the fuse keeps for its own next start. `xenTimer`: its timer in Xen's watchdog, or 0. */
+export type Saved = { bootId: string; order: Order; endedAtMs: Record<string, number>; xenTimer: number };
+
+export const SOCKET_NAME = "socket";
+export const SAVED_NAME = "saved.json";
+
+/** Reads what a fuse has saved in `folder`. Times of an earlier boot mean nothing, so they are left out. */
+export function readSaved(folder: string): Saved {
+  const bootId = readFileSync("/proc/sys/kernel/random/boot_id", "latin1").trim();
+  try {
+    const saved = JSON.parse(readFileSync(join(folder, SAVED_NAME), "utf8")) as Saved;
+    if (saved.bootId === bootId) return saved;
+  } catch {
+    // No fuse has run since the boot.
+  }
+  return { bootId, order: { number: 0, wicks: {} }, endedAtMs: {}, xenTimer: 0 };
+}

@@ -1,0 +1,59 @@
+/** Feeds a watchdog, which resets the host if the fuse stands still. */
+
+import { closeSync, constants, openSync, writeSync } from "node:fs";
+import { ioctl, xen } from "./calls.ts";
+
+const TIMEOUT_SECONDS = 5;
+const WDIOC_SETTIMEOUT = 0xc004_5706;
+
+export class Watchdog {
+  /** Xen has only two timers for dom0, and they outlive the fuse. So the next fuse must go on with this one. */
+  xenTimer: number;
+  problem: string | undefined;
+  #device: { path: string; fd: number } | undefined;
+
+  constructor(xenTimer: number) {
+    this.xenTimer = xenTimer;
+  }
+
+  /** Feeds the watchdog `name`, a device or "xen". Turns off any other one, and all without a name. */
+  feed(name: string | undefined): void {
+    try {
+      if (name !== "xen" && this.xenTimer !== 0) {
+        xen().watchdog(this.xenTimer, 0);
+        this.xenTimer = 0;
+      }
+      if (this.#device !== undefined && name !== this.#device.path) this.#close(this.#device.fd);
+      if (name === "xen") this.#feedXen();
+      else if (name !== undefined) this.#feedDevice(name);
+      this.problem = undefined;
+    } catch (error) {
+      this.problem = (error as Error).message;
+    }
+  }
+
+  #feedXen(): void {
+    const result = xen().watchdog(this.xenTimer, TIMEOUT_SECONDS);
+    if (result < 0) throw new Error("Xen has no free timer for dom0");
+    this.xenTimer ||= result;
+  }
+
+  #feedDevice(path: string): void {
+    if (this.#device === undefined) {
+      this.#device = { path, fd: openSync(path, constants.O_WRONLY | constants.O_NONBLOCK) };
+      // A device that has a fixed time refuses this.
+      ioctl(this.#device.fd, WDIOC_SETTIMEOUT, new Int32Array([TIMEOUT_SECONDS]));
+    }
+    writeSync(this.#device.fd, ".");
+  }
+
+  /** A device that is closed without this letter resets the host. */
+  #close(fd: number): void {
+    this.#device = undefined;
+    try {
+      writeSync(fd, "V");
+    } finally {
+      closeSync(fd);
+    }
+  }
+}

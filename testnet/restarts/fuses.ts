@@ -1,0 +1,33 @@
+/** Finds and ends the fuse of a host that a test has started. */
+
+import { readdirSync, readFileSync, rmSync } from "node:fs";
+import { startTimeOf } from "../../node/data/hypervisor/domain-folder.ts";
+import { until } from "../waiting.ts";
+
+/** Returns the process ids of the fuses that have this folder as their argument. */
+export function fusesOf(folder: string): number[] {
+  const isFuse = (pid: string): boolean => {
+    try {
+      const words = readFileSync(`/proc/${pid}/cmdline`, "latin1").split("\0");
+      return words.at(-2) === folder && /\/fuse\.[jt]s$/.test(words.at(-3) ?? "");
+    } catch {
+      return false;
+    }
+  };
+  return readdirSync("/proc")
+    .filter((name) => /^\d+$/.test(name) && isFuse(name))
+    .map(Number);
+}
+
+/** Ends the fuse, and removes its deadlines, as a power cut does. */
+export async function removeFuse(folder: string): Promise<void> {
+  for (const pid of fusesOf(folder)) {
+    try {
+      process.kill(pid, "SIGKILL");
+    } catch {
+      // It has just ended by itself.
+    }
+    await until("the fuse's end", () => (startTimeOf(pid) === undefined ? true : undefined));
+  }
+  rmSync(folder, { recursive: true, force: true });
+}
