@@ -30,7 +30,10 @@ export async function sojournJson(
   how: { build?: Build; within?: readonly string[] },
 ): Promise<Record<string, unknown>> {
   const [command = "", ...rest] = commandLine([...args, "--json"], how);
-  const { stdout } = await promisify(execFile)(command, rest, { env: environmentOf(how.build) });
+  const { stdout } = await promisify(execFile)(command, rest, {
+    env: environmentOf(how.build),
+    maxBuffer: 64 << 20,
+  });
   return JSON.parse(stdout) as Record<string, unknown>;
 }
 

@@ -1,6 +1,7 @@
 /** `npm run testnet -- SCENARIO [options]`: runs whole clusters on this machine, and breaks parts of them. */
 
 import { runClusterScenario } from "./cluster-scenario.ts";
+import { runDomainsScenario } from "./domains-scenario.ts";
 import { runPageScenario } from "./page-scenario.ts";
 import { runPartitionScenario } from "./partition-scenario.ts";
 
@@ -11,6 +12,7 @@ const SCENARIOS: Record<string, Scenario> = {
     options: "[--hosts 20] [--slack 1] [--rest 60] [--changes 40] [--json]",
     run: runClusterScenario,
   },
+  domains: { options: "[--domains 1000] [--settle 60] [--rest 60]", run: runDomainsScenario },
   page: { options: "[--settle 60] [--rest 60]", run: runPageScenario },
   partition: {
     options: "[--hosts 20] [--seconds 120] [--shape halves|three-way|one-way] [--json]",

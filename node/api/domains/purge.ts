@@ -85,7 +85,8 @@ async function replicasOf({ metadata, peers, self }: PurgeParts, record: DomainR
  * one.
  */
 function lossOf({ self, placements, membership }: PurgeParts, record: DomainRecord): string | undefined {
-  if (record.owner === self) return "the only complete copy is here";
+  if (record.owner === self)
+    return "this host has the domain itself, and copies on other hosts may lack its last writes";
   const claim = placements.view(record.id)?.claim;
   if (claim === undefined) return "no host claims the domain, and this may be the last copy";
   if (membership.statusOf(claim.host) === "alive") return undefined;

@@ -43,7 +43,7 @@ export class FarMigrations {
     this.#now = now;
   }
 
-  /** Begins to ask, unless it is done already. Returns a function that ends it when nobody else watches. */
+  /** Starts asking the other hosts for one more watcher. Returns its stop function; the last watcher's ends the asking. */
   watch(): () => void {
     this.#watchers += 1;
     if (this.#watchers === 1) {

@@ -10,7 +10,7 @@ import { MigrationRates } from "./migration-rates.ts";
 
 /** How many ended migrations are kept. Those that were completed are in the domains' history as well. */
 const ENDED_MAX = 1000;
-/** How many migrations of one other host are kept that nobody here has requested. */
+/** Most migrations kept for each other host, besides those that this host has requested. */
 const WATCHED_MAX = 32;
 
 /** A migration as it is kept here. The domain's name is missing, because the journal has it. */
@@ -26,7 +26,7 @@ export class MigrationBook {
   readonly #entries = new Map<string, BookedMigration>();
   readonly #newest = new Map<string, string>();
   readonly #listeners = new Set<(entry: BookedMigration) => void>();
-  /** For each migration from another host: who tells of it. Nobody else can, but this host itself. */
+  /** For each migration from another host: the one host whose reports of it count, besides this host. */
   readonly #tellers = new Map<string, Teller>();
   readonly #now: () => number;
 

@@ -134,7 +134,9 @@ export const DomainDetail = z.strictObject({
   ...DomainRow.shape,
   hypervisor: z.string(),
   config: z.string().exactOptional(),
-  createdAt: Time.exactOptional(),
+  createdAt: Time.describe(
+    "when the domain was created, or first came to the host that answers",
+  ).exactOptional(),
   stateDetail: z.string().exactOptional(),
   vbdFiles: z.array(VbdFile).readonly().exactOptional(),
   guest: z

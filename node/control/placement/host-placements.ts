@@ -288,7 +288,7 @@ export class HostPlacements {
     const rival = this.#rivalOf(domain, record?.generation);
     const generations = [...new Set(replicas.map(({ generation }) => generation))];
     const isOff = record === undefined || record.state === "stopped" || record.state === "crashed";
-    // Nobody knows what the copies lack while the domain is off.
+    // While the domain is off, this host does not count what its copies lack.
     const dirtyBlocks = await lackingBlocks(isOff ? [] : generations, (all) => this.#measure(domain, all));
     const said = ownPlacement({ self, hostName, record, replicas, dirtyBlocks, known, rival });
     if (said === undefined) return;

@@ -11,7 +11,7 @@ export type GuestStartParts = Omit<GuestEndParts, "migrations"> & {
   migrations: Pick<GuestEndParts["migrations"], "outgoing" | "incoming">;
 };
 
-/** Such a program tells nobody of a start, so its domains that are off are checked at this interval. */
+/** libvirt does not tell Sojourn of a start, so its domains that are off are checked at this interval. */
 const LOOK_EVERY_MS = 30_000;
 
 /** Checks regularly, if this host has such a program. Returns a function that stops the checks. */

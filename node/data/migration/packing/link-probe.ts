@@ -14,7 +14,7 @@ import type { Clock } from "../../../system/clock.ts";
 const SHARE_MAX = 0.65;
 /** The weight of the latest frame in the average. The sizes of compressed frames, and so the times, differ much. */
 const WEIGHT = 1 / 4;
-/** On a link that is so slow that the frame would keep it busy for longer than this, nothing is tried. */
+/** No probe is sent if it would keep the link busy for longer than this. */
 const FRAME_MS_MAX = 250;
 /** A frame has helped if the measured speed has grown by this factor. */
 const GROWTH_MIN = 1.2;
