@@ -22,6 +22,7 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   api: ["data", "cli"],
   control: ["api", "data", "cli"],
   data: ["api", "control", "cli"],
+  fuse: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
   ipc: ["api", "control", "data", "cli"],
   page: ["api", "control", "data", "ipc", "network", "cli"],
   contract: ["api", "control", "data", "ipc", "network", "cli"],

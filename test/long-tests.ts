@@ -10,6 +10,7 @@ export const LONG_TESTS = [
   "test/node/data/attachment/qmp/*.test.ts",
   "test/node/data/hypervisor/qemu/*.test.ts",
   "test/node/data/leases/leases.test.ts",
+  "test/node/fuse/fuse.test.ts",
   "test/node/data/hypervisor/recorded-streams.test.ts",
   "test/page/cluster.test.ts",
   "test/page/large.test.ts",

@@ -20,6 +20,7 @@ import { editConfig, type HostPlan, initHost, invite, joinHost, type Ports } fro
 import { freePorts } from "./free-ports.ts";
 import { LinkProxy } from "./link-proxy.ts";
 import { childrenOf, isRunning, killProcessesOf, killQuietly } from "./processes.ts";
+import { removeDeadlines } from "./restarts/fuses.ts";
 
 export type ClusterOptions = {
   /** The hosts' names, in the order of their start. */
@@ -172,6 +173,7 @@ export class Cluster {
     await Promise.all(this.hosts.map((host) => host.kill9()));
     await Promise.all(this.links.flatMap(({ data, control }) => [data.stop(), control?.stop()]));
     killProcessesOf(this.folder);
+    for (const { dataDir } of this.hosts) removeDeadlines(dataDir);
     // Do not remove the folder synchronously: that may take a minute, and this process may have relays that other
     // clusters need.
     await rm(this.folder, { recursive: true, force: true, maxRetries: 5 });

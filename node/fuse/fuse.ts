@@ -1,9 +1,9 @@
 /**
- * The fuse: `fuse FOLDER`. It ends the guest of a guarded domain whose lease is over, whatever the daemon does. The data
+ * The fuse: `fuse FOLDER DATA_FOLDER`. It ends the guest of a guarded domain whose lease is over, whatever the daemon does. The data
  * process starts it with the host's first guarded domain, and it ends with the last one.
  *
- * FOLDER lies in memory, and has the fuse's socket and its saved deadlines. The fuse writes no log and loads no code after
- * its start, so neither a disk that hangs nor an update of the program can stop it.
+ * FOLDER lies in memory, and has the fuse's socket and its saved deadlines. DATA_FOLDER only shows in `ps` whose fuse it is.
+ * The fuse writes no log and loads no code after its start, so neither a disk that hangs nor an update can stop it.
  */
 
 import { openSync, renameSync, rmSync, writeFileSync } from "node:fs";

@@ -1,7 +1,8 @@
 /** Finds and ends the fuse of a host that a test has started. */
 
-import { readdirSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { startTimeOf } from "../../node/data/hypervisor/domain-folder.ts";
+import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
 import { until } from "../waiting.ts";
 
 /** Returns the process ids of the fuses that have this folder as their argument. */
@@ -9,7 +10,7 @@ export function fusesOf(folder: string): number[] {
   const isFuse = (pid: string): boolean => {
     try {
       const words = readFileSync(`/proc/${pid}/cmdline`, "latin1").split("\0");
-      return words.at(-2) === folder && /\/fuse\.[jt]s$/.test(words.at(-3) ?? "");
+      return words.at(-3) === folder && /\/fuse\.[jt]s$/.test(words.at(-4) ?? "");
     } catch {
       return false;
     }
@@ -30,4 +31,9 @@ export async function removeFuse(folder: string): Promise<void> {
     await until("the fuse's end", () => (startTimeOf(pid) === undefined ? true : undefined));
   }
   rmSync(folder, { recursive: true, force: true });
+}
+
+/** Removes what the ended fuse of a host has left outside the host's data folder. */
+export function removeDeadlines(dataDir: string): void {
+  if (existsSync(dataDir)) rmSync(fuseFolder(dataDir), { recursive: true, force: true });
 }

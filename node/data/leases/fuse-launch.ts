@@ -47,10 +47,10 @@ export function makeFuseFolder(folder: string): void {
 }
 
 /** Starts a fuse. Resolves when another attempt makes sense, with the reason if this one has failed. */
-export function launchFuse(folder: string): Promise<string | undefined> {
+export function launchFuse(folder: string, dataDir: string): Promise<string | undefined> {
   // In the build, fuse.js lies beside this file.
   const script = import.meta.url.endsWith(".ts") ? "../../fuse/fuse.ts" : "./fuse.js";
-  const args = [...NODE_FLAGS, fileURLToPath(new URL(script, import.meta.url)), folder];
+  const args = [...NODE_FLAGS, fileURLToPath(new URL(script, import.meta.url)), folder, dataDir];
   return isService() ? asUnit(args) : asChild(args);
 }
 

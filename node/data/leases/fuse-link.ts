@@ -13,6 +13,7 @@ import { launchFuse, makeFuseFolder } from "./fuse-launch.ts";
 
 export type FuseLinkParts = {
   folder: string;
+  dataDir: string;
   watchdog: string | undefined;
   log: Log;
 };
@@ -99,7 +100,7 @@ export class FuseLink {
 
   async #launch(): Promise<void> {
     const soonest = pause(LAUNCH_EVERY_MS, undefined, { ref: false });
-    this.#failure = await launchFuse(this.#parts.folder).catch(messageOf);
+    this.#failure = await launchFuse(this.#parts.folder, this.#parts.dataDir).catch(messageOf);
     await soonest;
     this.#launching = undefined;
   }

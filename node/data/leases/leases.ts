@@ -55,7 +55,7 @@ export class Leases implements LeaseSide {
     const { paths, config, log } = parts;
     this.#parts = parts;
     const folder = fuseFolder(paths.dataDir);
-    this.#fuse = new FuseLink({ folder, log, watchdog: watchdogOf(config.restart) });
+    this.#fuse = new FuseLink({ folder, dataDir: paths.dataDir, log, watchdog: watchdogOf(config.restart) });
     const guestOf = (id: string): GuardedGuest | undefined => this.#guarded.get(id)?.guest;
     const permitted = (id: string, start: () => Promise<void>): Promise<void> => {
       const uuid = this.#guarded.get(id)?.mark.uuid;

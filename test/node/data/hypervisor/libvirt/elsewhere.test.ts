@@ -10,6 +10,8 @@ import {
   elsewhereFolder,
   hookText,
 } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
+import { withPermit } from "../../../../../node/data/leases/libvirt-starts.ts";
+import { marksFolder, removeMark, writeMark } from "../../../../../node/data/leases/marks.ts";
 
 const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
 const OTHER = "7a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c002";
@@ -36,6 +38,21 @@ describe("libvirt's hook", () => {
   }
 
   it("lets every domain start on a host that no domain has left", () => {
+    expect(start(UUID, DISK)).toBe("");
+  });
+
+  it("lets only a living daemon start or receive a domain that restarts by itself", async () => {
+    await writeMark(folder, OTHER, { hypervisor: "libvirt", uuid: UUID });
+    expect(start(UUID, DISK)).toContain("`sojourn start vm` starts it");
+    expect(start(OTHER, DISK)).toBe("");
+    await withPermit(folder, UUID, async () => expect(start(UUID, DISK)).toBe(""));
+    expect(start(UUID, DISK)).toContain("restarts by itself");
+    writeFileSync(join(marksFolder(folder), `starts-${UUID}`), `${process.pid} 1\n`);
+    expect(start(UUID, DISK)).toContain("restarts by itself");
+    await elsewhere.arrives(UUID, [DISK]);
+    expect(start(UUID, DISK)).toBe("");
+    await elsewhere.isHere(UUID);
+    await removeMark(folder, OTHER);
     expect(start(UUID, DISK)).toBe("");
   });
 
