@@ -80,6 +80,10 @@ export const CLI_MAY_IMPORT = [
   "node/control/recovery/chain-report.ts",
   // For `repair`, which works on a folder that no daemon can use.
   "node/control/recovery/repair.ts",
+  // For `export` and `import`, which have a file and a passphrase that the daemon never sees.
+  "node/data/courier/file-link.ts",
+  "node/data/courier/file/file-reader.ts",
+  "node/data/courier/file/file-writer.ts",
   // For `nbd-serve`, which runs Sojourn's NBD server without a daemon.
   "storage/nbd/serve-file.ts",
   "protocol/units.ts",

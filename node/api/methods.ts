@@ -10,6 +10,7 @@ import { clusterHandlers } from "./cluster/cluster-methods.ts";
 import { hostHandlers } from "./cluster/host-methods.ts";
 import { memberHandlers } from "./cluster/member-methods.ts";
 import { operatorHandlers } from "./cluster/operator-methods.ts";
+import { courierHandlers } from "./courier/courier-methods.ts";
 import { domainHandlers } from "./domains/domain-methods.ts";
 import { readingHandlers } from "./domains/reading-methods.ts";
 import { travellingHandlers } from "./domains/travelling-methods.ts";
@@ -30,6 +31,7 @@ export function apiHandlers(parts: ApiParts): ApiHandlers {
     ...travellingHandlers(parts, own),
     ...readingHandlers(parts, own),
     ...protectionHandlers(parts),
+    ...courierHandlers(parts),
     ...allowHandlers(parts),
     ...statusHandlers(parts),
     ...accessHandlers(parts),

@@ -43,6 +43,7 @@ const COMMANDS: readonly Definition[] = [
   { names: ["bandwidth"], load: async () => (await import("./bandwidth.ts")).addBandwidth },
   { names: ["protect"], load: async () => (await import("./protect.ts")).addProtect },
   { names: ["points"], load: async () => (await import("./points.ts")).addPoints },
+  { names: ["export", "import"], load: async () => (await import("./courier.ts")).addCourier },
   { names: ["recover"], load: async () => (await import("./recover.ts")).addRecover },
   { names: ["replicas"], load: async () => (await import("./replicas.ts")).addReplicas },
   { names: ["purge"], load: async () => (await import("./purge.ts")).addPurge },

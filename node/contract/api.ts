@@ -17,6 +17,7 @@ export type * from "./schemas/access.ts";
 export type * from "./schemas/audit.ts";
 export type * from "./schemas/cluster.ts";
 export type * from "./schemas/commands.ts";
+export type * from "./schemas/courier.ts";
 export type * from "./schemas/custody.ts";
 export type * from "./schemas/domains.ts";
 export type * from "./schemas/hosts.ts";

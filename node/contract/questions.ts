@@ -3,6 +3,7 @@
 import type { z } from "zod";
 import type { Question } from "./question.ts";
 import { clusterQuestions } from "./questions/cluster.ts";
+import { courierQuestions } from "./questions/courier.ts";
 import { domainQuestions } from "./questions/domains.ts";
 import { hostQuestions } from "./questions/host.ts";
 import { migrationQuestions } from "./questions/migrations.ts";
@@ -11,6 +12,7 @@ import { statusQuestions } from "./questions/status.ts";
 
 export const QUESTIONS = {
   ...clusterQuestions,
+  ...courierQuestions,
   ...domainQuestions,
   ...hostQuestions,
   ...migrationQuestions,

@@ -1,11 +1,8 @@
 /** Implements the methods that the control process calls: see `ipc/data-side.ts`. */
 
-import { chooseRung } from "../../protocol/ladder.ts";
-import type { CopyAtDestination } from "../../protocol/messages.ts";
 import type { Testimony } from "../../protocol/recovery.ts";
 import { isOffState, unpacked } from "../../protocol/travelling-state.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { allocatedNonZeroBlocks } from "../../storage/digests.ts";
 import type { ToldMove } from "../../storage/forecast-repository.ts";
 import type { Metadata } from "../../storage/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../storage/records.ts";
@@ -46,7 +43,7 @@ import type {
 import type { DialBackNetwork } from "../network/dial-back.ts";
 import type { FaultPoints } from "../system/fault-points.ts";
 import { type ProcessUsage, processUsage } from "../system/process-usage.ts";
-import { openCopy } from "./attachment/copy-attachment.ts";
+import type { Couriers } from "./courier/couriers.ts";
 import { changeDomain } from "./domains/change-domain.ts";
 import { type CopiesParts, examineCopies } from "./domains/copies.ts";
 import { fullDisksOf, fullPathsOf } from "./domains/full-disks.ts";
@@ -55,8 +52,8 @@ import { LackingBlocks } from "./domains/lacking-blocks.ts";
 import { filesOf, leftOverOf, removeLeftOver } from "./domains/left-over.ts";
 import { releaseDomain } from "./domains/release.ts";
 import { resizeVbd } from "./domains/resize-vbd.ts";
-import { readGenerationLog } from "./domains/stored-log.ts";
 import { VbdMaps } from "./domains/vbd-maps.ts";
+import { planVbds } from "./domains/vbd-plans.ts";
 import type { Forecasts } from "./forecast/forecasts.ts";
 import { isOff } from "./hypervisor/hypervisor.ts";
 import { isMachineOpen, withMachine } from "./hypervisor/qemu/new-machine.ts";
@@ -72,6 +69,7 @@ export type DataServiceParts = CopiesParts & {
   migrations: Migrations;
   protections: Protections;
   points: IncomingPoints;
+  courier: Couriers;
   recovery: DomainRecovery;
   network: Pick<DialBackNetwork, "dialBack">;
   faults: FaultPoints;
@@ -90,6 +88,10 @@ export class DataService implements DataSide {
     this.#parts = parts;
     this.#maps = new VbdMaps(parts);
     this.#lacking = new LackingBlocks(parts);
+  }
+
+  get courier(): Couriers {
+    return this.#parts.courier;
   }
 
   /** Creates and starts a domain. `notes` tell the user what differs from the request. */
@@ -377,46 +379,8 @@ export class DataService implements DataSide {
     return (await hypervisor.differences?.(domain, needs)) ?? [];
   }
 
-  /** Returns, for each probed host, what a migration to it would send now. */
-  async plan(query: string, probes: readonly Probe[]): Promise<(readonly PlanVbd[])[]> {
-    const { domains, metadata } = this.#parts;
-    // Call `writesOf` first: it updates the sizes in the domain's record.
-    const { written, untrusted } = await domains.writesOf(await domains.mine(query));
-    const record = await domains.survey(await domains.mine(query));
-    const log = await readGenerationLog(metadata, record);
-    const files = await domains.vbdsOf(record);
-    const allocated = new Map<number, number>();
-    const allocatedBlocks = async (vbd: number): Promise<number> => {
-      const known = allocated.get(vbd);
-      if (known !== undefined) return known;
-      const store = openCopy(files[vbd]!, { readOnly: true });
-      try {
-        const blocks = (await allocatedNonZeroBlocks(store, { isExact: true }))?.population;
-        const count = blocks ?? written[vbd]!.blockCount;
-        allocated.set(vbd, count);
-        return count;
-      } finally {
-        await store.close();
-      }
-    };
-    const planVbd = async (copy: CopyAtDestination, vbd: number): Promise<PlanVbd> => {
-      const since = copy.kind === "replica" ? log.since(copy.generation)?.[vbd] : undefined;
-      since?.union(written[vbd]!);
-      const { generation } = record;
-      const choice = chooseRung({ copy, generation, since, untrusted: untrusted[vbd] });
-      const blocks = choice.rung === "bitmaps" ? since!.population : await allocatedBlocks(vbd);
-      const { name, origin } = files[vbd]!;
-      return { name, ...choice, blocks, bytes: blocks * BLOCK_SIZE_BYTES, ...(origin && { origin }) };
-    };
-    const plans: (readonly PlanVbd[])[] = [];
-    for (const probe of probes) {
-      const rows: PlanVbd[] = [];
-      if ("copies" in probe) {
-        for (const [vbd, copy] of probe.copies.entries()) rows.push(await planVbd(copy, vbd));
-      }
-      plans.push(rows);
-    }
-    return plans;
+  plan(query: string, probes: readonly Probe[]): Promise<(readonly PlanVbd[])[]> {
+    return planVbds(this.#parts, query, probes);
   }
 
   async forecast(query: string, ways: readonly Way[]): Promise<Foretold[]> {
@@ -488,7 +452,7 @@ export class DataService implements DataSide {
 
   /** Ends the point that is taken of the domain, and runs `work` before the next one. */
   #withoutPoints<T>(id: string, work: () => Promise<T>): Promise<T> {
-    return this.#parts.protections.without(id, work);
+    return this.courier.without(id, () => this.#parts.protections.without(id, work));
   }
 
   /** Returns the domain's record. Throws MIGRATION_BUSY if a migration of the domain has begun. */

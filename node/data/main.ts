@@ -28,6 +28,7 @@ import { keepFreedBuffers, returnMemoryAtRest } from "../system/memory-return.ts
 import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
+import { Couriers } from "./courier/couriers.ts";
 import { DataService } from "./data-service.ts";
 import { lookForEnds, noteEnd } from "./domains/guest-end.ts";
 import { lookForStarts } from "./domains/guest-start.ts";
@@ -91,6 +92,7 @@ type DomainParts = {
   protections: Protections;
   points: IncomingPoints;
   leases: Leases;
+  courier: Couriers;
 };
 
 async function main(): Promise<void> {
@@ -199,17 +201,18 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const shared = { ...host, ...peers, freezer, domains, isMoving, link: config.migration };
   const points = new IncomingPoints(shared);
   const protections = new Protections(shared);
+  const courier = new Couriers({ ...shared, points, protections, refuseBusy });
   const migrations = new Migrations({
     ...shared,
     limits: config.migration,
     mayRun: (domain) => control.mayRun(domain),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease!(domain, to) : undefined),
-    withoutPoints: (domain, work) => protections.without(domain, work),
+    withoutPoints: (domain, work) => courier.without(domain, () => protections.without(domain, work)),
     settleCopy: (domain) => points.settle(domain),
   });
   return {
     ...{ exports, exported, hypervisors, domains, migrations, leases },
-    ...{ protections, points },
+    ...{ protections, points, courier },
   };
 }
 
@@ -231,6 +234,7 @@ function buildService(parts: HostParts & DomainParts): DataService {
       for (const stop of stopLooking) stop();
       stopMeasuring();
       stopMakingRoom();
+      await parts.courier.stop();
       await protections.stop();
       await points.stop();
       await migrations.stop();

@@ -9,4 +9,22 @@ export const COURIER_ERRORS = {
     ({ domain, reason }) => `the file systems of ${domain} cannot be frozen: ${reason}; nothing was changed`,
     ({ remedy }) => remedy,
   ),
+  COURIER_FILE: entry<{ file: string; reason: string; remedy: string }>(
+    1,
+    "The file of an export or import cannot be written or read, or is damaged.",
+    ({ file, reason }) => `${file} cannot be used: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  COURIER_STOPPED: entry<{ what: string; reason: string }>(
+    1,
+    "An export or import has ended early. It has not harmed the domain.",
+    ({ what, reason }) => `the ${what} is not complete: ${reason}`,
+    () => "run the same command again when that is over: it continues",
+  ),
+  IMPORT_REFUSED: entry<{ file: string; domain: string; reason: string; remedy: string }>(
+    1,
+    "This host does not take the copy in a file.",
+    ({ file, domain, reason }) => `${domain} is not imported from ${file}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
 } as const;

@@ -38,6 +38,8 @@ export type Probe = { copies: readonly CopyAtDestination[] } | { refusal: string
 /** A possible destination of a migration, with what would be sent of each virtual disk. */
 export type Way = { host: string; roundTripMs?: number; vbds: readonly PlanVbd[] };
 
+import type { CourierSide } from "./courier-side.ts";
+
 export type Foretold = Pick<PlanRow, "memoryBytes" | "forecast" | "accuracy">;
 
 /**
@@ -187,6 +189,7 @@ export type Deed = { did: string } | { isStale: true };
 
 /** The methods of the data process; `data/data-service.ts` implements them. */
 export type DataSide = {
+  readonly courier: CourierSide;
   /** Creates a domain. `notes` are texts for the user: in what way the new domain differs from the request. */
   create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }>;
   /**

@@ -42,6 +42,7 @@ export const FAULT_POINTS = {
   "destination-point-before-whole":
     "a point arrived completely and is flushed; the journal does not say so yet",
   "destination-point-whole": "the journal says that a point is whole; its undo logs are still there",
+  "source-point-exporting": "some blocks are about to be read for the file of an export",
   restoring: "the daemon was started again and listens; it has not looked into its journal",
 } as const;
 

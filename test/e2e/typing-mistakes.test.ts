@@ -98,6 +98,7 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["migrate web beta --to betta", ""],
   ],
   "bandwidth domain": [["bandwidth wbe 1MiB", "web"]],
+  "export domain": [["export wbe wbe.sojourn", "web"]],
   "points domain": [["points wbe", "web"]],
   "protect domain": [["protect wbe --on beta", "web"]],
   "protect --on": [

@@ -20,7 +20,7 @@ const FIRST_MESSAGE_TIMEOUT_MS = 10_000;
 /** At most this many points arrive at the same time. Other hosts try again. */
 const AT_ONCE_MAX = 64;
 
-type Arrival = { channel: Channel; ended: Promise<void> };
+type Arrival = { channel: Channel; isFromFile: boolean; ended: Promise<void> };
 
 export class IncomingPoints {
   readonly #parts: IncomingPointsParts;
@@ -37,6 +37,11 @@ export class IncomingPoints {
   /** Call this before the network starts: a host without this handler counts as one of an earlier version. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
     await network.handle(POINTS_PROTOCOL, (channel) => this.#accept(channel));
+  }
+
+  /** Receives a point from a courier's file. The channel's peer is the host that has exported it, and knows nothing of this. */
+  receiveFromFile(channel: Channel): Promise<void> {
+    return this.#accept(channel, true);
   }
 
   async stop(): Promise<void> {
@@ -86,7 +91,7 @@ export class IncomingPoints {
     await arrival?.ended;
   }
 
-  async #accept(channel: Channel): Promise<void> {
+  async #accept(channel: Channel, isFromFile = false): Promise<void> {
     const decoder = pointCodec.decodeSender();
     const messages = senderMessages(channel, decoder);
     const patience = setTimeout(
@@ -98,13 +103,14 @@ export class IncomingPoints {
     const begin = first.value;
     const { domain } = begin;
     // The domain's host has begun anew, so its earlier session is over, also if this host has not noticed that yet.
-    if (this.#arrivals.get(domain.id)?.channel.peer === channel.peer)
+    const earlier = this.#arrivals.get(domain.id);
+    if (earlier?.channel.peer === channel.peer && !earlier.isFromFile)
       await this.#end(domain.id, "its host began another point");
     const refusal = this.#refusal(domain.id, begin.version);
     if (refusal !== undefined) return refuse(channel, refusal);
     const ended = Promise.withResolvers<void>();
-    this.#arrivals.set(domain.id, { channel, ended: ended.promise });
-    const reception = new PointReception(this.#parts, { channel, begin });
+    this.#arrivals.set(domain.id, { channel, isFromFile, ended: ended.promise });
+    const reception = new PointReception(this.#parts, { channel, begin, isFromFile });
     try {
       const accepted = await reception.open().catch((error: unknown) => refuse(channel, error));
       if (accepted === undefined) return;
@@ -134,6 +140,7 @@ export class IncomingPoints {
     const refused = (reason: string): NodeError => new NodeError("PEER_REFUSED", { host, reason });
     if (isMoving(domain)) return refused("a migration of the domain is not over there");
     if (this.#barred.has(domain)) return refused("its copy of the domain is in use");
+    if (this.#arrivals.get(domain)?.isFromFile) return refused("its copy of the domain is being imported");
     if (this.#arrivals.has(domain)) return refused("another host sends it the domain");
     if (this.#arrivals.size >= AT_ONCE_MAX) return refused(`${AT_ONCE_MAX} points arrive there already`);
     return undefined;

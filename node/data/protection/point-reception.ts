@@ -59,6 +59,7 @@ export class PointReception {
   readonly #parts: ReceptionParts;
   readonly #channel: Channel;
   readonly #begin: Begin;
+  readonly #isFromFile: boolean;
   #vbds: OpenVbd[] = [];
   /** The copy's record while the point arrives. */
   #arriving: PointRecord | undefined;
@@ -67,7 +68,11 @@ export class PointReception {
   #unwrittenBytes = 0;
   #failure: unknown;
 
-  constructor(parts: ReceptionParts, { channel, begin }: { channel: Channel; begin: Begin }) {
+  constructor(
+    parts: ReceptionParts,
+    { channel, begin, isFromFile }: { channel: Channel; begin: Begin; isFromFile: boolean },
+  ) {
+    this.#isFromFile = isFromFile;
     this.#parts = parts;
     this.#channel = channel;
     this.#begin = begin;
@@ -88,7 +93,8 @@ export class PointReception {
     let whole = record === undefined ? wholeOf(copies) : record.whole;
     // After a kill, another program may have written to the copy. The source then compares it.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
-    this.#state = isOwn && !wasKilled ? record.state : randomUUID();
+    // A file changes the copy without the source, which must not go on from what it knows.
+    this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : randomUUID();
     const vbds = await this.#files();
     const undo = record?.arriving?.undo ?? randomUUID();
     for (const vbd of vbds) this.#vbds.push({ file: openCopy(vbd), undo: undefined });

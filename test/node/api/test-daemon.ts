@@ -33,6 +33,8 @@ const METHODS: { [M in ApiMethod]: true } = {
   revoke: true,
   operator: true,
   operate: true,
+  export: true,
+  import: true,
   "rotate-secret": true,
   allow: true,
   allowed: true,

@@ -1,0 +1,77 @@
+/**
+ * Connects the data process with the command that has a courier's file. The daemon never opens the file: it may not see the
+ * user's folders, a USB disk that hangs must not hold up guests, and the passphrase stays in the command. The data process
+ * listens on a socket in its run folder, the command connects, and the data process calls the command's methods.
+ */
+
+import { connect, type Socket } from "node:net";
+import { deserialize, serialize } from "node:v8";
+import { Rpc, type RpcPort } from "../../system/rpc.ts";
+import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
+
+/** The command's methods for an export, in the order of their calls. All throw COURIER_FILE. */
+export type ExportTarget = {
+  /** Creates the file, or checks that the file of an earlier attempt has the same disks. */
+  begin(contents: Contents): Promise<void>;
+  /** Returns the next pieces that an earlier attempt has written; undefined when there are no more. */
+  kept(): Promise<readonly PieceHead[] | undefined>;
+  /** Pieces are stored in the order of the calls. `leftBytes` is only shown. */
+  append(piece: Piece, leftBytes: number): Promise<void>;
+  /** Resolves when the file is complete, and on its disk. */
+  finish(contents: Contents, ending: Ending): Promise<void>;
+};
+
+/** `isIntact`: nothing of the file was left out. */
+export type Trailer = { isIntact: boolean };
+
+/** The command's methods for an import. All throw COURIER_FILE. */
+export type ImportSource = {
+  /** `ending` is undefined if the file is salvaged, and has no end. */
+  describe(): Promise<{ contents: Contents; ending: Ending | undefined }>;
+  next(): Promise<readonly PieceHead[] | Trailer>;
+  /** Returns the blocks of one of the pieces that `next` has returned last; undefined if they are damaged, and left out. */
+  data(index: number): Promise<Uint8Array | undefined>;
+};
+
+const LENGTH_BYTES = 4;
+const MESSAGE_BYTES_MAX = 16 << 20;
+
+/** Offers the file to the data process. Returns a function that ends this. */
+export function offerFile(socketPath: string, file: ExportTarget | ImportSource): () => void {
+  const socket = connect(socketPath);
+  new Rpc(portOf(socket), file);
+  return () => void socket.destroy();
+}
+
+export function portOf(socket: Socket): RpcPort {
+  // A "close" event follows, which ends all calls.
+  socket.on("error", () => undefined);
+  return {
+    post(message) {
+      const octets = serialize(message);
+      const length = Buffer.allocUnsafe(LENGTH_BYTES);
+      length.writeUInt32BE(octets.length);
+      socket.write(length);
+      socket.write(octets);
+    },
+    onMessage(listener) {
+      let length: number | undefined;
+      socket.on("readable", () => {
+        for (;;) {
+          const octets: Buffer | null = socket.read(length ?? LENGTH_BYTES);
+          // At its end, a stream also returns fewer octets than were asked for.
+          if (octets === null || octets.length < (length ?? LENGTH_BYTES)) return;
+          const isLength = length === undefined;
+          length = isLength ? octets.readUInt32BE() : undefined;
+          if (length === 0 || (length ?? 0) > MESSAGE_BYTES_MAX) return void socket.destroy();
+          try {
+            if (!isLength) listener(deserialize(octets));
+          } catch {
+            return void socket.destroy();
+          }
+        }
+      });
+    },
+    onClose: (listener) => void socket.once("close", listener),
+  };
+}

@@ -1,0 +1,57 @@
+/** Says what a migration would send of each vbd, for `plan`. */
+
+import { chooseRung } from "../../../protocol/ladder.ts";
+import type { CopyAtDestination } from "../../../protocol/messages.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { allocatedNonZeroBlocks } from "../../../storage/digests.ts";
+import type { Metadata } from "../../../storage/metadata.ts";
+import type { PlanVbd } from "../../contract/api.ts";
+import type { Probe } from "../../ipc/data-side.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import type { HostDomains } from "./host-domains.ts";
+import { readGenerationLog } from "./stored-log.ts";
+
+/** Returns, for each probed host, what a migration to it would send now. */
+export async function planVbds(
+  { domains, metadata }: { domains: HostDomains; metadata: Metadata },
+  query: string,
+  probes: readonly Probe[],
+): Promise<(readonly PlanVbd[])[]> {
+  // Call `writesOf` first: it updates the sizes in the domain's record.
+  const { written, untrusted } = await domains.writesOf(await domains.mine(query));
+  const record = await domains.survey(await domains.mine(query));
+  const log = await readGenerationLog(metadata, record);
+  const files = await domains.vbdsOf(record);
+  const allocated = new Map<number, number>();
+  const allocatedBlocks = async (vbd: number): Promise<number> => {
+    const known = allocated.get(vbd);
+    if (known !== undefined) return known;
+    const store = openCopy(files[vbd]!, { readOnly: true });
+    try {
+      const blocks = (await allocatedNonZeroBlocks(store, { isExact: true }))?.population;
+      const count = blocks ?? written[vbd]!.blockCount;
+      allocated.set(vbd, count);
+      return count;
+    } finally {
+      await store.close();
+    }
+  };
+  const planVbd = async (copy: CopyAtDestination, vbd: number): Promise<PlanVbd> => {
+    const since = copy.kind === "replica" ? log.since(copy.generation)?.[vbd] : undefined;
+    since?.union(written[vbd]!);
+    const { generation } = record;
+    const choice = chooseRung({ copy, generation, since, untrusted: untrusted[vbd] });
+    const blocks = choice.rung === "bitmaps" ? since!.population : await allocatedBlocks(vbd);
+    const { name, origin } = files[vbd]!;
+    return { name, ...choice, blocks, bytes: blocks * BLOCK_SIZE_BYTES, ...(origin && { origin }) };
+  };
+  const plans: (readonly PlanVbd[])[] = [];
+  for (const probe of probes) {
+    const rows: PlanVbd[] = [];
+    if ("copies" in probe) {
+      for (const [vbd, copy] of probe.copies.entries()) rows.push(await planVbd(copy, vbd));
+    }
+    plans.push(rows);
+  }
+  return plans;
+}
