@@ -302,6 +302,7 @@ function buildAnswers(
       data.service().probe({ domain, generation, bytesNeeded, source: peer }),
     differences: (needy) => data.service().differences(needy),
     machines: () => data.service().machines(),
+    points: (domain) => data.service().heldPoints(domain),
     dialBack: gossip.dialBack.answer,
   };
 }

@@ -92,6 +92,8 @@ export function doubtOf(
 }
 
 export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known"> & {
+  /** Hosts that got points of the domain, as its owner has told this host. They may have adopted it. */
+  readonly keepers?: readonly HostId[];
   /** The source of a migration to this host, and the domain's generation (number of its stay) there. */
   readonly source: ClaimFacts["claim"];
   /**
@@ -109,7 +111,7 @@ export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known"> & {
  */
 export function arrivalDoubtOf(
   shown: readonly SignedCertificate[],
-  { domain, source, self, recorded, known }: ArrivalFacts,
+  { domain, source, self, recorded, known, keepers = [] }: ArrivalFacts,
   crypto: CustodyCrypto,
 ): string | undefined {
   if (recorded?.owner === source.owner) return undefined;
@@ -119,7 +121,7 @@ export function arrivalDoubtOf(
     return "this host has no record of the domain, and has signed none of its certificates";
   }
   const facts = {
-    ...{ domain, claim: source, self, hadIt: [] },
+    ...{ domain, claim: source, self, hadIt: keepers },
     held: Math.min(recorded?.generation ?? 0, source.generation - 1),
     known: isOwnerKnown ? known : [...known, ...signedHere],
     ...(isOwnerKnown && { holder: recorded.owner }),

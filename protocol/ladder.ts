@@ -32,14 +32,18 @@ export type LadderFacts = {
    * crash; undefined if the record can be trusted.
    */
   readonly untrusted: string | undefined;
+  /** If the destination's copy is exactly a point (POINTS.md §22.4): the point's name, and all blocks written since. */
+  readonly point?: { readonly name: string; readonly since: BlockBitmap } | undefined;
 };
 
 /**
  * Decides how to find the blocks of one vbd that have to be sent. The command `sojourn plan` uses the same function.
  * Never returns `everything`, which is chosen later, if the source turns out not to know which blocks are allocated.
  */
-export function chooseRung({ copy, generation, since, untrusted }: LadderFacts): RungChoice {
+export function chooseRung({ copy, generation, since, untrusted, point }: LadderFacts): RungChoice {
   if (copy.kind === "none") return { rung: "allocated", reason: "no copy at the destination" };
+  if (point !== undefined)
+    return { rung: "bitmaps", reason: `replica of point ${point.name}, blocks written since` };
   if (copy.kind === "unknown") {
     return { rung: "hashes", reason: `the destination's copy may have changed: ${copy.reason}` };
   }

@@ -60,3 +60,9 @@ export const DIGEST_SIZE_BYTES = 16;
 
 /** One `hashes` message has at most this many digests. */
 export const DIGESTS_PER_MESSAGE_MAX = 4096;
+
+/** A copy keeps at most this many points. */
+export const KEEP_MAX = 1000;
+
+/** At most this many hosts get points of one domain. */
+export const SCHEDULES_MAX = 64;

@@ -68,7 +68,24 @@ export type BlocksPurpose = "precopy" | "push" | "pull";
 
 export type PostCopyCounts = { pushed: number; pulled: number; superseded: number; late: number };
 
+/** Names a point: point 412 of generation 7 is shown as `7.412`. `atMs`: when it was taken, by the clock of the domain's host. */
+export type Point = { generation: Generation; number: number; atMs: number };
+
+/** How one host gets points of a domain. Without `everyMs` it gets no more. `point`: the last one that it has. */
+export type Schedule = {
+  host: HostId;
+  everyMs?: number;
+  keep?: number;
+  quiesce?: true;
+  bandwidth?: { bytesPerSecond: number; hours?: { from: number; to: number } }[];
+  point?: Point;
+};
+
 export type SourceMessage =
+  /** Before `begin`: the destination may give up the older points of its copy. No state machine gets this message. */
+  | { type: "drop-points" }
+  /** Which hosts get points of the domain, and how. No state machine gets this message, and an older host skips it. */
+  | { type: "schedules"; domain: DomainId; generation: Generation; schedules: readonly Schedule[] }
   /**
    * Opens a migration, or opens it again after a lost link. If the destination knows this `migration` already, it
    * goes back to receiving blocks.
@@ -186,7 +203,14 @@ export type SourceMessage =
 
 /** A part of the protocol that not every host has. */
 export type Ability =
-  "zstd" | "zstd-stream" | "zstd-long" | "known-blocks" | "known-pages" | "sparse-sums" | "off-domains";
+  | "zstd"
+  | "zstd-stream"
+  | "zstd-long"
+  | "known-blocks"
+  | "known-pages"
+  | "sparse-sums"
+  | "off-domains"
+  | "schedules";
 
 export type DestinationMessage =
   /**
@@ -206,6 +230,8 @@ export type DestinationMessage =
    * ignores names that it does not know, and an older source skips the message.
    */
   | { type: "abilities"; names: readonly string[] }
+  /** Before `accept`: the destination's copy has exactly the blocks of this point. No state machine gets this message. */
+  | ({ type: "copy-point" } & Point)
   /** The destination refuses and has changed nothing. `code` is one of the CLI's documented refusals. */
   | { type: "refuse"; code: string; reason: string }
   | { type: "hashes"; vbd: VbdIndex; level: HashLevel; start: number; digests: Uint8Array }

@@ -96,12 +96,12 @@ function climb(
   const effects: SourceEffect[] = [];
   const sinceOf = sinceReplicas(context);
   const choices = state.copies.map((copy, vbd) => {
-    const { written, untrusted } = event.vbds[vbd]!;
+    const { written, untrusted, point } = event.vbds[vbd]!;
     const since = copy.kind === "replica" ? sinceOf(copy.generation)?.[vbd]?.clone() : undefined;
     since?.union(written);
-    const choice = chooseRung({ copy, generation: context.generation, since, untrusted });
+    const choice = chooseRung({ copy, generation: context.generation, since, untrusted, point });
     if (choice.rung === "bitmaps") {
-      sender.toSend[vbd]!.union(since!);
+      sender.toSend[vbd]!.union(point?.since ?? since!);
     } else if (choice.rung === "hashes") {
       descents.set(vbd, new HashDescent(blockCounts[vbd]!));
     } else {

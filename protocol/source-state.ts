@@ -8,6 +8,7 @@ import type { BlockSender } from "./block-sender.ts";
 import { ProtocolError } from "./errors.ts";
 import type { GenerationLog } from "./generation-log.ts";
 import type { HashDescent } from "./hash-descent.ts";
+import type { LadderFacts } from "./ladder.ts";
 import type {
   BlocksPurpose,
   CopyAtDestination,
@@ -75,7 +76,7 @@ export type SourceEvent =
       type: "tracking";
       attempt: number;
       atMs: number;
-      vbds: readonly { written: BlockBitmap; untrusted?: string }[];
+      vbds: readonly { written: BlockBitmap; untrusted?: string; point?: LadderFacts["point"] }[];
     }
   /**
    * Answers `scan-allocated` with the blocks that contain data; undefined if the store cannot tell holes from data.

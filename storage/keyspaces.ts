@@ -54,6 +54,10 @@ export const KEYSPACES = {
   protection: "13",
   /** One PointRecord for each copy on this host that gets points of a domain. The key has the domain's id. */
   point: "14",
+  /** One KeptPointsRecord for each such copy, with the older points that it can go back to. The key has the domain's id. */
+  keptPoints: "15",
+  /** One TermsRecord for each protected domain that this host has, or has a copy of. The key has the domain's id. */
+  terms: "21",
 } as const;
 
 export type Keyspace = keyof typeof KEYSPACES;

@@ -14,7 +14,9 @@ import { LevelStore } from "./level-store.ts";
 import { HistoryRepository, type MigrationHistory } from "./migration-history.ts";
 import { JournalRepository, type MigrationJournal } from "./migration-journal.ts";
 import { type FolderPlace, followFolder } from "./moved-folder.ts";
+import { type PerDomain, PerDomainRepository } from "./per-domain-repository.ts";
 import { PlacementRepository, type Placements } from "./placement-repository.ts";
+import { KeptPointsRecord, TermsRecord } from "./point-records.ts";
 import { PointRepository, type Points } from "./point-repository.ts";
 import { ProtectionRepository, type Protections } from "./protection-repository.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
@@ -39,6 +41,8 @@ export interface Metadata {
   readonly failures: FailedMigrations;
   readonly protections: Protections;
   readonly points: Points;
+  readonly keptPoints: PerDomain<KeptPointsRecord>;
+  readonly terms: PerDomain<TermsRecord>;
   /** Reads all records and returns those that cannot be read. */
   verify(): Promise<InvalidRecord[]>;
   /** Waits for calls in progress, then closes. Idempotent. Afterwards every other call throws METADATA_CLOSED. */
@@ -60,6 +64,8 @@ export class StoredMetadata implements Metadata {
   readonly failures: FailureRepository;
   readonly protections: ProtectionRepository;
   readonly points: PointRepository;
+  readonly keptPoints: PerDomainRepository<KeptPointsRecord>;
+  readonly terms: PerDomainRepository<TermsRecord>;
   readonly #store: KeyValueStore;
 
   constructor(store: KeyValueStore) {
@@ -72,6 +78,8 @@ export class StoredMetadata implements Metadata {
     this.history = new HistoryRepository(store);
     this.custody = new CustodyRepository(store);
     this.points = new PointRepository(store);
+    this.keptPoints = new PerDomainRepository(store, "keptPoints", KeptPointsRecord);
+    this.terms = new PerDomainRepository(store, "terms", TermsRecord);
     this.journal = new JournalRepository(store, this);
     this.waiting = new WaitingRepository(store);
     this.forecasts = new ForecastRepository(store);
@@ -81,7 +89,18 @@ export class StoredMetadata implements Metadata {
 
   async verify(): Promise<InvalidRecord[]> {
     const { domains, vbds, generations, replicas, placements, history, custody, journal } = this;
-    const all = [domains, vbds, generations, replicas, placements, history, custody, journal];
+    const all = [
+      domains,
+      vbds,
+      generations,
+      replicas,
+      placements,
+      history,
+      custody,
+      journal,
+      this.keptPoints,
+      this.terms,
+    ];
     const repositories = [...all, this.waiting, this.forecasts, this.failures, this.protections, this.points];
     return (await Promise.all(repositories.map((repository) => repository.invalid()))).flat();
   }

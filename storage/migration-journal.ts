@@ -12,7 +12,9 @@ import type { GenerationRepository } from "./generation-repository.ts";
 import { JournalEntry } from "./journal-records.ts";
 import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import type { HistoryRepository } from "./migration-history.ts";
+import type { PerDomainRepository } from "./per-domain-repository.ts";
 import type { PlacementRepository } from "./placement-repository.ts";
+import type { KeptPointsRecord, TermsRecord } from "./point-records.ts";
 import type { PointRepository } from "./point-repository.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import type {
@@ -49,6 +51,8 @@ export type Commit = {
   readonly history?: HistoryRecord;
   readonly custody?: readonly CustodyRecord[];
   readonly point?: PointRecord;
+  readonly keptPoints?: KeptPointsRecord;
+  readonly terms?: TermsRecord;
 };
 
 /** Changes written together with a migration's journal record. */
@@ -92,6 +96,8 @@ type Repositories = {
   history: HistoryRepository;
   custody: CustodyRepository;
   points: PointRepository;
+  keptPoints: PerDomainRepository<KeptPointsRecord>;
+  terms: PerDomainRepository<TermsRecord>;
 };
 
 /**
@@ -183,6 +189,9 @@ export class JournalRepository implements MigrationJournal {
     for (const replica of changes.replicas ?? []) operations.push(replicas.putOperation(replica));
     if (changes.placement !== undefined) operations.push(placements.putOperation(changes.placement));
     if (changes.point !== undefined) operations.push(points.putOperation(changes.point));
+    const { keptPoints, terms } = this.#repositories;
+    if (changes.keptPoints !== undefined) operations.push(keptPoints.putOperation(changes.keptPoints));
+    if (changes.terms !== undefined) operations.push(terms.putOperation(changes.terms));
     return operations;
   }
 

@@ -20,6 +20,7 @@ import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf, byteRangeOf } from "../p
 import type { BlockStore } from "./block-store.ts";
 import { type ByteFile, FdByteFile, syncDirectoryOf } from "./byte-file.ts";
 import { StorageError } from "./errors.ts";
+import { UndoIndex } from "./undo-index.ts";
 import {
   encodeUndoHeader,
   headerBytesOf,
@@ -40,10 +41,21 @@ const RESTORED_BYTES_MAX = 64 << 20;
 
 export type UndoFile = ByteFile & Required<Pick<ByteFile, "resize">>;
 
+/** Where the contents for new records are read. */
+type OldSource = Pick<BlockStore, "sizeBytes" | "read">;
+
 /** Blocks that the next record will have. */
 type Batch = { runs: KnownRun[]; dataBlocks: number; saved: Promise<void> };
 
-export class UndoLog implements OldContents {
+/** The old contents of some blocks, for readers of an earlier state of a copy. */
+export interface UndoSegment {
+  /** The blocks whose old contents are here. The set grows, and callers must not change it. It may be shorter than the vbd. */
+  readonly blocks: BlockBitmap;
+  /** Reads blocks that are all in `blocks`. */
+  read(run: BlockRun, target: Uint8Array): void;
+}
+
+export class UndoLog implements OldContents, UndoSegment {
   readonly #file: UndoFile;
   readonly #stores: UndoStore[] = [];
   /** Blocks whose old contents are in the log. */
@@ -52,6 +64,8 @@ export class UndoLog implements OldContents {
   readonly #starts: number[] = [];
   #end = 0;
   #id = "";
+  /** Filled when the log is read: most logs never are. */
+  #index = new UndoIndex();
   /** The batch that still takes blocks. */
   #open: Batch | undefined;
   /** Completes when all work on the file has ended that was requested until now. One piece of work runs at a time. */
@@ -91,6 +105,50 @@ export class UndoLog implements OldContents {
     return this.#saved.population;
   }
 
+  get blocks(): BlockBitmap {
+    return this.#saved;
+  }
+
+  read(run: BlockRun, target: Uint8Array): void {
+    assert(this.has(run), "blocks that the log has");
+    while (this.#index.records < this.#starts.length) {
+      const record = readUndoHeader(this.#file, this.#starts[this.#index.records]!);
+      if (record === undefined) throw corrupt(this.#index.records);
+      this.#index.add(record);
+    }
+    this.#index.read(this.#file, run, target);
+  }
+
+  /** Reads the whole log. Throws `STORAGE_CORRUPT` if a record is damaged, or if the log has fewer blocks than it once had. */
+  async verify(blocksMin: number): Promise<void> {
+    if (this.savedBlocks < blocksMin) throw corrupt(this.#starts.length);
+    await this.#next(async () => {
+      for (const start of this.#starts) await this.#recordAt(start);
+    });
+  }
+
+  /**
+   * Adds the blocks of the next newer log that this one lacks, durably. This log then also undoes what that one undoes. May be
+   * repeated after a crash.
+   */
+  async absorb(newer: UndoSegment): Promise<void> {
+    const lacking = newer.blocks.clone();
+    this.grow(lacking.blockCount);
+    lacking.grow(this.#saved.blockCount, { isSet: false });
+    lacking.subtract(this.#saved);
+    const source: OldSource = {
+      sizeBytes: lacking.blockCount * BLOCK_SIZE_BYTES,
+      read: (offset, target) =>
+        void newer.read(
+          { start: offset / BLOCK_SIZE_BYTES, count: target.length / BLOCK_SIZE_BYTES },
+          target,
+        ),
+    };
+    const saved = new Set<Promise<void>>();
+    for (const run of lacking.runs()) this.#request(source, { ...run, isZero: false }, saved);
+    await Promise.all(saved);
+  }
+
   /** Returns a store in front of the copy. It saves the old contents of each block before the first write to it. */
   over(store: BlockStore): UndoStore {
     const undoStore = new UndoStore(store, this);
@@ -123,8 +181,9 @@ export class UndoLog implements OldContents {
   /**
    * Undoes everything that was written to the copy since its last whole point, durably, and empties the log. If this is
    * interrupted, call it again: what was received since that point is lost already. `store` is the copy itself.
+   * `onForget` is called whenever restored blocks leave `blocks`.
    */
-  async rollBack(store: BlockStore): Promise<void> {
+  async rollBack(store: BlockStore, onForget?: () => void): Promise<void> {
     this.#checkNoWrites();
     await this.#next(async () => {
       const restored = new BlockBitmap(this.#saved.blockCount);
@@ -137,7 +196,9 @@ export class UndoLog implements OldContents {
         if (index > 0 && this.#end - start < RESTORED_BYTES_MAX) continue;
         await store.flush();
         this.#saved.subtract(restored);
+        onForget?.();
         this.#starts.length = index;
+        this.#index = new UndoIndex();
         this.#end = start;
         await this.#file.resize(start);
       }
@@ -155,6 +216,7 @@ export class UndoLog implements OldContents {
     await this.#next(async () => {
       this.#saved.clear();
       this.#starts.length = 0;
+      this.#index = new UndoIndex();
       this.#end = 0;
       await this.#file.resize(0);
       await this.#sync();
@@ -168,7 +230,7 @@ export class UndoLog implements OldContents {
   }
 
   /** Adds blocks to the next records, and the promises of these to `saved`. */
-  #request(store: BlockStore, run: KnownRun, saved: Set<Promise<void>>): void {
+  #request(store: OldSource, run: KnownRun, saved: Set<Promise<void>>): void {
     const end = run.start + run.count;
     for (let start = run.start; start < end; ) {
       const batch = (this.#open ??= this.#newBatch(store));
@@ -182,7 +244,7 @@ export class UndoLog implements OldContents {
     }
   }
 
-  #newBatch(store: BlockStore): Batch {
+  #newBatch(store: OldSource): Batch {
     const runs: KnownRun[] = [];
     const saved = this.#next(() => {
       if (this.#open === batch) this.#open = undefined;
@@ -193,7 +255,7 @@ export class UndoLog implements OldContents {
   }
 
   /** Appends a record with the contents of those blocks that are not in the log yet. */
-  async #append(store: BlockStore, runs: readonly KnownRun[]): Promise<void> {
+  async #append(store: OldSource, runs: readonly KnownRun[]): Promise<void> {
     const [data, zeroes] = [false, true].map((isZero) => {
       const blocks = new BlockBitmap(this.#saved.blockCount);
       for (const run of runs) if (run.isZero === isZero) blocks.addRange(run.start, run.count);
@@ -228,7 +290,7 @@ export class UndoLog implements OldContents {
   }
 
   /** Copies blocks from the store to the file, and returns the checksum. Blocks of zeroes become holes in the file. */
-  async #copyOld(store: BlockStore, blocks: BlockBitmap, contentsAt: number): Promise<number> {
+  async #copyOld(store: OldSource, blocks: BlockBitmap, contentsAt: number): Promise<number> {
     let sum = 0;
     for (const piece of piecesOf(blocks)) {
       const contents = Buffer.alloc(piece.blocks * BLOCK_SIZE_BYTES);

@@ -13,7 +13,7 @@ import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient }
 import { formatCount, formatDuration, formatExpected, formatOrdinal } from "./format.ts";
 import { EXIT_INTERRUPTED } from "./interrupted.ts";
 import { formatFields, printable, UsageError } from "./output.ts";
-import { differenceLines } from "./plan.ts";
+import { differenceLines, lostProtection } from "./plan.ts";
 import { type ProgressPrinter, progressPrinter } from "./progress.ts";
 
 type MigrateCliOptions = ApiOptions & {
@@ -25,6 +25,7 @@ type MigrateCliOptions = ApiOptions & {
   slowWrites?: number;
   bandwidth?: BandwidthRule[];
   within?: number;
+  dropPoints?: boolean;
 };
 
 export function addMigrate(program: Command): void {
@@ -62,6 +63,10 @@ export function addMigrate(program: Command): void {
       "--within <duration>",
       "finish within this time, such as 2h; sends the disk only as fast as that needs, and slows the domain's writes if it is late",
       duration,
+    )
+    .option(
+      "--drop-points",
+      "give up the older points that the destination keeps of the domain (see `protect --keep`)",
     )
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
@@ -141,6 +146,7 @@ function paramsOf({ domain, to, options }: Wish): Api["migrate"]["params"] {
       ...(hotSends === undefined ? {} : { hotSendsMax: hotSends }),
       ...(slowWrites === undefined ? {} : { writeSlowdownMax: slowWrites / 100 }),
       ...(within === undefined ? {} : { withinSeconds: Math.max(1, within / 1000) }),
+      ...(options.dropPoints === true && { dropPoints: true }),
       ...limitOf(bandwidth),
     },
   };
@@ -193,6 +199,7 @@ export function formatReport(report: HopReport): string {
     ["writes", report.writeShare < 1 ? `slowed to ${Math.round(report.writeShare * 100)} %` : undefined],
     ...(report.wasOff === true ? OFF_FIELDS : guestFields()),
     ["total", `${formatDuration(report.totalMs)}${foretold("total")}`],
+    ["protection", report.protectionLost === true ? `ended: ${lostProtection(report.to)}` : undefined],
   ])}`;
 }
 

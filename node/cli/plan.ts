@@ -87,6 +87,9 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
   const columns = [...COLUMNS, ...(hasSeveral ? VBD_COLUMNS : []), WHY];
   const notes = [
     ...rows.flatMap(({ hostName, differences = [] }) => differenceLines(hostName, differences)),
+    ...rows.flatMap(({ hostName, protectionLost }) =>
+      protectionLost ? [`${hostName}: the protection would end: ${lostProtection(hostName)}`] : [],
+    ),
     ...[...rows.flatMap(groundsOf), ...unmeasuredOf(rows, measurable), ...accuracyOf(rows)],
   ];
   const table = formatFittingTable(columns, rows.flatMap(linesOf));
@@ -98,6 +101,11 @@ export function differenceLines(hostName: string, differences: readonly HostDiff
   return differences.map(
     ({ text, isFatal }) => `${hostName}: ${text}${isFatal ? "; the domain cannot run there" : ""}`,
   );
+}
+
+/** Says why a domain is not protected on this host, and what to do. */
+export function lostProtection(hostName: string): string {
+  return `${hostName} runs an earlier version of Sojourn; update it, and run \`sojourn protect\` there`;
 }
 
 function groundsOf({ hostName, forecast }: PlanRow): string[] {

@@ -14,6 +14,7 @@ type RecoverOptions = ApiOptions & {
   reason?: string;
   althoughAlive?: boolean;
   althoughOlder?: boolean;
+  point?: string;
 };
 
 const EXIT_UNDECIDED = 4;
@@ -37,19 +38,28 @@ export function addRecover(program: Command): void {
       "--although-older",
       "with --adopt: use this host's copy although another host has a newer one, whose last writes are then lost",
     )
+    .option(
+      "--point <name>",
+      "with --adopt: go on from this older point, such as 7.380; this host's other points are lost",
+    )
     .action((domain: string, options: RecoverOptions) => recover(domain, options));
 }
 
 async function recover(domain: string, options: RecoverOptions): Promise<void> {
-  const { adopt = false, reason, althoughAlive, althoughOlder } = options;
+  const { adopt = false, reason, althoughAlive, althoughOlder, point } = options;
   if (adopt !== (reason !== undefined))
     throw new InvalidArgumentError("--adopt and --reason belong together");
   if ((althoughAlive || althoughOlder) && !adopt)
     throw new InvalidArgumentError("--although-alive and --although-older belong to --adopt");
+  if (point !== undefined && !adopt) throw new InvalidArgumentError("--point belongs to --adopt");
   // Only daemons of earlier versions read this name. Later ones ask the kernel which user has connected.
   const user = ownName();
   await withClient(options, async (client) => {
-    const insists = { ...(althoughAlive && { althoughAlive }), ...(althoughOlder && { althoughOlder }) };
+    const insists = {
+      ...(althoughAlive && { althoughAlive }),
+      ...(althoughOlder && { althoughOlder }),
+      ...(point !== undefined && { point }),
+    };
     const params = reason === undefined ? { domain } : { domain, adopt: { reason, user, ...insists } };
     const report = await client.call("recover", params);
     printResult(options, report, formatReport);

@@ -31,6 +31,7 @@ import type {
   LeftOver,
   LookedAt,
   Needy,
+  PlannedProbe,
   Probe,
   ProtectionWish,
   ReleasedHere,
@@ -40,6 +41,7 @@ import type {
   Way,
   WholeLook,
 } from "../ipc/data-side.ts";
+import type { HeldPoints } from "../ipc/held-points.ts";
 import type { DialBackNetwork } from "../network/dial-back.ts";
 import type { FaultPoints } from "../system/fault-points.ts";
 import { type ProcessUsage, processUsage } from "../system/process-usage.ts";
@@ -111,8 +113,8 @@ export class DataService implements DataSide {
   }
 
   async start(query: string): Promise<DomainRecord> {
-    await this.#idle(query);
-    return this.#parts.domains.start(query);
+    const { id } = await this.#idle(query);
+    return this.#withoutPoints(id, () => this.#parts.domains.start(query));
   }
 
   async halt(query: string, options: { isDrain?: boolean } = {}): Promise<DomainRecord> {
@@ -168,8 +170,8 @@ export class DataService implements DataSide {
     return record;
   }
 
-  leftOver(): Promise<readonly LeftOver[]> {
-    return leftOverOf(this.#parts);
+  async leftOver(): Promise<readonly LeftOver[]> {
+    return [...(await leftOverOf(this.#parts)), ...(await this.#parts.points.leftOver())];
   }
 
   /**
@@ -181,6 +183,7 @@ export class DataService implements DataSide {
     return domains.exclusive(id, async () => {
       const record = await metadata.domains.get(id);
       if (record !== undefined) migrations.refuseBusy(record);
+      await this.#parts.points.removeLeftOver(id);
       return domains.exclusive(filesOf(id), () => removeLeftOver(this.#parts, id));
     });
   }
@@ -246,6 +249,10 @@ export class DataService implements DataSide {
 
   unprotect(query: string, host?: string): Promise<readonly string[]> {
     return this.#parts.protections.unprotect(query, host);
+  }
+
+  heldPoints(id: string): Promise<HeldPoints> {
+    return this.#parts.points.held(id);
   }
 
   async verify(query: string): Promise<VerifyReport> {
@@ -360,6 +367,7 @@ export class DataService implements DataSide {
       const { domain, state } = unpacked(candidate.domain);
       const hypervisor = this.#parts.domains.hypervisorFor(domain);
       const wish = { ...candidate, domain, isOff: isOffState(state), hypervisor };
+      await this.#parts.points.refuseToLose(domain);
       const { copies } = await examineCopies(this.#parts, wish);
       return { copies };
     } catch (error) {
@@ -379,7 +387,7 @@ export class DataService implements DataSide {
     return (await hypervisor.differences?.(domain, needs)) ?? [];
   }
 
-  plan(query: string, probes: readonly Probe[]): Promise<(readonly PlanVbd[])[]> {
+  plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]> {
     return planVbds(this.#parts, query, probes);
   }
 

@@ -58,6 +58,8 @@ import { DomainRecovery } from "./recovery/domain-recovery.ts";
 const HARVEST_EVERY_MS = 60_000;
 
 const served: { service?: DataService; leases?: Leases } = {};
+/** Parts of this process that are told when a domain's record has changed. */
+const watchers: ((domain: string) => void)[] = [];
 const rpc = new Rpc(parentPort(), served);
 
 /** The parts of this process that are the same for all domains. */
@@ -151,7 +153,10 @@ async function openHost(config: NodeConfig): Promise<HostParts> {
       pidsToKill: () => [process.ppid],
       onFault: (fault) => log.warn("fault point fires", { point: fault.point, action: fault.action.type }),
     }),
-    changed: (domain: string): void => rpc.notify("changed", domain),
+    changed: (domain: string): void => {
+      rpc.notify("changed", domain);
+      for (const watcher of watchers) watcher(domain);
+    },
     network,
     sign: hostSigner(privateKey),
     forecasts: new Forecasts({
@@ -208,8 +213,9 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     mayRun: (domain) => control.mayRun(domain),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease!(domain, to) : undefined),
     withoutPoints: (domain, work) => courier.without(domain, () => protections.without(domain, work)),
-    settleCopy: (domain) => points.settle(domain),
+    ...{ protections, points },
   });
+  watchers.push((domain) => void Promise.all([protections.changed(domain), points.changed(domain)]));
   return {
     ...{ exports, exported, hypervisors, domains, migrations, leases },
     ...{ protections, points, courier },

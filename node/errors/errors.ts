@@ -9,6 +9,7 @@ import { type Entry, entry } from "./error-entry.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
+import { PROTECTION_ERRORS } from "./protection-errors.ts";
 
 /** Errors in what the user provides: the command, the configuration, and files. */
 const WORDS = {
@@ -350,12 +351,6 @@ const REFUSALS = {
     ({ host }) =>
       `end a guest on ${host}, or choose another host; where guests never use all of their memory, set migration.checkMemory to false there`,
   ),
-  PROTECTION_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
-    1,
-    "A host cannot keep a fresh copy of the domain.",
-    ({ domain, host, reason }) => `${host} cannot keep a fresh copy of ${domain}: ${reason}`,
-    ({ remedy }) => remedy,
-  ),
   OWNERSHIP_UNPROVED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,
     "The destination has a copy of the domain, and the source has not proved that the domain is its own.",
@@ -466,6 +461,7 @@ export const NODE_ERRORS = {
   ...DOMAINS_AND_HOSTS,
   ...MIGRATIONS,
   ...REFUSALS,
+  ...PROTECTION_ERRORS,
   ...COURIER_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,

@@ -22,6 +22,7 @@ import type {
   VerifyReport,
 } from "../contract/api.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
+import type { HeldPoints } from "./held-points.ts";
 
 /**
  * A domain that might be migrated to another host. `bytesNeeded` is the disk space that its virtual disks occupy at
@@ -34,6 +35,9 @@ export type Candidate = { domain: DomainDescription; generation: number; bytesNe
  * has, or the reason why it refuses.
  */
 export type Probe = { copies: readonly CopyAtDestination[] } | { refusal: string };
+
+/** `exact`: that host's copy has exactly the blocks of this point. */
+export type PlannedProbe = Probe & { exact?: { host: string; point: PointName } };
 
 /** A possible destination of a migration, with what would be sent of each virtual disk. */
 export type Way = { host: string; roundTripMs?: number; vbds: readonly PlanVbd[] };
@@ -77,6 +81,10 @@ export type ProtectionWish = {
   name: string;
   everyMs: number;
   bandwidth?: readonly BandwidthRule[];
+  keep?: number;
+  quiesce?: true;
+  /** Do not ask the host first whether it would keep the copy. */
+  isUnasked?: true;
 };
 
 /**
@@ -89,6 +97,15 @@ export type ProtectionLook = {
   point?: PointName;
   problem?: string;
   leftBytes?: number;
+  keep?: number;
+  quiesce?: true;
+  /** Why the guest's file systems were not frozen for the last point. */
+  notFrozen?: string;
+  /** The domain is off, and the point lacks nothing. */
+  isLast?: true;
+  /** How much the domain has changed since the point, if that is known. */
+  behindBytes?: number;
+  sentBytesPerSecond?: number;
 };
 
 export type Resize = { vbd: string; sizeBytes: number };
@@ -179,6 +196,8 @@ export type AdoptionWord = {
    */
   heard: number;
   rival: Testimony | undefined;
+  /** The name of the point from which the domain goes on; by default the newest one. */
+  point?: string;
 };
 
 /**
@@ -254,6 +273,8 @@ export type DataSide = {
   protect(query: string, wish: ProtectionWish): Promise<DomainRecord>;
   /** Ends that for one host, or for all. Returns the hosts for which it ended. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;
+  /** Says which points this host has of another host's domain. */
+  heldPoints(id: string): Promise<HeldPoints>;
   verify(query: string): Promise<VerifyReport>;
   /**
    * Returns the reason why a migration of the domain makes no progress; undefined if there is none. Also works for a
@@ -284,7 +305,7 @@ export type DataSide = {
   /** Returns what this host lacks to run a domain of another host. */
   differences(needy: Needy): Promise<readonly HostDifference[]>;
   /** Returns what a migration of the domain would send to each host that has answered a probe. */
-  plan(query: string, probes: readonly Probe[]): Promise<(readonly PlanVbd[])[]>;
+  plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]>;
   /**
    * Returns how long a migration of the domain to each host would take. `vbds` in each `Way` says what it would send.
    */

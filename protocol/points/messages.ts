@@ -3,24 +3,30 @@
  * of all vbds of a running domain at one instant. Most messages are those of a migration, with the same octets.
  */
 
-import type { DestinationMessage, SourceMessage } from "../messages.ts";
-import type { Generation } from "../units.ts";
+import type { BlockBitmap } from "../block-bitmap.ts";
+import type { DestinationMessage, Point, SourceMessage } from "../messages.ts";
 
-/** Names a point: point 412 of generation 7 is shown as `7.412`. `atMs`: when it was taken, by the clock of the domain's host. */
-export type Point = { generation: Generation; number: number; atMs: number };
+export type { Point };
 
 export type PointSenderMessage =
   /**
    * `begin` names the domain; its `migration` is an id of this session alone. `packed` and `packed-next` are not used in
    * the other direction.
    */
-  | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" }>
+  | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" }>
+  /** Before `point`: the guest's file systems were frozen when the point was taken. */
+  | { type: "frozen" }
   /** All blocks of the point were sent, and are acknowledged. The copy becomes this point. */
   | ({ type: "point" } & Point);
 
 export type PointKeeperMessage =
   /** `session` of `accept` names the state of the copy (§22.2): the name shows whether another host or program has changed it. */
   | Extract<DestinationMessage, { type: "accept" | "abilities" | "refuse" | "hashes" | "stored" | "failed" }>
+  /**
+   * Before `accept`, from a former owner: its copy differs from the point `since` in these blocks at most. `isTight`: they
+   * were all written after that point.
+   */
+  | { type: "own-blocks"; since: Point; isTight: boolean; blocks: readonly BlockBitmap[] }
   /** The point is durable, and the copy can be started from it. */
   | { type: "whole" };
 

@@ -2,36 +2,19 @@
 
 import { DESTINATION_BODIES } from "../wire/destination-bodies.ts";
 import type { MessageBodies } from "../wire/message-body.ts";
-import { GENERATION } from "../wire/shared-fields.ts";
 import { SOURCE_BODIES } from "../wire/source-bodies.ts";
 import { type Crc32, Decoder, encodeMessage, type Frame } from "../wire.ts";
+import { readPoint, writePoint } from "./fields.ts";
 import type { PointKeeperMessage, PointSenderMessage } from "./messages.ts";
-
-const NUMBER = { min: 1, max: Number.MAX_SAFE_INTEGER };
 
 const SENDER_BODIES: MessageBodies<PointSenderMessage> = {
   begin: SOURCE_BODIES.begin,
   "ask-hashes": SOURCE_BODIES["ask-hashes"],
   blocks: SOURCE_BODIES.blocks,
   packed: SOURCE_BODIES.packed,
-  point: {
-    number: 0x0201,
-    write({ generation, number, atMs }, to) {
-      to.integer(generation);
-      to.integer(number);
-      to.integer(atMs);
-      return undefined;
-    },
-    read(from) {
-      const generation = from.integer("generation", GENERATION);
-      return {
-        type: "point",
-        generation,
-        number: from.integer("number", NUMBER),
-        atMs: from.integer("atMs"),
-      };
-    },
-  },
+  schedules: SOURCE_BODIES.schedules,
+  point: { number: 0x0201, write: writePoint, read: (from) => ({ type: "point", ...readPoint(from) }) },
+  frozen: { number: 0x8202, write: () => undefined, read: () => ({ type: "frozen" }) },
 };
 
 const KEEPER_BODIES: MessageBodies<PointKeeperMessage> = {
@@ -42,6 +25,22 @@ const KEEPER_BODIES: MessageBodies<PointKeeperMessage> = {
   stored: DESTINATION_BODIES.stored,
   failed: DESTINATION_BODIES.failed,
   whole: { number: 0x0301, write: () => undefined, read: () => ({ type: "whole" }) },
+  "own-blocks": {
+    number: 0x8302,
+    bitmapSets: 1,
+    write({ since, isTight, blocks }, to) {
+      writePoint(since, to);
+      to.integer(isTight ? 1 : 0);
+      to.bitmaps(blocks);
+      return undefined;
+    },
+    read: (from) => ({
+      type: "own-blocks",
+      since: readPoint(from),
+      isTight: from.integer("isTight", { min: 0, max: 1 }) === 1,
+      blocks: from.bitmaps("blocks"),
+    }),
+  },
 };
 
 export type PointCodec = {

@@ -3,6 +3,7 @@
 import { assert } from "../errors.ts";
 import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES, DIGESTS_PER_MESSAGE_MAX } from "../limits.ts";
 import type { CopyAtDestination, DestinationMessage } from "../messages.ts";
+import { readPoint, writePoint } from "../points/fields.ts";
 import type { FieldReader, FieldWriter } from "./fields.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
@@ -71,6 +72,11 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
         names: Array.from({ length: count }, () => from.name("names", CODE_LENGTH_MAX)),
       };
     },
+  },
+  "copy-point": {
+    number: 0x8112,
+    write: writePoint,
+    read: (from) => ({ type: "copy-point", ...readPoint(from) }),
   },
   refuse: plainBody("refuse", 0x0102, { code: FIELD.code, reason: FIELD.text }),
   hashes: {

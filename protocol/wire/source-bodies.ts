@@ -13,6 +13,7 @@ import {
   VBDS_MAX,
 } from "../limits.ts";
 import type { BlocksPurpose, DomainDescription, Rung, SourceMessage, VbdDescription } from "../messages.ts";
+import { readSchedules, writeSchedules } from "../points/fields.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../units.ts";
 import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape } from "./fields.ts";
 import type { MessageBodies } from "./message-body.ts";
@@ -216,6 +217,21 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     },
   },
   "ask-pages": plainBody("ask-pages", 0x0010, {}),
+  schedules: {
+    number: 0x8013,
+    write({ domain, generation, schedules }, to) {
+      to.name(domain, ID_LENGTH_MAX);
+      to.integer(generation);
+      return writeSchedules(schedules, to);
+    },
+    read: (from) => ({
+      type: "schedules",
+      domain: from.name("domain", ID_LENGTH_MAX),
+      generation: from.integer("generation", GENERATION),
+      schedules: readSchedules(from),
+    }),
+  },
+  "drop-points": plainBody("drop-points", 0x8014, {}),
   "memory-short": {
     number: 0x0011,
     isBulk: true,

@@ -7,7 +7,7 @@ import type { FaultPoint } from "../../node/system/fault-points.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
-import { createDomain, expectUnharmed, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
+import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 
 let cluster: Cluster;
 let alpha: ClusterHost;
@@ -81,12 +81,16 @@ test("a domain runs on from its last point when its host is lost, and that host 
   await alpha.start();
   await untilShown(alpha, ({ advice }) => advice.startsWith("FENCED"));
   await expectUnharmed(beta, "web");
-  // The protection is over with the domain's stay on alpha. A new one in the other direction begins with its copy.
-  await sojournJson(beta, "protect", "web", "--on", "alpha", "--every", "10s");
+  // The protection goes on in the other direction, and alpha's last state stays as a point.
   await until("a point on alpha", async () => {
     const [copy] = await beta.call("points", { domain: "web" });
     return copy?.point;
   });
+  await refusal(beta, ["migrate", "web", "alpha"], "MIGRATION_REFUSED");
+  expect(await alpha.call("left-over", {})).toMatchObject([{ reason: expect.stringContaining("adopted") }]);
+  await sojournJson(alpha, "purge", "web");
+  await sojournJson(beta, "migrate", "web", "alpha");
+  await expectUnharmed(alpha, "web");
 }, 240_000);
 
 test.each<{ point: FaultPoint; isNext: boolean }>([
@@ -124,12 +128,31 @@ test("a kill of either daemon harms neither the guest nor the next point", async
   await expectUnharmed(alpha, "web");
 }, 240_000);
 
-test("a protected domain migrates to its copy and back, and then the points go on", async () => {
+test("a protected domain migrates to its copy by changed blocks, and its protection goes along", async () => {
   await untilPoint();
-  await sojournJson(alpha, "migrate", "web", "beta");
+  const [planned] = await alpha.call("plan", { domain: "web" });
+  const byPoint = { rung: "bitmaps", reason: expect.stringMatching(/^replica of point 1\.\d+/) };
+  expect(planned?.vbds).toMatchObject([byPoint]);
+  expect(await sojournJson(alpha, "migrate", "web", "beta")).toMatchObject(byPoint);
   await expectUnharmed(beta, "web");
-  await sojournJson(beta, "migrate", "web", "alpha");
+  await until("a point on alpha", async () => {
+    const [copy] = await beta.call("points", { domain: "web" });
+    return copy?.hostName === "alpha" && copy.everySeconds === 10 ? copy.point : undefined;
+  });
+  expect(await sojournJson(beta, "migrate", "web", "alpha")).toMatchObject({ rung: "bitmaps" });
   await expectUnharmed(alpha, "web");
   await expectEqualCopies();
-  await expectUnharmed(alpha, "web");
+
+  // The last point of a stopped domain lacks nothing.
+  const beforeStop = Date.now();
+  await alpha.call("stop", { domain: "web" });
+  await untilPoint(beforeStop);
+  expect(sha256(await vbdPath(beta, "web"))).toBe(sha256(await vbdPath(alpha, "web")));
+  await sojournJson(alpha, "protect", "web", "--off", "all");
+  expect(await sojournJson(alpha, "migrate", "web", "beta")).toMatchObject({
+    rung: "bitmaps",
+    blocksChanged: 0,
+  });
+  // An earlier stay's schedule does not come back.
+  expect((await beta.call("show", { domain: "web" })).protection).toBeUndefined();
 }, 240_000);

@@ -124,6 +124,27 @@ export const EXAMPLES = {
       digests: octets(2 * DIGEST_SIZE_BYTES),
     },
   ],
+  "drop-points": [{ type: "drop-points" }],
+  "copy-point": [{ type: "copy-point", generation: 7, number: 412, atMs: 1_800_000_000_000 }],
+  schedules: [
+    { type: "schedules", domain: "web", generation: 7, schedules: [] },
+    {
+      ...{ type: "schedules", domain: "web", generation: 7 },
+      schedules: [
+        { host: "alpha" },
+        {
+          ...{
+            host: "beta",
+            everyMs: 60_000,
+            keep: 24,
+            quiesce: true,
+            point: { generation: 7, number: 1, atMs: 5 },
+          },
+          bandwidth: [{ bytesPerSecond: 9, hours: { from: 22, to: 0 } }, { bytesPerSecond: 1 }],
+        },
+      ],
+    },
+  ],
   "ask-pages": [{ type: "ask-pages" }],
   "memory-short": [
     {

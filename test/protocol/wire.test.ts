@@ -72,15 +72,18 @@ describe("messages of the migration protocol", () => {
     expectSame(arrived[0], message);
   });
 
-  it("each message has its own number, and only `held-up` and `abilities` are optional", () => {
+  it("each message has its own number, and only those that an older host may skip are optional", () => {
     const numbers = [...Object.values(SOURCE_BODIES), ...Object.values(DESTINATION_BODIES)].map(
       (body) => body.number,
     );
     expect(new Set(numbers).size).toBe(numbers.length);
     const optional = numbers.filter((number) => number <= 0 || number >= OPTIONAL);
     expect(optional.sort()).toEqual([
+      SOURCE_BODIES.schedules.number,
+      SOURCE_BODIES["drop-points"].number,
       DESTINATION_BODIES["held-up"].number,
       DESTINATION_BODIES.abilities.number,
+      DESTINATION_BODIES["copy-point"].number,
     ]);
     expect(numbers).toHaveLength(Object.keys(EXAMPLES).length);
   });

@@ -1,6 +1,7 @@
 /** The advice that `show` gives about a domain: what is safe to do now, and what is not. */
 
 import { toType } from "../../../protocol/command-text.ts";
+import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import type { HistoryRecord } from "../../../storage/records.ts";
 import type { DomainRow } from "../../contract/api.ts";
@@ -23,7 +24,11 @@ export function alarmOf(row: DomainRow, newest: HistoryRecord | undefined): stri
     return `CONFLICT: ${claims}; neither copy is changed; ${toType`sojourn recover ${name}`} says how to settle it`;
   }
   if (newest?.outcome !== "fenced") return undefined;
-  const { files } = JSON.parse(newest.figures) as { files: readonly string[] };
+  const { files, point } = JSON.parse(newest.figures) as { files: readonly string[]; point?: string };
+  if (point !== undefined) {
+    if (Date.now() - newest.endedAt > OWN_END_KEPT_MS) return undefined;
+    return `FENCED: another host adopted the domain while it was here; what this host had then is kept for a week as point ${point}, which ${toType`sojourn points ${name}`} lists`;
+  }
   return `FENCED: another host adopted the domain while it was here; what this host wrote since is kept as ${files.join(", ")}`;
 }
 

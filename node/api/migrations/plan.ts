@@ -6,18 +6,26 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
 import { occupiedBytes } from "../../../storage/path-size.ts";
+import type { ProtectionRecord } from "../../../storage/records.ts";
 import type { PlanRow } from "../../contract/api.ts";
 import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-questions.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
+import { HostRefusal } from "../../control/peers/question.ts";
 import { TAKES_NO_OFF_DOMAINS, wordsOf } from "../../errors/peer-words.ts";
-import type { Candidate, Foretold, HostDifference, Probe } from "../../ipc/data-side.ts";
+import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
 import { filesOf } from "../domains/domain-detail.ts";
 import type { ApiParts } from "../parts.ts";
 import { differencesOf } from "./host-differences.ts";
 import { likelyFirst } from "./likely-hosts.ts";
 
-type Answer = { host: string; hostName: string; probe: Probe; reachable: boolean };
+type Answer = {
+  host: string;
+  hostName: string;
+  probe: PlannedProbe;
+  reachable: boolean;
+  protectionLost?: true;
+};
 
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
@@ -47,13 +55,14 @@ export async function plan(
     bytesNeeded: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
   };
   const differencesAt = await differencesOf(parts, id);
+  const protections = await metadata.protections.list(id);
   const answers = await askInTurn(parts, { candidate, nearest }, async (peer) => {
     const asked = parts.peers.ask(peer.host);
     const [answer, differences] = await Promise.all([
       ask(parts, { ...peer, asked }, { candidate, state }),
       differencesAt(peer.host, asked),
     ]);
-    return { ...answer, differences };
+    return { ...(await withPoints(answer, { asked, protections })), differences };
   });
   const plans = await parts.data().plan(
     id,
@@ -67,7 +76,7 @@ export async function plan(
       return { host, vbds: plans[index]!, ...(roundTripMs !== undefined && { roundTripMs }) };
     }),
   );
-  return answers.map(({ host, hostName, probe, reachable, differences }, index) => {
+  return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
     const rows = plans[index]!;
     return {
       host,
@@ -79,8 +88,28 @@ export async function plan(
         ? { refusal: probe.refusal }
         : withReason(foretold[index]!, unmeasured.get(host))),
       ...(differences.length > 0 && { differences }),
+      ...(protectionLost && { protectionLost }),
     };
   });
+}
+
+/** For a domain that has or had fresh copies: adds the host's point, or that the host would not go on with the protection. */
+async function withPoints(
+  answer: Answer,
+  { asked, protections }: { asked: Promise<HostAsker>; protections: readonly ProtectionRecord[] },
+): Promise<Answer> {
+  const { host, probe } = answer;
+  if (protections[0] === undefined || !("copies" in probe)) return answer;
+  try {
+    const { exact: point } = await (await asked).points(protections[0].domain, AbortSignal.timeout(ASKED_MS));
+    const isThere = probe.copies.every(({ kind }) => kind !== "none");
+    return point && isThere ? { ...answer, probe: { ...probe, exact: { host, point } } } : answer;
+  } catch (error) {
+    // Hosts of earlier versions refuse the question.
+    return error instanceof HostRefusal && protections.some(({ everyMs }) => everyMs !== undefined)
+      ? { ...answer, protectionLost: true }
+      : answer;
+  }
 }
 
 type Compared = Answer & { differences: readonly HostDifference[] };

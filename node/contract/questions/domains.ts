@@ -237,6 +237,12 @@ export const domainQuestions = {
           user: z.string().min(1).max(256).exactOptional(),
           althoughAlive: z.boolean().exactOptional(),
           althoughOlder: z.boolean().exactOptional(),
+          point: z
+            .string()
+            .min(1)
+            .max(64)
+            .describe("an older point of this host, such as 7.380")
+            .exactOptional(),
         })
         .exactOptional(),
     }),

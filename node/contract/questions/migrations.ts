@@ -39,6 +39,10 @@ const migrateOptions = z.strictObject({
       "how long the migration may take from its start: it sends no faster than that needs, and slows the guest's writes if it is late",
     )
     .exactOptional(),
+  dropPoints: z
+    .boolean()
+    .describe("the destination may give up the older points that it keeps of the domain")
+    .exactOptional(),
   bandwidthMaxBytesPerSecond: z.int().min(1).exactOptional(),
   bandwidth: bandwidth.describe("limits by the hour, instead of bandwidthMaxBytesPerSecond").exactOptional(),
 });

@@ -122,6 +122,12 @@ export const HopReport = z.strictObject({
   pulled: Count,
   superseded: Count,
   iterations: Count,
+  protectionLost: z
+    .boolean()
+    .describe(
+      "true if the domain was protected, and the destination runs a version that does not go on with that",
+    )
+    .exactOptional(),
   wasOff: z
     .boolean()
     .describe("true if the domain was off: only its disks and its definition moved, and it stays off")
@@ -175,6 +181,12 @@ export const PlanRow = z.strictObject({
     "how good the forecasts of this domain's migrations from here were",
   ).exactOptional(),
   refusal: z.string().describe("why the destination would refuse the domain").exactOptional(),
+  protectionLost: z
+    .boolean()
+    .describe(
+      "true if the domain is protected, and the destination runs a version that would not go on with that",
+    )
+    .exactOptional(),
   differences: z
     .array(HostDifference)
     .readonly()

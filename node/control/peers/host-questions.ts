@@ -10,6 +10,7 @@ import { hostNameOrId } from "../../../protocol/names.ts";
 import { ToldMove } from "../../../storage/forecast-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Candidate, HostDifference, Needy, Probe } from "../../ipc/data-side.ts";
+import { HeldPoints } from "../../ipc/held-points.ts";
 import { NONCE_LENGTH } from "../../network/dial-back.ts";
 import type { Network } from "../../network/network.ts";
 import type { Links } from "./links.ts";
@@ -80,6 +81,8 @@ const Question = z.discriminatedUnion("ask", [
   }),
   /** Asks which machines the other host's QEMU can build. */
   z.strictObject({ ask: z.literal("machines") }),
+  /** Asks which points the other host has of a domain. */
+  z.strictObject({ ask: z.literal("points"), domain: IdText }),
   DialBack,
 ]);
 export type Question = z.infer<typeof Question>;
@@ -112,6 +115,7 @@ export type HostAnswers = {
   probe(peer: string, guest: Candidate): Promise<Probe>;
   differences(needy: Needy): Promise<readonly HostDifference[]>;
   machines(): Promise<readonly string[]>;
+  points(domain: string): Promise<HeldPoints>;
   dialBack(peer: string, wish: DialBack): Promise<void>;
 };
 
@@ -131,6 +135,8 @@ export function answerQuestions(network: Network, answers: HostAnswers): Promise
         return answers.differences(question);
       case "machines":
         return answers.machines();
+      case "points":
+        return answers.points(question.domain);
       case "dial-back":
         return answers.dialBack(peer, question);
     }
@@ -203,6 +209,11 @@ export class HostAsker {
    */
   async machines(signal: AbortSignal): Promise<readonly string[]> {
     return Machines.parse(await this.#ask({ ask: "machines" }, signal));
+  }
+
+  /** Returns the peer's points of the domain. Rejects if the peer runs an earlier version, which refuses this question. */
+  async points(domain: string, signal: AbortSignal): Promise<HeldPoints> {
+    return HeldPoints.parse(await this.#ask({ ask: "points", domain }, signal));
   }
 
   /** Asks the peer to dial another host, or to forward that request. Resolves when the dial has succeeded. */

@@ -16,7 +16,7 @@ import type { CustodyKeeper, ShownChain } from "./custody-keeper.ts";
 
 export type ArrivalParts = {
   self: string;
-  metadata: Pick<Metadata, "domains">;
+  metadata: Pick<Metadata, "domains" | "terms">;
   custody: Pick<CustodyKeeper, "chain" | "shownBy">;
   clock: Pick<Clock, "nowMs">;
   isMember(host: string): boolean;
@@ -46,7 +46,10 @@ export async function doubtOfArrival(
   const { self, metadata, custody, isMember } = parts;
   const record = await metadata.domains.get(domain);
   const recorded = record && { owner: record.owner, generation: record.generation };
-  const facts = { domain, source, self, recorded, known: await custody.chain(domain) };
+  const terms = await metadata.terms.get(domain);
+  // Only the word of the owner that this host knows counts: any source can tell its schedules.
+  const keepers = terms?.owner === record?.owner ? (terms?.schedules.map(({ host }) => host) ?? []) : [];
+  const facts = { domain, source, self, recorded, keepers, known: await custody.chain(domain) };
   // First judge without any proof from the source. If this host's own records name the source as the domain's owner,
   // that is enough.
   let doubt = judge(NOTHING_SHOWN, facts);

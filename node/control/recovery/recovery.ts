@@ -34,7 +34,13 @@ import { outcomeOf, told } from "./recover-report.ts";
 import { type LocalParts, type RecoveryParts, recoveryParts } from "./recovery-parts.ts";
 import { FOUND_FOR_MS, Rivals } from "./rivals.ts";
 
-type AdoptWish = { reason: string; user: string; althoughAlive?: boolean; althoughOlder?: boolean };
+type AdoptWish = {
+  reason: string;
+  user: string;
+  althoughAlive?: boolean;
+  althoughOlder?: boolean;
+  point?: string;
+};
 export type RecoverWish = { adopt?: AdoptWish };
 
 type Turning = {

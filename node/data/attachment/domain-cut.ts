@@ -9,6 +9,7 @@ import type { BlockRun } from "../../../protocol/units.ts";
 import type { Completion } from "../../../storage/block-store.ts";
 import type { Cut } from "../../../storage/cut.ts";
 import type { CutStore } from "../../../storage/cut-store.ts";
+import type { WritesSince } from "./writes-since.ts";
 
 export type AsideFile = { file: string; maxBytes: number };
 
@@ -22,6 +23,8 @@ export type PointAccess = {
    * `Attachment.written` may have been written since.
    */
   writtenSince(): readonly BlockBitmap[] | undefined;
+  /** What `writtenSince` would return, without beginning anew. Needs no `begin`, but then lacks what was not harvested. */
+  uncollected(): readonly BlockBitmap[] | undefined;
   /**
    * Takes the cut when no write is in flight; new ones wait until then. `blocks` is called at this instant, and returns the
    * blocks that will be read, per vbd.
@@ -40,12 +43,14 @@ export function pointsInWindow({
   relax,
   idle,
   window,
+  since,
 }: {
   need(isNeeded: boolean): void;
   open(): Promise<void>;
   relax(): void;
   idle(): Promise<void>;
   window(): { points: PointAccess };
+  since: WritesSince | undefined;
 }): PointAccess {
   const end = (): Promise<void> => {
     need(false);
@@ -65,6 +70,7 @@ export function pointsInWindow({
     },
     end,
     writtenSince: () => window().points.writtenSince(),
+    uncollected: () => since?.untaken,
     cut: (...taken) => window().points.cut(...taken),
   };
 }

@@ -193,6 +193,7 @@ export class NbdAttachment implements Attachment {
       begin: async () => undefined,
       end: async () => undefined,
       writtenSince: () => this.#since?.take(this.#stacks.map(({ log }) => log.blockCount)),
+      uncollected: () => this.#since?.untaken,
       cut: (blocks, asideOf) => this.#cut(blocks, asideOf),
     };
   }

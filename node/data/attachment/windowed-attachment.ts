@@ -129,6 +129,7 @@ export abstract class WindowedAttachment implements Attachment {
       relax: () => this.relax(),
       idle: () => this.#turns.idle(),
       window: () => this.window(),
+      since: this.#options.since,
     });
   }
 

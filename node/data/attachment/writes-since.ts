@@ -34,6 +34,11 @@ export class WritesSince {
     this.#written = undefined;
   }
 
+  /** What `take` would return now. Callers must not change it. */
+  get untaken(): readonly BlockBitmap[] | undefined {
+    return this.#written;
+  }
+
   /** Returns the blocks written since the last call, per vbd; undefined if that is not known. Then begins anew. */
   take(blockCounts: readonly number[]): readonly BlockBitmap[] | undefined {
     const written = this.#written;

@@ -1,21 +1,24 @@
-/** Says what a migration would send of each vbd, for `plan`. */
+/** Finds out what a migration would send of each vbd, for `sojourn plan`. */
 
-import { chooseRung } from "../../../protocol/ladder.ts";
+import { chooseRung, type LadderFacts } from "../../../protocol/ladder.ts";
 import type { CopyAtDestination } from "../../../protocol/messages.ts";
+import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { allocatedNonZeroBlocks } from "../../../storage/digests.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { PlanVbd } from "../../contract/api.ts";
-import type { Probe } from "../../ipc/data-side.ts";
+import type { PlannedProbe } from "../../ipc/data-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
+import type { Protections } from "../protection/protections.ts";
 import type { HostDomains } from "./host-domains.ts";
 import { readGenerationLog } from "./stored-log.ts";
 
-/** Returns, for each probed host, what a migration to it would send now. */
+type Parts = { domains: HostDomains; metadata: Metadata; protections: Pick<Protections, "since"> };
+
 export async function planVbds(
-  { domains, metadata }: { domains: HostDomains; metadata: Metadata },
+  { domains, metadata, protections }: Parts,
   query: string,
-  probes: readonly Probe[],
+  probes: readonly PlannedProbe[],
 ): Promise<(readonly PlanVbd[])[]> {
   // Call `writesOf` first: it updates the sizes in the domain's record.
   const { written, untrusted } = await domains.writesOf(await domains.mine(query));
@@ -36,12 +39,17 @@ export async function planVbds(
       await store.close();
     }
   };
-  const planVbd = async (copy: CopyAtDestination, vbd: number): Promise<PlanVbd> => {
+  const planVbd = async (
+    copy: CopyAtDestination,
+    vbd: number,
+    point: LadderFacts["point"],
+  ): Promise<PlanVbd> => {
     const since = copy.kind === "replica" ? log.since(copy.generation)?.[vbd] : undefined;
     since?.union(written[vbd]!);
     const { generation } = record;
-    const choice = chooseRung({ copy, generation, since, untrusted: untrusted[vbd] });
-    const blocks = choice.rung === "bitmaps" ? since!.population : await allocatedBlocks(vbd);
+    const choice = chooseRung({ copy, generation, since, untrusted: untrusted[vbd], point });
+    const blocks =
+      choice.rung === "bitmaps" ? (point?.since ?? since!).population : await allocatedBlocks(vbd);
     const { name, origin } = files[vbd]!;
     return { name, ...choice, blocks, bytes: blocks * BLOCK_SIZE_BYTES, ...(origin && { origin }) };
   };
@@ -49,7 +57,12 @@ export async function planVbds(
   for (const probe of probes) {
     const rows: PlanVbd[] = [];
     if ("copies" in probe) {
-      for (const [vbd, copy] of probe.copies.entries()) rows.push(await planVbd(copy, vbd));
+      const { exact } = probe;
+      const since = exact && (await protections.since(record, exact.host, exact.point));
+      for (const [vbd, copy] of probe.copies.entries())
+        rows.push(
+          await planVbd(copy, vbd, exact && since && { name: nameOfPoint(exact.point), since: since[vbd]! }),
+        );
     }
     plans.push(rows);
   }

@@ -66,14 +66,14 @@ export class MigrationQueue {
     const orders = this.#waiting.map(({ record }) => record.order);
     if (!first) this.#lastOrder += 1;
     const order = first ? Math.min(0, ...orders) - 1 : this.#lastOrder;
-    const { bandwidth, ...others } = options;
+    const { bandwidth, dropPoints, ...others } = options;
     const newRecord = withBandwidth({
       domain: id,
       migration: randomUUID(),
       generation,
       destination: to.host,
       order,
-      options: others,
+      options: { ...others, ...(dropPoints && { dropPoints: 1 }) },
       ...(bandwidth && { bandwidth }),
       ...(isOffState(state) && { wasOff: true }),
     });

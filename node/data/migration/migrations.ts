@@ -33,9 +33,9 @@ export type MigrationsParts = CopiesParts &
   ThawParts & {
     network: Network;
     limits: { atOnceMax: number };
-    /** Ends the point that is taken of the domain, and runs `work` before the next one. */
+    /** Ends the point or the export that is taken of the domain, and runs `work` before the next one. */
     withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
-    settleCopy: IncomingParts["settleCopy"];
+    points: IncomingParts["points"];
   };
 
 export class Migrations {
@@ -299,7 +299,8 @@ export class Migrations {
 
   async #depart(place: MigrationPlace, domain: DomainRecord): Promise<OutgoingMigration> {
     const { domains, metadata, self } = this.#parts;
-    const { migration, destination, options } = place.record;
+    const { migration, destination } = place.record;
+    const { dropPoints, ...options } = place.record.options;
     // Store the state before departure: a host that recovers the domain after a crash must know whether it ran.
     if ((await metadata.domains.get(domain.id))?.state !== domain.state)
       await metadata.journal.commit({ domain });
@@ -322,6 +323,7 @@ export class Migrations {
       { domain, context, to: place.names.to, turns: this.#turns },
       state,
     );
+    outgoing.mayDropPoints = dropPoints === 1;
     if (place.record.bandwidth !== undefined) outgoing.limitBandwidth(place.record.bandwidth);
     this.#outgoing.set(domain.id, outgoing);
     void outgoing.ended.then(() => this.#left(outgoing));

@@ -1,34 +1,34 @@
 /**
- * What this host's copy of another host's running domain contains, and how the copy goes back to its last whole state.
- * A copy is whole at a point, or at the end of a generation. While a newer point arrives, undo logs have what it overwrites.
+ * What this host's copy of another host's running domain contains. A copy is whole at a point, or at the end of a generation.
+ * While a newer point arrives, undo logs have what it overwrites; older logs lead to older points.
  */
 
-import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
-import type { DomainDescription } from "../../../protocol/messages.ts";
-import { nameOfPoint, type Point } from "../../../protocol/points/messages.ts";
+import type { DomainDescription, Point } from "../../../protocol/messages.ts";
+import { isSameState } from "../../../protocol/points/kept.ts";
+import { nameOfPoint, stateAt } from "../../../protocol/points/messages.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
+import type { KeptPointsRecord } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
-import type { PointRecord, ReplicaRecord } from "../../../storage/records.ts";
-import { UndoLog } from "../../../storage/undo-log.ts";
+import type { DomainRecord, PointRecord, ReplicaRecord } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
-import { openCopy } from "../attachment/copy-attachment.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { removeUndoLogs } from "./undo-files.ts";
+import { changeOf } from "../domains/vbd-identity.ts";
 
 export type CopyStateParts = {
   self: string;
   metadata: Metadata;
-  domains: Pick<HostDomains, "identify" | "vbdsOf">;
+  domains: Pick<HostDomains, "identify" | "vbdsOf" | "exclusive">;
   paths: HostPaths;
   clock: Clock;
   log: Log;
 };
 
 type Vbds = Pick<DomainDescription, "id" | "vbds">;
+type Left = NonNullable<NonNullable<PointRecord["arriving"]>["left"]>;
 export type WholeState = NonNullable<PointRecord["whole"]>;
 
 /** Returns the records which say that the copy is whole. The copy's files must be closed, and on disk. */
@@ -42,7 +42,7 @@ export async function wholeCommit(
   const replica: ReplicaRecord =
     whole.point === undefined
       ? { ...label, state: "whole" }
-      : // Migrations and earlier versions only know copies from the end of a generation. They compare this one.
+      : // Earlier versions only know copies from the end of a generation. They compare this one.
         { ...label, state: "unknown", reason: "it is from within a generation" };
   return {
     vbds: await domains.identify({ id, vbds: [...vbds] }),
@@ -51,42 +51,87 @@ export async function wholeCommit(
   };
 }
 
-/**
- * Undoes what a newer point has written to the copy, if one was cut short. Returns the state that the copy has then;
- * undefined if it is not whole, or gets no points. May be repeated after a crash. The caller makes sure that no point
- * arrives meanwhile, and that this runs once at a time.
- */
-export async function goBackToWhole(parts: CopyStateParts, domain: string): Promise<WholeState | undefined> {
-  const { metadata, paths, log, self } = parts;
-  const record = await presentPoint(metadata, { domain, self });
-  if (record?.arriving === undefined) return record?.whole;
-  const { whole, arriving, source } = record;
+/** Returns the records which say that the copy differs from its whole state by what the undo logs of `arriving` have. */
+export function receivingCommit(
+  { self, clock }: Pick<CopyStateParts, "self" | "clock">,
+  record: Omit<PointRecord, "labelledAt">,
+): Commit & { point: PointRecord } {
+  const labelledAt = clock.wallMs();
+  const { domain, whole } = record;
+  const label = { domain, host: self, generation: whole?.generation ?? 0, updatedAt: labelledAt };
+  return {
+    replicas: [{ ...label, state: "receiving", reason: "a point of the domain was cut short" }],
+    point: { ...record, labelledAt },
+  };
+}
+
+export function wholeOf({ generation, point }: WholeState): WholeState {
+  return { generation, ...(point && { point }) };
+}
+
+/** Returns the states that the copy can be started from; undefined if there is none. */
+export async function heldStates(
+  { metadata, self, paths }: Pick<CopyStateParts, "metadata" | "self" | "paths">,
+  domain: string,
+): Promise<KeptPointsRecord | undefined> {
   const known = await metadata.domains.get(domain);
-  if (whole === undefined || known === undefined) return undefined;
-  // The domain's host counts on what has arrived. So the copy gets another state before anything is undone: this may be
-  // cut short, too, and then that host must not go on from the earlier one.
-  const state = randomUUID();
-  await metadata.journal.commit({ point: { ...record, state } });
-  for (const { name, path, sizeBytes } of await parts.domains.vbdsOf(known)) {
-    const file = paths.undoLog(domain, name, arriving.undo);
-    if (!existsSync(file)) continue;
-    const store = openCopy({ path, sizeBytes });
-    try {
-      const undo = await UndoLog.open(file, { sizeBytes });
-      try {
-        await undo.rollBack(store);
-        await store.flush();
-      } finally {
-        await undo.close();
-      }
-    } finally {
-      await store.close();
-    }
+  if (known === undefined || known.owner === self) return undefined;
+  const label = await metadata.replicas.get(domain, self);
+  const isReplica = label?.state === "whole" && label.generation > 0;
+  const record = await presentPoint(metadata, { domain, self });
+  const whole: WholeState | undefined = record?.whole ?? (isReplica ? wholeOf(label) : undefined);
+  if (whole === undefined) return undefined;
+  const kept = record && (await metadata.keptPoints.get(domain));
+  if (kept === undefined || !isSameState(kept.newest, whole))
+    return { domain, keep: 1, newest: { ...whole, atMs: whole.point?.atMs ?? label!.updatedAt }, older: [] };
+  // An earlier version, or a person, may have deleted logs. The states behind a missing log are lost, too.
+  const lost = kept.older.findIndex(({ undo, logs }) =>
+    logs.some(({ vbd }) => !existsSync(paths.undoLog(domain, vbd, undo))),
+  );
+  return lost < 0 ? kept : { ...kept, older: kept.older.slice(0, lost) };
+}
+
+/**
+ * Whether the copy's files are there, and as they were when this host closed them. `left`: their identities then, if the
+ * records of the vbds do not have them.
+ */
+export async function isUntouched(
+  metadata: Pick<Metadata, "vbds">,
+  { id, vbds }: DomainRecord,
+  left?: Left | "unknown",
+): Promise<boolean> {
+  const files = await metadata.vbds.list(id);
+  for (const [index, { name }] of vbds.entries()) {
+    const file = files.find((vbd) => vbd.name === name);
+    if (file === undefined || !existsSync(file.path)) return false;
+    if (left === "unknown") continue;
+    const identity = left === undefined ? file.identity : left[index];
+    if ((await changeOf({ ...file, ...(identity && { identity }) })) !== undefined) return false;
   }
-  await metadata.journal.commit(await wholeCommit(parts, known, { source, state, whole }));
-  await removeUndoLogs(paths, domain);
-  log.info("a copy went back to its last whole state", { domain, whole });
-  return whole;
+  return true;
+}
+
+/** Returns the copy's last whole point, unless something else than points may have changed the copy before this record. */
+export function namedPoint({ whole, state }: PointRecord): Point | undefined {
+  return whole?.point !== undefined && state === stateAt(state, whole.point) ? whole.point : undefined;
+}
+
+/**
+ * Returns the copy's last whole point if it is certain that the copy has exactly that point's blocks, once it has gone back.
+ * No point may arrive meanwhile.
+ */
+export async function exactPoint(
+  { metadata, self }: Pick<CopyStateParts, "metadata" | "self">,
+  domain: string,
+): Promise<Point | undefined> {
+  const [record, known] = [
+    await presentPoint(metadata, { domain, self }),
+    await metadata.domains.get(domain),
+  ];
+  if (record === undefined || known === undefined) return undefined;
+  // After a kill it is not known how the files were left.
+  if (record.arriving !== undefined && record.arriving.left === undefined) return undefined;
+  return (await isUntouched(metadata, known, record.arriving?.left)) ? namedPoint(record) : undefined;
 }
 
 /** Says for users when the point was taken, with its name. */

@@ -2,15 +2,25 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
+import type { Point, SourceMessage } from "../../../protocol/messages.ts";
+import { nameOfState } from "../../../protocol/points/kept.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { presentPoint } from "../../../storage/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
+import type { LeftOver } from "../../ipc/data-side.ts";
+import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../network/network.ts";
 import { HAS_ZSTD } from "../migration/packing/zstd.ts";
-import { goBackToWhole, type WholeState } from "./copy-state.ts";
+import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
+import { KeptPoints } from "./kept-points.ts";
+import { leftOverPoints, unscheduled } from "./left-over-points.ts";
 import { pointCodec, say, senderMessages } from "./point-link.ts";
+import type { PinnedPoint, PinWish } from "./point-pins.ts";
 import { PointReception, type ReceptionParts } from "./point-reception.ts";
+import { keepTerms } from "./terms.ts";
 
-export type IncomingPointsParts = ReceptionParts & {
+export type IncomingPointsParts = Omit<ReceptionParts, "kept"> & {
   /** True while a migration of the domain to or from this host is not over. */
   isMoving(domain: string): boolean;
 };
@@ -23,7 +33,7 @@ const AT_ONCE_MAX = 64;
 type Arrival = { channel: Channel; isFromFile: boolean; ended: Promise<void> };
 
 export class IncomingPoints {
-  readonly #parts: IncomingPointsParts;
+  readonly #parts: IncomingPointsParts & ReceptionParts;
   readonly #arrivals = new Map<string, Arrival>();
   /** The domains whose copies nothing may write to now, with the number of callers that need that. */
   readonly #barred = new Map<string, number>();
@@ -31,7 +41,7 @@ export class IncomingPoints {
   readonly #goingBack = new Map<string, Promise<WholeState | undefined>>();
 
   constructor(parts: IncomingPointsParts) {
-    this.#parts = parts;
+    this.#parts = { ...parts, kept: new KeptPoints(parts) };
   }
 
   /** Call this before the network starts: a host without this handler counts as one of an earlier version. */
@@ -48,11 +58,83 @@ export class IncomingPoints {
     await Promise.all([...this.#arrivals.keys()].map((domain) => this.#end(domain, "this host stops")));
   }
 
+  /** Returns the states that this host's copy can be started from, the newest first. */
+  async list(domain: string): Promise<HeldPoint[]> {
+    const held = await this.#parts.kept.held(domain);
+    if (held === undefined) return [];
+    return [{ ...held.newest, logs: [] }, ...held.older].map(
+      ({ atMs, isFrozen, ownEndUntilMs, logs, ...state }) => ({
+        ...{ name: nameOfState(state), atMs, isFrozen: isFrozen === true },
+        bytes: logs.reduce((sum, { blocks }) => sum + blocks * BLOCK_SIZE_BYTES, 0),
+        ...(ownEndUntilMs !== undefined && { ownEndUntilMs }),
+      }),
+    );
+  }
+
+  /** As `list`, with the point from which a migration to this host would go on. */
+  async held(domain: string): Promise<HeldPoints> {
+    const { metadata, self } = this.#parts;
+    const arriving = this.#arrivals.has(domain) && (await presentPoint(metadata, { domain, self }));
+    const exact = arriving ? namedPoint(arriving) : await exactPoint(this.#parts, domain);
+    return { points: await this.list(domain), ...(exact && { exact }) };
+  }
+
+  /** Keeps a state of the copy readable while newer points arrive. Throws POINT_UNKNOWN, USAGE. */
+  pin(domain: string, wish: PinWish): Promise<PinnedPoint> {
+    const { kept, isMoving, hostName } = this.#parts;
+    return kept.pin(domain, wish, () => {
+      if (!this.#barred.has(domain) && !isMoving(domain)) return;
+      const reason = `the domain is moving to or from ${hostName}, so its copy there cannot be read now`;
+      throw new NodeError("USAGE", { reason });
+    });
+  }
+
+  /** Throws POINTS_KEPT if a guest that ran on the copy would destroy points that the operator wants kept. */
+  async refuseToLose({ id, name }: { id: string; name: string }): Promise<void> {
+    const { kept, hostName: host } = this.#parts;
+    const precious = await kept.precious(id);
+    const older = precious.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length;
+    const what = [
+      ...(older > 0 ? [older === 1 ? "an older point" : `${older} older points`] : []),
+      ...(older < precious.length ? ["its own last state from before the adoption"] : []),
+    ].join(" and ");
+    if (what !== "") throw new NodeError("POINTS_KEPT", { domain: name, host, what });
+  }
+
+  /** Lists the states that no schedule needs: a former owner's own end, and the older points of a protection that has ended. */
+  async leftOver(): Promise<LeftOver[]> {
+    const found: LeftOver[] = [];
+    for (const { domain } of await this.#parts.metadata.keptPoints.list()) {
+      const held = await this.#parts.kept.held(domain);
+      if (held !== undefined) found.push(...(await leftOverPoints(this.#parts, held)));
+    }
+    return found;
+  }
+
+  /** Gives up what `leftOver` lists of the domain. */
+  async removeLeftOver(domain: string): Promise<void> {
+    await this.#parts.kept.prune(domain, await unscheduled(this.#parts, domain));
+  }
+
+  /** Call this when a domain's record has changed. If it runs on the copy now, the undo logs are deleted. Never rejects. */
+  async changed(domain: string): Promise<void> {
+    const { kept, log } = this.#parts;
+    await kept
+      .forget(domain)
+      .catch((error: unknown) => log.info("undo logs were not deleted", { domain, error }));
+  }
+
+  /** Takes a whole copy back to an older point. Only call this within `fromWhole`. Throws POINT_UNKNOWN, STORAGE_CORRUPT. */
+  goBackTo(domain: string, point: string): Promise<WholeState> {
+    return this.#parts.kept.goBackTo(domain, point);
+  }
+
   /** Ends the point that arrives for the domain, and runs `work` before any further one can arrive. */
   async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
     try {
       await this.#end(domain, "the copy is needed here");
+      await this.#parts.kept.endPins(domain, "the copy is needed for something else");
       return await work();
     } finally {
       const left = this.#barred.get(domain)! - 1;
@@ -66,13 +148,14 @@ export class IncomingPoints {
     return this.without(domain, async () => work(await this.#goBack(domain)));
   }
 
-  /** Brings the copy back to its last whole state, because a migration of the domain to this host begins. Never rejects. */
-  async settle(domain: string): Promise<void> {
+  /** Brings the copy back to its last whole state, because a migration of the domain to this host begins. Returns the point whose blocks it has then, if that is certain. Never rejects. */
+  async settle(domain: string): Promise<Point | undefined> {
     try {
-      await this.fromWhole(domain, async () => undefined);
+      return await this.fromWhole(domain, () => exactPoint(this.#parts, domain));
     } catch (error) {
       // The copy counts as unknown, and the migration compares it.
       this.#parts.log.warn("a copy could not go back to its last point", { domain, error });
+      return undefined;
     }
   }
 
@@ -80,7 +163,7 @@ export class IncomingPoints {
   #goBack(domain: string): Promise<WholeState | undefined> {
     const known = this.#goingBack.get(domain);
     if (known !== undefined) return known;
-    const going = goBackToWhole(this.#parts, domain).finally(() => this.#goingBack.delete(domain));
+    const going = this.#parts.kept.goBackToWhole(domain).finally(() => this.#goingBack.delete(domain));
     this.#goingBack.set(domain, going);
     return going;
   }
@@ -99,6 +182,7 @@ export class IncomingPoints {
       FIRST_MESSAGE_TIMEOUT_MS,
     );
     const first = await messages.next().finally(() => clearTimeout(patience));
+    if (!first.done && first.value.type === "schedules") return this.#told(channel, first.value);
     if (first.done || first.value.type !== "begin") throw new Error("a session about points has to begin");
     const begin = first.value;
     const { domain } = begin;
@@ -115,7 +199,8 @@ export class IncomingPoints {
       const accepted = await reception.open().catch((error: unknown) => refuse(channel, error));
       if (accepted === undefined) return;
       decoder.setVbds(domain.vbds.map(({ sizeBytes }) => sizeBytes));
-      if (HAS_ZSTD) await say(channel, { type: "abilities", names: ["zstd"] });
+      await say(channel, { type: "abilities", names: ["kept-points", ...(HAS_ZSTD ? ["zstd"] : [])] });
+      if (reception.ownBlocks !== undefined) await say(channel, reception.ownBlocks);
       await say(channel, { type: "accept", version: PROTOCOL_VERSION, ...accepted, memoryTaken: 0 });
       for await (const message of messages) await reception.received(message);
       await channel.close();
@@ -131,6 +216,17 @@ export class IncomingPoints {
       this.#arrivals.delete(domain.id);
       ended.resolve();
     }
+  }
+
+  /** Stores schedules that have changed between two points. */
+  async #told(
+    channel: Channel,
+    { domain, generation, schedules }: Extract<SourceMessage, { type: "schedules" }>,
+  ): Promise<void> {
+    const known = await this.#parts.metadata.domains.get(domain);
+    if (known?.owner === channel.peer && known.generation === generation)
+      await keepTerms(this.#parts, { domain, owner: channel.peer, generation, schedules });
+    await channel.close();
   }
 
   #refusal(domain: string, version: number): NodeError | undefined {

@@ -3,21 +3,38 @@
  * vbds stay open. The guest's writes are collected once, and added to what each copy lacks.
  */
 
-import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import type { Point } from "../../../protocol/messages.ts";
+import { isSamePoint } from "../../../protocol/points/kept.ts";
 import type { Attachment } from "../attachment/attachment.ts";
-import type { PointAccess } from "../attachment/domain-cut.ts";
+import type { DomainCut, PointAccess } from "../attachment/domain-cut.ts";
 
 /** `state` names the state of the copy, as its host has told it. `blocks`: what the copy lacks, per vbd. */
 export type LackingCopy = { state: string; blocks: readonly BlockBitmap[] };
 
+/** What it takes to send a point. The disks of a domain that is off need no real cut for that. */
+export type PointSource = Omit<PointAccess, "cut"> & {
+  cut(...taken: Parameters<PointAccess["cut"]>): Promise<Pick<DomainCut, "read" | "drop" | "end">>;
+};
+
+type SincePoint = { point: Point; blocks: readonly BlockBitmap[] };
+
 export class LackingCopies {
   readonly attachment: Attachment;
-  readonly #points: PointAccess;
-  readonly #copies = new Map<string, LackingCopy>();
+  readonly points: PointSource;
+  readonly #copies: Map<string, LackingCopy>;
+  /**
+   * Per host: the writes since its last whole point, and since the one that was cut for it afterwards. A copy lacks these
+   * when it has gone back to that point.
+   */
+  readonly #since: Map<string, { whole?: SincePoint; cut?: SincePoint }>;
 
-  constructor(attachment: Attachment, points: PointAccess) {
+  /** `before`: what was known while the same disks were open earlier. Nothing may have written to them since. */
+  constructor(attachment: Attachment, points: PointSource, before?: LackingCopies) {
     this.attachment = attachment;
-    this.#points = points;
+    this.points = points;
+    this.#copies = before === undefined ? new Map() : before.#copies;
+    this.#since = before === undefined ? new Map() : before.#since;
   }
 
   /** Returns what the host's copy lacks; undefined if that is not known of a copy in this state. */
@@ -31,17 +48,47 @@ export class LackingCopies {
     this.#copies.set(host, copy);
   }
 
+  /** Call this at the instant of a cut for the host, after `collect`. */
+  noteCut(host: string, point: Point, blockCounts: readonly number[]): void {
+    const cut = { point, blocks: blockCounts.map((count) => new BlockBitmap(count)) };
+    this.#since.set(host, { ...this.#since.get(host), cut });
+  }
+
+  /** Call this when the host has the point of its last cut. */
+  noteWhole(host: string): void {
+    const whole = this.#since.get(host)?.cut;
+    this.#since.set(host, whole === undefined ? {} : { whole });
+  }
+
+  /**
+   * Returns the blocks that were written since a point of this host; undefined if that is not known. Writes that the guest made
+   * directly to its disks are missing until they are harvested, or a window has begun.
+   */
+  since(host: string, point: Point | undefined): BlockBitmap[] | undefined {
+    const { whole, cut } = this.#since.get(host) ?? {};
+    const found = [whole, cut].find((each) => isSamePoint(each?.point, point));
+    const uncollected = this.points.uncollected();
+    if (found === undefined || uncollected === undefined) return undefined;
+    return found.blocks.map((bitmap, vbd) => {
+      const blocks = bitmap.clone();
+      blocks.union(uncollected[vbd]!);
+      return blocks;
+    });
+  }
+
   /**
    * Adds the guest's new writes to what each copy lacks. Returns false if they are not known: then nothing is known of any
    * copy. The guest's I/O must go through our exports.
    */
   collect(): boolean {
-    const written = this.#points.writtenSince();
+    const written = this.points.writtenSince();
     if (written === undefined) {
       this.#copies.clear();
+      this.#since.clear();
       return false;
     }
-    for (const { blocks } of this.#copies.values())
+    const since = [...this.#since.values()].flatMap((each) => Object.values(each));
+    for (const { blocks } of [...this.#copies.values(), ...since])
       for (const [vbd, bitmap] of blocks.entries()) bitmap.union(written[vbd]!);
     return true;
   }

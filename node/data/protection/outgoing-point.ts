@@ -14,7 +14,8 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { HashDescent, type HashQuestion } from "../../../protocol/hash-descent.ts";
 import { chooseRung } from "../../../protocol/ladder.ts";
 import { BLOCKS_PER_MESSAGE_MAX, POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import type { CopyAtDestination, VbdIndex } from "../../../protocol/messages.ts";
+import type { CopyAtDestination, Schedule, VbdIndex } from "../../../protocol/messages.ts";
+import { isSamePoint } from "../../../protocol/points/kept.ts";
 import { type Point, stateAt } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore, Completion } from "../../../storage/block-store.ts";
@@ -35,7 +36,8 @@ import type { RateLimiter } from "../migration/rate-limiter.ts";
 import { codec } from "../migration/session.ts";
 import { differingDigests, readBlocks } from "../migration/source/block-reader.ts";
 import { watchForStall } from "../migration/stall-watch.ts";
-import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
+import type { Freezer } from "../quiesce/freezer.ts";
+import type { LackingCopies, LackingCopy, PointSource } from "./lacking-copies.ts";
 import { PointTalk } from "./point-talk.ts";
 import { Several } from "./several.ts";
 
@@ -47,13 +49,22 @@ export type OutgoingPointParts = {
   clock: Clock;
   cores: SpareCores;
   faults: FaultPoints;
+  freezer: Pick<Freezer, "around" | "refuseWithout">;
   link: { stallTimeoutMs: number };
   /** The address of the host's data listener. Throws if the host is unknown. */
   addressOf(host: string): Promise<string>;
 };
 
 /** What is sent, and to whom. */
-export type PointWish = { domain: DomainRecord; protection: ProtectionRecord; limiter: RateLimiter };
+export type PointWish = {
+  domain: DomainRecord;
+  protection: ProtectionRecord;
+  limiter: RateLimiter;
+  /** All schedules of the domain, for the other host to know. */
+  schedules?: readonly Schedule[];
+  /** Freeze the guest's file systems for the cut. */
+  quiesce?: boolean;
+};
 
 /** Reads a vbd: as it is now, or as it was at the instant of the cut. */
 type ReadVbd = (vbd: VbdIndex, offset: number, target: Uint8Array) => Completion;
@@ -70,13 +81,19 @@ const QUESTIONS_MAX = 4;
 /** This much disk space stays free, but at most a twentieth of the file system. */
 const FREE_BYTES_MIN = 1 << 30;
 
+/** A rate is only told after so much was sent. */
+const MEASURED_BYTES_MIN = 256 << 10;
+
 export class OutgoingPoint {
+  /** Why the guest's file systems were not frozen for the cut, although that was wanted. */
+  notFrozen: string | undefined;
   readonly #parts: OutgoingPointParts;
   readonly #wish: PointWish;
   readonly #ended = new AbortController();
   #lacking: LackingCopy | undefined;
   #talk: PointTalk | undefined;
   #ticket = 0;
+  #sent: { bytes: number; fromMs: number; untilMs: number } | undefined;
 
   constructor(parts: OutgoingPointParts, wish: PointWish) {
     this.#parts = parts;
@@ -88,15 +105,21 @@ export class OutgoingPoint {
     return this.#lacking && sizeOf(this.#lacking);
   }
 
+  /** How fast the other host gets the blocks; undefined if too little was sent to tell. */
+  get bytesPerSecond(): number | undefined {
+    const { bytes = 0, fromMs = 0, untilMs = 0 } = this.#sent ?? {};
+    return bytes < MEASURED_BYTES_MIN ? undefined : (bytes * 1000) / Math.max(1, untilMs - fromMs);
+  }
+
   /** Ends the attempt. `send` then rejects with this error. */
   end(error: Error): void {
     this.#ended.abort(error);
     this.#talk?.end(error);
   }
 
-  /** Asks whether the other host would keep a copy. It creates the files of that copy. Throws as `send` does. */
-  async greet(): Promise<void> {
-    await this.#connected(async () => undefined);
+  /** Asks whether the other host would keep a copy. It creates the files of that copy. Returns its abilities, and throws as `send` does. */
+  greet(): Promise<readonly string[]> {
+    return this.#connected(async ({ abilities }) => abilities);
   }
 
   /**
@@ -106,8 +129,10 @@ export class OutgoingPoint {
   async send(copies: LackingCopies, number: number): Promise<{ point: Point; state: string }> {
     const { host } = this.#wish.protection;
     return this.#connected(async (talk, accepted) => {
-      const { attachment } = copies;
-      const points = attachment.points!;
+      const { attachment, points } = copies;
+      const { domain, schedules } = this.#wish;
+      if (schedules)
+        await talk.tell({ type: "schedules", domain: domain.id, generation: domain.generation, schedules });
       await points.begin();
       try {
         this.#ended.signal.throwIfAborted();
@@ -124,6 +149,7 @@ export class OutgoingPoint {
         const point = await this.#sendCut(talk, copies, { lacking, number });
         const state = stateAt(accepted.session, point);
         copies.note(host, { state, blocks: lacking.blocks });
+        copies.noteWhole(host);
         return { point, state };
       } finally {
         await points.end();
@@ -136,20 +162,29 @@ export class OutgoingPoint {
     copies: LackingCopies,
     { lacking, number }: { lacking: LackingCopy; number: number },
   ): Promise<Point> {
-    const { paths, clock } = this.#parts;
-    const { id, vbds, generation } = this.#wish.domain;
+    const { paths, clock, freezer } = this.#parts;
+    const { domain, protection, quiesce } = this.#wish;
+    const { id, vbds, generation } = domain;
     const maxBytes = Math.floor((await asideBytesMax(paths)) / vbds.length);
     let blocks: readonly BlockBitmap[] = [];
-    let atMs = 0;
-    const cut = await copies.attachment.points!.cut(
-      () => {
-        collect(copies);
-        blocks = lacking.blocks.map(cloned);
-        atMs = Math.round(clock.wallMs());
-        return blocks;
-      },
-      (vbd) => ({ file: paths.asideFile(id, vbds[vbd]!.name), maxBytes }),
-    );
+    const point = { generation, number, atMs: 0 };
+    const atTheInstant = (): readonly BlockBitmap[] => {
+      collect(copies);
+      blocks = lacking.blocks.map(cloned);
+      point.atMs = Math.round(clock.wallMs());
+      copies.noteCut(
+        protection.host,
+        point,
+        blocks.map(({ blockCount }) => blockCount),
+      );
+      return blocks;
+    };
+    const take = (): ReturnType<PointSource["cut"]> =>
+      copies.points.cut(atTheInstant, (vbd) => ({ file: paths.asideFile(id, vbds[vbd]!.name), maxBytes }));
+    const { result: cut, notFrozen } = quiesce
+      ? await freezer.around(domain, take)
+      : { result: await take() };
+    this.notFrozen = notFrozen;
     try {
       await this.#sendBlocks(
         talk,
@@ -163,7 +198,7 @@ export class OutgoingPoint {
     } finally {
       await cut.end();
     }
-    const point = { generation, number, atMs };
+    if (quiesce && notFrozen === undefined) await talk.tell({ type: "frozen" });
     await talk.point({ type: "point", ...point });
     return point;
   }
@@ -220,9 +255,16 @@ export class OutgoingPoint {
     const untrusted = attachment.untrusted();
     const log = await readGenerationLog(this.#parts.metadata, domain);
     const isOfThisStay = protection.state === state && point?.generation === domain.generation;
+    const own = await this.#ownBlocksOf(talk);
     const blocks: BlockBitmap[] = [];
     for (const [vbd, copy] of found.entries()) {
       const store = attachment.store(vbd);
+      if (own !== undefined && untrusted[vbd] === undefined) {
+        const either = own.blocks[vbd]!;
+        either.union(written[vbd]!);
+        blocks.push(own.isTight ? either : await this.#compare(talk, vbd, store, either));
+        continue;
+      }
       if (isOfThisStay && untrusted[vbd] === undefined) {
         // This process does not know when each block was written. But the copy is of this stay, so it has all others.
         blocks.push(await this.#compare(talk, vbd, store, written[vbd]!));
@@ -240,6 +282,14 @@ export class OutgoingPoint {
       }
     }
     copies.note(host, { state, blocks });
+  }
+
+  /** Returns what the other host wrote as the former owner, if this generation has begun from the point that it names. */
+  async #ownBlocksOf({ ownBlocks }: PointTalk): Promise<PointTalk["ownBlocks"]> {
+    const { domain, protection } = this.#wish;
+    const origin = ownBlocks && (await this.#parts.metadata.terms.get(domain.id))?.origin;
+    const isOfBoth = origin?.generation === domain.generation && origin.source === protection.host;
+    return isOfBoth && isSamePoint(origin.point, ownBlocks?.since) ? ownBlocks : undefined;
   }
 
   /** Returns the blocks that differ. `only`: the blocks that may differ, if that is known. */
@@ -285,6 +335,8 @@ export class OutgoingPoint {
     stored: (vbd: VbdIndex, run: BlockRun) => void,
   ): Promise<void> {
     const { limiter, domain } = this.#wish;
+    const { clock } = this.#parts;
+    const meter = (this.#sent ??= { bytes: 0, fromMs: clock.nowMs(), untilMs: 0 });
     const sending = new Several();
     for (const [vbd, bitmap] of blocks.entries()) {
       const { sizeBytes } = domain.vbds[vbd]!;
@@ -297,6 +349,8 @@ export class OutgoingPoint {
         await untilAborted(Promise.resolve(limiter.take(message.data.length)), this.#ended.signal);
         const sent = talk.blocks(message).then(() => {
           for (const run of runs) stored(vbd, run);
+          meter.bytes += message.data.length;
+          meter.untilMs = clock.nowMs();
         });
         sending.add(sent);
         await sending.below(SHIPMENTS_MAX);

@@ -5,10 +5,16 @@
 
 import { randomBytes, randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { CopyAtDestination, DomainDescription } from "../../../protocol/messages.ts";
-import { type Point, type PointSenderMessage, stateAt } from "../../../protocol/points/messages.ts";
+import {
+  type Point,
+  type PointKeeperMessage,
+  type PointSenderMessage,
+  stateAt,
+} from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/block-store.ts";
 import { currentBootId } from "../../../storage/boot-id.ts";
@@ -16,9 +22,9 @@ import { digestsOf } from "../../../storage/digests.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { FileBlockStore } from "../../../storage/file-block-store.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
+import type { KeptPointsRecord } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/records.ts";
-import { UndoLog } from "../../../storage/undo-log.ts";
 import type { UndoStore } from "../../../storage/undo-store.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -29,25 +35,40 @@ import { openCopy } from "../attachment/copy-attachment.ts";
 import { type CopiesParts, examineCopies } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { enlarge } from "../domains/resize-vbd.ts";
-import { changeOf } from "../domains/vbd-identity.ts";
 import type { ReceptionRoom } from "../migration/destination/reception-room.ts";
-import { type CopyStateParts, goBackToWhole, type WholeState, wholeCommit } from "./copy-state.ts";
+import {
+  type CopyStateParts,
+  isUntouched,
+  receivingCommit,
+  type WholeState,
+  wholeCommit,
+} from "./copy-state.ts";
+import type { KeptPoints } from "./kept-points.ts";
 import { say } from "./point-link.ts";
-import { removeUndoLogs } from "./undo-files.ts";
+import { keepTerms } from "./terms.ts";
+import type { SharedLog } from "./undo-files.ts";
 
 export type ReceptionParts = CopiesParts &
   CopyStateParts & {
     domains: Pick<HostDomains, "identify" | "vbdsOf" | "hypervisorFor">;
     room: ReceptionRoom;
     faults: FaultPoints;
+    kept: KeptPoints;
+    /** Awaited before a copy that had a whole state gets the next one. `changed`: per vbd, the blocks that may differ. Never rejects. */
+    beforeWhole?:
+      | ((
+          domain: string,
+          step: { from: WholeState; to: Point; changed: readonly BlockBitmap[] },
+        ) => Promise<void>)
+      | undefined;
   };
 
 type Begin = Extract<PointSenderMessage, { type: "begin" }>;
 type Blocks = Extract<PointSenderMessage, { type: "blocks" }>;
 
-type Left = NonNullable<NonNullable<PointRecord["arriving"]>["left"]>;
+type OwnBlocks = Extract<PointKeeperMessage, { type: "own-blocks" }>;
 
-type OpenVbd = { file: BlockStore; undo: { log: UndoLog; store: UndoStore } | undefined };
+type OpenVbd = { file: BlockStore; undo: (SharedLog & { store: UndoStore }) | undefined };
 
 /** Phases in a migration's journal after which the domain's owner does not change any more. */
 const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchronised"]);
@@ -56,6 +77,8 @@ const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchroni
 const UNWRITTEN_BYTES_MAX = 32 << 20;
 
 export class PointReception {
+  /** After `open`: what this host wrote as the domain's former owner, if it can tell. */
+  ownBlocks: OwnBlocks | undefined;
   readonly #parts: ReceptionParts;
   readonly #channel: Channel;
   readonly #begin: Begin;
@@ -64,6 +87,9 @@ export class PointReception {
   /** The copy's record while the point arrives. */
   #arriving: PointRecord | undefined;
   #state = "";
+  /** How many points the source wants kept; undefined if it has not said that. */
+  #keep: number | undefined;
+  #isFrozen = false;
   readonly #writing = new Set<Promise<void>>();
   #unwrittenBytes = 0;
   #failure: unknown;
@@ -80,12 +106,12 @@ export class PointReception {
 
   /** Opens the copy. Returns its state, and what it contains of each vbd. Throws the reason if the point is refused. */
   async open(): Promise<{ session: string; copies: CopyAtDestination[] }> {
-    const { metadata, paths, room } = this.#parts;
+    const { metadata, paths, room, kept } = this.#parts;
     const { domain, migration } = this.#begin;
     await this.#refuseUnsettled(domain);
     const known = await metadata.domains.get(domain.id);
-    const record = await this.#presentRecord(known);
-    const isOwn = record !== undefined && this.#isOwn(record, known);
+    const { record, isTouched } = await this.#presentRecord(known);
+    const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
     const isExpected = isOwn && isDescribed(known!, domain);
     // The copy has its space already. What it grows by must leave some free for this host's own guests.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
@@ -95,14 +121,21 @@ export class PointReception {
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
     // A file changes the copy without the source, which must not go on from what it knows.
     this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : randomUUID();
-    const vbds = await this.#files();
+    const held = await kept.held(domain.id);
+    const { vbds, created } = await this.#files();
     const undo = record?.arriving?.undo ?? randomUUID();
     for (const vbd of vbds) this.#vbds.push({ file: openCopy(vbd), undo: undefined });
     const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
     // With a damaged log the copy cannot go back any more, so it is like a first copy.
     if (whole !== undefined && !(await this.#openLogs(logs))) whole = undefined;
-    await this.#markReceiving({ known, vbds, whole, undo });
-    await removeUndoLogs(paths, domain.id, undo);
+    if (!isTouched && known !== undefined && haveSameVbds(known, domain)) this.ownBlocks = ownBlocksOf(held);
+    await this.#markReceiving({
+      known,
+      vbds,
+      whole,
+      undo,
+      held: whole && held && withoutLogsOf(created, held),
+    });
     room.begin(migration, [...vbds.map(({ path }) => path), ...logs]);
     return { session: this.#state, copies };
   }
@@ -111,13 +144,13 @@ export class PointReception {
   async #openLogs(files: readonly string[]): Promise<boolean> {
     for (const [index, vbd] of this.#vbds.entries()) {
       const { file } = vbd;
-      const log = await UndoLog.open(files[index]!, { sizeBytes: file.sizeBytes }).catch(unlessDamaged);
-      if (log === undefined) break;
-      vbd.undo = { log, store: log.over(file) };
+      const shared = await this.#parts.kept.logs.open(files[index]!, file.sizeBytes).catch(unlessDamaged);
+      if (shared === undefined) break;
+      vbd.undo = { ...shared, store: shared.log.over(file) };
     }
     if (this.#vbds.every(({ undo }) => undo !== undefined)) return true;
     for (const vbd of this.#vbds) {
-      await vbd.undo?.log.close();
+      await vbd.undo?.release();
       vbd.undo = undefined;
     }
     return false;
@@ -134,6 +167,20 @@ export class PointReception {
         const digests = await digestsOf(this.#vbds[vbd]!.file, { level, start, count });
         return say(this.#channel, { type: "hashes", vbd, level, start, digests });
       }
+      case "schedules": {
+        const { schedules } = message;
+        const { domain, generation } = this.#begin;
+        this.#keep = schedules.find(({ host }) => host === this.#parts.self)?.keep ?? 1;
+        return keepTerms(this.#parts, {
+          domain: domain.id,
+          owner: this.#channel.peer,
+          generation,
+          schedules,
+        });
+      }
+      case "frozen":
+        this.#isFrozen = true;
+        return;
       case "point":
         return this.#complete(message);
       default:
@@ -168,43 +215,34 @@ export class PointReception {
   }
 
   /**
-   * Returns the record of what the copy contains; undefined if it gets points for the first time, or if another program has
+   * Returns the record of what the copy contains; none if it gets points for the first time, or if another program has
    * written to it. If the point that arrived last is not this source's, or a loss of power has cut it short, undoes it.
    */
-  async #presentRecord(known: DomainRecord | undefined): Promise<PointRecord | undefined> {
-    const { metadata, self } = this.#parts;
-    const { domain } = this.#begin;
-    const here = { domain: domain.id, self };
+  async #presentRecord(known: DomainRecord | undefined): Promise<{ record?: PointRecord; isTouched?: true }> {
+    const { metadata, self, kept } = this.#parts;
+    const here = { domain: this.#begin.domain.id, self };
     const found = await presentPoint(metadata, here);
-    if (found === undefined || known === undefined) return undefined;
+    if (found === undefined || known === undefined) return {};
+    const held = await kept.held(known.id);
+    // No other host has this host's own end. So it stays, also if its operator has mounted the copy to rescue files.
+    const isKept =
+      held !== undefined && [held.newest, ...held.older].some(({ ownEndUntilMs }) => ownEndUntilMs);
+    if (!(await isUntouched(metadata, known, "unknown"))) return {};
+    let isTouched = false;
     if (found.arriving !== undefined) {
       const { bootId, left = "unknown" } = found.arriving;
       // A loss of power has changed the files, too, and the undo logs mend that.
       const isSameBoot = bootId === currentBootId();
-      if (!(await this.#isUntouched(known, isSameBoot ? left : "unknown"))) return undefined;
-      if (isSameBoot && this.#isOwn(found, known)) return found;
-      await goBackToWhole(this.#parts, domain.id).catch(unlessDamaged);
+      isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
+      if (isTouched && !isKept) return {};
+      if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
+      await kept.goBackToWhole(known.id).catch(unlessDamaged);
     }
     const record = await presentPoint(metadata, here);
     // Of a first copy that was cut short, nothing is certain.
-    if (record?.whole === undefined) return undefined;
-    return (await this.#isUntouched(known)) ? record : undefined;
-  }
-
-  /**
-   * Whether the copy's files are there, and as they were when this host closed them. `left`: their identities then, if the
-   * records of the vbds do not have them.
-   */
-  async #isUntouched({ id, vbds }: DomainRecord, left?: Left | "unknown"): Promise<boolean> {
-    const files = await this.#parts.metadata.vbds.list(id);
-    for (const [index, { name }] of vbds.entries()) {
-      const file = files.find((vbd) => vbd.name === name);
-      if (file === undefined || !existsSync(file.path)) return false;
-      if (left === "unknown") continue;
-      const identity = left === undefined ? file.identity : left[index];
-      if ((await changeOf({ ...file, ...(identity && { identity }) })) !== undefined) return false;
-    }
-    return true;
+    if (record?.whole === undefined || record.arriving !== undefined) return {};
+    if (!isTouched && (await isUntouched(metadata, known))) return { record };
+    return isKept ? { record, isTouched: true } : {};
   }
 
   /** Whether this source has brought the copy to its present state, within the present generation. */
@@ -239,11 +277,12 @@ export class PointReception {
   }
 
   /** Creates the files that are missing, and enlarges those that are too small. */
-  async #files(): Promise<VbdRecord[]> {
+  async #files(): Promise<{ vbds: VbdRecord[]; created: string[] }> {
     const { metadata, paths } = this.#parts;
     const { domain } = this.#begin;
     makeDomainFolder(paths, domain.id);
     const vbds: VbdRecord[] = [];
+    const created: string[] = [];
     for (const { name, sizeBytes } of domain.vbds) {
       const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
       // Without its identity, a half-written file is not taken for a replica.
@@ -251,11 +290,13 @@ export class PointReception {
         ...{ domain: domain.id, name, sizeBytes, path: paths.vbdFile(domain.id, name) },
         ...{ exportToken: randomBytes(16).toString("hex"), identity: undefined },
       };
-      if (!existsSync(known.path)) await FileBlockStore.create(known.path, { sizeBytes }).close();
-      else if (sizeOfPath(known.path) < sizeBytes) enlarge(known.path, sizeBytes);
+      if (!existsSync(known.path)) {
+        await FileBlockStore.create(known.path, { sizeBytes }).close();
+        created.push(name);
+      } else if (sizeOfPath(known.path) < sizeBytes) enlarge(known.path, sizeBytes);
       vbds.push({ ...known, sizeBytes });
     }
-    return vbds;
+    return { vbds, created };
   }
 
   /** Stores that the copy is being written, before anything is. */
@@ -264,40 +305,39 @@ export class PointReception {
     vbds,
     whole,
     undo,
+    held,
   }: {
     known: DomainRecord | undefined;
     vbds: readonly VbdRecord[];
     whole: WholeState | undefined;
     undo: string;
+    held: KeptPointsRecord | undefined;
   }): Promise<void> {
-    const { metadata, self, clock } = this.#parts;
+    const { kept, clock } = this.#parts;
     const { domain, generation } = this.#begin;
     const source = this.#channel.peer;
-    const labelledAt = clock.wallMs();
     const { id, name, hypervisor, memoryBytes, config } = domain;
     const record: DomainRecord = {
       ...{ id, name, hypervisor, memoryBytes, config, generation, owner: source, state: "away" },
       vbds: domain.vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes })),
-      createdAt: known?.createdAt ?? labelledAt,
+      createdAt: known?.createdAt ?? clock.wallMs(),
     };
     const isKnown = known?.generation === generation && known.owner === source && isDescribed(known, domain);
-    const point: PointRecord = {
-      ...{ domain: id, labelledAt, source, state: this.#state },
+    const arriving = { bootId: currentBootId(), undo };
+    const marks = receivingCommit(this.#parts, {
+      domain: id,
+      source,
+      state: this.#state,
       ...(whole && { whole }),
-      arriving: { bootId: currentBootId(), undo },
-    };
-    await metadata.journal.commit({
+      arriving,
+    });
+    await kept.commit(id, {
       ...(!isKnown && { domain: record }),
       vbds,
-      replicas: [
-        {
-          ...{ domain: id, host: self, generation: whole?.generation ?? 0, updatedAt: labelledAt },
-          ...{ state: "receiving", reason: "a point of the domain was cut short" },
-        },
-      ],
-      point,
+      ...marks,
+      ...(held && { keptPoints: held }),
     });
-    this.#arriving = point;
+    this.#arriving = marks.point;
   }
 
   async #store(message: Blocks): Promise<void> {
@@ -350,21 +390,34 @@ export class PointReception {
   }
 
   async #complete({ generation, number, atMs }: Point): Promise<void> {
-    const { metadata, paths, faults } = this.#parts;
+    const { faults, kept, log, beforeWhole } = this.#parts;
     const { domain } = this.#begin;
-    if (generation !== this.#begin.generation) throw new Error("a point of another generation");
+    const { whole: from, arriving } = this.#arriving ?? {};
+    if (generation !== this.#begin.generation || arriving === undefined)
+      throw new Error("this point was not expected");
     await this.#written();
     await Promise.all(this.#vbds.map(({ file }) => file.flush()));
     await faults.point("destination-point-before-whole");
+    const changed = this.#vbds.flatMap(({ undo }) => (undo === undefined ? [] : [undo.log.blocks]));
     await this.#closeFiles();
     const point = { generation, number, atMs };
+    if (from !== undefined) await beforeWhole?.(domain.id, { from, to: point, changed });
     const whole = { generation: generation - 1, point };
     const record = { source: this.#channel.peer, state: stateAt(this.#state, point), whole };
-    await metadata.journal.commit(await wholeCommit(this.#parts, domain, record));
+    const logs = changed.map(({ population }, vbd) => ({ vbd: domain.vbds[vbd]!.name, blocks: population }));
+    await kept.advance(domain.id, await wholeCommit(this.#parts, domain, record), {
+      newest: { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) },
+      ...{ undo: arriving.undo, logs, keep: this.#keep },
+    });
     this.#arriving = undefined;
     await faults.point("destination-point-whole");
-    await removeUndoLogs(paths, domain.id);
     await say(this.#channel, { type: "whole" });
+    // If this fails, for example on a full disk, the points stay until the next one is whole.
+    await kept
+      .prune(domain.id)
+      .catch((error: unknown) =>
+        log.warn("an older point could not be dropped", { domain: domain.id, error }),
+      );
   }
 
   async #closeFiles(): Promise<void> {
@@ -372,7 +425,7 @@ export class PointReception {
     this.#vbds = [];
     for (const { file, undo } of vbds) {
       await undo?.store.close();
-      await undo?.log.close();
+      await undo?.release();
       await file.close();
     }
   }
@@ -381,6 +434,27 @@ export class PointReception {
 /** Rethrows all errors but that of a damaged undo log. */
 function unlessDamaged(error: unknown): undefined {
   if (!(error instanceof StorageError) || error.code !== "STORAGE_CORRUPT") throw error;
+}
+
+function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined {
+  if (held?.ownBlocks === undefined) return undefined;
+  const { blocks, ...facts } = held.ownBlocks;
+  const decoded = blocks.map(({ bitmap, blockCount }) =>
+    BlockBitmap.decode(Buffer.from(bitmap, "base64"), blockCount),
+  );
+  return { type: "own-blocks", ...facts, blocks: decoded };
+}
+
+/**
+ * Returns the record for a copy that is about to be written to. Older points are lost if their logs belong to a former file
+ * of a vbd that was `created` now.
+ */
+function withoutLogsOf(
+  created: readonly string[],
+  { ownBlocks: _own, ...held }: KeptPointsRecord,
+): KeptPointsRecord {
+  const lost = held.older.findIndex(({ logs }) => logs.some(({ vbd }) => created.includes(vbd)));
+  return lost < 0 ? held : { ...held, older: held.older.slice(0, lost) };
 }
 
 function copiesOf({ whole, arriving }: PointRecord, { vbds }: DomainDescription): CopyAtDestination[] {

@@ -28,6 +28,9 @@ export type TalkOptions = {
 };
 
 export class PointTalk {
+  /** What the other host has said before its `accept`. */
+  abilities: readonly string[] = [];
+  ownBlocks: Answer<"own-blocks"> | undefined;
   readonly #channel: Channel;
   readonly #options: TalkOptions;
   readonly #waiting = new Map<string, PromiseWithResolvers<PointKeeperMessage>>();
@@ -56,6 +59,11 @@ export class PointTalk {
   /** Resolves when the other host's copy is this point, durably. */
   async point(message: Extract<PointSenderMessage, { type: "point" }>): Promise<void> {
     await this.#ask(message, "whole", "whole");
+  }
+
+  /** Sends a message that has no answer. */
+  async tell(message: Extract<PointSenderMessage, { type: "schedules" | "frozen" }>): Promise<void> {
+    await say(this.#channel, message);
   }
 
   end(error: Error): void {
@@ -99,7 +107,12 @@ export class PointTalk {
 
   #received(message: PointKeeperMessage): void {
     if (message.type === "abilities") {
+      this.abilities = message.names;
       this.#options.peerHas(message.names);
+      return;
+    }
+    if (message.type === "own-blocks") {
+      this.ownBlocks = message;
       return;
     }
     if (message.type === "refuse" || message.type === "failed") {

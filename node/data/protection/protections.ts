@@ -1,24 +1,34 @@
 /**
- * Keeps fresh copies of this host's running domains on other hosts. Each protection has its own schedule, and each domain
- * sends one point at a time. A point never runs beside a migration of its domain.
+ * Keeps fresh copies of this host's domains on other hosts. Each protection has its own schedule, and each domain sends one
+ * point at a time. A point never runs beside a migration of its domain. A domain that is off gets one last point.
  */
 
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
+import type { Point, Schedule as ToldSchedule } from "../../../protocol/messages.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { DomainRecord, ProtectionRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
 import type { ProtectionLook, ProtectionWish } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { isOff } from "../hypervisor/hypervisor.ts";
 import { RateLimiter } from "../migration/rate-limiter.ts";
-import { LackingCopies } from "./lacking-copies.ts";
+import { greet, tellSchedules } from "./keeper-questions.ts";
+import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointParts } from "./outgoing-point.ts";
+import { ownEndOf } from "./own-end.ts";
+import { PointSources } from "./point-sources.ts";
 import { PointRefused } from "./point-talk.ts";
+import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
 
 export type ProtectionsParts = OutgoingPointParts & {
   self: string;
   hostName: string;
-  domains: Pick<HostDomains, "attachment" | "describe" | "exclusive" | "fit" | "mine" | "survey" | "vbdsOf">;
+  domains: HostDomains;
   log: Log;
   nameOf(host: string): Promise<string>;
   /** True while a migration of the domain to or from this host is not over. */
@@ -31,46 +41,53 @@ type ScheduledRecord = ProtectionRecord & { everyMs: number };
 
 type Schedule = {
   record: ScheduledRecord;
+  more: Pick<ToldSchedule, "keep" | "quiesce">;
   limiter: RateLimiter;
   /** When the next point is due. */
   dueAtMs: number;
   /** Why the last attempt failed, or why there was none; undefined if the last one succeeded. */
-  problem: string | undefined;
+  problem?: string | undefined;
+  /** How many attempts in a row have failed. */
+  failures: number;
+  /** The domain is off, and the copy lacks nothing. */
+  isLast?: boolean;
+  /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
+  sentBytesPerSecond?: number | undefined;
+  notFrozen?: string | undefined;
 };
 
-/** An attempt to send a point. `stopped`: why it has to end. */
-type Running = {
-  schedule: Schedule;
-  point: OutgoingPoint | undefined;
-  stopped: Error | undefined;
-  ended: Promise<void>;
-};
+/** What uses the domain's disks now: an attempt to send a point, or a loan. */
+type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
 
-/** After a failure the next attempt comes after the usual time, but no later than this. */
+/** After a failure the next attempt comes after a second, then ever later, but within this time and the usual one. */
 const RETRY_MS = 15_000;
-/** A host that has not said after this time whether it keeps a copy is refused. */
-const GREETING_MS = 30_000;
 
 export class Protections {
   readonly #parts: ProtectionsParts;
+  readonly #sources: PointSources;
   readonly #schedules = new Map<string, Map<string, Schedule>>();
   readonly #running = new Map<string, Running>();
   readonly #timers = new Map<string, NodeJS.Timeout>();
-  readonly #copies = new Map<string, LackingCopies>();
   /** Domains of which no point may be taken now, with the number of callers that need that. */
   readonly #barred = new Map<string, number>();
   /** The highest number that a point of the domain has had. */
   readonly #numbers = new Map<string, number>();
+  /** Per domain: the generation whose schedules were read. */
+  readonly #loaded = new Map<string, number>();
+  #isStarted = false;
   #isStopped = false;
 
   constructor(parts: ProtectionsParts) {
     this.#parts = parts;
+    this.#sources = new PointSources(parts);
   }
 
-  /** Goes on with the schedules that this host has stored. */
+  /** Goes on with the schedules that this host has stored, or has got with a domain. */
   async start(): Promise<void> {
-    const all = await this.#parts.metadata.protections.list();
-    for (const record of all) if (isScheduled(record)) this.#schedule(record);
+    const { protections, terms } = this.#parts.metadata;
+    this.#isStarted = true;
+    const records = [...(await protections.list()), ...(await terms.list())];
+    for (const domain of new Set(records.map((record) => record.domain))) await this.#load(domain);
   }
 
   async stop(): Promise<void> {
@@ -79,32 +96,67 @@ export class Protections {
     await Promise.all([...this.#running.keys()].map((domain) => this.#end(domain, "this host stops")));
   }
 
+  /** Call this at once when a domain has started, ended, come or gone. Never rejects. */
+  async changed(domain: string): Promise<void> {
+    this.#sources.changed(domain);
+    if (!this.#isStarted || this.#isStopped) return;
+    await this.#load(domain).catch((error: unknown) =>
+      this.#parts.log.warn("a domain's protection could not be read", { domain, reason: messageOf(error) }),
+    );
+  }
+
   /**
    * Has another host keep a fresh copy of the domain from now on, or changes how that host gets it. Throws PROTECTION_REFUSED
-   * if that host cannot.
+   * if that host cannot, and GUEST_AGENT.
    */
-  async protect(query: string, { host, name, everyMs, bandwidth }: ProtectionWish): Promise<DomainRecord> {
-    const { domains, metadata, self, hostName } = this.#parts;
+  async protect(
+    query: string,
+    { name, isUnasked, bandwidth, ...wish }: ProtectionWish,
+  ): Promise<DomainRecord> {
+    const { domains, metadata, self, hostName, freezer } = this.#parts;
+    const { host, everyMs, keep = 1, quiesce } = wish;
     const domain = await domains.mine(query);
-    if (host === self)
-      throw new NodeError("USAGE", { reason: `${domain.name} is on ${hostName}; name another host` });
-    const known = (await metadata.protections.list(domain.id)).find((each) => each.host === host);
+    const { id } = domain;
+    const usage = (reason: string): NodeError => new NodeError("USAGE", { reason });
+    if (host === self) throw usage(`${domain.name} is on ${hostName}; name another host`);
+    await this.#load(id);
+    const all = await schedulesOf(this.#parts, id);
+    const known = all.find((each) => each.host === host);
+    if (known === undefined && all.length >= SCHEDULES_MAX)
+      throw usage(
+        `${SCHEDULES_MAX} hosts have got points of ${domain.name}, and no more can; name one of them`,
+      );
+    if (quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
+    if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
+      await this.without(id, async () => greet(this.#parts, await this.#described(id), { host, keep, name }));
+    const more = { ...(keep > 1 && { keep }), ...(quiesce && { quiesce }) };
+    await changeTerms(this.#parts, domain, (terms) => {
+      return {
+        ...terms,
+        schedules: [...terms.schedules.filter((each) => each.host !== host), { host, ...more }],
+      };
+    });
+    const { point, state } = (await metadata.protections.list(id)).find((each) => each.host === host) ?? {};
     const record: ScheduledRecord = {
-      ...{ domain: domain.id, host, everyMs },
-      ...(known?.point && { point: known.point }),
-      ...(known?.state && { state: known.state }),
+      ...{ domain: id, host, everyMs },
+      ...(point && { point }),
+      ...(state && { state }),
       ...(bandwidth && bandwidth.length > 0 && { bandwidth: [...bandwidth] }),
     };
-    if (known?.everyMs === undefined) await this.#greet(domain, record, name);
-    await metadata.protections.put(record, { sync: true });
-    this.#schedule(record);
+    // Without an await in between, so that a point that ends now does not store the former schedule again.
+    const stored = metadata.protections.put(record, { sync: true });
+    this.#schedule(record, more);
+    await stored;
+    await this.#tell(domain);
     return domain;
   }
 
   /** Ends the protection on one host, or on all. What these hosts have stays there as ordinary copies. */
   async unprotect(query: string, host: string | undefined): Promise<readonly string[]> {
     const { domains, metadata } = this.#parts;
-    const { id } = await domains.mine(query);
+    const domain = await domains.mine(query);
+    const { id } = domain;
+    await this.#load(id);
     return this.without(id, async () => {
       const all = (await metadata.protections.list(id)).filter(isScheduled);
       const ended = all.filter((each) => host === undefined || each.host === host);
@@ -112,6 +164,7 @@ export class Protections {
         await metadata.protections.put(record, { sync: true });
         this.#schedules.get(id)?.delete(record.host);
       }
+      await this.#tell(domain);
       return ended.map((record) => record.host);
     });
   }
@@ -119,16 +172,40 @@ export class Protections {
   /** What is known of the copies that are kept fresh. Empty for a domain without protection. */
   look(domain: string): readonly ProtectionLook[] {
     const running = this.#running.get(domain);
-    const schedules = [...(this.#schedules.get(domain)?.values() ?? [])];
-    return schedules.map(({ record: { host, everyMs, point }, problem }) => {
-      const leftBytes = running?.schedule.record.host === host ? running.point?.leftBytes : undefined;
+    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) => {
+      const { record, more, problem, isLast, notFrozen } = schedule;
+      const { host, everyMs, point } = record;
+      const sending = running?.schedule === schedule ? running.point : undefined;
+      const leftBytes = sending?.leftBytes;
+      const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
+      const since = this.#sources.running(domain)?.since(host, point);
+      const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
       return {
-        ...{ host, everyMs },
+        ...{ host, everyMs, ...more },
         ...(point && { point }),
         ...(problem !== undefined && { problem }),
+        ...(isLast && { isLast }),
+        ...(notFrozen !== undefined && { notFrozen }),
         ...(leftBytes !== undefined && { leftBytes }),
+        ...(behindBytes !== undefined && { behindBytes }),
+        ...(sentBytesPerSecond !== undefined && { sentBytesPerSecond }),
       };
     });
+  }
+
+  /** Returns the schedules that go with the domain to another host. */
+  schedules(domain: string): Promise<ToldSchedule[]> {
+    return schedulesOf(this.#parts, domain);
+  }
+
+  /** Returns the blocks that were written since the host's point; undefined if that is not known. */
+  since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
+    return this.#sources.since(record, host, point);
+  }
+
+  /** See `ownEndOf`. Call this within `without`. */
+  ownEnd(known: DomainRecord, owner: string): ReturnType<typeof ownEndOf> {
+    return ownEndOf(this.#parts, this.#sources, { known, owner });
   }
 
   /** Ends the domain's point that is being sent, and runs `work` before another one can begin. */
@@ -147,28 +224,102 @@ export class Protections {
     }
   }
 
+  /**
+   * Lets `work` take cuts of a running domain, instead of points. `without` aborts the signal, and waits for `work`. Throws
+   * DOMAIN_STATE if the domain is off, or its disks are needed for something else.
+   */
+  async lend<T>(
+    domain: string,
+    work: (loan: { copies: LackingCopies; signal: AbortSignal }) => Promise<T>,
+  ): Promise<T> {
+    const { domains, isMoving } = this.#parts;
+    const { name } = await domains.mine(domain);
+    const refused = (state: string): NodeError =>
+      new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "running" });
+    const isLent = (): boolean =>
+      this.#running.has(domain) && this.#running.get(domain)!.schedule === undefined;
+    if (isLent()) throw refused("being read already");
+    const { done } = await this.without(domain, async () => {
+      const copies = this.#sources.running(domain);
+      if (copies === undefined) throw refused("off");
+      if (isMoving(domain)) throw refused("migrating");
+      if (isLent() || this.#barred.get(domain)! > 1 || this.#isStopped) throw refused("busy");
+      const stop = new AbortController();
+      const done = work({ copies, signal: stop.signal });
+      const ended = Promise.allSettled([done]).then(() => this.#free(domain));
+      this.#running.set(domain, { stop, ended });
+      return { done };
+    });
+    return done;
+  }
+
   async #end(domain: string, reason: string): Promise<void> {
     const running = this.#running.get(domain);
     if (running === undefined) return;
-    running.stopped ??= new Error(reason);
-    running.point?.end(running.stopped);
+    running.stop.abort(new Error(reason));
+    running.point?.end(running.stop.signal.reason as Error);
     await running.ended;
   }
 
-  #schedule(record: ScheduledRecord): void {
+  #free(domain: string): void {
+    this.#running.delete(domain);
+    this.#plan(domain);
+  }
+
+  /** Brings the schedules in memory up to date with where the domain is, and whether it runs. */
+  #load(id: string): Promise<void> {
+    const { metadata, domains, self, clock } = this.#parts;
+    return domains.exclusive(`schedules of ${id}`, async () => {
+      const domain = await metadata.domains.get(id);
+      if (domain?.owner !== self) return this.#forget(id);
+      if (this.#loaded.get(id) !== domain.generation) {
+        await takeOverTerms(this.#parts, domain);
+        const told = await schedulesOf(this.#parts, id);
+        const records = (await metadata.protections.list(id)).filter(isScheduled);
+        this.#schedules.delete(id);
+        for (const record of records) {
+          const { keep, quiesce } = told.find(({ host }) => host === record.host) ?? {};
+          this.#schedule(record, { ...(keep && { keep }), ...(quiesce && { quiesce }) });
+        }
+        this.#loaded.set(id, domain.generation);
+      }
+      for (const schedule of this.#schedules.get(id)?.values() ?? []) {
+        // A domain that is off gets its last point at once, and one that has started needs points again.
+        const isDue = schedule.problem !== undefined || schedule.isLast === true || isOffState(domain.state);
+        if (isDue) schedule.dueAtMs = clock.nowMs();
+        if (!isOffState(domain.state)) schedule.isLast = false;
+      }
+      this.#plan(id);
+    });
+  }
+
+  /** The domain has left this host, or was purged or released. */
+  #forget(id: string): void {
+    for (const map of [this.#schedules, this.#loaded, this.#numbers]) map.delete(id);
+    this.#sources.forget(id);
+    this.#plan(id);
+  }
+
+  /** Tells the hosts with copies the present schedules, without waiting for them. */
+  async #tell({ id, generation }: DomainRecord): Promise<void> {
+    const schedules = await schedulesOf(this.#parts, id);
+    for (const { host, point } of schedules)
+      if (point !== undefined) void tellSchedules(this.#parts, host, { domain: id, generation, schedules });
+  }
+
+  #schedule(record: ScheduledRecord, more: Schedule["more"]): void {
     const { domain, host, everyMs, point, bandwidth = [] } = record;
     const all = this.#schedules.get(domain) ?? new Map<string, Schedule>();
     this.#schedules.set(domain, all);
     const { clock } = this.#parts;
     const known = all.get(host);
     if (known !== undefined) {
-      known.record = record;
+      Object.assign(known, { record, more, dueAtMs: Math.min(known.dueAtMs, clock.nowMs() + everyMs) });
       known.limiter.change(bandwidth);
-      known.dueAtMs = Math.min(known.dueAtMs, clock.nowMs() + everyMs);
     } else {
       const ageMs = point === undefined ? everyMs : clock.wallMs() - point.atMs;
       const dueAtMs = clock.nowMs() + Math.min(everyMs, Math.max(0, everyMs - ageMs));
-      all.set(host, { record, limiter: new RateLimiter(clock, bandwidth), dueAtMs, problem: undefined });
+      all.set(host, { record, more, limiter: new RateLimiter(clock, bandwidth), dueAtMs, failures: 0 });
     }
     this.#plan(domain);
   }
@@ -183,66 +334,89 @@ export class Protections {
     );
     if (next === undefined) return;
     const inMs = Math.max(0, next.dueAtMs - this.#parts.clock.nowMs());
-    this.#timers.set(domain, setTimeout(() => this.#begin(next), Math.min(inMs, 2 ** 31 - 1)).unref());
+    // A timer cannot wait for more than 24 days.
+    const begin = (): void => (inMs < 2 ** 31 ? this.#begin(next) : this.#plan(domain));
+    this.#timers.set(domain, setTimeout(begin, Math.min(inMs, 2 ** 31 - 1)).unref());
   }
 
   #begin(schedule: Schedule): void {
-    const running: Running = { schedule, point: undefined, stopped: undefined, ended: Promise.resolve() };
+    const running: Running = { schedule, stop: new AbortController(), ended: Promise.resolve() };
     this.#running.set(schedule.record.domain, running);
-    running.ended = this.#attempt(running);
+    running.ended = this.#attempt(schedule, running);
   }
 
-  async #attempt(running: Running): Promise<void> {
+  async #attempt(schedule: Schedule, running: Running): Promise<void> {
     const { clock, log } = this.#parts;
-    const { schedule } = running;
     const { domain, host } = schedule.record;
     const beganMs = clock.nowMs();
+    // If the domain ends meanwhile, `#load` sets an earlier time.
+    schedule.dueAtMs = Number.POSITIVE_INFINITY;
     try {
-      schedule.problem = await this.#send(running);
+      schedule.problem = await this.#send(schedule, running);
     } catch (error) {
       schedule.problem = await this.#reasonOf(error, host);
-      if (running.stopped === undefined)
+      if (!running.stop.signal.aborted)
         log.info("a point was cut short", { domain, host, reason: schedule.problem });
     }
-    // A point that took longer than its time is followed by the next one at once.
     const { everyMs } = schedule.record;
-    const hasFailed = schedule.problem !== undefined;
-    schedule.dueAtMs = hasFailed ? clock.nowMs() + Math.min(everyMs, RETRY_MS) : beganMs + everyMs;
-    this.#running.delete(domain);
-    this.#plan(domain);
+    schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
+    const retryAtMs = clock.nowMs() + Math.min(everyMs, RETRY_MS, 500 * 2 ** schedule.failures);
+    // A point that took longer than its time is followed by the next one at once.
+    schedule.dueAtMs = schedule.failures > 0 ? retryAtMs : Math.min(schedule.dueAtMs, beganMs + everyMs);
+    this.#free(domain);
   }
 
   /** Sends a point. Returns why there is none to send; undefined when the other host has it. */
-  async #send(running: Running): Promise<string | undefined> {
-    const { domains, metadata, self, isMoving, nameOf, changed } = this.#parts;
-    const { schedule } = running;
-    const { domain: id } = schedule.record;
+  async #send(schedule: Schedule, running: Running): Promise<string | undefined> {
+    const { domains, metadata, self, isMoving } = this.#parts;
+    const { domain: id, host, point } = schedule.record;
     const known = await metadata.domains.get(id);
-    if (known === undefined) {
-      // It was purged or released.
-      this.#schedules.delete(id);
-      this.#copies.delete(id);
-      return "this host has no such domain";
+    if (known?.owner !== self) {
+      this.#forget(id);
+      return "the domain has left this host";
     }
-    if (known.owner !== self) return `the domain is on ${await nameOf(known.owner)}`;
     if (isMoving(id)) return "the domain migrates";
-    if (domains.attachment(id) === undefined) return "the domain is off";
+    schedule.isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    if (schedule.isLast) return undefined;
     const domain = await this.#described(id);
-    const copies = this.#copiesOf(id);
-    if (copies === undefined) return "the domain is off";
-    const point = new OutgoingPoint(this.#parts, {
-      domain,
-      protection: schedule.record,
-      limiter: schedule.limiter,
+    if (!isOffState(domain.state)) {
+      const copies = this.#sources.running(id);
+      if (copies === undefined) return "the domain's disks are not open";
+      return void (await this.#sendFrom(copies, { schedule, running, domain }));
+    }
+    const resting = await domains.exclusive(id, async () => {
+      const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
+      return isOff(state) && !isSilent ? this.#sources.resting(await domains.mine(id)) : undefined;
     });
+    if (resting === undefined) return "the domain is starting";
+    const { copies, rest } = resting;
+    const last = await this.#sendFrom(copies, { schedule, running, domain }).finally(() =>
+      copies.attachment.close(),
+    );
+    await this.#sources.noteRest(domain, rest, { host, point: last });
+    schedule.isLast = true;
+    return undefined;
+  }
+
+  async #sendFrom(
+    copies: LackingCopies,
+    { schedule, running, domain }: { schedule: Schedule; running: Running; domain: DomainRecord },
+  ): Promise<Point> {
+    const { metadata, changed } = this.#parts;
+    const { record: protection, limiter, more } = schedule;
+    const schedules = await schedulesOf(this.#parts, domain.id);
+    const quiesce = more.quiesce === true && !isOffState(domain.state);
+    const point = new OutgoingPoint(this.#parts, { domain, protection, limiter, schedules, quiesce });
     running.point = point;
-    if (running.stopped !== undefined) throw running.stopped;
-    const sent = await point.send(copies, this.#nextNumber(id));
+    running.stop.signal.throwIfAborted();
+    const sent = await point.send(copies, this.#nextNumber(domain.id));
     const isFirst = schedule.record.point?.generation !== sent.point.generation;
     schedule.record = { ...schedule.record, ...sent };
+    schedule.sentBytesPerSecond = point.bytesPerSecond;
+    schedule.notFrozen = point.notFrozen;
     await metadata.protections.put(schedule.record, { sync: false });
-    if (isFirst) changed(id);
-    return undefined;
+    if (isFirst) changed(domain.id);
+    return sent.point;
   }
 
   /** Returns the domain's record with all that another host needs to start it. */
@@ -251,55 +425,17 @@ export class Protections {
     return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
   }
 
-  #copiesOf(domain: string): LackingCopies | undefined {
-    const attachment = this.#parts.domains.attachment(domain);
-    const known = this.#copies.get(domain);
-    if (known?.attachment === attachment) return known;
-    this.#copies.delete(domain);
-    if (attachment?.points === undefined) return undefined;
-    const copies = new LackingCopies(attachment, attachment.points);
-    this.#copies.set(domain, copies);
-    return copies;
-  }
-
   #nextNumber(domain: string): number {
-    const known = [...this.#schedules.get(domain)!.values()].map(
-      ({ record: { point } }) => point?.number ?? 0,
+    const known = [...(this.#schedules.get(domain)?.values() ?? [])].map(
+      ({ record }) => record.point?.number ?? 0,
     );
     const number = Math.max(this.#numbers.get(domain) ?? 0, ...known) + 1;
     this.#numbers.set(domain, number);
     return number;
   }
 
-  /** Asks whether the host would keep a copy. Throws PROTECTION_REFUSED. */
-  async #greet(known: DomainRecord, protection: ProtectionRecord, name: string): Promise<void> {
-    const { clock } = this.#parts;
-    const domain = await this.#described(known.id);
-    const point = new OutgoingPoint(this.#parts, { domain, protection, limiter: new RateLimiter(clock, []) });
-    const timer = setTimeout(() => point.end(new Error("it does not answer")), GREETING_MS);
-    try {
-      await point.greet();
-    } catch (error) {
-      const isOld = (error as { code?: string }).code === "NETWORK_NO_PROTOCOL";
-      throw new NodeError("PROTECTION_REFUSED", {
-        ...{ domain: domain.name, host: name },
-        ...(isOld
-          ? {
-              reason: "it runs an earlier version of Sojourn",
-              remedy: `install this version on ${name}, too`,
-            }
-          : {
-              reason: wordsOf(name, messageOf(error)),
-              remedy: "`sojourn hosts` lists the others; nothing was changed",
-            }),
-      });
-    } finally {
-      clearTimeout(timer);
-    }
-  }
-
   async #reasonOf(error: unknown, host: string): Promise<string> {
-    const name = await this.#parts.nameOf(host);
+    const name = await this.#parts.nameOf(host).catch(() => host);
     if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
       return `${name} runs an earlier version of Sojourn, which keeps no points`;
     const reason = messageOf(error);

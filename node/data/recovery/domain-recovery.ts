@@ -5,6 +5,7 @@
  */
 
 import type { DomainDescription } from "../../../protocol/messages.ts";
+import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { adoptionOf, type Decision, decide, isAbout, type Testimony } from "../../../protocol/recovery.ts";
 import { unpacked } from "../../../protocol/travelling-state.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/records.ts";
@@ -14,8 +15,10 @@ import type { HostSigner } from "../../network/host-signer.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import type { Migrations } from "../migration/migrations.ts";
-import { timeOfPoint, type WholeState } from "../protection/copy-state.ts";
+import { exactPoint, timeOfPoint, type WholeState } from "../protection/copy-state.ts";
 import type { IncomingPoints } from "../protection/incoming-points.ts";
+import type { Protections } from "../protection/protections.ts";
+import { termsOfAdoption } from "../protection/terms.ts";
 import { setAside } from "./aside.ts";
 import { own } from "./ownership.ts";
 import { type TestimonyParts, testimonyOf } from "./testimony.ts";
@@ -23,7 +26,8 @@ import { type TestimonyParts, testimonyOf } from "./testimony.ts";
 export type DomainRecoveryParts = TestimonyParts & {
   hostName: string;
   migrations: Migrations;
-  points: Pick<IncomingPoints, "fromWhole">;
+  points: Pick<IncomingPoints, "fromWhole" | "goBackTo">;
+  protections: Pick<Protections, "without" | "ownEnd">;
   clock: Clock;
   log: Log;
   sign: HostSigner;
@@ -66,8 +70,8 @@ export class DomainRecovery {
    * this host has to act. Otherwise, or if the report is outdated, returns a stale result.
    */
   async carryOut(id: string, { asked, theirs, description }: Heard): Promise<Deed> {
-    const { domains, self } = this.#parts;
-    return domains.exclusive(id, async () => {
+    const { self } = this.#parts;
+    return this.#alone(id, async () => {
       const mine = await this.testify(id);
       if (!isAbout(asked, mine)) return STALE;
       const decision = decide({ mine, theirs });
@@ -82,13 +86,16 @@ export class DomainRecovery {
 
   /** Like `carryOut`, without a report from the other host: does only what this host's journal alone allows. */
   async carryOutAlone(id: string): Promise<Deed> {
-    const { domains, self } = this.#parts;
-    return domains.exclusive(id, async () => {
+    const { self } = this.#parts;
+    return this.#alone(id, async () => {
       const mine = await this.testify(id);
       const theirs = "unreachable";
       const decision = decide({ mine, theirs });
       if (!("at" in decision) || decision.at !== self) return STALE;
-      if (decision.do === "fence") return this.#moved(id, decision, { theirs, description: undefined });
+      if (decision.do === "fence")
+        return this.#moved(id, decision, { theirs, description: undefined }).finally(() =>
+          this.#parts.changed(id),
+        );
       return decision.do === "resume" || decision.do === "boot" ? this.#run(id, decision) : STALE;
     });
   }
@@ -99,14 +106,33 @@ export class DomainRecovery {
    * the right one. Throws OWNERSHIP_UNCERTAIN if nothing here can run.
    */
   async adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
-    const { domains, points } = this.#parts;
-    return domains.exclusive(id, () => points.fromWhole(id, (whole) => this.#adopt(id, word, whole)));
+    return this.#alone(id, () => this.#parts.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)));
+  }
+
+  /** Runs `work` with the domain's lock, while no point of the domain is sent. */
+  #alone<T>(id: string, work: () => Promise<T>): Promise<T> {
+    const { domains, protections } = this.#parts;
+    return protections.without(id, () => domains.exclusive(id, work));
+  }
+
+  /** Takes the copy back to the point that the operator has named, if any. Returns the copy's state. */
+  async #chosen(
+    id: string,
+    from: string,
+    point: string | undefined,
+    whole: WholeState | undefined,
+  ): Promise<WholeState | undefined> {
+    if (point === undefined) return from === "replica" ? whole : undefined;
+    if (from === "replica") return this.#parts.points.goBackTo(id, point);
+    throw new NodeError("USAGE", {
+      reason: `this host has no points of the domain, but its ${from}; leave --point out`,
+    });
   }
 
   /** `whole`: the state of this host's copy, if it gets points. Nothing writes to the copy now. */
   async #adopt(
     id: string,
-    { reason, user, heard, rival }: AdoptionWord,
+    { reason, user, heard, rival, point: named }: AdoptionWord,
     whole: WholeState | undefined,
   ): Promise<{ did: string }> {
     const { domains, metadata, migrations, self, clock, log } = this.#parts;
@@ -123,6 +149,7 @@ export class DomainRecovery {
         reason: `${because}; it cannot be adopted: ${adoption.refused}`,
       });
     }
+    const point = (await this.#chosen(id, adoption.from, named, whole))?.point;
     await migrations.forsake(id);
     const { generation } = adoption;
     if (adoption.from === "running guest") {
@@ -154,6 +181,7 @@ export class DomainRecovery {
       // Drop the log of the blocks that earlier generations wrote. Another host may have run the domain under the
       // same generation numbers, so the log no longer shows what other hosts' copies lack.
       log: "unknown",
+      terms: await termsOfAdoption(this.#parts, record, point && (await exactPoint(this.#parts, id))),
       journalRemoved: entry?.migration,
       history: this.#history(record, {
         from: previous,
@@ -164,7 +192,6 @@ export class DomainRecovery {
     });
     this.#parts.changed(id);
     log.warn("a domain was adopted on its operator's word", { domain: id, generation, ...facts });
-    const point = adoption.from === "replica" ? whole?.point : undefined;
     const asOf = point === undefined ? "" : `, as of ${timeOfPoint(point)},`;
     return { did: `adopted from its ${adoption.from}${asOf} as generation ${generation}` };
   }
@@ -302,13 +329,24 @@ export class DomainRecovery {
         .suspend(id)
         .catch((error: unknown) => log.warn("a fenced guest could not be suspended", { domain: id, error }));
     }
-    await domains.close(id);
     const { guestGeneration: _guestGeneration, ...rest } = known;
     const record: DomainRecord = { ...rest, owner, generation, state: "away" };
+    const history = (figures: object): HistoryRecord =>
+      this.#history(record, { from: this.#parts.self, to: owner, outcome: "fenced", figures });
+    const ownEnd = await this.#becomeCopy(known, record, history);
+    if (ownEnd !== undefined) {
+      await this.#endGuest(id, known.hypervisor, { evenRunning: true });
+      log.error("this host was fenced: the domain is another's, and what it wrote here is kept as a point", {
+        ...{ domain: id, generation: known.generation, owner, ownerGeneration: generation, point: ownEnd },
+      });
+      return {
+        did: `stopped generation ${known.generation}, and keeps its vbds as point ${ownEnd} for a week`,
+      };
+    }
+    await domains.close(id);
     const aside = await setAside(this.#parts, known, {
       domain: record,
-      history: (files) =>
-        this.#history(record, { from: this.#parts.self, to: owner, outcome: "fenced", figures: { files } }),
+      history: (files) => history({ files }),
     });
     await this.#endGuest(id, known.hypervisor, { evenRunning: true });
     log.error("this host was fenced: the domain is another's, and what it wrote here is kept aside", {
@@ -319,6 +357,31 @@ export class DomainRecovery {
       aside,
     });
     return { did: `stopped generation ${known.generation}, and keeps its vbds aside as ${aside.join(", ")}` };
+  }
+
+  /**
+   * Gives up a protected domain, and keeps its vbds as a copy for the new owner's points. Returns the name of the point that
+   * they are; undefined if they have to be set aside instead.
+   */
+  async #becomeCopy(
+    known: DomainRecord,
+    record: DomainRecord,
+    history: (figures: object) => HistoryRecord,
+  ): Promise<string | undefined> {
+    const { metadata, protections, log } = this.#parts;
+    const { id } = known;
+    const end = await protections.ownEnd(known, record.owner).catch((error: unknown) => {
+      log.warn("a fenced domain's vbds cannot stay as a copy", { domain: id, error });
+    });
+    if (end === undefined) return undefined;
+    const point = nameOfPoint(end.point);
+    const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
+    await metadata.journal.commit({
+      ...{ ...end.changes, domain: record, log: { domain: id, entries: [] } },
+      journalRemoved: entries.map((entry) => entry.record.migration),
+      history: history({ files: end.changes.vbds?.map(({ path }) => path), point }),
+    });
+    return point;
   }
 
   /** Runs a domain that this host owns: resumes a frozen guest, or boots one that is off. */

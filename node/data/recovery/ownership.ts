@@ -9,6 +9,7 @@ import type { Testimony } from "../../../protocol/recovery.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
+import type { TermsRecord } from "../../../storage/point-records.ts";
 import type { CustodyRecord, DomainRecord, HistoryRecord, StoredLogEntry } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { certify } from "../../network/certificates.ts";
@@ -35,6 +36,8 @@ export type Ownership = {
   log: "unwritten" | "unknown";
   journalRemoved: string | undefined;
   history: HistoryRecord;
+  /** The protection that goes on from here. */
+  terms?: TermsRecord | undefined;
 };
 
 /**
@@ -44,7 +47,7 @@ export type Ownership = {
 export async function own(
   parts: OwnershipParts,
   record: DomainRecord,
-  { mine, log, journalRemoved, history }: Ownership,
+  { mine, log, journalRemoved, history, terms }: Ownership,
 ): Promise<void> {
   const { self, metadata, domains, paths, clock } = parts;
   const { id, generation } = record;
@@ -67,6 +70,7 @@ export async function own(
     ],
     log: { domain: id, entries },
     history,
+    ...(terms && { terms }),
     custody: [await certificateOf(parts, next, { history, log })],
   });
   for (const { name } of next.vbds) await rm(paths.presenceLog(id, name), { force: true });

@@ -85,6 +85,8 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   DESTINATION_FULL: { host: "bravo", neededBytes: 4097, freeBytes: 1023, reservedBytes: 77 },
   DESTINATION_MEMORY: { host: "bravo", neededBytes: 4097, freeBytes: 1023, reservedBytes: 77 },
   PROTECTION_REFUSED: { domain: "web", host: "beta", reason: "its disk is full", remedy: "choose another" },
+  POINT_UNKNOWN: { domain: "web", host: "beta", point: "7.3", points: ["7.5", "7.4"] },
+  POINTS_KEPT: { domain: "web", host: "beta", what: "2 older points" },
   OWNERSHIP_UNPROVED: { domain: "web", host: "bravo", reason: "no proof", remedy: "remove the copy first" },
   VBD_SIZE_MISMATCH: { vbd: "root", sizeBytes: 4097, foundBytes: 1023 },
   VBD_DEVICE_SMALL: {

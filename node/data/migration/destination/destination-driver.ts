@@ -15,7 +15,7 @@ import type {
 } from "../../../../protocol/destination.ts";
 import { step } from "../../../../protocol/destination.ts";
 import { toError } from "../../../../protocol/errors.ts";
-import type { DomainDescription, MigrationId, SourceMessage } from "../../../../protocol/messages.ts";
+import type { DomainDescription, MigrationId, Point, SourceMessage } from "../../../../protocol/messages.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import { isDiskFull, spaceLimitOf } from "../../../../storage/errors.ts";
 import { whyNoSpace } from "../../../system/space-limit.ts";
@@ -60,6 +60,8 @@ export class DestinationDriver {
   readonly #staging: Staging;
   #session: Session<SourceMessage> | undefined;
   #prepared: PreparedState | undefined;
+  /** The point whose blocks the copy had when it was examined, if that is certain. */
+  #point: Point | undefined;
   #retry: NodeJS.Timeout | undefined;
   /** Whether the driver has let the domain run here, or is trying to. */
   #attempt: "none" | "running" | "done" = "none";
@@ -135,6 +137,12 @@ export class DestinationDriver {
   /** Handles one message of the source. Resolves when there is room for the next one. */
   async received(session: Session<SourceMessage>, message: SourceMessage): Promise<void> {
     if (this.#session !== session) return;
+    if (message.type === "schedules") {
+      // Only a source that was accepted may say that.
+      if (!isOver(this.state) && this.state.phase !== "examining")
+        await this.#parts.keepSchedules?.(message.schedules);
+      return;
+    }
     if (message.type === "offer" || message.type === "ask-pages") {
       // The answer would open files that nothing closes after the end of the migration.
       if (isOver(this.state)) return;
@@ -209,7 +217,9 @@ export class DestinationDriver {
       case "examine":
         return machine.later(async () => {
           const found = await parts.examine(effect.domain, effect.generation);
-          return "refused" in found ? { type: "refused", ...found.refused } : { type: "examined", ...found };
+          if ("refused" in found) return { type: "refused", ...found.refused };
+          this.#point = found.point;
+          return { type: "examined", copies: found.copies };
         });
       case "open-copies":
         blocks.copies = await parts.openCopies(this.domain, effect.choices);
@@ -260,6 +270,7 @@ export class DestinationDriver {
     }
     // The loaded memory is lost, but the source still has it: do not tell the source that we are prepared.
     if (message.type === "prepared" && this.#memory.isLost) throw new Error(MEMORY_LOST);
+    if (message.type === "accept" && this.#point) this.#session?.send({ type: "copy-point", ...this.#point });
     this.#session?.send(message);
     // The next effect drops the link, so give the source time to read this message.
     if (message.type === "held-up") await this.#session?.part(LAST_WORD_MS);

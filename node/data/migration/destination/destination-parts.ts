@@ -14,8 +14,10 @@ import type { GenerationLogEntry } from "../../../../protocol/generation-log.ts"
 import type {
   CopyAtDestination,
   DomainDescription,
+  Point,
   ReplicaNote,
   RungChoice,
+  Schedule,
 } from "../../../../protocol/messages.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import type { FaultPoints } from "../../../system/fault-points.ts";
@@ -33,8 +35,9 @@ export type PreparedState = {
   written: readonly BlockBitmap[];
 };
 
+/** `point`: the copies have exactly the blocks of this point. */
 export type Examination =
-  { copies: readonly CopyAtDestination[] } | { refused: { code: string; reason: string } };
+  { copies: readonly CopyAtDestination[]; point?: Point } | { refused: { code: string; reason: string } };
 
 export type DestinationParts = {
   log: Log;
@@ -42,6 +45,8 @@ export type DestinationParts = {
   /** Returns how much memory is left for this host's processes once the arriving domains have theirs. */
   spareMemoryBytes(): number;
   examine(domain: DomainDescription, generation: Generation): Promise<Examination>;
+  /** Stores how the domain is protected, so that this host goes on with it. */
+  keepSchedules?(schedules: readonly Schedule[]): Promise<void>;
   /** Opens this host's copies of the vbds for the arriving blocks. No domain uses them yet. */
   openCopies(domain: DomainDescription, choices: readonly RungChoice[]): Promise<Copies>;
   closeCopies(copies: Copies | undefined): Promise<void>;

@@ -15,6 +15,8 @@ import { refusalOf } from "../../../errors/peer-words.ts";
 import type { Channel } from "../../../network/network.ts";
 import type { Log } from "../../../system/log.ts";
 import { type CopiesParts, type ExaminedCopies, examineCopies } from "../../domains/copies.ts";
+import type { IncomingPoints } from "../../protection/incoming-points.ts";
+import { keepTerms } from "../../protection/terms.ts";
 import { PhaseNews } from "../phase-news.ts";
 import { Records } from "../records.ts";
 import { codec, Session } from "../session.ts";
@@ -39,8 +41,7 @@ export type IncomingParts = CopiesParts &
      * one of them owns the domain now. Undefined if it did not have to ask.
      */
     thawed(domain: string): Promise<void> | undefined;
-    /** Ends the point that arrives for this host's copy of the domain, and undoes what it has written. */
-    settleCopy(domain: string): Promise<void>;
+    points: Pick<IncomingPoints, "settle" | "refuseToLose">;
   };
 
 /** At most this many sessions may be open without having sent their first message. */
@@ -61,6 +62,7 @@ type Incoming = {
   domain: DomainDescription;
   source: string;
   dataBytes: number;
+  mayDropPoints?: boolean;
 };
 
 export class IncomingMigrations {
@@ -129,6 +131,7 @@ export class IncomingMigrations {
     this.#unknownSessions += 1;
     let driver: DestinationDriver | undefined;
     let isLost = false;
+    let mayDropPoints = false;
     const isKnown = Promise.withResolvers<void>();
     void isKnown.promise.then(() => {
       this.#unknownSessions -= 1;
@@ -137,12 +140,16 @@ export class IncomingMigrations {
       channel,
       {
         received: async (message) => {
+          if (message.type === "drop-points") {
+            mayDropPoints = true;
+            return;
+          }
           if (driver === undefined) {
             // The source has sent its first message, so the time limit for that message ends.
             isKnown.resolve();
             clearTimeout(patience);
             try {
-              driver = await this.#driverFor(channel.peer, message, () => isLost);
+              driver = await this.#driverFor(channel.peer, message, { isLost: () => isLost, mayDropPoints });
             } catch (error) {
               if (!(error instanceof NodeError) || message.type !== "begin") throw error;
               session.send({ type: "refuse", code: error.code, reason: error.message });
@@ -198,7 +205,7 @@ export class IncomingMigrations {
   async #driverFor(
     peer: string,
     message: SourceMessage,
-    isLost: () => boolean,
+    { isLost, mayDropPoints }: { isLost(): boolean; mayDropPoints: boolean },
   ): Promise<DestinationDriver | undefined> {
     if (!("migration" in message)) {
       throw new ProtocolError({
@@ -230,7 +237,7 @@ export class IncomingMigrations {
       const busy = this.all().find(({ domain: { id }, state }) => id === domain.id && !isOver(state));
       if (busy !== undefined) await this.#supersede(busy, peer, domain);
       if (isLost()) throw new Error(`${peer} has left while it waited`);
-      const incoming = { migration, generation, domain, source: peer, dataBytes };
+      const incoming = { migration, generation, domain, source: peer, dataBytes, mayDropPoints };
       const driver = this.#driver(incoming, destination.initial);
       this.#fresh.add(driver);
       return driver;
@@ -304,6 +311,8 @@ export class IncomingMigrations {
           if (record.phase === "prepared") records.expect(owner);
           if (record.phase === "synchronised") await reception.forgetMissing();
         },
+        keepSchedules: (schedules) =>
+          keepTerms(parts, { domain: domain.id, owner: source, generation, schedules }),
         rehearse: () => records.rehearse(owner),
         forget: () => parts.metadata.journal.remove(migration),
         prepareMemory: () => reception.prepareMemory(),
@@ -363,12 +372,18 @@ export class IncomingMigrations {
     const { migration, generation, source, dataBytes } = incoming;
     const { domain, state } = unpacked(incoming.domain);
     const wish = { domain, generation, source, bytesNeeded: dataBytes, isOff: isOffState(state) };
-    await this.#parts.settleCopy(domain.id);
+    const { points } = this.#parts;
+    try {
+      if (!incoming.mayDropPoints) await points.refuseToLose(domain);
+    } catch (error) {
+      return { refused: refusalOf(error) };
+    }
+    const point = await points.settle(domain.id);
     const found = await this.#examine(wish);
     if ("refused" in found) return found;
     reception.doubt = found.doubt;
     this.#parts.room.promise(migration, found.need);
-    return { copies: found.copies };
+    return { copies: found.copies, ...(point && found.doubt === undefined && { point }) };
   }
 
   async #examine(

@@ -28,6 +28,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
     "known-pages",
     "sparse-sums",
     "off-domains",
+    "schedules",
     ...(HAS_ZSTD ? (["zstd", "zstd-stream"] as const) : []),
     ...(HAS_ZSTD && hasMemoryForLong(freeBytes) ? (["zstd-long"] as const) : []),
   ];

@@ -30,11 +30,14 @@ import type { OutgoingParts, SharedTurns } from "./outgoing-parts.ts";
 import { openResting } from "./resting-domain.ts";
 import { SourceDriver } from "./source-driver.ts";
 import type { Resting } from "./source-parts.ts";
+import type { ProtectionAccess } from "./travelling-protection.ts";
 import { isUndecided, isUnheard, TurnTaking } from "./turn-taking.ts";
 
 const PROGRESS_EVERY_MS = 250;
 
 export class OutgoingMigration {
+  /** Set this before `start` if the destination may give up its older points. */
+  mayDropPoints = false;
   readonly context: SourceContext;
   /** Resolves when it is known where the domain is. The caller of the migration waits for it. */
   readonly settled: Promise<Outcome>;
@@ -162,6 +165,7 @@ export class OutgoingMigration {
         log: log.child({ migration: context.migration, domain: context.domain.id }),
         faults,
         keptMemory,
+        protection: this.#protection(),
         toName: this.#to,
         isPaused: this.#domain.state === "suspended",
         isOff: this.isOff,
@@ -194,6 +198,15 @@ export class OutgoingMigration {
     await driver.start(effects);
     // The migration may have been cancelled while the hook ran.
     if (this.#cancelReason !== undefined) driver.cancel(this.#cancelReason);
+  }
+
+  #protection(): ProtectionAccess {
+    const { protections } = this.#parts;
+    return {
+      mayDropPoints: this.mayDropPoints,
+      schedules: () => protections.schedules(this.#domain.id),
+      since: (point) => protections.since(this.#domain, this.context.destination, point),
+    };
   }
 
   /** Returns undefined if only Sojourn can start the domain. */
@@ -424,6 +437,7 @@ export class OutgoingMigration {
       generation: context.generation + 1,
       ...this.#driver!.meter.report(),
       ...(this.isOff && { wasOff: true }),
+      ...(this.#driver!.protection.isLost && { protectionLost: true }),
       ...this.#foretold.inReport,
     };
     this.#settle.resolve({ kind: "completed", report });

@@ -18,6 +18,7 @@ import type { HostDomains } from "../../domains/host-domains.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
 import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
+import type { Protections } from "../../protection/protections.ts";
 import type { Turn } from "../turn.ts";
 import type { SourceOptions } from "./source-parts.ts";
 
@@ -45,6 +46,7 @@ export type OutgoingParts = {
   >;
   link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
+  protections: Pick<Protections, "schedules" | "since">;
   keptMemory: KeptMemory;
   forecasts: Forecasts;
   /** Signs this host's custody certificates, which prove which host had the domain in which generation. */

@@ -35,6 +35,7 @@ import { PushWindow } from "./push-window.ts";
 import type { Refusal } from "./refusal.ts";
 import { SourceMeter } from "./source-figures.ts";
 import type { SourceOptions, SourceParts, SourceRun } from "./source-parts.ts";
+import { TravellingProtection } from "./travelling-protection.ts";
 
 /** With fewer blocks, a message would compress badly. */
 const MESSAGE_BLOCKS_MIN = 16;
@@ -43,6 +44,7 @@ const PLAN_EVERY_MS = 1000;
 export class SourceDriver {
   readonly context: SourceContext;
   readonly meter: SourceMeter;
+  readonly protection: TravellingProtection;
   readonly #parts: SourceParts;
   readonly #machine: MachineDriver<SourceState, SourceEvent, SourceEffect>;
   readonly #link: DestinationLink;
@@ -61,6 +63,7 @@ export class SourceDriver {
   constructor(initial: SourceState, context: SourceContext, parts: SourceParts, options: SourceOptions) {
     this.context = context;
     this.#parts = parts;
+    this.protection = new TravellingProtection(context, parts.protection);
     this.meter = new SourceMeter(
       parts.clock,
       context.domain.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes)),
@@ -166,6 +169,11 @@ export class SourceDriver {
 
   async #received(session: Session<DestinationMessage>, message: DestinationMessage): Promise<void> {
     if (message.type === "lacking") return this.#sendLacking(session, message);
+    if (message.type === "copy-point") return this.protection.named(message);
+    if (message.type === "accept") {
+      this.protection.accepted();
+      await this.#tellSchedules(session);
+    }
     if (message.type === "known-pages") return this.#memory.known(message);
     if (message.type === "lacking-pages") return this.#memory.lacking(message);
     if (message.type === "stored") {
@@ -245,8 +253,15 @@ export class SourceDriver {
 
   async #startTracking(attempt: number): Promise<void> {
     await this.#parts.attachment.beginWindow();
-    const vbds = this.#parts.attachment.startRounds();
-    this.#machine.post({ type: "tracking", attempt, atMs: this.#parts.clock.nowMs(), vbds });
+    const tracked = this.#parts.attachment.startRounds();
+    const atMs = this.#parts.clock.nowMs();
+    const since = await this.protection.sincePoint();
+    const vbds = tracked.map((vbd, index) => ({ ...vbd, point: since?.[index] }));
+    this.#machine.post({ type: "tracking", attempt, atMs, vbds });
+  }
+
+  #tellSchedules(session: Session<DestinationMessage>): Promise<void> {
+    return this.protection.tell(session, { isUnderstood: this.#link.has("schedules") });
   }
 
   #collectDirty(attempt: number): void {
@@ -268,7 +283,11 @@ export class SourceDriver {
     const { faults } = this.#parts;
     if (message.type === "prepare") await faults.point("source-frozen");
     const { session } = this.#link;
-    if (message.type === "memory-begin" && session !== undefined) this.#memory.askPages(session);
+    if (message.type === "begin") this.protection.begins(session);
+    if (message.type === "memory-begin" && session !== undefined) {
+      await this.#tellSchedules(session);
+      this.#memory.askPages(session);
+    }
     session?.send(message);
     if (message.type === "prepare") this.#parts.fenced(message.written);
     // The destination loads the memory now. Prepare the handover's record meanwhile, so that the frozen guest does

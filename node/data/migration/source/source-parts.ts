@@ -24,6 +24,7 @@ import type { Packer } from "../packing/packer.ts";
 import type { RateLimiter } from "../rate-limiter.ts";
 import type { Offers } from "./offers.ts";
 import type { SourceMeter } from "./source-figures.ts";
+import type { ProtectionAccess } from "./travelling-protection.ts";
 
 /** `leaves`: the domain may be on another host from now on. `stays`: it is not. */
 export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
@@ -37,6 +38,8 @@ export type SourceParts = {
   cores: SpareCores;
   faults: FaultPoints;
   keptMemory: Pick<KeptMemory, "begin" | "forget" | "shrink">;
+  /** Absent if the domain cannot be protected. */
+  protection?: ProtectionAccess;
   /** The destination's name, for messages. */
   toName: string;
   /** The operator has paused the domain: it stays paused whether or not the migration succeeds. */

@@ -52,6 +52,7 @@ class Host {
       probe: unasked,
       differences: unasked,
       machines: unasked,
+      points: unasked,
       dialBack: dialBack.answer,
     });
     await host.network.start();

@@ -8,7 +8,7 @@ import { FileReader } from "../../../../node/data/courier/file/file-reader.ts";
 import { FileWriter } from "../../../../node/data/courier/file/file-writer.ts";
 import type { ImportSource } from "../../../../node/data/courier/file-link.ts";
 import { importFile } from "../../../../node/data/courier/import-run.ts";
-import { goBackToWhole } from "../../../../node/data/protection/copy-state.ts";
+import { KeptPoints } from "../../../../node/data/protection/kept-points.ts";
 import { ID, TwoHosts } from "../protection/two-hosts.ts";
 
 let hosts: TwoHosts;
@@ -142,7 +142,7 @@ test("an older copy gets only what it lacks, loses what the file does not have, 
   await exportDomain();
   const written = async (): Promise<void> => expect.poll(() => hosts.beta.disks()[0]![4096]).toBe(80);
   await expect(importIt(failingAtTheEnd(written))).rejects.toThrow("pulled");
-  await goBackToWhole(hosts.beta.parts, ID);
+  await new KeptPoints(hosts.beta.parts).goBackToWhole(ID);
   expectCopy(old);
   expect(await importIt()).toEqual({ isWhole: true, writtenBytes: 3 * 4096 });
   expectCopy();
@@ -170,7 +170,7 @@ test("a salvaged file makes no whole copy, and a point sends only the damaged pi
   octets[octets.lastIndexOf("SJRC") - 20]! ^= 1;
   writeFileSync(path, octets);
   expect(await importIt({ isSalvage: true })).toEqual({ isWhole: false, writtenBytes: 3 * 4096 });
-  expect(await goBackToWhole(hosts.beta.parts, ID)).toBeUndefined();
+  expect(await new KeptPoints(hosts.beta.parts).goBackToWhole(ID)).toBeUndefined();
   expect(await hosts.send()).toBe(3);
   expectCopy();
 });

@@ -3,7 +3,7 @@
 import { writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { resizeVbd } from "../../../../node/data/domains/resize-vbd.ts";
-import { goBackToWhole } from "../../../../node/data/protection/copy-state.ts";
+import { KeptPoints } from "../../../../node/data/protection/kept-points.ts";
 import { ID, type Snapshot, TwoHosts } from "./two-hosts.ts";
 
 let hosts: TwoHosts;
@@ -71,7 +71,7 @@ test("the copy can go back to its last whole point after a kill at every step", 
   for (const snapshot of snapshots) {
     await hosts.points.stop();
     await hosts.startBeta(snapshot);
-    const whole = await goBackToWhole(hosts.beta.parts, ID);
+    const whole = await new KeptPoints(hosts.beta.parts).goBackToWhole(ID);
     const number = whole?.point?.number;
     if (number === undefined) {
       // Only the first copy may be incomplete.
@@ -108,7 +108,7 @@ test("the next point is right if the copy was going back when its host was kille
   // The first write gives the copy another state. The second one would say that it is whole again.
   let writes = 0;
   hosts.beta.steps.on = () => (++writes === 2 ? "kill" : undefined);
-  void goBackToWhole(hosts.beta.parts, ID);
+  void new KeptPoints(hosts.beta.parts).goBackToWhole(ID);
   await expect.poll(() => writes).toBe(2);
   await hosts.startBeta();
   await hosts.send();

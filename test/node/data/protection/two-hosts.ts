@@ -11,12 +11,14 @@ import { type HostPaths, hostPaths, makeDomainFolder } from "../../../../node/co
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import { identified } from "../../../../node/data/domains/vbd-identity.ts";
+import { Virsh } from "../../../../node/data/hypervisor/libvirt/virsh.ts";
 import { WasmHypervisor } from "../../../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
 import { ReceptionRoom } from "../../../../node/data/migration/destination/reception-room.ts";
 import { RateLimiter } from "../../../../node/data/migration/rate-limiter.ts";
 import { IncomingPoints } from "../../../../node/data/protection/incoming-points.ts";
 import { LackingCopies } from "../../../../node/data/protection/lacking-copies.ts";
 import { OutgoingPoint } from "../../../../node/data/protection/outgoing-point.ts";
+import { Freezer } from "../../../../node/data/quiesce/freezer.ts";
 import {
   type MemoryConnection,
   MemoryHub,
@@ -118,6 +120,13 @@ export class PointHost {
       control: { doubtOfArrival: async () => undefined },
       cores: new SpareCores(systemClock),
       link: { stallTimeoutMs: 60_000 },
+      freezer: new Freezer({
+        metadata,
+        log: NO_LOG,
+        faults,
+        runDir: paths.runDir,
+        virsh: new Virsh("virsh"),
+      }),
       isMoving: () => false,
       addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
       nameOf: async (host: string) => host,
@@ -235,11 +244,12 @@ export class TwoHosts {
   }
 
   /** Sends a point to beta. Returns how many blocks that took. */
-  async send({ bytesPerSecond }: { bytesPerSecond?: number } = {}): Promise<number> {
+  async send({ bytesPerSecond, keep }: { bytesPerSecond?: number; keep?: number } = {}): Promise<number> {
     const { alpha, protection } = this;
     const domain = (await alpha.metadata.domains.get(ID))!;
     const limiter = new CountingLimiter(systemClock, bytesPerSecond ? [{ bytesPerSecond }] : []);
-    const point = new OutgoingPoint(alpha.parts, { domain, protection, limiter });
+    const schedules = [{ host: "beta", everyMs: 60_000, ...(keep && { keep }) }];
+    const point = new OutgoingPoint(alpha.parts, { domain, protection, limiter, schedules });
     this.#number += 1;
     this.protection = { ...protection, ...(await point.send(this.copies, this.#number)) };
     return limiter.bytes / BLOCK_SIZE_BYTES;

@@ -1,0 +1,25 @@
+/** What a host says about the points of its copy of a domain: to its own control process, and to other hosts. */
+
+import { z } from "zod";
+import { KEEP_MAX } from "../../protocol/limits.ts";
+import { PointName } from "../../storage/records.ts";
+
+/** Hosts of later versions may say more, so unknown fields are ignored. */
+const HeldPoint = z.object({
+  name: z.string().regex(/^\d{1,16}\.(\d{1,16}|end)$/),
+  atMs: z.number().min(0).max(8e15),
+  isFrozen: z.boolean(),
+  /** How much the next newer point has changed; 0 for the newest one. */
+  bytes: z.number().min(0),
+  /** Only for the state that the host had when it gave the domain up to an adoption: until when it is kept. */
+  ownEndUntilMs: z.exactOptional(z.number().min(0).max(8e15)),
+});
+export type HeldPoint = z.infer<typeof HeldPoint>;
+
+export const HeldPoints = z.object({
+  /** The newest first. */
+  points: z.array(HeldPoint).max(2 * KEEP_MAX),
+  /** The newest point, if the copy has exactly its blocks. */
+  exact: z.exactOptional(PointName),
+});
+export type HeldPoints = z.infer<typeof HeldPoints>;

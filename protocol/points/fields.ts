@@ -1,0 +1,60 @@
+/** Fields about points that messages of migrations have, too. */
+
+import { KEEP_MAX, SCHEDULES_MAX } from "../limits.ts";
+import type { Point, Schedule } from "../messages.ts";
+import type { FieldReader, FieldWriter } from "../wire/fields.ts";
+import { GENERATION, ID_LENGTH_MAX } from "../wire/shared-fields.ts";
+
+const POSITIVE = { min: 1, max: Number.MAX_SAFE_INTEGER };
+const FLAG = { min: 0, max: 1 };
+const HOUR = { min: 0, max: 24 };
+const RULES_MAX = 64;
+
+export function writePoint({ generation, number, atMs }: Point, to: FieldWriter): undefined {
+  to.integer(generation);
+  to.integer(number);
+  to.integer(atMs);
+}
+
+export function readPoint(from: FieldReader): Point {
+  const generation = from.integer("generation", GENERATION);
+  return { generation, number: from.integer("number", POSITIVE), atMs: from.integer("atMs") };
+}
+
+export function writeSchedules(schedules: readonly Schedule[], to: FieldWriter): undefined {
+  to.integer(schedules.length);
+  for (const { host, everyMs = 0, keep = 0, quiesce, point, bandwidth = [] } of schedules) {
+    to.name(host, ID_LENGTH_MAX);
+    for (const value of [everyMs, keep, quiesce ? 1 : 0, point ? 1 : 0]) to.integer(value);
+    if (point) writePoint(point, to);
+    to.integer(bandwidth.length);
+    for (const { bytesPerSecond, hours } of bandwidth) {
+      to.integer(Math.ceil(bytesPerSecond));
+      to.integer(hours ? 1 : 0);
+      if (hours) for (const hour of [hours.from, hours.to]) to.integer(hour);
+    }
+  }
+}
+
+export function readSchedules(from: FieldReader): Schedule[] {
+  return Array.from({ length: from.integer("schedules", { min: 0, max: SCHEDULES_MAX }) }, () => {
+    const host = from.name("host", ID_LENGTH_MAX);
+    const everyMs = from.integer("everyMs");
+    const keep = from.integer("keep", { min: 0, max: KEEP_MAX });
+    const quiesce = from.integer("quiesce", FLAG) === 1;
+    const point = from.integer("point", FLAG) === 1 && readPoint(from);
+    const bandwidth = Array.from({ length: from.integer("bandwidth", { min: 0, max: RULES_MAX }) }, () => {
+      const bytesPerSecond = from.integer("bytesPerSecond", POSITIVE);
+      if (from.integer("hours", FLAG) === 0) return { bytesPerSecond };
+      return { bytesPerSecond, hours: { from: from.integer("from", HOUR), to: from.integer("to", HOUR) } };
+    });
+    return {
+      host,
+      ...(everyMs > 0 && { everyMs }),
+      ...(keep > 0 && { keep }),
+      ...(quiesce && { quiesce }),
+      ...(point && { point }),
+      ...(bandwidth.length > 0 && { bandwidth }),
+    };
+  });
+}

@@ -1,0 +1,79 @@
+/** The schemas of records about older points of a copy, and about the schedules that travel with a domain. */
+import { z } from "zod";
+import { KEEP_MAX, SCHEDULES_MAX, VBDS_MAX } from "../protocol/limits.ts";
+import { PointName, ProtectionRecord, VbdRecord } from "./records.ts";
+
+const Id = ProtectionRecord.shape.domain;
+const Keep = z.int().min(1).max(KEEP_MAX);
+
+/** A state that a copy has, or can go back to: a point, or the end of a generation. */
+export const HeldState = z.strictObject({
+  /** The last generation that is complete in this state; 0 if there is none. */
+  generation: z.int().min(0),
+  point: z.exactOptional(PointName),
+  atMs: z.number().min(0),
+  /** The guest's file systems were frozen when the point was taken. */
+  isFrozen: z.exactOptional(z.literal(true)),
+  /** Only for what this host had when it gave the domain up to an adoption. No other host has that state. */
+  ownEndUntilMs: z.exactOptional(z.number().min(0)),
+});
+export type HeldState = z.infer<typeof HeldState>;
+
+export const OlderState = HeldState.extend({
+  /** The end of the names of the undo logs that lead from the next newer state to this one. */
+  undo: Id,
+  /** For each vbd that has such a log: how many blocks the log has at least. */
+  logs: z.array(z.strictObject({ vbd: z.string(), blocks: z.int().min(0) })).max(VBDS_MAX),
+});
+export type OlderState = z.infer<typeof OlderState>;
+
+/** The states of this host's copy of a domain. Only valid while `newest` is the whole state of the copy's PointRecord. */
+export const KeptPointsRecord = z.strictObject({
+  domain: Id,
+  /** How many states the domain's host wants kept, the newest one included. */
+  keep: Keep,
+  newest: HeldState,
+  /** The newest first. */
+  older: z.array(OlderState),
+  /** If `newest` is this host's own end: the blocks in which it may differ from a point that another host has got. */
+  ownBlocks: z.exactOptional(
+    z.strictObject({
+      since: PointName,
+      /** False if the set also has what was written before that point, in the same generation. */
+      isTight: z.boolean(),
+      /** An encoded bitmap for each vbd. */
+      blocks: z.array(z.strictObject({ blockCount: z.int().min(0), bitmap: z.base64() })).max(VBDS_MAX),
+    }),
+  ),
+});
+export type KeptPointsRecord = z.infer<typeof KeptPointsRecord>;
+
+/**
+ * How a domain is protected, as its owner of one generation has said. A host that gets the domain next goes on with it. On
+ * the owner, the ProtectionRecords say which hosts get points and how often, and this record has the rest.
+ */
+export const TermsRecord = z.strictObject({
+  domain: Id,
+  owner: Id,
+  generation: z.int().min(0),
+  schedules: z
+    .array(
+      ProtectionRecord.omit({ domain: true, state: true }).extend({
+        keep: z.exactOptional(Keep),
+        quiesce: z.exactOptional(z.literal(true)),
+      }),
+    )
+    .max(SCHEDULES_MAX),
+  /** This host has adopted the domain as `generation`, from exactly this point of `source`. */
+  origin: z.exactOptional(z.strictObject({ generation: z.int().min(1), source: Id, point: PointName })),
+  /** The domain is off. As long as its files have these identities, the points of these hosts lack nothing. */
+  rest: z.exactOptional(
+    z.strictObject({
+      identities: z.array(VbdRecord.shape.identity.unwrap()).max(VBDS_MAX),
+      /** A digest of the domain's description. */
+      described: Id,
+      points: z.array(z.strictObject({ host: Id, point: PointName })).max(SCHEDULES_MAX),
+    }),
+  ),
+});
+export type TermsRecord = z.infer<typeof TermsRecord>;
