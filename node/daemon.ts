@@ -42,6 +42,8 @@ import { AllowedHosts, allowMembersOnly } from "./control/commands/allowed-hosts
 import { CommandSender } from "./control/commands/command-sender.ts";
 import { CommandTaker } from "./control/commands/command-taker.ts";
 import { DataProcess } from "./control/data-process.ts";
+import { guardParts } from "./control/guard/guard-parts.ts";
+import { Guards } from "./control/guard/guards.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
 import { heardBy } from "./control/membership/heard.ts";
 import { answerReading, FarReader } from "./control/peers/far-reading.ts";
@@ -85,6 +87,7 @@ type DaemonParts = {
   gossip: ClusterView;
   data: DataProcess;
   recovery: Recovery;
+  guards: Guards;
   commands: CommandSender;
   reader: FarReader;
   moves: DomainMoves;
@@ -164,12 +167,14 @@ function buildParts(host: Host): DaemonParts {
       askToDial: (host, nonce) => gossip.dialBack.askForBulk(host, nonce),
       mayRun: (domain) => recovery.mayRun(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
+      lendLease: (domain, destination) => guards.lendLease(domain, destination),
     },
     {
       config,
       onChanged: (domain) => {
         placements.update(domain).catch((error) => log.error("placement", { domain, error }));
         moves.changed(domain).catch((error) => log.error("audit of a move", { domain, error }));
+        guards.changed(domain);
         void membership.announce();
       },
       onProgress: (domain, progress) => {
@@ -181,10 +186,7 @@ function buildParts(host: Host): DaemonParts {
     },
   );
   placements.measureWith(async (domain, generations) => data.service().lacking(domain, generations));
-  const recovery = Recovery.over(gossip, {
-    ...{ ...names, identity, metadata, clock, log },
-    data: () => data.service(),
-  });
+  const { recovery, guards } = buildOwnership(host, { gossip, data });
   const nameOf = (member: string): string => peers.nameOf(member);
   const commands = new CommandSender({ links: gossip.links, nowMs: clock.nowMs, nameOf });
   const reader = new FarReader({ links: gossip.links, nameOf });
@@ -196,8 +198,22 @@ function buildParts(host: Host): DaemonParts {
     },
   });
   const counts = { freeBytes, domainCount };
-  const far = { commands, reader };
-  return { network, gossip, data, recovery, ...far, moves, watchers, migrations, happenings, ...counts };
+  const far = { commands, reader, recovery, guards };
+  return { network, gossip, data, ...far, moves, watchers, migrations, happenings, ...counts };
+}
+
+/** Builds the two parts that give a domain another owner when a host is lost: on an operator's word, and by votes. */
+function buildOwnership(
+  { config, names, identity, metadata, clock, log }: Host,
+  { gossip, data }: Pick<DaemonParts, "gossip" | "data">,
+): Pick<DaemonParts, "recovery" | "guards"> {
+  const local = { ...names, identity, metadata, log, data: () => data.service() };
+  const recovery = Recovery.over(gossip, { ...local, clock, guards: () => guards });
+  const leasing = { afterBootMs: config.restart.afterBootMs, leases: () => data.leases() };
+  const guards: Guards = new Guards(
+    guardParts(gossip, { ...local, ...leasing, mayRun: (id) => recovery.mayRun(id) }),
+  );
+  return { recovery, guards };
 }
 
 /** Tells the other hosts that this one has other addresses than before. */
@@ -214,7 +230,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
   const { config, names, log, identity, clock, metadata, cluster, visitors, putAway, allowed, stopped } =
     host;
   const { network, gossip, data, recovery, commands, reader, watchers, migrations, happenings } = built;
-  const { freeBytes, domainCount } = built;
+  const { freeBytes, domainCount, guards } = built;
   const { peers, placements, membership } = gossip;
   const { hostId } = identity;
   const { hostName } = names;
@@ -234,7 +250,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
     data: () => data.service(),
     narrowPaths: () => data.narrowPaths(),
     addresses: () => reachableAt(network.addresses(), hostId),
-    ...{ freeBytes, domainCount, audit: host.audit, log, hypervisors: usableKinds },
+    ...{ freeBytes, domainCount, guards, audit: host.audit, log, hypervisors: usableKinds },
     onProgress: (domain, listener) => watchers.add(domain, listener),
     ...{ visitors, putAway, httpUrl: () => http.url, httpTaken: () => http.takenAddress },
     dataRestarts: () => data.restarts,
@@ -313,7 +329,7 @@ function buildAnswers(
  */
 function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
   const { log, identity, clock, metadata, cluster, audit } = host;
-  const { network, gossip, data, recovery } = parts;
+  const { network, gossip, data, recovery, guards } = parts;
   return [
     {
       start: async () => {
@@ -336,6 +352,7 @@ function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
       start: async () => {
         await gossip.serve();
         await recovery.serve(network);
+        await guards.serve(network);
         await api.serve();
         await cluster.attach({ network, peers: gossip.peers, data });
       },
@@ -350,6 +367,7 @@ function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
       },
       stop: () => gossip.stop(),
     },
+    { start: () => guards.start(), stop: () => guards.stop() },
     { start: () => recovery.start(), stop: () => recovery.stop() },
     {
       start: async () => {

@@ -26,6 +26,9 @@ export const POINTS_PROTOCOL = "/sojourn/points/1.0.0";
 /** The libp2p protocol id of the requests that hosts send each other on their control connection. */
 export const HOSTS_PROTOCOL = "/sojourn/hosts/1.0.0";
 
+/** Leases and votes for domains that restart by themselves, on the control network. */
+export const GUARD_PROTOCOL = "/sojourn/guard/1.0.0";
+
 /**
  * Largest body of a frame on the wire: room for 1 MiB of blocks and the list of their positions. A receiver never
  * allocates more per frame.

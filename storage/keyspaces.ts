@@ -58,6 +58,10 @@ export const KEYSPACES = {
   keptPoints: "15",
   /** One TermsRecord for each protected domain that this host has, or has a copy of. The key has the domain's id. */
   terms: "21",
+  /** One StoredGuard for each guarded domain that this host has had a part in. The key has the domain's id. */
+  guard: "18",
+  /** One Invitation for each domain on which this host has agreed to vote. The key has the domain's id. */
+  invitation: "19",
 } as const;
 
 export type Keyspace = keyof typeof KEYSPACES;

@@ -9,6 +9,7 @@ import { DomainRepository, type Domains } from "./domain-repository.ts";
 import { type FailedMigrations, FailureRepository } from "./failure-repository.ts";
 import { ForecastRepository, type Forecasts } from "./forecast-repository.ts";
 import { GenerationRepository, type Generations } from "./generation-repository.ts";
+import { GuardRepository, type Guards } from "./guard-repository.ts";
 import type { KeyValueStore } from "./key-value-store.ts";
 import { LevelStore } from "./level-store.ts";
 import { HistoryRepository, type MigrationHistory } from "./migration-history.ts";
@@ -35,6 +36,7 @@ export interface Metadata {
   readonly placements: Placements;
   readonly history: MigrationHistory;
   readonly custody: Custody;
+  readonly guards: Guards;
   readonly journal: MigrationJournal;
   readonly waiting: WaitingMigrations;
   readonly forecasts: Forecasts;
@@ -58,6 +60,7 @@ export class StoredMetadata implements Metadata {
   readonly placements: PlacementRepository;
   readonly history: HistoryRepository;
   readonly custody: CustodyRepository;
+  readonly guards: GuardRepository;
   readonly journal: JournalRepository;
   readonly waiting: WaitingRepository;
   readonly forecasts: ForecastRepository;
@@ -77,6 +80,7 @@ export class StoredMetadata implements Metadata {
     this.placements = new PlacementRepository(store);
     this.history = new HistoryRepository(store);
     this.custody = new CustodyRepository(store);
+    this.guards = new GuardRepository(store);
     this.points = new PointRepository(store);
     this.keptPoints = new PerDomainRepository(store, "keptPoints", KeptPointsRecord);
     this.terms = new PerDomainRepository(store, "terms", TermsRecord);
@@ -100,6 +104,7 @@ export class StoredMetadata implements Metadata {
       journal,
       this.keptPoints,
       this.terms,
+      this.guards,
     ];
     const repositories = [...all, this.waiting, this.forecasts, this.failures, this.protections, this.points];
     return (await Promise.all(repositories.map((repository) => repository.invalid()))).flat();

@@ -38,6 +38,7 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
  */
 export const CLI_MAY_IMPORT = [
   "node/contract/api.ts",
+  "protocol/guard/claim.ts",
   "node/contract/caller-name.ts",
   "node/contract/client.ts",
   "node/contract/named-host.ts",

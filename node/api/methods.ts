@@ -17,6 +17,7 @@ import { travellingHandlers } from "./domains/travelling-methods.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import type { ApiParts } from "./parts.ts";
 import { protectionHandlers } from "./protection/protection-methods.ts";
+import { restartHandlers } from "./restarts/restart-methods.ts";
 import { statusHandlers } from "./status/status-methods.ts";
 import { withTypedNames } from "./typed-names.ts";
 
@@ -32,6 +33,7 @@ export function apiHandlers(parts: ApiParts): ApiHandlers {
     ...readingHandlers(parts, own),
     ...protectionHandlers(parts),
     ...courierHandlers(parts),
+    ...restartHandlers(parts),
     ...allowHandlers(parts),
     ...statusHandlers(parts),
     ...accessHandlers(parts),

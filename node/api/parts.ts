@@ -11,6 +11,7 @@ import type { Cluster } from "../control/cluster/cluster.ts";
 import type { HostCluster } from "../control/cluster/host-cluster.ts";
 import type { AllowedHosts } from "../control/commands/allowed-hosts.ts";
 import type { CommandSender } from "../control/commands/command-sender.ts";
+import type { Guards } from "../control/guard/guards.ts";
 import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
 import type { FarReader } from "../control/peers/far-reading.ts";
@@ -38,6 +39,7 @@ export type ApiParts = {
   clock: Pick<ClusterClock, "isSet" | "ahead">;
   placements: HostPlacements;
   recovery: Pick<Recovery, "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun">;
+  guards: Guards;
   audit: Pick<AuditLog, "read">;
   /** The list of hosts that may command this one. */
   allowed: AllowedHosts;

@@ -24,6 +24,8 @@ type DownReport = {
   pid: number;
   running: readonly string[];
   waiting: readonly string[];
+  /** Those that restart by themselves: their leases end with the daemon. Absent if there are none. */
+  leased?: readonly string[];
 };
 
 export function addDown(program: Command): void {
@@ -31,7 +33,10 @@ export function addDown(program: Command): void {
     summary: "end this host's daemon; its domains run on, and `sojourn up` takes them over again",
     example: "sojourn down",
   })
-    .option("--if-unneeded", "refuse while the disk I/O of a running domain goes through the daemon")
+    .option(
+      "--if-unneeded",
+      "refuse while the disk I/O of a running domain goes through the daemon, or the domain needs a lease",
+    )
     .option("--all", "end every daemon of this machine that runs this program, whatever its data folder is")
     .action(down);
 }
@@ -43,6 +48,11 @@ async function down(options: DownOptions): Promise<void> {
   for (const address of addresses) reports.push(await withClient(at(address), reportOf));
   const needing = reports.flatMap(({ waiting }) => waiting);
   if (options.ifUnneeded && needing.length > 0) throw new NodeError("DAEMON_NEEDED", { domains: needing });
+  const [domain] = reports.flatMap(({ leased = [] }) => leased);
+  if (options.ifUnneeded && domain !== undefined) {
+    const remedy = "`sojourn drain` moves it away first";
+    throw new NodeError("DOMAIN_GUARDED", { domain, reason: "would be ended without this daemon", remedy });
+  }
   for (const [index, { pid }] of reports.entries()) {
     await withClient(at(addresses[index]), (client) => client.call("stop-daemon", {}));
     await ended(pid);
@@ -89,7 +99,10 @@ async function reportOf(client: ControlClient): Promise<DownReport> {
   const running = rows.filter((row) => row.host === host && isUp(row)).map(({ name }) => name);
   const waiting: string[] = [];
   for (const name of running) if (await isServed(client, name)) waiting.push(name);
-  return { host, hostName, pid, running, waiting };
+  const leased = rows
+    .filter(({ name, restart }) => restart && running.includes(name))
+    .map(({ name }) => name);
+  return { host, hostName, pid, running, waiting, ...(leased.length > 0 && { leased }) };
 }
 
 /** Whether the domain's disks are served by the daemon. If not, its hypervisor has opened them itself. */
@@ -117,9 +130,13 @@ function isAlive(pid: number): boolean {
   }
 }
 
-function toText({ hostName, running, waiting }: DownReport): string {
+function toText({ hostName, running, waiting, leased }: DownReport): string {
   const ended = `the daemon of ${hostName} has ended\n`;
   if (running.length === 0) return ended;
   const waits = waiting.length === 0 ? "" : `; disk I/O of ${waiting.join(", ")} waits until \`sojourn up\``;
-  return `${ended}still running without it: ${running.join(", ")}${waits}\n`;
+  const ends =
+    leased === undefined
+      ? ""
+      : `unless \`sojourn up\` follows within seconds, the fuse ends ${leased.join(", ")}, for a restart on another host\n`;
+  return `${ended}still running without it: ${running.join(", ")}${waits}\n${ends}`;
 }

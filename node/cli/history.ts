@@ -57,13 +57,16 @@ function forecastOf({ hop }: HistoryRow): string {
 }
 
 function howOf({ custody, recovered, generation }: HistoryRow): string {
-  if (recovered !== undefined) return recovered.outcome;
+  if (recovered !== undefined) return "election" in recovered.facts ? "elected" : recovered.outcome;
   return custody?.kind ?? (generation === 1 ? "created" : "-");
 }
 
 const CERTIFICATES: readonly Column<CustodyChain["certificates"][number]>[] = [
   { title: "GEN", align: "right", cell: (row) => row.generation.toString() },
-  { title: "HOW", cell: (row) => row.kind },
+  {
+    title: "HOW",
+    cell: ({ kind, votedBy }) => (votedBy === undefined ? kind : `elected by ${votedBy.join(", ")}`),
+  },
   { title: "FROM", cell: (row) => row.fromName },
   { title: "TO", cell: (row) => row.toName },
   { title: "WHEN", rank: 2, cell: (row) => new Date(row.timeMs).toISOString() },

@@ -10,12 +10,14 @@ import { formatSeen } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 import { formatFreshness } from "./points.ts";
 import { formatPhase, formatShare } from "./progress.ts";
+import { formatRestartState } from "./restart.ts";
 
 /** Only shown if a domain has copies that are kept fresh. */
 const PROTECTED: Column<DomainRow> = {
   title: "PROTECTED",
   rank: 1,
-  cell: ({ protection = [] }) => protection.map(formatFreshness).join(", "),
+  cell: ({ protection = [], restart }) =>
+    [protection.map(formatFreshness).join(", "), restart && "restarts"].filter(Boolean).join("; "),
 };
 
 const COLUMNS: readonly Column<DomainRow>[] = [
@@ -55,7 +57,9 @@ export function addList(program: Command): void {
 function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions): string {
   const sorted = [...rows].sort((a, b) => (a.name < b.name ? -1 : 1));
   if (quiet) return sorted.map(({ name }) => `${printable(name)}\n`).join("");
-  const isProtected = rows.some(({ protection = [] }) => protection.length > 0);
+  const isProtected = rows.some(
+    ({ protection = [], restart }) => protection.length > 0 || restart !== undefined,
+  );
   return formatFittingTable(isProtected ? COLUMNS : COLUMNS.filter((column) => column !== PROTECTED), sorted);
 }
 
@@ -73,7 +77,10 @@ function formatState(row: DomainRow): string {
   }
   if (row.waitsForDisk) return `${row.state}, its host waits for a disk`;
   if (row.restarting) return `${row.state}, data process restarting`;
-  const state = row.fullDisks === undefined ? row.state : `${row.state}, waits for space on ${row.hostName}`;
+  const state =
+    row.fullDisks === undefined
+      ? (formatRestartState(row) ?? row.state)
+      : `${row.state}, waits for space on ${row.hostName}`;
   if (migration === undefined) return state;
   return `${state}, ${formatPhase(migration)}${formatShare(migration)} to ${migration.toName}`;
 }

@@ -3,22 +3,31 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { BandwidthRule, Protected } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
 import { bandwidth, duration } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { UsageError } from "./output.ts";
 import { formatProtection } from "./points.ts";
+import {
+  addRestartOptions,
+  changeRestart,
+  checkRestartOptions,
+  formatRestarting,
+  type RestartOptions,
+} from "./restart.ts";
 
-type ProtectOptions = ApiOptions & {
-  on?: string;
-  off?: string;
-  every?: number;
-  bandwidth?: BandwidthRule[];
-};
+type ProtectOptions = ApiOptions &
+  RestartOptions & {
+    on?: string;
+    off?: string;
+    every?: number;
+    bandwidth?: BandwidthRule[];
+  };
 
 const MINUTE_MS = 60_000;
 
 export function addProtect(program: Command): void {
-  addApiCommand(program, "protect", {
+  const command = addApiCommand(program, "protect", {
     summary: "keep a fresh copy of a running domain on another host, in case its own host is lost",
     example: "sojourn protect web --on beta --every 1m",
   })
@@ -30,18 +39,23 @@ export function addProtect(program: Command): void {
       duration,
     )
     .option("--bandwidth <size>", "most bytes per second for that, as for `migrate --bandwidth`", bandwidth)
-    .option("--off <host>", "end this for one host, or for `all`; the copy stays as it is then")
+    .option("--off <host>", "end this for one host, or for `all`; the copy stays as it is then");
+  addRestartOptions(command)
     .addHelpText(
       "after",
       `
 If the domain's host is lost, \`sojourn recover DOMAIN --adopt --reason TEXT\` on the other host runs the domain from there.
+With --restart nobody has to type that.
 \`sojourn points DOMAIN\` says how much would be lost.`,
     )
     .action((domain: string, options: ProtectOptions) => {
       const { on, off, every = MINUTE_MS } = options;
+      checkRestartOptions(options);
+      if (options.restart !== undefined)
+        return withClient(options, (client) => restart(client, domain, options));
       if ((on === undefined) === (off === undefined))
         throw new UsageError(
-          `${toType`sojourn protect ${domain} --on HOST`} keeps a copy there; --off HOST ends that`,
+          `${toType`sojourn protect ${domain} --on HOST`} keeps a copy there; --off HOST ends that; --restart also boots the domain there by itself`,
         );
       if (off !== undefined && (options.every !== undefined || options.bandwidth !== undefined))
         throw new UsageError("--off takes neither --every nor --bandwidth");
@@ -54,6 +68,22 @@ If the domain's host is lost, \`sojourn recover DOMAIN --adopt --reason TEXT\` o
         printResult(options, done, formatProtected);
       });
     });
+}
+
+/** `--on` names the host for the copy in the same command. */
+async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<void> {
+  const { on, off, every, bandwidth: limits } = options;
+  if (off !== undefined) throw new UsageError("--off stands without --restart and --no-restart");
+  if (on === undefined && (every !== undefined || limits !== undefined))
+    throw new UsageError("--every and --bandwidth belong to --on HOST");
+  if (on !== undefined)
+    await client.call("protect", {
+      domain,
+      host: on,
+      everyMs: every ?? MINUTE_MS,
+      ...(limits && { bandwidth: limits }),
+    });
+  printResult(options, await changeRestart(client, domain, options), formatRestarting);
 }
 
 function formatProtected({ name, protection }: Protected): string {

@@ -11,6 +11,7 @@ import { formatFields, printable } from "./output.ts";
 import { formatProtection } from "./points.ts";
 import { formatProgress } from "./progress.ts";
 import { formatLeftOver } from "./purge.ts";
+import { restartFields } from "./restart.ts";
 
 export function addShow(program: Command): void {
   addApiCommand(program, "show", {
@@ -44,6 +45,7 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
     ...detail.vbds.flatMap((vbd) => vbdFields(vbd, files.get(vbd.name))),
     ["copies lack", formatReplicas(detail) || undefined],
     ...(detail.protection ?? []).map((copy): [string, string] => ["protected by", formatProtection(copy)]),
+    ...restartFields(detail.restart),
     ["migration", migration && `${migration.fromName} to ${migration.toName}: ${formatProgress(migration)}`],
     ["last hop", lastHopOf(detail, last)],
     ["created", detail.createdAt],

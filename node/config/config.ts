@@ -264,6 +264,12 @@ const Restart = z.strictObject({
     description: "the watchdog for that; Xen's own in dom0 and `/dev/watchdog` elsewhere unless set",
     placeholder: "path",
   }),
+  afterBootMs: option(z.int().min(0).default(300_000), {
+    description:
+      "this host takes over no domain of a lost host until it has been up for so long, milliseconds",
+    reason:
+      "after a power cut of all hosts the domain's own host may boot more slowly, and it has the last minute's writes",
+  }),
 });
 
 const Xen = z.strictObject({

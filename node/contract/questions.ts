@@ -8,6 +8,7 @@ import { domainQuestions } from "./questions/domains.ts";
 import { hostQuestions } from "./questions/host.ts";
 import { migrationQuestions } from "./questions/migrations.ts";
 import { protectionQuestions } from "./questions/protection.ts";
+import { restartQuestions } from "./questions/restarts.ts";
 import { statusQuestions } from "./questions/status.ts";
 
 export const QUESTIONS = {
@@ -17,6 +18,7 @@ export const QUESTIONS = {
   ...hostQuestions,
   ...migrationQuestions,
   ...protectionQuestions,
+  ...restartQuestions,
   ...statusQuestions,
 };
 

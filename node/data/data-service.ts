@@ -59,6 +59,7 @@ import { planVbds } from "./domains/vbd-plans.ts";
 import type { Forecasts } from "./forecast/forecasts.ts";
 import { isOff } from "./hypervisor/hypervisor.ts";
 import { isMachineOpen, withMachine } from "./hypervisor/qemu/new-machine.ts";
+import type { ReceptionRoom } from "./migration/destination/reception-room.ts";
 import type { Migrations } from "./migration/migrations.ts";
 import type { IncomingPoints } from "./protection/incoming-points.ts";
 import type { Protections } from "./protection/protections.ts";
@@ -73,6 +74,7 @@ export type DataServiceParts = CopiesParts & {
   points: IncomingPoints;
   courier: Couriers;
   recovery: DomainRecovery;
+  room: Pick<ReceptionRoom, "freeMemoryBytes">;
   network: Pick<DialBackNetwork, "dialBack">;
   faults: FaultPoints;
   progress(domain: string, progress: MigrationSummary): void;
@@ -359,6 +361,10 @@ export class DataService implements DataSide {
 
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
     return this.#parts.recovery.adopt(id, word);
+  }
+
+  async freeMemory(hypervisor: string): Promise<number | undefined> {
+    return this.#parts.room.freeMemoryBytes(this.#parts.domains.hypervisor(hypervisor));
   }
 
   /** Answers another host that asks whether its domain could migrate here. */

@@ -211,7 +211,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     ...shared,
     limits: config.migration,
     mayRun: (domain) => control.mayRun(domain),
-    lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease!(domain, to) : undefined),
+    lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),
     withoutPoints: (domain, work) => courier.without(domain, () => protections.without(domain, work)),
     ...{ protections, points },
   });

@@ -6,6 +6,7 @@ import { toType } from "../../protocol/command-text.ts";
 import { ApiError } from "./control-errors.ts";
 import { COURIER_ERRORS } from "./courier-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
+import { GUARD_ERRORS } from "./guard-errors.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
@@ -462,6 +463,7 @@ export const NODE_ERRORS = {
   ...MIGRATIONS,
   ...REFUSALS,
   ...PROTECTION_ERRORS,
+  ...GUARD_ERRORS,
   ...COURIER_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,

@@ -26,10 +26,10 @@ export type ControlSide = {
    */
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
   /**
-   * Gives the destination of a guarded domain what is left of this host's lease. Call this before the domain is frozen.
+   * Has the destination of a guarded domain get a lease of its own. Call this before the domain is frozen.
    * Rejects unless the destination guards the domain now.
    */
-  lendLease?(domain: string, destination: string): Promise<void>;
+  lendLease(domain: string, destination: string): Promise<void>;
   /** Returns which hosts may connect to the data process now. Later changes are sent as `admission` notices. */
   admission(): AdmissionSnapshot | Promise<AdmissionSnapshot>;
 };

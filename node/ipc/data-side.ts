@@ -4,6 +4,7 @@
  */
 
 import type { DestinationState } from "../../protocol/destination.ts";
+import type { Election } from "../../protocol/guard/state.ts";
 import type { CopyAtDestination, DomainDescription } from "../../protocol/messages.ts";
 import type { Testimony } from "../../protocol/recovery.ts";
 import type { Generation } from "../../protocol/units.ts";
@@ -198,6 +199,8 @@ export type AdoptionWord = {
   rival: Testimony | undefined;
   /** The name of the point from which the domain goes on; by default the newest one. */
   point?: string;
+  /** The votes, if the domain's voters have chosen this host, and no operator. */
+  election?: Election;
 };
 
 /**
@@ -295,6 +298,8 @@ export type DataSide = {
   carryOut(id: string, heard: Heard): Promise<Deed>;
   carryOutAlone(id: string): Promise<Deed>;
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;
+  /** Returns the memory that a further domain of this hypervisor can get here; undefined if this host sets no limit. */
+  freeMemory(hypervisor: string): Promise<number | undefined>;
   /** Answers another host that asks whether its domain could move here. */
   probe(candidate: Candidate & { source: string }): Promise<Probe>;
   /**

@@ -4,7 +4,7 @@
  */
 
 import { useState } from "preact/hooks";
-import type { DomainDetail, HistoryRow, Status } from "../contract/api.ts";
+import type { DomainDetail, HistoryRow, Restart, Status } from "../contract/api.ts";
 import { type List, part } from "./client.ts";
 import { CopyHintButton, PowerButton } from "./commands.tsx";
 import { Disk } from "./disk.tsx";
@@ -119,6 +119,24 @@ function Stays({ rows }: { rows: readonly HistoryRow[] }) {
   );
 }
 
+function Restarts({ restart: { state, says, remedy, voters } }: { restart: Restart }) {
+  return (
+    <>
+      <dt>Restarts</dt>
+      <dd>
+        <span class={state === "ready" || state === "stopped" ? "" : "warn"}>{says}</span>{" "}
+        {remedy && <Remedy text={asSentence(remedy)} />}
+      </dd>
+      <dt>Voters</dt>
+      <dd>
+        {voters
+          .map(({ hostName, answers }) => (answers === false ? `${hostName} (silent)` : hostName))
+          .join(", ")}
+      </dd>
+    </>
+  );
+}
+
 function Facts({ domain }: { domain: DomainDetail }) {
   const { id, name: domainName, memoryBytes, hypervisor, vbds, vbdFiles, replicas, isCopyPutAway } = domain;
   return (
@@ -152,6 +170,7 @@ function Facts({ domain }: { domain: DomainDetail }) {
             </>
           )}
         </dd>
+        {domain.restart && <Restarts restart={domain.restart} />}
         <dt>Id</dt>
         <dd class="mono">{id}</dd>
       </dl>

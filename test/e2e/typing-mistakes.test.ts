@@ -106,6 +106,7 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["protect web --on alpha", ""],
   ],
   "protect --off": [["protect web --off betta", "beta"]],
+  "protect --witness": [["protect web --restart --witness betta", "beta"]],
   "set domain": [["set wbe --memory 1GiB", "web"]],
   "recover domain": [
     ["recover wbe", "web"],

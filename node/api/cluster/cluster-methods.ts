@@ -7,6 +7,7 @@ import { type Invitation, invitationId } from "../../control/cluster/invitations
 import { NodeError } from "../../errors/errors.ts";
 import { hostCalled, hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { refuseLastVoter } from "../restarts/guarded-commands.ts";
 import { admittedRow, octets } from "./operator-methods.ts";
 
 /**
@@ -87,6 +88,7 @@ async function revoke(
     });
     throw new NodeError("HOST_HAS_DOMAINS", { host: name, domains: described });
   }
+  if (!force) refuseLastVoter(parts, host);
   const before = cluster.members().filter((member) => member.host !== host);
   await cluster.revoke(host, { reason, withAdmitted, signed: signed.map(octets) });
   const after = new Set(cluster.members().map((member) => member.host));

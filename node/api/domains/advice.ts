@@ -56,6 +56,8 @@ export function adviceOf(
   if (row.waitsForDisk) {
     return "this host waits for a disk that is frozen or hangs, so this state comes from the journal; the domain goes on when the disk does";
   }
+  if (row.restart !== undefined && ["cut-off", "electing", "restarting"].includes(row.restart.state))
+    return "it restarts by itself: neither start it nor resume its guest by hand, or it may run twice";
   if (row.state === "undecided" && !isMine) {
     return `it was handed over to ${ownerName}, which has not confirmed yet; it is ${wasOff ? "off" : "frozen"} here and must not be started by hand`;
   }

@@ -6,6 +6,7 @@ import type { DomainRecord } from "../../../storage/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
 import { domainHere } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { toldOff } from "../restarts/guarded-commands.ts";
 import { changeDomain } from "./change-domain.ts";
 import { showDomain } from "./domain-detail.ts";
 import { domainRows, withRevocation } from "./domain-rows.ts";
@@ -45,17 +46,16 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
       const id = await domainHere(parts, domain, generation);
       const unheard = await parts.recovery.mayRun(id);
       const notes = await replacedDisks(parts, id);
+      await parts.guards.beforeStart(id);
       // Look the domain up again: it may have moved to another host meanwhile.
       const started = done(await parts.data().start(await domainHere(parts, domain, generation)), "running");
+      await parts.guards.told(id);
       return { ...started, ...(unheard.length > 0 && { unheard }), ...(notes.length > 0 && { notes }) };
     },
     stop: async ({ domain, drain = false, generation }) =>
-      done(
-        await parts.data().halt(await domainHere(parts, domain, generation), { isDrain: drain }),
-        "shutoff",
-      ),
+      ended(parts, await parts.data().halt(await domainHere(parts, domain, generation), { isDrain: drain })),
     destroy: async ({ domain, generation }) =>
-      done(await parts.data().destroy(await domainHere(parts, domain, generation)), "shutoff"),
+      ended(parts, await parts.data().destroy(await domainHere(parts, domain, generation))),
     resize: (params) => resize(parts, params),
     set: (params) => changeDomain(parts, params),
     purge: (params) => purge(parts, params),
@@ -72,6 +72,10 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
 
 function done({ id, name }: DomainRecord, state: DomainRowState): Api["start"]["result"] {
   return { domain: id, name, state };
+}
+
+async function ended(parts: ApiParts, record: DomainRecord): Promise<Api["stop"]["result"]> {
+  return { ...done(record, "shutoff"), ...(await toldOff(parts, record.id)) };
 }
 
 async function resize(

@@ -8,6 +8,7 @@ import { revocationOf } from "../cluster/member-rows.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { protections } from "../protection/protection-methods.ts";
+import { withRestart } from "../restarts/restart-rows.ts";
 import { looksOf, type SeenDomain } from "./domain-looks.ts";
 import { olderRow } from "./older-rows.ts";
 import { conflictOf, placedAgeSeconds, placedReplicas, placedState } from "./placed-rows.ts";
@@ -27,7 +28,7 @@ export async function domainRows(parts: ApiParts): Promise<DomainRow[]> {
 export async function placedRow(parts: ApiParts, view: DomainView): Promise<DomainRow> {
   const { claim } = view;
   const migration = askedMigration(parts, claim.domain);
-  return {
+  return withRestart(parts, {
     id: claim.domain,
     name: claim.name,
     state: placedState(parts, claim),
@@ -42,7 +43,7 @@ export async function placedRow(parts: ApiParts, view: DomainView): Promise<Doma
     ...(claim.host === parts.self && (await olderRow(parts, { id: claim.domain, generation: 0 }))),
     seenBy: claim.hostName,
     ageSeconds: placedAgeSeconds(parts, claim),
-  };
+  });
 }
 
 /**
@@ -74,7 +75,7 @@ export function domainRow(parts: ApiParts, { record, look: seen, copies, older }
   const isPlaced = placement !== undefined && placement.generation >= record.generation;
   const host = isPlaced ? placement.host : record.owner;
   const migration = seen?.outgoing ?? (isMine ? undefined : askedMigration(parts, record.id));
-  return {
+  return withRestart(parts, {
     id: record.id,
     name: record.name,
     state: isMine
@@ -99,7 +100,7 @@ export function domainRow(parts: ApiParts, { record, look: seen, copies, older }
     ...(view === undefined ? {} : conflictOf(parts, view)),
     seenBy: isPlaced ? placement.hostName : hostName,
     ageSeconds: isPlaced ? placedAgeSeconds(parts, placement) : 0,
-  };
+  });
 }
 
 function ownState(record: DomainRecord, seen: DomainLook | undefined): DomainRowState {

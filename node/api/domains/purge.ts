@@ -5,9 +5,11 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import type { Api, Purged, Released } from "../../contract/api.ts";
+import type { Guards } from "../../control/guard/guards.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { Peers } from "../../control/peers/peers.ts";
 import type { HostPlacements } from "../../control/placement/host-placements.ts";
@@ -22,6 +24,7 @@ export type PurgeParts = {
   membership: Pick<HostMembership, "statusOf">;
   placements: Pick<HostPlacements, "view">;
   recovery: Pick<Recovery, "unfenced">;
+  guards: Pick<Guards, "end" | "look">;
   data(): Pick<DataSide, "purge" | "release">;
 };
 
@@ -44,6 +47,8 @@ export async function purge(
   }
   if (record.owner === self) await refuseStray(parts, record);
   const replicas = await replicasOf(parts, record);
+  // The purge of a domain that runs is refused, and then it has to keep its guard.
+  if (record.owner === self && isOffState(record.state)) await parts.guards.end(id);
   const left = await parts.data().purge(id);
   return { domain: id, name, left, replicas };
 }
@@ -55,6 +60,14 @@ export async function purge(
 export async function release(parts: PurgeParts, id: string): Promise<Released> {
   const record = await parts.metadata.domains.get(id);
   if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
+  if (parts.guards.look(id) !== undefined) {
+    const remedy = `${toType`sojourn protect ${record.name} --no-restart`} ends that; then release it`;
+    throw new NodeError("DOMAIN_GUARDED", {
+      domain: record.name,
+      reason: "would be restarted beside the released guest",
+      remedy,
+    });
+  }
   await refuseStray(parts, record);
   const replicas = await replicasOf(parts, record);
   return { domain: id, name: record.name, ...(await parts.data().release(id)), replicas };

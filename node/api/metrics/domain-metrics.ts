@@ -3,7 +3,7 @@
  * counts nothing twice.
  */
 
-import type { DomainRow, MetricFamily, Protection } from "../../contract/api.ts";
+import type { DomainRow, MetricFamily, Protection, Restart } from "../../contract/api.ts";
 import { byLabel, gauge } from "./family.ts";
 
 export type MeasuredDomain = DomainRow & {
@@ -76,6 +76,33 @@ export function domainFamilies(domains: readonly MeasuredDomain[]): MetricFamily
       "copy_late",
       "1 if that copy is older than it should be",
       protectedCopies(domains, ({ late }) => (late === undefined ? 0 : 1)),
+    ),
+    ...restartFamilies(domains),
+  ];
+}
+
+function restartFamilies(domains: readonly MeasuredDomain[]): MetricFamily[] {
+  const each = (name: string, help: string, value: (restart: Restart) => number | undefined): MetricFamily =>
+    gauge(
+      name,
+      help,
+      domains.map(({ name: domain, restart }) => [{ domain }, restart && value(restart)]),
+    );
+  return [
+    each(
+      "restart_ready",
+      "1 if another host would restart the domain now; only with `protect --restart`",
+      ({ state }) => (state === "stopped" ? undefined : Number(state === "ready")),
+    ),
+    each(
+      "restart_lease_seconds",
+      "how long it may run on without its voters; 0 while it is cut off",
+      ({ leaseSeconds }) => leaseSeconds,
+    ),
+    each(
+      "restart_voters_silent",
+      "its voters that do not answer",
+      ({ voters }) => voters.filter(({ answers }) => answers === false).length,
     ),
   ];
 }

@@ -6,6 +6,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { domainHere, hostCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { recoverGuarded, refuseLeaseless } from "../restarts/guarded-commands.ts";
 import { differencesOf } from "./host-differences.ts";
 import { learnMoves, plan } from "./plan.ts";
 
@@ -22,10 +23,9 @@ export function migrationHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     cancel: (params) => cancel(parts, params),
     bandwidth: (params) => limitBandwidth(parts, params),
     recover: ({ domain, adopt }, { caller }) =>
-      parts.recovery.recover(
-        domain,
-        adopt === undefined ? {} : { adopt: { ...adopt, user: callerName(caller) } },
-      ),
+      adopt === undefined
+        ? recoverGuarded(parts, domain)
+        : parts.recovery.recover(domain, { adopt: { ...adopt, user: callerName(caller) } }),
     custody: ({ domain }) => parts.recovery.custody(domain),
   };
 }
@@ -47,6 +47,7 @@ async function migrate(
     );
     await parts.recovery.knowCustody(id);
     await refuseUnfit(parts, id, host);
+    await refuseLeaseless(parts, id, host);
     const to = { host: host.host, name: host.hostName };
     const report = await parts.data().migrate(id, to, { ...options, first });
     parts.migrations.completed(report);

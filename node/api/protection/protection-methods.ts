@@ -24,6 +24,8 @@ export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect"
       const domain = await domainHere(parts, query);
       const { name } = (await parts.metadata.domains.get(domain))!;
       const one = host === undefined ? undefined : hostCalled(parts, host);
+      // Without any copy, a lease could only stop the domain.
+      if (one === undefined) await parts.guards.end(domain);
       const ended = await parts.data().unprotect(domain, one?.host);
       if (one !== undefined && ended.length === 0)
         throw new NodeError("USAGE", { reason: `${one.hostName} gets no points of ${name}` });

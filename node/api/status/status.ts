@@ -6,6 +6,7 @@ import type { Doubt } from "../../config/config-doubts.ts";
 import type { DomainRow, MemberRow, Migration, Status, Want } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
+import { stuckRestarts, unreadyRestarts } from "../restarts/restart-wants.ts";
 import { type ClockFacts, wrongClocks } from "./clock-wants.ts";
 import { lostAmong, lostHosts, NAMED_MAX } from "./lost-hosts.ts";
 import { named, roughly } from "./status-words.ts";
@@ -92,9 +93,10 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       };
     }),
   olderStates,
+  stuckRestarts,
   ({ domains, stateSeconds }) =>
-    domains.flatMap(({ id, name, state, hostName, migration }) => {
-      if (state !== "undecided" && state !== "suspended") return [];
+    domains.flatMap(({ id, name, state, hostName, migration, restart }) => {
+      if ((state !== "undecided" && state !== "suspended") || restart?.state === "cut-off") return [];
       if (stateSeconds(id) < PATIENCE_SECONDS) return [];
       const awaited = migration === undefined ? "" : `, and waits for ${migration.toName}`;
       return {
@@ -107,8 +109,8 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       };
     }),
   ({ domains }) =>
-    domains.flatMap(({ name, state, hostName, older }) => {
-      if (state !== "crashed" || older !== undefined) return [];
+    domains.flatMap(({ name, state, hostName, older, restart }) => {
+      if (state !== "crashed" || older !== undefined || restart?.leaseSeconds !== undefined) return [];
       return {
         ...{ code: "DOMAIN_CRASHED", isUrgent: true, domain: name, host: hostName },
         says: `${name} crashed on ${hostName}; its disks are whole`,
@@ -161,6 +163,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         says: `The next migration of ${name} compares the whole disk: ${untrusted}`,
       };
     }),
+  unreadyRestarts,
   lateCopies,
   ({ domains, members, isPutAway }) => {
     const lost = lostAmong(members);

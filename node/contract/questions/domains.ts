@@ -120,6 +120,12 @@ export type CreateParams = z.output<typeof create>;
 export type SetParams = z.output<typeof set>;
 export type VbdRequest = z.output<typeof vbd>;
 
+const Ended = Done.extend({
+  notes: Texts.describe(
+    "says if the voters of a domain that restarts by itself have not heard of it",
+  ).exactOptional(),
+});
+
 export const domainQuestions = {
   create: question({
     params: create,
@@ -144,12 +150,12 @@ export const domainQuestions = {
    */
   stop: question({
     params: z.strictObject({ ...travellingParams.shape, drain: z.boolean().exactOptional() }),
-    result: Done,
+    result: Ended,
     audited: ["drain"],
   }),
   destroy: question({
     params: commandParams,
-    result: Done,
+    result: Ended,
     audited: [],
   }),
   /**

@@ -19,6 +19,9 @@ const Certificate = z.strictObject({
   timeMs: z.number(),
   word: z.string(),
   signedBy: Texts,
+  votedBy: Texts.describe(
+    "for an adoption by an election: the hosts whose signed votes `word` has",
+  ).exactOptional(),
   fromSignature: z
     .string()
     .describe("signature of the giving host over the certificate's octets, in hexadecimal digits")

@@ -4,6 +4,7 @@ import { z } from "zod";
 import { Revocation } from "./hosts.ts";
 import { HopReport, MigrationSummary } from "./migrations.ts";
 import { Protection } from "./protection.ts";
+import { Restart } from "./restarts.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Seen, Time } from "./values.ts";
 
 export const DomainRowState = z
@@ -46,6 +47,9 @@ export const DomainRow = z.strictObject({
     .readonly()
     .describe("copies that are kept fresh while the domain runs; only the domain's own host reports this")
     .exactOptional(),
+  restart: Restart.describe(
+    "the domain restarts by itself; only its voters and the hosts with a copy report this",
+  ).exactOptional(),
   migration: MigrationSummary.exactOptional(),
   fullDisks: z
     .array(FullDisk)

@@ -22,6 +22,9 @@ export const WantCode = z.enum([
   "TRACKER_NOT_TRUSTED",
   "COPY_LATE",
   "COPY_MISSING",
+  "RESTART_STUCK",
+  "RESTART_UNREADY",
+  "RESTART_NO_ROOM",
 ]);
 export type WantCode = z.infer<typeof WantCode>;
 

@@ -14,6 +14,7 @@ import { CustodyRecord } from "../../../storage/records.ts";
 import type { CustodyChain } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { custodyCrypto } from "../../network/certificates.ts";
+import { votersOf } from "../guard/votes.ts";
 
 /** Largest text, in characters, that is read as a chain. The longest chain that a host keeps is shorter. */
 export const CHAIN_TEXT_SIZE_MAX = 16 << 20;
@@ -32,7 +33,8 @@ export function reportOf(
   chain: readonly SignedCertificate[],
   { nameOf, crypto }: { nameOf(host: string): string; crypto: CustodyCrypto },
 ): CustodyChain {
-  const certificates = chain.map(({ certificate: facts, ...signatures }) => ({
+  const votes = chain.map(({ certificate: facts }) => votersOf(facts));
+  const certificates = chain.map(({ certificate: facts, ...signatures }, index) => ({
     ...facts,
     fromName: nameOf(facts.from),
     toName: nameOf(facts.to),
@@ -40,9 +42,14 @@ export function reportOf(
       ...(signatures.fromSignature === undefined ? [] : [nameOf(facts.from)]),
       ...(signatures.toSignature === undefined ? [] : [nameOf(facts.to)]),
     ],
+    ...(votes[index] && { votedBy: votes[index].valid.map(nameOf) }),
     ...signatures,
   }));
-  return { certificates, ...verifyChain(chain, crypto) };
+  const findings = verifyChain(chain, crypto);
+  const forged = certificates.flatMap(({ generation }, index) =>
+    (votes[index]?.forged ?? []).map((host) => `generation ${generation}: the vote is not ${nameOf(host)}'s`),
+  );
+  return { certificates, ...findings, problems: [...findings.problems, ...forged] };
 }
 
 /**

@@ -6,6 +6,7 @@ import { hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
 import type { Log } from "../../system/log.ts";
 import type { ClusterView } from "../cluster-view.ts";
+import type { Guards } from "../guard/guards.ts";
 import { FirstAnswers } from "../placement/first-answers.ts";
 import type { AdoptionParts } from "./adoption-checks.ts";
 import { CustodyKeeper } from "./custody-keeper.ts";
@@ -20,6 +21,8 @@ export type RecoveryParts = AdoptionParts & {
   custody: CustodyKeeper;
   log: Log;
   data(): Pick<DataSide, "findAny" | "testify" | "lookAtAll" | "carryOut" | "carryOutAlone" | "adopt">;
+  /** Absent where no domain can restart by itself. */
+  guards?(): Pick<Guards, "beforeAdoption" | "adopting">;
   isMember(host: string): boolean;
   isTwice(host: string): boolean;
   /**
@@ -34,7 +37,10 @@ export type RecoveryParts = AdoptionParts & {
 };
 
 /** The parts of a running daemon that `Recovery` uses, besides the connections with other hosts. */
-export type LocalParts = Pick<RecoveryParts, "hostName" | "metadata" | "clock" | "log" | "data"> & {
+export type LocalParts = Pick<
+  RecoveryParts,
+  "hostName" | "metadata" | "clock" | "log" | "data" | "guards"
+> & {
   identity: Identity;
 };
 

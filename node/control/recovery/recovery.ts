@@ -393,7 +393,9 @@ export class Recovery {
     { althoughAlive, althoughOlder, ...word }: AdoptWish,
   ): Promise<string | undefined> {
     const { nameOf, hostName } = this.#parts;
-    const { peer, mine, theirs, heard, decision } = ends;
+    const { peer, mine, theirs, decision } = ends;
+    const guards = this.#parts.guards?.();
+    const heard = Math.max(ends.heard, (await guards?.beforeAdoption(id)) ?? 0);
     const rival = theirs?.testimony;
     const isNeeded = adoptionOf({ mine, theirs: rival ?? "unreachable", heard }) !== undefined;
     // `--adopt` cannot take the domain away from a host that has proved its ownership.
@@ -408,7 +410,9 @@ export class Recovery {
       await refuseAlive(this.#parts, peer);
     if (althoughOlder !== true) await refuseOlder(this.#parts, id, mine);
     const known = Math.max(heard, mine.had ?? 0);
-    return `${hostName} ${(await this.#parts.data().adopt(id, { ...word, heard: known, rival })).did}`;
+    const adopt = () => this.#parts.data().adopt(id, { ...word, heard: known, rival });
+    const { did } = await (guards?.adopting(id, adopt) ?? adopt());
+    return `${hostName} ${did}`;
   }
 
   async #carryOut(id: string, { mine, theirs, decision }: Ends): Promise<string[]> {

@@ -6,6 +6,7 @@
  * `recover --adopt`, and never if another host claims it.
  */
 
+import { repaired } from "../../../protocol/guard/guard.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import { LevelMetadata, type Metadata } from "../../../storage/metadata.ts";
 import { repairMetadata } from "../../../storage/metadata-repair.ts";
@@ -47,6 +48,7 @@ export async function repairHost(dataDir: string): Promise<RepairReport> {
     const { copy } = await repairMetadata(folder);
     const metadata = await LevelMetadata.open({ folder });
     try {
+      await metadata.guards.doubt((record) => repaired(record, identity.hostId));
       const unreadable = (await metadata.verify()).map(({ key }) => key);
       const owned = (await metadata.domains.list()).filter(({ owner }) => owner === identity.hostId);
       const whose = { host: identity.hostId, reason: REASON };

@@ -132,7 +132,7 @@ export class DomainRecovery {
   /** `whole`: the state of this host's copy, if it gets points. Nothing writes to the copy now. */
   async #adopt(
     id: string,
-    { reason, user, heard, rival, point: named }: AdoptionWord,
+    { reason, user, heard, rival, point: named, ...votes }: AdoptionWord,
     whole: WholeState | undefined,
   ): Promise<{ did: string }> {
     const { domains, metadata, migrations, self, clock, log } = this.#parts;
@@ -175,7 +175,7 @@ export class DomainRecovery {
       // A running guest looks for its vbds under the export names with which it was started.
       ...(known?.guestGeneration === undefined ? {} : { guestGeneration: known.guestGeneration }),
     };
-    const facts = { from: adoption.from, reason, user, previousOwner: previous, because };
+    const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...votes };
     await own(this.#parts, record, {
       mine,
       // Drop the log of the blocks that earlier generations wrote. Another host may have run the domain under the
@@ -191,7 +191,7 @@ export class DomainRecovery {
       }),
     });
     this.#parts.changed(id);
-    log.warn("a domain was adopted on its operator's word", { domain: id, generation, ...facts });
+    log.warn("a domain was adopted", { domain: id, generation, ...facts });
     const asOf = point === undefined ? "" : `, as of ${timeOfPoint(point)},`;
     return { did: `adopted from its ${adoption.from}${asOf} as generation ${generation}` };
   }

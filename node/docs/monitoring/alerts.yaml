@@ -43,6 +43,20 @@ groups:
         annotations:
           summary: The copy of {{ $labels.domain }} on {{ $labels.host }} is older than it should be
           remedy: "`sojourn points NAME` says why"
+      - alert: RestartStuck
+        expr: sojourn_restart_lease_seconds == 0 and on (domain, instance) sojourn_restart_ready == 0
+        for: 1m
+        labels: { severity: page, code: RESTART_STUCK }
+        annotations:
+          summary: The host of {{ $labels.domain }} gets no lease, so the domain does not run there
+          remedy: "`sojourn show NAME` names the voters that do not answer"
+      - alert: RestartUnready
+        expr: sojourn_restart_ready == 0 or sojourn_restart_voters_silent > 0
+        for: 15m
+        labels: { severity: ticket, code: RESTART_UNREADY }
+        annotations:
+          summary: The loss of one more host would stop {{ $labels.domain }}
+          remedy: "`sojourn show NAME` says why"
       - alert: CopyMissing
         expr: sojourn_domain_copies == 0
         for: 1d

@@ -62,6 +62,8 @@ const METHODS: { [M in ApiMethod]: true } = {
   replicas: true,
   protect: true,
   unprotect: true,
+  guard: true,
+  unguard: true,
   points: true,
   history: true,
   custody: true,

@@ -88,6 +88,8 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   POINT_UNKNOWN: { domain: "web", host: "beta", point: "7.3", points: ["7.5", "7.4"] },
   POINTS_KEPT: { domain: "web", host: "beta", what: "2 older points" },
   OWNERSHIP_UNPROVED: { domain: "web", host: "bravo", reason: "no proof", remedy: "remove the copy first" },
+  RESTART_REFUSED: { domain: "web", reason: "that takes three hosts", remedy: "invite a third one" },
+  DOMAIN_GUARDED: { domain: "web", reason: "it is being handed over", remedy: "wait half a minute" },
   VBD_SIZE_MISMATCH: { vbd: "root", sizeBytes: 4097, foundBytes: 1023 },
   VBD_DEVICE_SMALL: {
     ...{ domain: "web", vbd: "root", path: "/dev/vg0/web" },

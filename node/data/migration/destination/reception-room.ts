@@ -110,10 +110,15 @@ export class ReceptionRoom {
     await this.refuseMemory(memoryBytes, hypervisor);
   }
 
+  /** Undefined if it is not known, or if this host takes domains whatever is free. */
+  async freeMemoryBytes(hypervisor: Hypervisor): Promise<number | undefined> {
+    if (!this.#parts.limits.checkMemory) return undefined;
+    return hypervisor.freeMemoryBytes?.() ?? availableMemoryBytes();
+  }
+
   async refuseMemory(neededBytes: number, hypervisor: Hypervisor): Promise<void> {
-    const { hostName: host, limits } = this.#parts;
-    if (!limits.checkMemory || neededBytes === 0) return;
-    const freeBytes = await (hypervisor.freeMemoryBytes?.() ?? availableMemoryBytes());
+    const { hostName: host } = this.#parts;
+    const freeBytes = neededBytes === 0 ? undefined : await this.freeMemoryBytes(hypervisor);
     if (freeBytes === undefined) return;
     const reservedBytes = sumOf([...this.#arrivals.values()].map(({ memoryBytes }) => memoryBytes));
     if (freeBytes - reservedBytes >= neededBytes) return;

@@ -1,0 +1,72 @@
+/** What other commands have to do, check or say for a domain that restarts by itself. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { majorityOf } from "../../../protocol/guard/claim.ts";
+import type { RecoverReport } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { withRestart } from "./restart-rows.ts";
+
+/** Tells the voters that the domain was shut down. Returns a warning if no majority has heard that. */
+export async function toldOff({ guards }: ApiParts, id: string): Promise<{ notes?: string[] }> {
+  if (await guards.told(id)) return {};
+  return { notes: ["no majority of its voters has heard that yet, so another host may still restart it"] };
+}
+
+/** Throws HOST_UNFIT if the destination of a migration could not run the guarded domain. */
+export async function refuseLeaseless(
+  parts: ApiParts,
+  id: string,
+  { host, hostName }: { host: string; hostName: string },
+): Promise<void> {
+  const record = parts.guards.look(id) && (await parts.metadata.domains.get(id));
+  if (record === undefined || host === parts.self) return;
+  const { obstacle } = await parts.guards.fitness(host, record);
+  if (obstacle === undefined) return;
+  const remedy = `choose another host, or type ${toType`sojourn protect ${record.name} --no-restart`} first`;
+  throw new NodeError("DOMAIN_GUARDED", {
+    domain: record.name,
+    reason: `cannot move to ${hostName}: ${obstacle}`,
+    remedy,
+  });
+}
+
+/** Throws DOMAIN_GUARDED if a domain would have no majority of living voters without the host. */
+export function refuseLastVoter(parts: ApiParts, host: string): void {
+  const { guards, membership, placements, self } = parts;
+  for (const id of guards.domains) {
+    const { guard } = guards.look(id)!.claim;
+    const isLeft = (voter: string): boolean =>
+      voter !== host && (voter === self || membership.active().includes(voter));
+    if (!guard.voters.includes(host) || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
+    const domain = placements.view(id)?.claim.name ?? id;
+    throw new NodeError("DOMAIN_GUARDED", {
+      ...{
+        domain,
+        reason: `without ${hostNameOf(parts, host)} no majority of its voters is up, so it could run nowhere`,
+      },
+      remedy: `on its host, ${toType`sojourn protect ${domain} --restart --witness HOST`} chooses other voters; --force revokes the host nevertheless`,
+    });
+  }
+}
+
+/** Runs `recover` without `--adopt`, and says what the voters will do where it would otherwise wait for a person. */
+export async function recoverGuarded(parts: ApiParts, query: string): Promise<RecoverReport> {
+  const record = await parts.metadata.domains.find(query);
+  const look = record && parts.guards.look(record.id);
+  const isHeld = look?.role === "holder" && look.isHeld;
+  // Only a lease lets a held guest go on.
+  const report: RecoverReport =
+    record !== undefined && isHeld
+      ? { domain: record.id, name: record.name, found: [], did: [], decision: "wait", where: parts.hostName }
+      : await parts.recovery.recover(query, {});
+  const { restart } = withRestart(parts, { id: report.domain, name: report.name, state: "unknown" });
+  if (restart === undefined || report.decision !== "wait") return report;
+  if (restart.state === "waits") return { ...report, advice: `${restart.says}. ${report.advice}` };
+  const { adoption: _adoption, ...rest } = report;
+  return {
+    ...rest,
+    advice: `it restarts by itself: ${[restart.says, restart.remedy ?? []].flat().join("; ")}`,
+  };
+}

@@ -1,0 +1,69 @@
+/** What `status` reports about domains that restart by themselves. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainRow, Want } from "../../contract/api.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { named } from "../status/status-words.ts";
+
+type Facts = { domains: readonly DomainRow[] };
+
+/** Domains that do not run, and will not by themselves. */
+export function stuckRestarts({ domains }: Facts): Want[] {
+  return domains.flatMap(({ name, hostName, restart }): Want[] => {
+    if (restart === undefined || !["cut-off", "waits", "gave-up"].includes(restart.state)) return [];
+    const { says, remedy } = restart;
+    return [
+      {
+        code: "RESTART_STUCK",
+        isUrgent: true,
+        domain: name,
+        host: hostName,
+        says: `${name} does not run: ${says}`,
+        ...(remedy && { remedy }),
+      },
+    ];
+  });
+}
+
+/** Domains that run, and that the next loss of a host would stop. */
+export function unreadyRestarts({ domains }: Facts): Want[] {
+  return [...domains.flatMap(unready), ...withoutRoom(domains)];
+}
+
+function unready({ name, hostName, restart }: DomainRow): Want[] {
+  if (restart === undefined || (restart.state !== "ready" && restart.state !== "no-copy")) return [];
+  const { state, says, remedy, voters, problem } = restart;
+  const want = { code: "RESTART_UNREADY", isUrgent: false, domain: name, host: hostName } as const;
+  const silent = voters.filter(({ answers }) => answers === false).map((voter) => voter.hostName);
+  const wants: Want[] = [];
+  if (state === "no-copy")
+    wants.push({ ...want, says: `${name} would not restart: ${says}`, ...(remedy && { remedy }) });
+  if (problem !== undefined) wants.push({ ...want, says: `The guard of ${name} has a problem: ${problem}` });
+  if (silent.length > 0) {
+    const answering = voters.length - silent.length;
+    const risk = 2 * (answering - 1) < voters.length ? ", so one more loss suspends it" : "";
+    wants.push({
+      ...{ ...want, says: `${answering} of ${voters.length} voters of ${name} answer${risk}` },
+      remedy: `bring ${named(silent)} up; after ten minutes another member votes instead, if there is one`,
+    });
+  }
+  return wants;
+}
+
+/** All domains of a lost host restart at once. */
+function withoutRoom(domains: readonly DomainRow[]): Want[] {
+  const measured = domains.filter(({ restart }) => restart?.freeMemoryBytes !== undefined);
+  return [...Map.groupBy(measured, ({ restart }) => restart!.takesOver!)].flatMap(([host, all]): Want[] => {
+    const neededBytes = all.reduce((sum, { memoryBytes }) => sum + memoryBytes, 0);
+    const freeBytes = Math.min(...all.map(({ restart }) => restart!.freeMemoryBytes!));
+    if (neededBytes <= freeBytes) return [];
+    const names = all.map(({ name }) => name);
+    return [
+      {
+        ...{ code: "RESTART_NO_ROOM", isUrgent: false, host, domains: names.slice(0, 100) },
+        says: `${host} has ${formatSize(freeBytes)} of memory free, and would need ${formatSize(neededBytes)} to restart ${named(names)}`,
+        remedy: `end a guest on ${host}, or give a domain another copy: ${toType`sojourn protect ${names[0]!} --on HOST`}`,
+      },
+    ];
+  });
+}

@@ -1,0 +1,120 @@
+/** `sojourn protect --restart`: a domain boots on another host when its own is lost. */
+
+import { type Command, InvalidArgumentError } from "commander";
+import { toType } from "../../protocol/command-text.ts";
+import { PATIENCE_MAX, timesOf } from "../../protocol/guard/claim.ts";
+import type { DomainRow, Restart, Restarting } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { formatSize } from "../system/sizes.ts";
+import { printable, UsageError } from "./output.ts";
+
+export type RestartOptions = { restart?: boolean; witness?: string[]; patience?: number };
+
+export function addRestartOptions(command: Command): Command {
+  return command
+    .option("--restart", "boot the domain on another host when its own is lost; takes three hosts")
+    .option("--no-restart", "end that; the copies stay fresh")
+    .option(
+      "--witness <host>",
+      "with --restart: a host that votes, and needs no copy; name two or three for five voters",
+      (host: string, hosts: string[] = []) => [...hosts, host],
+    )
+    .option(
+      "--patience <factor>",
+      `with --restart: 1 to ${PATIENCE_MAX}; multiplies the 12 s after which a host that is cut off suspends the domain, and the 30 s until another one boots it (default: 1)`,
+      patience,
+    );
+}
+
+function patience(text: string): number {
+  const factor = /^\d+$/.test(text) ? Number(text) : 0;
+  if (factor < 1 || factor > PATIENCE_MAX)
+    throw new InvalidArgumentError(`a whole number from 1 to ${PATIENCE_MAX} is expected`);
+  return factor;
+}
+
+/** Throws if options are given that belong to `--restart`. */
+export function checkRestartOptions({ restart, witness, patience: factor }: RestartOptions): void {
+  if (restart !== true && (witness !== undefined || factor !== undefined))
+    throw new UsageError("--witness and --patience belong to --restart");
+}
+
+export function changeRestart(
+  client: ControlClient,
+  domain: string,
+  options: RestartOptions,
+): Promise<Restarting> {
+  if (!options.restart) return client.call("unguard", { domain });
+  const { witness: witnesses, patience: factor } = options;
+  return client.call("guard", {
+    domain,
+    ...(witnesses && { witnesses }),
+    ...(factor && { patience: factor }),
+  });
+}
+
+export function formatRestarting({ name, restart }: Restarting): string {
+  if (restart === undefined)
+    return `${printable(name)} does not restart by itself, and runs without a lease\n`;
+  const { voters, says, state } = restart;
+  const seconds = timesOf(restart).suspendMs / 1000;
+  const lines = [
+    `${name} restarts by itself. ${voters.map(({ hostName }) => hostName).join(", ")} vote; ${says}.`,
+    ...(state === "no-copy" ? [`${toType`sojourn show ${name}`} says when a copy is ready.`] : []),
+    `From now on ${name} runs only while its host reaches a majority of them: cut off, it is suspended after ${seconds} s.`,
+  ];
+  return lines.map((line) => `${printable(line)}\n`).join("");
+}
+
+/** For a list: what has to be known beside the domain's state; undefined if all is as it should be. */
+export function formatRestartState({ state, hostName, restart }: DomainRow): string | undefined {
+  switch (restart?.state) {
+    case "cut-off":
+      return `${state}, cut off`;
+    case "electing":
+      return `${state}, ${restart.takesOver} takes over`;
+    case "restarting":
+      return "restarting";
+    case "waits":
+      return `waits for ${hostName}`;
+    case "gave-up":
+      return `${state} too often`;
+    default: {
+      const { voters = [] } = restart ?? {};
+      const answering = voters.filter(({ answers }) => answers !== false).length;
+      return answering < voters.length
+        ? `${state}, ${answering} of ${voters.length} voters answer`
+        : undefined;
+    }
+  }
+}
+
+/** For the details of a domain. */
+export function restartFields(restart: Restart | undefined): [string, string | undefined][] {
+  if (restart === undefined) return [];
+  const {
+    says,
+    remedy,
+    voters,
+    leaseSeconds,
+    patience: factor,
+    problem,
+    freeMemoryBytes,
+    takesOver,
+  } = restart;
+  const room =
+    freeMemoryBytes === undefined ? "" : `; ${takesOver} has ${formatSize(freeMemoryBytes)} of memory free`;
+  const lease = leaseSeconds ? `${Math.round(leaseSeconds)} s left` : "none";
+  return [
+    ["restarts", `${says}${room}${remedy === undefined ? "" : `; ${remedy}`}`],
+    [
+      "  voters",
+      voters
+        .map(({ hostName, answers }) => (answers === false ? `${hostName} (silent)` : hostName))
+        .join(", "),
+    ],
+    ["  lease", leaseSeconds === undefined ? undefined : lease],
+    ["  patience", factor === 1 ? undefined : `${factor}`],
+    ["  PROBLEM", problem],
+  ];
+}

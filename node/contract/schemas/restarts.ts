@@ -1,0 +1,49 @@
+/** Schemas of domains that restart by themselves when their host is lost. */
+
+import { z } from "zod";
+import { Bytes, Count, Seconds } from "./values.ts";
+
+export const RestartState = z
+  .enum(["ready", "no-copy", "stopped", "cut-off", "electing", "restarting", "waits", "gave-up"])
+  .describe(
+    "ready: another host would take over; no-copy: none could; stopped: the domain was shut down, and is not restarted; " +
+      "cut-off: its host has no lease; electing: its host is silent; restarting: it is about to boot; waits: its host is " +
+      "silent, and no other one may take over; gave-up: it has crashed too often",
+  );
+export type RestartState = z.infer<typeof RestartState>;
+
+export const Restart = z.strictObject({
+  state: RestartState,
+  says: z.string().describe("the same in words"),
+  remedy: z.string().describe("what a person can do; absent if nothing is needed").exactOptional(),
+  voters: z
+    .array(
+      z.strictObject({
+        host: z.string(),
+        hostName: z.string(),
+        answers: z.boolean().describe("only the domain's own host knows this").exactOptional(),
+      }),
+    )
+    .readonly(),
+  patience: Count.describe("multiplies all times of a lease"),
+  term: Count.describe("rises with each election"),
+  takesOver: z.string().describe("the name of the host that would take over first").exactOptional(),
+  losesSeconds: Seconds.describe(
+    "the age of that host's copy; only the domain's own host knows this",
+  ).exactOptional(),
+  freeMemoryBytes: Bytes.describe(
+    "the free memory of that host; only the domain's own host knows this",
+  ).exactOptional(),
+  leaseSeconds: Seconds.describe(
+    "how long the guest may run on if no voter answers any more",
+  ).exactOptional(),
+  problem: z.string().describe("what is wrong with the fuse, or why the last boot failed").exactOptional(),
+});
+export type Restart = z.infer<typeof Restart>;
+
+export const Restarting = z.strictObject({
+  domain: z.string(),
+  name: z.string(),
+  restart: Restart.describe("absent if the domain does not restart by itself").exactOptional(),
+});
+export type Restarting = z.infer<typeof Restarting>;

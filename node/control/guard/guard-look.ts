@@ -1,0 +1,81 @@
+/** What this host knows of a guarded domain now, for users. */
+
+import type { Claim } from "../../../protocol/guard/claim.ts";
+import { isOwnerSilent } from "../../../protocol/guard/election.ts";
+import { isGuarded } from "../../../protocol/guard/guard.ts";
+import { timesIn } from "../../../protocol/guard/state.ts";
+import type { Fitness } from "./guard-link.ts";
+import type { GuardUpkeep } from "./guard-upkeep.ts";
+import type { GuardedDomain } from "./guarded-domain.ts";
+import type { LeaseFeed } from "./lease-feed.ts";
+import type { OwnCopies, OwnCopy } from "./own-copies.ts";
+import type { Restarts } from "./restarts.ts";
+
+export type HolderLook = {
+  role: "holder";
+  /** The voters that have granted a lease lately. */
+  answering: readonly string[];
+  leaseMs: number;
+  /** The guest is suspended because it has no lease. */
+  isHeld: boolean;
+  /** This host was elected, and has not adopted the domain yet. */
+  isElected: boolean;
+  /** The domain has been booted too often to be booted again now. */
+  isExhausted: boolean;
+  problem: string | undefined;
+  fitness: ReadonlyMap<string, Fitness | undefined>;
+};
+
+export type WatcherLook = {
+  role: "watcher";
+  /** How long this host has granted no lease, once the guest must be suspended. */
+  silentMs: number | undefined;
+  /** When this host may vote for another owner. */
+  freeInMs: number;
+  /** Only known while the owner is silent. */
+  copy: OwnCopy | undefined;
+  /** A majority of the voters has answered the last polls. */
+  reachesVoters: boolean;
+};
+
+export type GuardLook = { claim: Claim } & (HolderLook | WatcherLook);
+
+type LookParts = {
+  nowMs(): number;
+  feed: LeaseFeed;
+  copies: OwnCopies;
+  restarts: Restarts;
+  upkeep: GuardUpkeep;
+};
+
+/** Undefined if the domain has no guard that this host has a part in. */
+export function lookAt(
+  { nowMs, feed, copies, restarts, upkeep }: LookParts,
+  domain: GuardedDomain,
+): GuardLook | undefined {
+  const { id, state, read } = domain;
+  if (!isGuarded(state) || !domain.isActive) return undefined;
+  const { claim } = state.record;
+  const { promiseMs, renewMs } = timesIn(state);
+  if (!domain.isHolder) {
+    const isSilent = isOwnerSilent(state, nowMs());
+    return {
+      ...{ claim, role: "watcher", freeInMs: Math.max(0, state.boundUntilMs - nowMs()) },
+      silentMs: isSilent ? nowMs() - state.boundUntilMs + promiseMs : undefined,
+      copy: isSilent ? copies.lately(id, claim) : undefined,
+      reachesVoters: state.reachedSinceMs !== undefined,
+    };
+  }
+  const fuse = feed.look(id);
+  const { problem = fuse?.problem, isExhausted } = restarts.look(id);
+  return {
+    ...{ claim, role: "holder", problem, isExhausted, isHeld: fuse?.isHeld === true },
+    answering: claim.guard.voters.filter((host) => {
+      const { ms, hasGranted } = domain.silenceOf(host);
+      return hasGranted && ms < 3 * renewMs;
+    }),
+    leaseMs: Math.max(0, (fuse?.lease.suspendAtMs ?? 0) - nowMs()),
+    isElected: claim.generation > (read?.journal?.generation ?? 0),
+    fitness: new Map(claim.copies.map((host) => [host, upkeep.fitness(id, host)])),
+  };
+}

@@ -1,0 +1,46 @@
+/** Reads what the guard's state machine has to know of a domain from this host's journal. */
+
+import type { Facts } from "../../../protocol/guard/state.ts";
+import { COPIES_MAX } from "../../../storage/guard-repository.ts";
+import type { DomainRecord, ProtectionRecord } from "../../../storage/records.ts";
+import type { GuardParts } from "./guard-parts.ts";
+
+export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
+  record: DomainRecord | undefined;
+  /** The destination of a migration from here that is not given up. */
+  leavingFor: string | undefined;
+};
+
+/** A copy that has missed this many points takes over after those that have not. */
+const MISSED_MAX = 3;
+
+export async function readFacts({ metadata, self }: GuardParts, domain: string): Promise<JournalFacts> {
+  // Migrations first: one that ends in between has changed the domain's record by the time that is read.
+  const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
+  const record = await metadata.domains.get(domain);
+  const protections = record?.owner === self ? await metadata.protections.list(domain) : [];
+  const [leavingFor] = entries.flatMap(({ role, record: entry }) =>
+    role === "source" && (entry.phase === "begun" || entry.phase === "handed-over")
+      ? [entry.destination]
+      : [],
+  );
+  // Until the last block has arrived, the source has the newest whole state.
+  const sources = entries.flatMap(({ role, record: entry }) =>
+    role === "destination" && entry.phase === "owner" ? [entry.source] : [],
+  );
+  const copies = [...new Set([...sources, ...freshestFirst(protections)])].filter((host) => host !== self);
+  return {
+    ...{ record, leavingFor, copies: copies.slice(0, COPIES_MAX), isStopped: record?.state === "stopped" },
+    journal: record && { owner: record.owner, generation: record.generation },
+  };
+}
+
+/** The order does not follow each point, because every change of it is a synced write on all voters. */
+function freshestFirst(protections: readonly ProtectionRecord[]): string[] {
+  const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));
+  const ranked = protections.flatMap(({ host, everyMs, point }) => {
+    if (everyMs === undefined) return [];
+    return [{ host, everyMs, late: newestMs - (point?.atMs ?? 0) > MISSED_MAX * everyMs ? 1 : 0 }];
+  });
+  return ranked.toSorted((a, b) => a.late - b.late || a.everyMs - b.everyMs).map(({ host }) => host);
+}

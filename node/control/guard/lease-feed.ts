@@ -1,0 +1,128 @@
+/** Passes this host's leases to the data process, which passes them to the fuse, and marks which domains need one. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { isGuarded, isOver, type Lease, leaseOf } from "../../../protocol/guard/guard.ts";
+import { timesIn } from "../../../protocol/guard/state.ts";
+import type { LeaseLook } from "../../ipc/lease-side.ts";
+import { Turns } from "../../system/turns.ts";
+import type { GuardParts } from "./guard-parts.ts";
+import type { GuardedDomain } from "./guarded-domain.ts";
+
+export type LeaseFeedParts = GuardParts & {
+  domains: ReadonlyMap<string, GuardedDomain>;
+};
+
+export class LeaseFeed {
+  readonly #parts: LeaseFeedParts;
+  readonly #turns = new Turns();
+  /** The domains that need a lease here; undefined until the data process has said that. */
+  #looks: ReadonlyMap<string, LeaseLook> | undefined;
+  /** A command marks or unmarks these domains itself. */
+  readonly #leftAlone = new Set<string>();
+  #answeredAtMs: number;
+  #next: Promise<void> | undefined;
+
+  constructor(parts: LeaseFeedParts) {
+    this.#parts = parts;
+    this.#answeredAtMs = parts.nowMs();
+  }
+
+  /** Whether a domain may need a lease here. */
+  get hasMarks(): boolean {
+    return this.#looks === undefined || this.#looks.size > 0;
+  }
+
+  look(domain: string): LeaseLook | undefined {
+    return this.#looks?.get(domain);
+  }
+
+  /** Whether the fuse has a lease for the domain that lasts for at least `forMs`. */
+  hasLease(domain: string, forMs: number): boolean {
+    return (this.look(domain)?.lease.suspendAtMs ?? 0) - this.#parts.nowMs() >= forMs;
+  }
+
+  /** False if leases do not reach the fuse any more. The guest does not run then, and another host should take over. */
+  isFit({ id, state }: GuardedDomain): boolean {
+    if (!isGuarded(state)) return true;
+    const look = this.look(id);
+    const isRefused =
+      look?.problem !== undefined && look.isHeld && look.lease.endAtMs < (leaseOf(state)?.endAtMs ?? 0);
+    const isNeeded = look !== undefined || state.record.claim.owner === state.self;
+    return !isRefused && (!isNeeded || this.#parts.nowMs() - this.#answeredAtMs < timesIn(state).endMs);
+  }
+
+  /** Resolves when the data process has been told all that is known now, or has failed. */
+  feed(): Promise<void> {
+    this.#next ??= this.#turns.run(async () => {
+      this.#next = undefined;
+      await this.#feed().catch((error: unknown) =>
+        this.#parts.log.debug("the data process takes no leases", { reason: messageOf(error) }),
+      );
+    });
+    return this.#next;
+  }
+
+  /** Runs `work`, which changes the domain's mark. Afterwards the mark is made to fit the guard again. */
+  async leavingAlone<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    this.#leftAlone.add(domain);
+    try {
+      await this.#turns.idle();
+      return await work();
+    } finally {
+      this.#leftAlone.delete(domain);
+      await this.feed();
+      await this.feed();
+    }
+  }
+
+  async #feed(): Promise<void> {
+    const { domains, leases, nowMs, log } = this.#parts;
+    const leased = [...domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
+    const renewals = leased.flatMap(({ id, state }) => {
+      const lease = leaseOf(state);
+      return lease === undefined ? [] : [{ domain: id, ...lease }];
+    });
+    const looks = await leases().renew(renewals);
+    this.#looks = new Map(looks.map((look) => [look.domain, look]));
+    this.#answeredAtMs = nowMs();
+    const needed = new Set(leased.map(({ id }) => id));
+    const changes = [
+      ...leased
+        .filter(({ id }) => this.look(id) === undefined)
+        .map((domain) => [domain.id, () => this.#mark(domain)] as const),
+      ...looks
+        .filter(({ domain }) => !needed.has(domain))
+        .map(({ domain }) => [domain, () => this.#unmark(domain)] as const),
+    ];
+    for (const [domain, change] of changes) {
+      if (this.#leftAlone.has(domain)) continue;
+      await change().catch((error: unknown) =>
+        log.warn("the fuse does not take a domain", { domain, reason: messageOf(error) }),
+      );
+    }
+  }
+
+  async #mark(domain: GuardedDomain): Promise<void> {
+    const { data, leases, nowMs, self } = this.#parts;
+    const { id, state, read } = domain;
+    const found = await data().findAny(id);
+    if (found === undefined || !isGuarded(state) || !(domain.isHolder || domain.isHeir)) return;
+    // A guest that runs without a mark waits for its first lease.
+    const none: Lease = { suspendAtMs: nowMs(), endAtMs: nowMs() + timesIn(state).renewMs };
+    const lease = leaseOf(state) ?? (read?.journal?.owner === self ? none : undefined);
+    if (lease !== undefined) await leases().guard(found.description, lease);
+  }
+
+  /** A host that was outvoted keeps its mark until it has given the domain up. */
+  async #unmark(id: string): Promise<void> {
+    const { domains, leases, metadata, self } = this.#parts;
+    const journal = await metadata.domains.get(id);
+    const domain = domains.get(id);
+    if (domain?.isHolder || domain?.isHeir || this.#leftAlone.has(id)) return;
+    const state = domain?.state;
+    // Without a record, this host has died while it began a guard, before any voter heard of that.
+    const isFree =
+      state !== undefined && isGuarded(state) ? isOver(state, { journal }) : journal?.owner === self;
+    await (isFree ? leases().unguard(id) : leases().forget(id));
+  }
+}

@@ -1,0 +1,90 @@
+/** Finds out whether this host could start a domain whose owner is silent. A voter's answers never wait for that. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Claim } from "../../../protocol/guard/claim.ts";
+import { adoptionOf } from "../../../protocol/recovery.ts";
+import type { Guardable } from "../../ipc/lease-side.ts";
+import { formatSize } from "../../system/sizes.ts";
+import type { Fitness } from "./guard-link.ts";
+import type { GuardParts } from "./guard-parts.ts";
+
+/** The generation of the state that this host would start, or why it would start none. */
+export type OwnCopy = { generation: number } | { obstacle: string };
+
+const LOOK_EVERY_MS = 2_000;
+/** If the data process has not answered for this long, it could not start the domain either. */
+const VALID_MS = 10_000;
+
+export class OwnCopies {
+  readonly #parts: GuardParts;
+  readonly #found = new Map<string, { copy: OwnCopy; atMs: number }>();
+  readonly #looking = new Set<string>();
+
+  constructor(parts: GuardParts) {
+    this.#parts = parts;
+  }
+
+  /** Returns what was found last, and looks again if that is due. */
+  lately(domain: string, claim: Claim): OwnCopy | undefined {
+    const { nowMs } = this.#parts;
+    const found = this.#found.get(domain);
+    const ageMs = found === undefined ? Infinity : nowMs() - found.atMs;
+    if (ageMs >= LOOK_EVERY_MS && !this.#looking.has(domain)) {
+      this.#looking.add(domain);
+      void this.now(domain, claim).finally(() => this.#looking.delete(domain));
+    }
+    return ageMs < VALID_MS ? found?.copy : undefined;
+  }
+
+  /** Never rejects. */
+  async now(domain: string, claim: Claim): Promise<OwnCopy> {
+    const copy = await this.#look(domain, claim).catch((error: unknown) => ({ obstacle: messageOf(error) }));
+    this.#found.set(domain, { copy, atMs: this.#parts.nowMs() });
+    return copy;
+  }
+
+  async fitness(domain: Guardable): Promise<Fitness> {
+    const { leases, data } = this.#parts;
+    const obstacle = await leases().obstacle(domain);
+    if (obstacle !== undefined) return { obstacle };
+    const freeMemoryBytes = await data().freeMemory(domain.hypervisor);
+    return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };
+  }
+
+  async #look(domain: string, claim: Claim): Promise<OwnCopy> {
+    const { data, nowMs, afterBootMs, nameOf } = this.#parts;
+    const adopter = adopterOf(this.#parts, domain, claim);
+    if (adopter !== undefined) return { obstacle: `${nameOf(adopter.host)} has the domain` };
+    const [found, mine] = [await data().findAny(domain), await data().testify(domain)];
+    const adoption = adoptionOf({ mine, theirs: "unreachable", heard: 0 })?.adoption;
+    if (found === undefined || adoption === undefined || "refused" in adoption)
+      return { obstacle: "it has no whole copy" };
+    const generation =
+      adoption.from === "replica" ? adoption.replica : (mine.outgoing ?? mine.incoming)?.generation;
+    if (generation === undefined) return { obstacle: "it does not know what its copy contains" };
+    if (generation < claim.since) return { obstacle: "its copy is not of what ran last" };
+    // After a power cut of all hosts the owner may only be slower to boot, and it has the last minute's writes.
+    if (nowMs() < afterBootMs)
+      return {
+        obstacle: `it has just booted, and waits ${Math.ceil((afterBootMs - nowMs()) / 1000)} s more`,
+      };
+    const { obstacle, freeMemoryBytes = Infinity } = await this.fitness(found.description);
+    if (obstacle !== undefined) return { obstacle };
+    const { memoryBytes } = found.description;
+    if (mine.guest !== "none" || freeMemoryBytes >= memoryBytes) return { generation };
+    return {
+      obstacle: `it has ${formatSize(freeMemoryBytes)} of memory free, and the domain needs ${formatSize(memoryBytes)}`,
+    };
+  }
+}
+
+/** Returns the host that publishes a later generation than the claim knows of, although the claim does not name it. */
+export function adopterOf(
+  { claimants }: Pick<GuardParts, "claimants">,
+  domain: string,
+  { generation, owner, heir }: Claim,
+): { host: string; generation: number } | undefined {
+  return claimants(domain).find(
+    (other) => other.generation > generation && other.host !== owner && other.host !== heir,
+  );
+}

@@ -1,0 +1,109 @@
+/** Boots guarded domains: on the host that was elected, and again on their own host after a crash or a power cut. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { electionDue, isGuarded } from "../../../protocol/guard/guard.ts";
+import type { Election } from "../../../protocol/guard/state.ts";
+import { Turns } from "../../system/turns.ts";
+import type { GuardParts } from "./guard-parts.ts";
+import type { GuardedDomain } from "./guarded-domain.ts";
+import type { LeaseFeed } from "./lease-feed.ts";
+
+export const BOOTS_MAX = 3;
+export const BOOTS_WITHIN_MS = 10 * 60_000;
+const RETRY_MS = 5_000;
+/** A boot begins only with so much of a lease left. */
+const LEASE_LEFT_MS = 3_000;
+
+type Attempts = {
+  isBusy: boolean;
+  notBeforeMs: number;
+  bootsAtMs: number[];
+  /** The adoption is durable, and its boot has failed. */
+  isOwed: boolean;
+  problem: string | undefined;
+};
+
+export class Restarts {
+  readonly #parts: GuardParts & { feed: LeaseFeed };
+  /** Guests start one by one, so that each finds the memory that the one before has left. */
+  readonly #turns = new Turns();
+  readonly #attempts = new Map<string, Attempts>();
+
+  constructor(parts: GuardParts & { feed: LeaseFeed }) {
+    this.#parts = parts;
+  }
+
+  /** Why the last attempt has failed, and whether the domain has been booted too often to try again now. */
+  look(domain: string): { problem: string | undefined; isExhausted: boolean } {
+    const { problem, bootsAtMs = [] } = this.#attempts.get(domain) ?? {};
+    const lately = bootsAtMs.filter((atMs) => this.#parts.nowMs() - atMs < BOOTS_WITHIN_MS);
+    return { problem, isExhausted: lately.length >= BOOTS_MAX };
+  }
+
+  /** Begins what is due for the domain. */
+  tend(domain: GuardedDomain): void {
+    const { nowMs, log } = this.#parts;
+    const { id } = domain;
+    const attempts = this.#attempts.get(id) ?? {
+      isBusy: false,
+      notBeforeMs: 0,
+      bootsAtMs: [],
+      isOwed: false,
+      problem: undefined,
+    };
+    if (attempts.isBusy || nowMs() < attempts.notBeforeMs || this.#due(domain) === undefined) return;
+    this.#attempts.set(id, attempts);
+    attempts.isBusy = true;
+    void this.#turns.run(async () => {
+      try {
+        await domain.act();
+        const due = this.#due(domain);
+        if (due !== undefined)
+          await (due === "boot" ? this.#boot(id, attempts) : this.#adopt(id, due, attempts));
+        attempts.problem = undefined;
+        await domain.act();
+      } catch (error) {
+        attempts.problem = messageOf(error);
+        attempts.notBeforeMs = nowMs() + RETRY_MS;
+        log.error("a guarded domain could not be restarted", { domain: id, reason: attempts.problem });
+      } finally {
+        attempts.isBusy = false;
+      }
+    });
+  }
+
+  /** An operator has started or stopped the domain, so earlier boots count no more. */
+  reset(domain: string): void {
+    const attempts = this.#attempts.get(domain);
+    if (attempts !== undefined) Object.assign(attempts, { bootsAtMs: [], isOwed: false, problem: undefined });
+  }
+
+  #due({ id, state, read, isHolder }: GuardedDomain): Election | "boot" | undefined {
+    if (!isGuarded(state) || !isHolder || read === undefined) return undefined;
+    if (!this.#parts.feed.hasLease(id, LEASE_LEFT_MS)) return undefined;
+    const election = electionDue(state, read);
+    if (election !== undefined || read.journal?.owner !== state.self) return election;
+    const isDown = read.record?.state === "crashed" || this.#attempts.get(id)?.isOwed === true;
+    return isDown && read.leavingFor === undefined && !this.look(id).isExhausted ? "boot" : undefined;
+  }
+
+  async #adopt(id: string, election: Election, attempts: Attempts): Promise<void> {
+    const { data, nameOf, log } = this.#parts;
+    const voters = election.votes.map(({ host }) => nameOf(host)).join(", ");
+    const reason = `the lease of ${nameOf(election.from)} was over; ${voters} voted`;
+    attempts.isOwed = true;
+    const word = { reason, user: "the voters", heard: election.generation - 1, rival: undefined, election };
+    const { did } = await data().adopt(id, word);
+    attempts.isOwed = false;
+    log.warn("a guarded domain was restarted here", { domain: id, did, reason });
+  }
+
+  async #boot(id: string, attempts: Attempts): Promise<void> {
+    const { data, mayRun, nowMs, log } = this.#parts;
+    await mayRun(id);
+    attempts.bootsAtMs = [...attempts.bootsAtMs, nowMs()].slice(-BOOTS_MAX);
+    await data().start(id);
+    attempts.isOwed = false;
+    log.warn("a guarded domain was booted again", { domain: id });
+  }
+}

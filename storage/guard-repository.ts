@@ -1,0 +1,123 @@
+/** What this host has promised as a voter of guarded domains, and what it has claimed as their owner (GUARD.md §23). */
+import { z } from "zod";
+import { PATIENCE_MAX, VOTERS_MAX } from "../protocol/guard/claim.ts";
+import type { GuardRecord } from "../protocol/guard/state.ts";
+import type { KeyValueStore } from "./key-value-store.ts";
+import { prefixOf } from "./keyspaces.ts";
+import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+
+const Id = z.string().min(1).max(256);
+/** Terms and generations come from peers, and there must be room to count on. */
+export const Ordinal = z
+  .int()
+  .min(1)
+  .max(2 ** 48);
+/** A claim names at most this many hosts with a copy. */
+export const COPIES_MAX = 16;
+
+export const GuardName = z.strictObject({ born: Ordinal, number: Ordinal });
+export type GuardName = z.infer<typeof GuardName>;
+
+const Guard = z.strictObject({
+  ...GuardName.shape,
+  voters: z
+    .array(Id)
+    .min(3)
+    .max(VOTERS_MAX)
+    .refine((voters) => new Set(voters).size === voters.length, "a host votes twice")
+    .readonly(),
+  patience: z.int().min(1).max(PATIENCE_MAX),
+});
+
+export const StoredClaim = z.strictObject({
+  guard: Guard,
+  term: Ordinal,
+  generation: Ordinal,
+  serial: Ordinal,
+  owner: Id,
+  heir: z.exactOptional(Id),
+  copies: z.array(Id).max(COPIES_MAX).readonly(),
+  since: Ordinal,
+  wish: z.enum(["on", "off", "ended"]),
+});
+
+export const StoredVotes = z
+  .array(z.strictObject({ host: Id, signature: z.string().max(128) }))
+  .max(VOTERS_MAX)
+  .readonly();
+
+export type StoredGuard = GuardRecord & { readonly domain: string };
+
+const StoredGuard: z.ZodType<StoredGuard> = z.strictObject({
+  domain: Id,
+  claim: StoredClaim,
+  promised: Ordinal,
+  isBlank: z.boolean(),
+  election: z.exactOptional(
+    z.strictObject({ term: Ordinal, generation: Ordinal, from: Id, votes: StoredVotes }),
+  ),
+  isReleased: z.exactOptional(z.literal(true)),
+  next: z.exactOptional(Guard),
+});
+
+/** This host has agreed to vote in a guard that `by` was about to begin. */
+const Invitation = z.strictObject({ domain: Id, guard: GuardName, by: Id });
+export type Invitation = z.infer<typeof Invitation>;
+
+/** Every write is synced. */
+export interface Guards {
+  list(): Promise<StoredGuard[]>;
+  put(record: StoredGuard): Promise<void>;
+  invitations(): Promise<Invitation[]>;
+  invite(invitation: Invitation): Promise<void>;
+  /** Replaces each record by what `doubted` makes of it. Removes all invitations, and the records that cannot be read. */
+  doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void>;
+}
+
+export class GuardRepository implements Guards {
+  readonly #store: KeyValueStore;
+  readonly #records: RecordSpace<StoredGuard>;
+  readonly #invitations: RecordSpace<Invitation>;
+
+  constructor(store: KeyValueStore) {
+    this.#store = store;
+    this.#records = new RecordSpace(store, "guard", StoredGuard);
+    this.#invitations = new RecordSpace(store, "invitation", Invitation);
+  }
+
+  async list(): Promise<StoredGuard[]> {
+    return this.#records.list();
+  }
+
+  async put(record: StoredGuard): Promise<void> {
+    await this.#store.write([this.#records.put([record.domain], record)], { sync: true });
+  }
+
+  async invitations(): Promise<Invitation[]> {
+    return this.#invitations.list();
+  }
+
+  async invite(invitation: Invitation): Promise<void> {
+    await this.#store.write([this.#invitations.put([invitation.domain], invitation)], { sync: true });
+  }
+
+  async doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void> {
+    const guards = await this.#store.entries({ prefix: prefixOf("guard") });
+    const invitations = await this.#store.entries({ prefix: prefixOf("invitation") });
+    const puts = guards.flatMap(({ key, value }) => {
+      try {
+        const { domain, ...record } = this.#records.decode(key, value);
+        return [this.#records.put([domain], { domain, ...doubted(record) })];
+      } catch {
+        // A voter without a record knows that it may have forgotten votes.
+        return [];
+      }
+    });
+    const removals = [...guards, ...invitations].map(({ key }) => ({ type: "del", key }) as const);
+    if (removals.length > 0) await this.#store.write([...removals, ...puts], { sync: true });
+  }
+
+  async invalid(): Promise<InvalidRecord[]> {
+    return [...(await this.#records.invalid()), ...(await this.#invitations.invalid())];
+  }
+}

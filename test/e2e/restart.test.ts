@@ -1,0 +1,133 @@
+/** Tests domains that restart by themselves, with three daemons and the real times of a lease. */
+
+import { afterEach, expect, test } from "vitest";
+import type { CustodyReport, DomainDetail, RecoverReport, Restarting } from "../../node/contract/api.ts";
+import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/processes.ts";
+import { removeFuse } from "../../testnet/restarts/fuses.ts";
+import { until } from "../../testnet/waiting.ts";
+import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
+
+let cluster: Cluster;
+afterEach(() => cluster?.stop());
+
+async function threeHosts(): Promise<[ClusterHost, ClusterHost, ClusterHost]> {
+  cluster = await Cluster.start({
+    names: ["alpha", "beta", "gamma"],
+    config: { restart: { afterBootMs: 0 } },
+  });
+  await createDomain(cluster.host("alpha"), "web");
+  return [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+}
+
+/** Kills the daemon, the fuse and the guests at once, like a power failure. */
+async function losePower(host: ClusterHost): Promise<void> {
+  await host.kill9();
+  for (const pid of processesOf(host.dataDir)) killQuietly(pid);
+  await removeFuse(fuseFolder(host.dataDir));
+}
+
+function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
+  const look = async (): Promise<DomainDetail | undefined> => {
+    const seen = await host.call("show", { domain: "web" }).catch(() => undefined);
+    return seen !== undefined && holds(seen) ? seen : undefined;
+  };
+  return until(`web on ${host.name} as ${holds}`, look, { timeoutMs: 90_000 });
+}
+
+const runsOn = (host: ClusterHost) => (seen: DomainDetail) =>
+  seen.hostName === host.name && seen.state === "running";
+const isReady = ({ restart }: DomainDetail): boolean =>
+  restart?.state === "ready" && restart.voters.every(({ answers }) => answers);
+
+test("the domain of a lost host boots on the host with its copy, and the old owner does not run it again", async () => {
+  const [alpha, beta, gamma] = await threeHosts();
+  const begun = await sojourn(alpha, "protect", "web", "--restart", "--witness", "gamma");
+  expect(begun.stdout, begun.stderr).toContain("web restarts by itself. alpha, beta, gamma vote");
+  const before = await untilShown(alpha, isReady);
+  expect(before).toMatchObject({
+    protection: [{ hostName: "beta", everySeconds: 60 }],
+    restart: { takesOver: "beta" },
+  });
+  expect((await sojourn(alpha, "list")).stdout).toMatch(/beta .* ago; restarts/);
+  expect(JSON.stringify(await alpha.call("metrics", {}))).toContain("restart_ready");
+
+  await losePower(alpha);
+  const lostAtMs = performance.now();
+  await untilShown(gamma, ({ restart }) => restart?.state === "electing" && restart.takesOver === "beta");
+  const waits = await sojourn(beta, "recover", "web", "--json");
+  expect((JSON.parse(waits.stdout) as RecoverReport).advice).toMatch(
+    /restarts by itself: .* beta takes over/,
+  );
+  await untilShown(beta, runsOn(beta));
+  // The last grant was at most 3 s before the loss, and binds for 25 s.
+  expect(performance.now() - lostAtMs).toBeGreaterThan(21_000);
+  await expectUnharmed(beta, "web");
+  const { certificates, problems } = await sojournJson<CustodyReport>(beta, "history", "web", "--verify");
+  expect(problems).toEqual([]);
+  expect(certificates).toMatchObject([{ kind: "adopted", fromName: "alpha", toName: "beta" }]);
+  expect(certificates[0]!.votedBy?.toSorted()).toEqual(["beta", "gamma"]);
+  expect((await beta.call("status", {})).wants.map(({ says }) => says)).toContain(
+    "2 of 3 voters of web answer, so one more loss suspends it",
+  );
+
+  await alpha.start();
+  await untilShown(alpha, runsOn(beta));
+  await refusal(alpha, ["recover", "web", "--adopt", "--reason", "I want it back"], "DOMAIN_GUARDED");
+  await untilShown(beta, ({ restart }) => restart?.voters.every(({ answers }) => answers) === true);
+  await expectUnharmed(beta, "web");
+}, 240_000);
+
+test("a guarded domain migrates, stops, crashes, and runs on an operator's word when its voters are lost", async () => {
+  const [alpha, beta, gamma] = await threeHosts();
+  const on = await sojournJson<Restarting>(
+    alpha,
+    "protect",
+    "web",
+    "--on",
+    "beta",
+    "--every",
+    "10s",
+    "--restart",
+  );
+  expect(on.restart).toMatchObject({ patience: 1, term: 1 });
+  await refusal(alpha, ["release", "web"], "DOMAIN_GUARDED");
+  await refusal(alpha, ["protect", "web", "--restart", "--witness", "gama"], "HOST_UNKNOWN");
+  await untilShown(alpha, isReady);
+
+  await sojournJson(alpha, "migrate", "web", "gamma");
+  await expectUnharmed(gamma, "web");
+  const moved = await untilShown(gamma, ({ restart }) => (restart?.leaseSeconds ?? 0) > 0);
+  expect(moved.restart?.term).toBe(1);
+
+  expect(await sojournJson(gamma, "stop", "web")).not.toHaveProperty("notes");
+  await untilShown(beta, ({ restart }) => restart?.state === "stopped");
+  await sojournJson(gamma, "start", "web");
+  await untilShown(beta, ({ restart }) => restart?.state !== "stopped");
+
+  const off = await sojournJson<Restarting>(gamma, "protect", "web", "--no-restart");
+  expect(off.restart).toBeUndefined();
+  await untilShown(alpha, ({ restart }) => restart === undefined);
+  const patient = await sojournJson<Restarting>(gamma, "protect", "web", "--restart", "--patience", "3");
+  expect(patient.restart?.leaseSeconds).toBeGreaterThan(24);
+  const quick = await sojournJson<Restarting>(gamma, "protect", "web", "--restart", "--patience", "1");
+  expect(quick.restart?.leaseSeconds).toBeLessThanOrEqual(12);
+
+  // Its host is back before the voters are free, so it boots where it was.
+  await losePower(gamma);
+  await gamma.start();
+  expect(await untilShown(gamma, runsOn(gamma))).toMatchObject({ generation: moved.generation });
+
+  await Promise.all([losePower(alpha), losePower(beta)]);
+  await untilShown(gamma, ({ state, restart }) => state === "suspended" && restart?.state === "cut-off");
+  expect((await sojourn(gamma, "list")).stdout).toContain("suspended, cut off");
+  expect(await gamma.call("status", {})).toMatchObject({
+    isFine: false,
+    wants: expect.arrayContaining([expect.objectContaining({ code: "RESTART_STUCK" })]),
+  });
+  await refusal(gamma, ["protect", "web", "--no-restart"], "DOMAIN_GUARDED");
+  await sojournJson(gamma, "recover", "web", "--adopt", "--reason", "the others burnt down");
+  expect((await untilShown(gamma, runsOn(gamma))).restart).toBeUndefined();
+  await expectUnharmed(gamma, "web");
+}, 300_000);
