@@ -216,7 +216,9 @@ export class DataService implements DataSide {
   async fitting(query: string): Promise<DomainRecord> {
     const { domains } = this.#parts;
     const known = await domains.mine(query);
-    return domains.promptly(known, async () => domains.fit(await domains.mine(known.id)));
+    return domains.survey(
+      await domains.promptly(known, async () => domains.fit(await domains.mine(known.id))),
+    );
   }
 
   async migrate(

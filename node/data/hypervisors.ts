@@ -19,6 +19,7 @@ import { DomainFolder } from "./hypervisor/domain-folder.ts";
 import type { Hypervisor, HypervisorKind } from "./hypervisor/hypervisor.ts";
 import { parseLibvirtConfig } from "./hypervisor/libvirt/config.ts";
 import { Elsewhere, hasLibvirt } from "./hypervisor/libvirt/elsewhere.ts";
+import { FirmwareStates } from "./hypervisor/libvirt/firmware-state.ts";
 import { LibvirtHypervisor } from "./hypervisor/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "./hypervisor/libvirt/sockets.ts";
 import { Virsh } from "./hypervisor/libvirt/virsh.ts";
@@ -139,16 +140,16 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
       return monitor === undefined || monitor.destroyed ? new VirshMonitor(uuid, { virsh }) : monitor;
     },
   });
+  const states = new FirmwareStates(paths.dataDir);
+  const shared = { virsh, qmp, sockets, elsewhere, states, arriving, expect, endWindow: parts.window.end };
+  const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd });
   return {
     isAvailable: () => hasLibvirt(),
-    hypervisor: () => {
-      const shared = { virsh, qmp, sockets, elsewhere, arriving, expect, endWindow: parts.window.end };
-      return new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd });
-    },
+    hypervisor: () => hypervisor,
     attach: async (domain, options) => {
       const { uuid } = parseLibvirtConfig(domain.config);
       if (options.held !== true) {
-        await elsewhere.isHere(uuid);
+        if (options.incoming === undefined) await hypervisor.hasAllBlocks(domain);
         // A guest that runs waits for this socket, if an earlier process has exported its disks.
         await sockets.of(uuid).catch(() => undefined);
       }

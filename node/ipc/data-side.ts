@@ -255,7 +255,7 @@ export type DataSide = {
    * USAGE, HYPERVISOR_BAD_SPEC.
    */
   change(wish: SetParams): Promise<ChangedDomain>;
-  /** Returns the domain's record with the present sizes of its virtual disks. Throws VBD_RESIZED. */
+  /** Returns the domain's record with the present sizes of its virtual disks, and its present settings. Throws VBD_RESIZED. */
   fitting(query: string): Promise<DomainRecord>;
   migrate(
     query: string,

@@ -8,7 +8,7 @@ import { dirname } from "node:path";
  * Replaces the file's contents by `text`. Only the file's owner may read the new file. The text is safely on the disk
  * when this resolves.
  */
-export async function replaceFile(file: string, text: string): Promise<void> {
+export async function replaceFile(file: string, text: string | Uint8Array): Promise<void> {
   const temporary = `${file}.${randomUUID()}.tmp`;
   const handle = await open(temporary, "wx", 0o600);
   try {

@@ -4,6 +4,7 @@ import { existsSync } from "node:fs";
 import { occupiedBytes } from "../../../storage/path-size.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
+import { withoutSecrets } from "./without-secrets.ts";
 import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { adviceOf, alarmOf, revocationAdvice } from "./advice.ts";
@@ -51,7 +52,7 @@ async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
   return {
     ...row,
     hypervisor: record.hypervisor,
-    config: record.config,
+    config: withoutSecrets(record),
     createdAt: new Date(record.createdAt).toISOString(),
     ...(seen?.detail === undefined ? {} : { stateDetail: seen.detail }),
     vbdFiles: vbds.map(({ name, path }) => ({

@@ -4,6 +4,7 @@
  */
 
 import type { HostAsker } from "../../control/peers/host-questions.ts";
+import { withoutSecrets } from "../domains/without-secrets.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { ApiParts } from "../parts.ts";
 
@@ -23,7 +24,8 @@ export async function differencesOf(
     .catch(() => undefined);
   const record = await metadata.domains.get(id);
   if (needs === undefined || record === undefined) return async () => [];
-  const { name, hypervisor, memoryBytes, config, vbds } = record;
+  const { name, hypervisor, memoryBytes, vbds } = record;
+  const config = withoutSecrets(record);
   return async (host, asked = peers.ask(host)) => {
     try {
       const asker = await asked;

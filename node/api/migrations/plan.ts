@@ -12,6 +12,7 @@ import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-questions.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import { HostRefusal } from "../../control/peers/question.ts";
+import { withoutSecrets } from "../domains/without-secrets.ts";
 import { TAKES_NO_OFF_DOMAINS, wordsOf } from "../../errors/peer-words.ts";
 import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
 import { filesOf } from "../domains/domain-detail.ts";
@@ -50,7 +51,7 @@ export async function plan(
   const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await parts.data().fitting(id);
   const files = filesOf({ vbds }, await metadata.vbds.list(id));
   const candidate = {
-    domain: { id, name, hypervisor, memoryBytes, config, vbds },
+    domain: { id, name, hypervisor, memoryBytes, config: withoutSecrets({ hypervisor, config }), vbds },
     generation,
     bytesNeeded: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
   };

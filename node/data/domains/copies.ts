@@ -5,6 +5,7 @@
  */
 
 import { existsSync, statSync } from "node:fs";
+import { dirname } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import type { CopyAtDestination, DomainDescription, VbdDescription } from "../../../protocol/messages.ts";
 import { isPlainName } from "../../../protocol/names.ts";
@@ -87,6 +88,7 @@ export async function examineCopies(
     const path = record?.path ?? newFileOf({ hypervisor, paths }, domain.id, vbd.name);
     places.push({ vbd, record, path });
   }
+  const folder = hypervisor.arrivingFile && dirname(hypervisor.arrivingFile(domain.id, ""));
   const present = places.filter(({ path }) => existsSync(path));
   // True if this host may have a complete copy of the vbd. If the domain's first migration to this host was aborted,
   // its copy was never complete, and any source may overwrite it without a proof.
@@ -97,7 +99,7 @@ export async function examineCopies(
     : undefined;
   if (doubt !== undefined) {
     refuseFixedPlaces(present, { domain, host: hostName, doubt });
-    const need = { diskBytes: bytesNeeded, memoryBytes };
+    const need = { diskBytes: bytesNeeded, memoryBytes, folder };
     await room.refuse(need, hypervisor);
     return { copies: places.map(() => ({ kind: "none" })), need, doubt };
   }
@@ -107,7 +109,7 @@ export async function examineCopies(
     copies.push(await examineCopy(place, { domain, replica, hostName }));
   }
   const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);
-  const need = { diskBytes: bytesNeeded - presentBytes, memoryBytes };
+  const need = { diskBytes: bytesNeeded - presentBytes, memoryBytes, folder };
   await room.refuse(need, hypervisor);
   return { copies, need };
 }

@@ -22,7 +22,7 @@ export async function planVbds(
 ): Promise<(readonly PlanVbd[])[]> {
   // Call `writesOf` first: it updates the sizes in the domain's record.
   const { written, untrusted } = await domains.writesOf(await domains.mine(query));
-  const record = await domains.survey(await domains.mine(query));
+  const record = await domains.mine(query);
   const log = await readGenerationLog(metadata, record);
   const files = await domains.vbdsOf(record);
   const allocated = new Map<number, number>();

@@ -255,6 +255,11 @@ export interface Hypervisor {
    */
   makeReady?(id: string, loaded: Promise<unknown>): Promise<void>;
   /**
+   * Called when the last block of a domain that has arrived is on disk. Until then, no other program may start the domain.
+   * Missing if only Sojourn starts the domains.
+   */
+  hasAllBlocks?(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
+  /**
    * Tells a running guest the new size of its vbds on our exports. Resolves when the guest sees it. Rejects, without
    * any change, if this guest must be restarted to see it. Missing if the domain's `Attachment` tells the guest.
    */

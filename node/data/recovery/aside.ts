@@ -10,6 +10,7 @@ import type { Metadata } from "../../../storage/metadata.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
+import { newFileOf } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
 export type AsideParts = {
@@ -39,7 +40,11 @@ export async function setAside(
     if (isFile) await rename(vbd.path, aside);
     files.push(aside);
     // A device cannot be renamed. It is kept because it is no longer used: a new copy of the domain gets a file of its own.
-    const ownFile = paths.vbdFile(known.id, vbd.name);
+    const ownFile = newFileOf(
+      { hypervisor: domains.hypervisor(known.hypervisor), paths },
+      known.id,
+      vbd.name,
+    );
     vbds.push({ ...vbd, path: existsSync(ownFile) ? `${ownFile}.${now}` : ownFile });
   }
   const reason = `this host was fenced; what it had is kept as ${files.join(", ")}`;

@@ -322,6 +322,7 @@ export class DomainRecovery {
     const known = await metadata.domains.get(id);
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const hypervisor = domains.hypervisor(known.hypervisor);
+    await hypervisor.resting?.leaves(domains.spec(known, await domains.vbdsOf(known)));
     const { state } = await hypervisor.status(id);
     // Suspend the guest before its vbds are closed. Afterwards it could not finish its requests.
     if (state === "running") {

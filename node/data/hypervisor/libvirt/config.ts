@@ -4,6 +4,15 @@ import { z } from "zod";
 import { parseSettings } from "../settings.ts";
 
 const XML_MAX = 256 << 10;
+/** The longest text of a file in the settings. UEFI variables with all keys of Secure Boot take less than a third. */
+export const PACKED_MAX = 160 << 10;
+
+/** A file's bytes: gzip, then base64. */
+const Packed = z.base64().max(PACKED_MAX).optional();
+
+/** See firmware-state.ts. A file that is missing here did not exist. */
+const FirmwareState = z.strictObject({ mark: z.string().max(64), nvram: Packed, tpm1: Packed, tpm2: Packed });
+export type FirmwareState = z.infer<typeof FirmwareState>;
 
 export const LibvirtConfig = z.strictObject({
   uuid: z
@@ -21,6 +30,11 @@ export const LibvirtConfig = z.strictObject({
     .default("")
     .describe("the machine at the next start; read from libvirt before each move"),
   autostart: z.boolean().default(false).describe("whether libvirt starts the domain when its host boots"),
+  state: FirmwareState.optional().describe("its UEFI variables and its TPM; read before each move"),
+  media: z
+    .record(z.string(), z.string().max(64))
+    .optional()
+    .describe("the fingerprints of the CDs in its drives, by their paths"),
 });
 export type LibvirtConfig = z.infer<typeof LibvirtConfig>;
 

@@ -6,18 +6,35 @@ import type { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { withPaths } from "./domain-xml.ts";
+import { firmwareOf, withNvram } from "./firmware.ts";
+import type { FirmwareStates } from "./firmware-state.ts";
+import { refreshPools } from "./pools.ts";
 import type { Virsh } from "./virsh.ts";
+import { parseXml } from "./xml.ts";
 
 /** These options keep files that a domain may need when it comes back. */
 const KEPT = ["--managed-save", "--keep-nvram", "--snapshots-metadata", "--checkpoints-metadata"];
 
 export class Definitions {
   readonly #virsh: Virsh;
+  readonly #states: FirmwareStates;
   readonly #folderOf: (id: string) => DomainFolder;
 
-  constructor(virsh: Virsh, folderOf: (id: string) => DomainFolder) {
+  constructor(
+    { virsh, states }: { virsh: Virsh; states: FirmwareStates },
+    folderOf: (id: string) => DomainFolder,
+  ) {
     this.#virsh = virsh;
+    this.#states = states;
     this.#folderOf = folderOf;
+  }
+
+  /** Writes the domain's UEFI variables and TPM state. Returns one of its machines with the paths of this host. */
+  async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
+    const config = parseLibvirtConfig(spec.config);
+    await this.#states.write(config.uuid, config.state);
+    const paths = new Map(spec.vbds.map(({ name, path = "" }) => [name, path]));
+    return withNvram(withPaths(config[machine], paths), this.#states.nvramOf(config.uuid));
   }
 
   /**
@@ -25,23 +42,31 @@ export class Definitions {
    * already, unless the domain is new here.
    */
   async give(spec: DomainSpec, { isNew }: { isNew: boolean }): Promise<void> {
-    const { uuid, definition, autostart } = parseLibvirtConfig(spec.config);
+    const { uuid, autostart } = parseLibvirtConfig(spec.config);
     const isDefined = await this.#virsh.run("dominfo", uuid).then(
       (info) => /^Persistent:\s+yes/m.test(info),
       () => false,
     );
     if (isDefined && !isNew) return;
     const path = join(this.#folderOf(spec.id).path, "definition.xml");
-    const paths = new Map(spec.vbds.map(({ name, path: file = "" }) => [name, file]));
-    await writeFile(path, withPaths(definition, paths), { mode: 0o600 });
+    await writeFile(path, await this.settle(spec, "definition"), { mode: 0o600 });
     await this.#virsh.run("define", path);
     await rm(path, { force: true });
     await this.#virsh.run("autostart", uuid, ...(autostart ? [] : ["--disable"]));
+    await refreshPools(this.#virsh, spec);
   }
 
   /** Makes libvirt forget a domain that has left this host. */
   async take(uuid: string): Promise<void> {
-    // Ignore the error: libvirt has no definition of it.
-    await this.#virsh.run("undefine", uuid, ...KEPT).catch(() => undefined);
+    const virsh = this.#virsh;
+    const definition = await virsh.run("dumpxml", uuid, "--inactive").catch(() => undefined);
+    if (definition === undefined) return;
+    await this.#states.putAway(uuid, firmwareOf(parseXml(definition)));
+    await virsh
+      .run("undefine", uuid, ...KEPT, "--keep-tpm")
+      // Before libvirt 8.9 there is no such option.
+      .catch(() => virsh.run("undefine", uuid, ...KEPT))
+      // Ignore the error: libvirt has no definition of it.
+      .catch(() => undefined);
   }
 }

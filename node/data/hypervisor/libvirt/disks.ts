@@ -20,12 +20,12 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
   const { type, device = "disk" } = disk.attributes;
   const target = attributeAt(disk, "dev", "target");
   const source = elementsAt(disk, "source")[0];
-  if (!isDisk(disk)) {
-    const remedy = toType`virsh change-media DOMAIN ${target} --eject`;
-    if (source !== undefined)
-      yield { element: source, why: `a ${device} of this host is in the drive`, remedy };
-    return;
-  }
+  if (device !== "disk")
+    yield {
+      element: disk,
+      why: "the guest sends commands to a device of this host",
+      remedy: "use `device='disk'`",
+    };
   const format = attributeAt(disk, "type", "driver");
   if (elementsAt(disk, "backingStore", "source").length > 0)
     yield {
@@ -33,8 +33,11 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
       why: "the disk is a snapshot above another file",
       remedy: `${toType`virsh blockcommit DOMAIN ${target} --active --pivot`} makes it one file, while the guest runs`,
     };
-  if (type !== "file" || source?.attributes.file === undefined)
-    yield { element: disk, why: `a disk of the type "${type}" does not move yet`, remedy: "use a raw file" };
+  const path = type === "file" ? source?.attributes.file : source?.attributes.dev;
+  if ((type !== "file" && type !== "block") || path === undefined || elementsAt(disk, "source").length > 1) {
+    const remedy = "name its file or its block device with `virsh edit`";
+    yield { element: disk, why: `a disk of the type "${type}" does not move yet`, remedy };
+  }
   if (format !== "raw") {
     const remedy = "shut the guest down, and `qemu-img convert -O raw` makes a raw file of it";
     yield {

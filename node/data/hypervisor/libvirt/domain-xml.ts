@@ -4,7 +4,11 @@
  * are accepted.
  */
 
+import { statSync } from "node:fs";
+import { normalize } from "node:path";
 import { diskObstacles, disksOf, type XmlDisk } from "./disks.ts";
+import { driveObstacles, isDrive, type Medium, mediaOf } from "./drives.ts";
+import { type Firmware, firmwareObstacles, firmwareOf, tpmObstacles } from "./firmware.ts";
 import { immovable, type Obstacle, TAKE_OUT } from "./obstacle.ts";
 import { attributeAt, elementsAt, escaped, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
 
@@ -12,11 +16,16 @@ export type LibvirtDomain = {
   uuid: string;
   name: string;
   memoryBytes: number;
+  /** `kvm`, or `qemu` for an emulated guest. */
+  type: string;
   emulator: string;
   machine: string;
   disks: readonly XmlDisk[];
   /** The networks of its cards, in the form that `migration.networksAllowed` has. */
   networks: readonly string[];
+  firmware: Firmware;
+  media: readonly Medium[];
+  element: XmlElement;
 };
 
 const KIB = 1024;
@@ -29,15 +38,18 @@ const UNITS: Readonly<Record<string, number>> = {
 };
 
 const DOMAIN = new Set(
-  "name uuid title description metadata memory currentMemory vcpu vcpus iothreads iothreadids cputune resource os features cpu clock on_poweroff on_reboot on_crash pm devices seclabel".split(
+  "name uuid title description metadata memory currentMemory vcpu vcpus iothreads iothreadids cputune resource os features cpu clock on_poweroff on_reboot on_crash pm devices seclabel genid memoryBacking sysinfo".split(
     " ",
   ),
 );
 const DEVICES = new Set(
-  "emulator disk controller interface serial console channel input graphics sound audio video rng watchdog memballoon panic hub".split(
+  "emulator disk controller interface serial console channel input graphics sound audio video rng watchdog memballoon panic hub tpm redirdev redirfilter".split(
     " ",
   ),
 );
+const MEMORY = new Set(["source", "access", "allocation", "discard", "nosharepages"]);
+/** Attributes whose values are paths. */
+const PATHS = ["path", "file", "socket", "tap", "vhost", "rendernode", "evdev"];
 /** Why some elements cannot move, for those that people have. */
 const REASONS: Readonly<Record<string, { why: string; remedy?: string }>> = {
   hostdev: {
@@ -46,13 +58,7 @@ const REASONS: Readonly<Record<string, { why: string; remedy?: string }>> = {
   },
   filesystem: { why: "a folder of this host is shared with the guest" },
   shmem: { why: "memory is shared with another program" },
-  tpm: { why: "a TPM's state does not move yet" },
-  redirdev: {
-    why: "a USB device of a viewer does not move yet",
-    remedy: "`virsh detach-device` takes it out",
-  },
-  memoryBacking: { why: "the guest's memory has settings that another host may lack" },
-  genid: { why: "libvirt would give the guest a new identity at each move" },
+  hugepages: { why: "another host may lack huge pages" },
   "qemu:commandline": { why: "arguments for QEMU itself could do anything on another host" },
 };
 
@@ -66,28 +72,43 @@ export function readDomain(xml: string): LibvirtDomain {
     uuid: textAt(domain, "uuid"),
     name: textAt(domain, "name"),
     memoryBytes: Number(memory?.text) * (UNITS[memory?.attributes.unit ?? "KiB"] ?? Number.NaN),
+    type: domain.attributes.type ?? "",
     emulator: textAt(domain, "devices", "emulator"),
     machine: attributeAt(domain, "machine", "os", "type"),
     disks: disksOf(domain),
     networks: elementsAt(domain, "devices", "interface").map(networkOf),
+    firmware: firmwareOf(domain),
+    media: mediaOf(domain),
+    element: domain,
   };
 }
 
-/** Returns the XML with other paths for the disks, by their names. */
-export function withPaths(xml: string, paths: ReadonlyMap<string, string>): string {
+/** Returns the XML with other paths for the disks, by their names. A disk may be a file on one host and a device on another. */
+export function withPaths(xml: string, paths: ReadonlyMap<string, string>, isDevice = isBlockDevice): string {
   const { disks } = readDomain(xml);
   const changes = disks.map(({ name, element }) => {
     const source = elementsAt(element, "source")[0]!;
     const path = paths.get(name);
     if (path === undefined) throw immovable({ element, why: "no vbd has its name", remedy: TAKE_OUT });
-    return { element: source, by: `<source file='${escaped(path)}'/>` };
+    const [type, key] = isDevice(path) ? ["block", "dev"] : ["file", "file"];
+    const before = xml.slice(element.start, source.start).replace(/(?<=\stype=['"])\w+/, type);
+    return {
+      element,
+      by: `${before}<source ${key}='${escaped(path)}'/>${xml.slice(source.end, element.end)}`,
+    };
   });
   return replaced(xml, changes);
 }
 
+function isBlockDevice(path: string): boolean {
+  return statSync(path, { throwIfNoEntry: false })?.isBlockDevice() ?? false;
+}
+
 function* obstaclesOf(domain: XmlElement): Generator<Obstacle> {
   yield* unknownOf(domain, DOMAIN);
-  for (const os of elementsAt(domain, "os")) yield* firmwareOf(os);
+  for (const os of elementsAt(domain, "os")) yield* firmwareObstacles(os);
+  for (const backing of elementsAt(domain, "memoryBacking")) yield* unknownOf(backing, MEMORY);
+  for (const sysinfo of elementsAt(domain, "sysinfo")) yield* pathObstacles(sysinfo);
   for (const devices of elementsAt(domain, "devices")) {
     yield* unknownOf(devices, DEVICES);
     for (const device of devices.children) yield* deviceObstacles(device);
@@ -102,22 +123,10 @@ function* unknownOf({ children }: XmlElement, known: ReadonlySet<string>): Gener
   }
 }
 
-function* firmwareOf(os: XmlElement): Generator<Obstacle> {
-  const why = os.attributes.firmware === undefined ? undefined : "UEFI does not move yet";
-  if (why !== undefined) yield { element: os, why, remedy: "it stays on this host" };
-  for (const element of os.children) {
-    const { name } = element;
-    if (["type", "boot", "bootmenu", "bios", "smbios"].includes(name)) continue;
-    const isKernel = ["kernel", "initrd", "cmdline", "dtb"].includes(name);
-    if (isKernel)
-      yield { element, why: "the kernel is a file of this host", remedy: "boot it from the guest's disk" };
-    else yield { element, why: "UEFI does not move yet", remedy: "it stays on this host" };
-  }
-}
-
 function* deviceObstacles(device: XmlElement): Generator<Obstacle> {
   const { name, attributes } = device;
-  if (name === "disk") return yield* diskObstacles(device);
+  if (name === "disk") return yield* isDrive(device) ? driveObstacles(device) : diskObstacles(device);
+  if (name === "tpm") yield* tpmObstacles(device);
   const type = attributes.type ?? "";
   if (name === "interface" && !["network", "bridge", "user"].includes(type))
     yield {
@@ -125,8 +134,10 @@ function* deviceObstacles(device: XmlElement): Generator<Obstacle> {
       why: "another host may not have this network",
       remedy: "use a bridge or a network of libvirt",
     };
+  if (name === "redirdev" && type !== "spicevmc")
+    yield { element: device, why: "it uses a connection of this host", remedy: "use `type='spicevmc'`" };
   const isText = ["serial", "console", "channel"].includes(name);
-  if (isText && !["pty", "unix", "spicevmc"].includes(type))
+  if (isText && !["pty", "unix", "spicevmc", "spiceport", "qemu-vdagent", "null"].includes(type))
     yield {
       element: device,
       why: "it uses a file or a connection of this host",
@@ -140,20 +151,26 @@ function* deviceObstacles(device: XmlElement): Generator<Obstacle> {
     if (source !== undefined)
       yield { element: source, why: "the socket is a file of this host", remedy: TAKE_OUT };
   }
-  if (name === "rng" && !["/dev/urandom", "/dev/random"].includes(textAt(device, "backend")))
+  if (name === "rng" && !elementsAt(device, "backend").every(isRandom))
     yield { element: device, why: "it reads from a device of this host", remedy: "use /dev/urandom" };
-  if (name === "interface" || name === "video" || name === "graphics") {
-    const bad = device.children.find(
-      (child) =>
-        ["script", "backend", "gl", "driver"].includes(child.name) &&
-        Object.keys(child.attributes).some((key) => ["path", "tap", "vhost", "rendernode"].includes(key)),
-    );
-    if (bad !== undefined) yield { element: bad, why: "it names a file of this host", remedy: TAKE_OUT };
-  }
+  yield* pathObstacles(device);
+}
+
+/** Finds files of this host in the attributes of any element, such as a card's ROM or a screen's socket. */
+function* pathObstacles(element: XmlElement): Generator<Obstacle> {
+  const isPath = ([key, value]: [string, string]): boolean =>
+    (PATHS.includes(key) || value.startsWith("/")) && key !== "passwd" && !isLibvirts(value);
+  if (Object.entries(element.attributes).some(isPath))
+    yield { element, why: "it names a file of this host", remedy: TAKE_OUT };
+  for (const child of element.children) yield* pathObstacles(child);
+}
+
+function isRandom({ attributes: { model }, text }: XmlElement): boolean {
+  return model === "builtin" || (model === "random" && ["/dev/urandom", "/dev/random"].includes(text.trim()));
 }
 
 function isLibvirts(path: string): boolean {
-  return path.startsWith("/var/lib/libvirt/qemu/") || path.startsWith("/run/libvirt/qemu/");
+  return path === normalize(path) && /^\/(?:var\/lib|run)\/libvirt\/qemu\/(?:channel\/|domain-)/.test(path);
 }
 
 function networkOf(card: XmlElement): string {

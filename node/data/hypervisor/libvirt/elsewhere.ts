@@ -4,12 +4,12 @@
  * daemon runs. A file is durable before its domain can be handed over.
  *
  *     <folder>/<the domain's UUID>
- *       away                     or: arriving <process id> <its start time>
+ *       away                     or: arriving <process id> <its start time>; or: lacking
  *       /srv/vm.img              its disks here, which are old copies now
  */
 
-import { existsSync } from "node:fs";
-import { mkdir, open, readFile, rename, rm } from "node:fs/promises";
+import { existsSync, readdirSync, readFileSync } from "node:fs";
+import { mkdir, open, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { guardedLines } from "../../leases/libvirt-starts.ts";
 import { startTimeOf } from "../domain-folder.ts";
@@ -35,6 +35,11 @@ export class Elsewhere {
     return this.#write(uuid, [`arriving ${process.pid} ${startTimeOf(process.pid)}`, ...disks]);
   }
 
+  /** The domain is here, and libvirt must not start it before its last blocks have arrived. */
+  lacksBlocks(uuid: string, disks: readonly string[]): Promise<void> {
+    return this.#write(uuid, ["lacking", ...disks]);
+  }
+
   /** The domain is here. */
   async isHere(uuid: string): Promise<void> {
     this.#durable.delete(uuid);
@@ -45,9 +50,32 @@ export class Elsewhere {
     await this.#syncFolder();
   }
 
+  /** True if another host may run the domain. */
+  mayBeElsewhere(uuid: string): boolean {
+    return ["away", "arriving"].includes(this.#stateOf(uuid));
+  }
+
+  /** The UUIDs of the domains that another host may run. */
+  all(): string[] {
+    const names = existsSync(this.#folder) ? readdirSync(this.#folder) : [];
+    return names.filter((name) => !name.endsWith(".new") && this.mayBeElsewhere(name));
+  }
+
+  isLacking(uuid: string): boolean {
+    return this.#stateOf(uuid) === "lacking";
+  }
+
   async hasLeft(uuid: string): Promise<boolean> {
-    const text = await readFile(join(this.#folder, uuid), "utf8").catch(() => "");
-    return text.startsWith("away\n");
+    return this.#stateOf(uuid) === "away";
+  }
+
+  /** Returns the first word of the domain's file, or "". */
+  #stateOf(uuid: string): string {
+    try {
+      return /^\w*/.exec(readFileSync(join(this.#folder, uuid), "utf8"))![0];
+    } catch {
+      return "";
+    }
   }
 
   async #write(uuid: string, lines: readonly string[]): Promise<void> {
@@ -106,7 +134,10 @@ for file in "$folder"/*-*; do
   [ -e "$file" ] || continue
   read -r state pid start <"$file"
   case $xml in *"<uuid>\${file##*/}</uuid>"*)
-    if [ "$state" = arriving ]; then
+    if [ "$state" = lacking ]; then
+      echo "blocks of the disks of $1 have not arrived yet: \\\`sojourn start $1\\\` starts it all the same" >&2
+      exit 1
+    elif [ "$state" = arriving ]; then
       stat=$(cat "/proc/$pid/stat" 2>/dev/null)
       set -- "$1" \${stat##*) }
       [ "\${21}" = "$start" ] && arrives=yes && continue

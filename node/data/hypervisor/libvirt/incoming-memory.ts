@@ -13,6 +13,7 @@ import { promisify } from "node:util";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { badStream } from "../errors.ts";
 import type { StreamTaker } from "../framed-memory.ts";
+import type { FrozenGuests } from "./frozen-guests.ts";
 import type { Virsh } from "./virsh.ts";
 
 /** After QEMU's start its event comes within this time, unless `virsh` began to listen too late for it. */
@@ -36,6 +37,8 @@ export type ReceivingParts = {
   began(restored: Promise<unknown>): void;
   /** Resolves when libvirt has started the domain's QEMU, or `restored` has settled. */
   started(restored: Promise<unknown>): Promise<void>;
+  /** Watches the restored guest until it may run. */
+  frozen: Pick<FrozenGuests, "watch" | "release">;
   /** Called when the domain does not come. */
   discarded(): Promise<void>;
 };
@@ -45,6 +48,8 @@ type Attempt = { pipe: Socket; restored: Promise<unknown>; failure: Promise<Erro
 export class LibvirtTaker implements StreamTaker {
   readonly #parts: ReceivingParts;
   #attempt: Attempt;
+  readonly #lossListeners: (() => void)[] = [];
+  #isLost = false;
 
   private constructor(parts: ReceivingParts, attempt: Attempt) {
     this.#parts = parts;
@@ -84,6 +89,7 @@ export class LibvirtTaker implements StreamTaker {
 
   async again(): Promise<void> {
     await this.#end();
+    this.#isLost = false;
     this.#attempt = await begin(this.#parts);
     // The guest may be frozen, so do not wait for this.
     void this.#parts.started(this.#attempt.restored);
@@ -98,6 +104,18 @@ export class LibvirtTaker implements StreamTaker {
     } finally {
       pipe.destroy();
     }
+    void this.#parts.frozen.watch(this.#parts.uuid, () => {
+      this.#isLost = true;
+      for (const listener of this.#lossListeners) listener();
+    });
+  }
+
+  onLoss(listener: () => void): void {
+    this.#lossListeners.push(listener);
+  }
+
+  isLost(): boolean {
+    return this.#isLost;
   }
 
   async discard(): Promise<void> {
@@ -106,7 +124,8 @@ export class LibvirtTaker implements StreamTaker {
   }
 
   async #end(): Promise<void> {
-    const { virsh, uuid, pipePath } = this.#parts;
+    const { virsh, uuid, pipePath, frozen } = this.#parts;
+    frozen.release(uuid);
     // Without a writer the pipe has an end, so that libvirt does not wait for more.
     this.#attempt.pipe.destroy();
     await virsh.run("destroy", uuid).catch(() => undefined);

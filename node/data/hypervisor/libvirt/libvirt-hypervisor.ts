@@ -7,6 +7,7 @@ import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
+import type { HostDifference } from "../../../ipc/data-side.ts";
 import { connectReceived, libvirtDisks, removeTrackers } from "../../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { QmpConnections, QmpLease } from "../../qmp/qmp-connections.ts";
@@ -27,15 +28,20 @@ import {
 import { announce } from "../qemu/announcement.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
 import { refuseOldQemu } from "../qemu/version.ts";
+import { Arrivals, pathsOf } from "./arrivals.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
 import { Definitions } from "./definitions.ts";
-import { readDomain, withPaths } from "./domain-xml.ts";
+import { readDomain } from "./domain-xml.ts";
 import type { Elsewhere } from "./elsewhere.ts";
+import type { FirmwareStates } from "./firmware-state.ts";
+import { FrozenGuests } from "./frozen-guests.ts";
+import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
 import { LibvirtTaker } from "./incoming-memory.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
+import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
 import type { LibvirtSockets } from "./sockets.ts";
-import { checkHere, surveyed, tryHere } from "./survey.ts";
+import { checkHere, surveyed } from "./survey.ts";
 import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
 
 type Log = {
@@ -51,6 +57,7 @@ export type LibvirtHypervisorOptions = {
   qmp: Pick<QmpConnections, "acquire">;
   sockets: LibvirtSockets;
   elsewhere: Elsewhere;
+  states: FirmwareStates;
   /** The domains that this process receives now. libvirt takes no commands for them before it has restored them. */
   arriving: Map<string, Promise<unknown>>;
   /** Prepares a connection to a QEMU that can be asked when `restored` resolves. */
@@ -77,13 +84,20 @@ export class LibvirtHypervisor implements Hypervisor {
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #ready = new Set<string>();
   readonly #definitions: Definitions;
+  readonly #host: CheckedHost;
+  readonly #frozen: FrozenGuests;
+  readonly #arrivals: Arrivals;
   readonly resting: RestingDomains;
 
   constructor(parts: LibvirtHypervisorOptions) {
     this.#parts = parts;
     const folderOf = (id: string): DomainFolder => this.#folder(id);
-    this.#definitions = new Definitions(parts.virsh, folderOf);
+    this.#definitions = new Definitions(parts, folderOf);
+    this.#host = { virsh: parts.virsh, imageFolder: parts.host.imageFolder };
+    this.#frozen = new FrozenGuests(parts);
+    void this.#frozen.watchLeft();
     const { elsewhere } = parts;
+    this.#arrivals = new Arrivals({ elsewhere, definitions: this.#definitions, folderOf, log: parts.log });
     this.resting = new LibvirtRestingDomains({ elsewhere, definitions: this.#definitions, folderOf });
   }
 
@@ -97,12 +111,20 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   tryOut({ config }: ArrivingDomain): Promise<void> {
-    return tryHere(this.#parts.virsh, config);
+    return tryHere(this.#host, config);
+  }
+
+  async needs(id: string): Promise<string> {
+    return needsOf(this.#host, parseLibvirtConfig((await this.#specOf(id)).config).uuid);
+  }
+
+  differences({ config }: Pick<DomainSpec, "config">, needs: string): Promise<HostDifference[]> {
+    return differencesHere(this.#host, config, needs);
   }
 
   async survey(spec: DomainSpec): Promise<string> {
     const { uuid } = parseLibvirtConfig(spec.config);
-    return surveyed(this.#parts.virsh, spec, await this.#ask(uuid));
+    return surveyed(this.#parts, spec, await this.#ask(uuid));
   }
 
   memoryBytesOf(config: string): number | undefined {
@@ -145,14 +167,16 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   async start(spec: DomainSpec): Promise<void> {
-    const { virsh, elsewhere, sockets } = this.#parts;
+    const { virsh, sockets } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = await this.#ask(uuid);
     if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
-    await elsewhere.isHere(uuid);
-    await this.#definitions.give(spec, { isNew: false });
-    await virsh.run("start", uuid, "--paused");
+    this.#parts.arriving.delete(uuid);
+    await this.#arrivals.starting(spec, async () => {
+      await this.#definitions.give(spec, { isNew: false });
+      await virsh.run("start", uuid, "--paused");
+    });
     const client = await this.#client(spec.id);
     await refuseOldQemu(client, "libvirt's QEMU");
     // The guest begins on our exports, which know its first writes.
@@ -163,9 +187,13 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   async status(id: string): Promise<DomainStatus> {
-    const uuid = await this.#uuidOf(id);
-    if (uuid === undefined) return { state: "shutoff" };
-    return this.#parts.arriving.has(uuid) ? { state: "incoming" } : this.#ask(uuid);
+    const file = await this.#folder(id).domain();
+    if (file === undefined) return { state: "shutoff" };
+    const { uuid } = parseLibvirtConfig(file.spec.config);
+    if (this.#parts.arriving.has(uuid)) return { state: "incoming" };
+    const status = await this.#ask(uuid);
+    // Somebody has resumed it while no daemon ran, or the daemon has died in `resume`. The journal says whether it may run.
+    return file.mode === "incoming" && status.state === "running" ? { state: "incoming" } : status;
   }
 
   /** The file's name says whose it is, because libvirt's pools show it. */
@@ -206,13 +234,15 @@ export class LibvirtHypervisor implements Hypervisor {
     const folder = this.#folder(id);
     const file = await folder.domain();
     const client = await this.#client(id);
+    const { uuid } = parseLibvirtConfig((file?.spec ?? (await this.#specOf(id))).config);
     if (file?.mode === "incoming") {
       await this.makeReady(id);
+      this.#frozen.release(uuid);
       await client.execute("cont");
-      await this.#arrived(file.spec);
       await announce(client);
-      return;
+      return this.#arrived(file.spec);
     }
+    this.#frozen.release(uuid);
     const { state } = await this.status(id);
     if (state === "running") return;
     if (state !== "suspended") throw badState("resume", state);
@@ -225,17 +255,17 @@ export class LibvirtHypervisor implements Hypervisor {
     const config = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
     this.#parts.arriving.delete(config.uuid);
-    await this.#parts.elsewhere.isHere(config.uuid);
-    await this.#definitions.give(spec, { isNew: true }).catch((error: unknown) => {
-      this.#parts.log?.warn("libvirt has no definition of a domain that has arrived", {
-        domain: spec.id,
-        reason: messageOf(error),
-      });
-    });
-    // From now on the domain is found like one that has been started here.
-    await this.#folder(spec.id).write({ mode: "boot", spec });
+    await this.#arrivals.owns(spec);
     // Its disks were opened before its QEMU could be asked, so no event of QEMU leads to this.
     void this.#parts.endWindow(spec.id);
+  }
+
+  async hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
+    const file = await this.#folder(domain.id).domain();
+    const { uuid } = parseLibvirtConfig(domain.config);
+    // A guest that has ended between the handover and its resume leaves a domain that is off, and needs a definition too.
+    if (file?.mode === "incoming" && isOff((await this.#ask(uuid)).state)) await this.#arrived(file.spec);
+    await this.#arrivals.isWhole(domain);
   }
 
   /** The settings never change here: `virsh edit` changes the domain. */
@@ -267,6 +297,7 @@ export class LibvirtHypervisor implements Hypervisor {
     const { elsewhere } = this.#parts;
     const { uuid } = parseLibvirtConfig(file.spec.config);
     this.#release(id);
+    this.#frozen.release(uuid);
     if (file.mode === "incoming") {
       await this.#end(uuid);
       return this.#staysAway(file.spec);
@@ -290,7 +321,11 @@ export class LibvirtHypervisor implements Hypervisor {
     for (const { name, path } of spec.vbds) {
       if (path === this.arrivingFile(id, name)) await rm(path, { force: true });
     }
-    await this.#parts.elsewhere.isHere(parseLibvirtConfig(spec.config).uuid);
+    const { virsh, elsewhere, states } = this.#parts;
+    const { uuid } = parseLibvirtConfig(spec.config);
+    if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
+    await elsewhere.isHere(uuid);
+    await refreshPools(virsh, spec);
     await folder.remove();
   }
 
@@ -331,11 +366,13 @@ export class LibvirtHypervisor implements Hypervisor {
     const folder = this.#folder(spec.id);
     if (!isOff((await this.#ask(uuid)).state))
       throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
+    this.#arrivals.forget(spec.id);
     await folder.create(spec.id, { mode: "incoming", spec });
+    const machine = await this.#definitions.settle(spec, "xml");
     await elsewhere.arrives(uuid, pathsOf(spec));
     const began = LibvirtTaker.begin({
       ...{ virsh, uuid, name: readDomain(xml).name, pipePath: join(folder.path, "memory") },
-      xml: withPaths(xml, pathsByName(spec)),
+      ...{ xml: machine, frozen: this.#frozen },
       began: (restored) => {
         restored.catch(() => undefined);
         arriving.set(uuid, restored);
@@ -374,7 +411,7 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   #xmlOf(uuid: string): Promise<string> {
-    return this.#parts.virsh.run("dumpxml", uuid);
+    return this.#parts.virsh.run("dumpxml", uuid, "--migratable");
   }
 
   async #specOf(id: string): Promise<DomainSpec> {
@@ -432,12 +469,4 @@ export function statusOf(text: string): DomainStatus {
   if (state === "shut off") return { state: "shutoff" };
   // Any other state belongs to a living guest.
   return { state: "running" };
-}
-
-function pathsOf({ vbds }: Pick<DomainSpec, "vbds">): string[] {
-  return vbds.map(({ path = "" }) => path);
-}
-
-function pathsByName({ vbds }: Pick<DomainSpec, "vbds">): ReadonlyMap<string, string> {
-  return new Map(vbds.map(({ name, path = "" }) => [name, path]));
 }

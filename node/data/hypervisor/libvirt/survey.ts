@@ -1,13 +1,17 @@
-/** Reads a domain from libvirt before it moves, and says why this host could not run one that arrives. */
+/** Reads a domain from libvirt before it moves, and checks the settings of one that arrives. */
 
 import { existsSync } from "node:fs";
 import { toType } from "../../../../protocol/command-text.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
 import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
-import { readDomain } from "./domain-xml.ts";
+import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
+import { ejection, fingerprintOf } from "./drives.ts";
 import { hasHook } from "./elsewhere.ts";
-import type { Virsh } from "./virsh.ts";
+import type { FirmwareStates } from "./firmware-state.ts";
+import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
+
+type SurveyParts = { virsh: Virsh; states: FirmwareStates };
 
 const SETUP = "`sojourn setup --libvirt` installs it";
 const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
@@ -31,32 +35,35 @@ export function checkHere({ config, memoryBytes }: Pick<DomainSpec, "config" | "
     );
 }
 
-/** See `Hypervisor.tryOut`. */
-export async function tryHere(virsh: Virsh, config: string): Promise<void> {
-  const { uuid, xml } = parseLibvirtConfig(config);
-  if (xml === "") throw badSpec("config", "its source has not read its machine from libvirt");
-  const { name, networks } = readDomain(xml);
-  const other = await virsh.run("domuuid", name).catch(() => uuid);
-  if (other !== uuid) throw badSpec("name", `libvirt has another domain ${name} on this host, ${other}`);
-  for (const network of networks.filter((each) => each.startsWith("network:"))) {
-    const called = network.slice("network:".length);
-    const info = await virsh.run("net-info", called).catch(() => "");
-    if (!/^Active:\s+yes/m.test(info))
-      throw badSpec("config", `libvirt's network ${called} is not active on this host`);
-  }
-}
-
 /**
  * Returns the domain's settings, with its machine as libvirt describes it now. Throws HYPERVISOR_IMMOVABLE if the domain cannot
  * move.
  */
-export async function surveyed(virsh: Virsh, spec: DomainSpec, { state }: DomainStatus): Promise<string> {
+export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: DomainStatus): Promise<string> {
+  try {
+    return JSON.stringify(await settingsOf(parts, spec, status));
+  } catch (error) {
+    if (!(error instanceof VirshError)) throw error;
+    // The settings of an earlier move would bring an old definition, and an old state of the TPM.
+    if (!isNoDomain(error.text))
+      throw immovable(`libvirt does not describe it: ${error.text}`, "start libvirt");
+    const remedy = `${toType`sojourn start ${spec.name}`} defines it again; ${toType`sojourn release ${spec.name}`} forgets it`;
+    throw immovable("libvirt has no such domain on this host any more", remedy);
+  }
+}
+
+async function settingsOf(
+  { virsh, states }: SurveyParts,
+  spec: DomainSpec,
+  { state }: DomainStatus,
+): Promise<LibvirtConfig> {
   const { uuid } = parseLibvirtConfig(spec.config);
   const definition = await virsh.run("dumpxml", uuid, "--inactive", "--security-info");
   const xml = isOff(state) ? definition : await virsh.run("dumpxml", uuid, "--migratable", "--security-info");
   const info = await virsh.run("dominfo", uuid);
   const domain = readDomain(xml);
-  for (const each of [domain, readDomain(definition)]) refuseOtherDisks(spec, each);
+  const machines = [domain, readDomain(definition)];
+  for (const each of machines) refuseOtherDisks(spec, each);
   if (/^Managed save:\s+yes/m.test(info)) {
     const remedy = `${toType`virsh start ${domain.name}`} goes on with it, ${toType`virsh managedsave-remove ${domain.name}`} drops it`;
     throw immovable("libvirt has saved its memory to a file, which does not move", remedy);
@@ -66,10 +73,29 @@ export async function surveyed(virsh: Virsh, spec: DomainSpec, { state }: Domain
     throw immovable("its snapshots in libvirt do not move yet", remedy);
   }
   const autostart = /^Autostart:\s+enable/m.test(info);
-  return JSON.stringify({ uuid, xml, definition, autostart } satisfies LibvirtConfig);
+  const firmware = await states.read(
+    uuid,
+    machines.map((machine) => machine.firmware),
+  );
+  const media = await fingerprintsOf(machines);
+  // Hosts of an earlier version refuse fields that they do not know.
+  return { uuid, xml, definition, autostart, ...(firmware && { state: firmware }), ...(media && { media }) };
 }
 
-function refuseOtherDisks({ vbds }: DomainSpec, { name, disks }: ReturnType<typeof readDomain>): void {
+async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
+  const found: Record<string, string> = {};
+  for (const { name, media } of machines) {
+    for (const { drive, path } of media) {
+      const fingerprint = found[path] ?? (await fingerprintOf(path));
+      if (fingerprint === undefined)
+        throw immovable(`${path} in its drive is gone, or is not the image of a CD`, ejection(name, drive));
+      found[path] = fingerprint;
+    }
+  }
+  return Object.keys(found).length === 0 ? undefined : found;
+}
+
+function refuseOtherDisks({ vbds }: DomainSpec, { name, disks }: LibvirtDomain): void {
   const isSame =
     vbds.length === disks.length &&
     vbds.every((vbd) => disks.some((disk) => disk.name === vbd.name && disk.path === vbd.path));

@@ -398,9 +398,10 @@ export class DomainReception {
 
   /** Post-copy is over: delete the records of missing blocks. */
   async forgetMissing(): Promise<void> {
-    const { paths } = this.#parts;
+    const { paths, domains } = this.#parts;
     const { domain } = this.#incoming;
     for (const { name } of domain.vbds) await rm(paths.presenceLog(domain.id, name), { force: true });
+    await domains.hypervisor(domain.hypervisor).hasAllBlocks?.(domain);
   }
 
   async #vbds(): Promise<VbdRecord[]> {

@@ -31,9 +31,9 @@ export type ReceptionRoomParts = {
 
 /**
  * The disk space and memory that an arriving domain needs. `diskBytes` does not include the space of copies that are
- * here already.
+ * here already. `folder`: where its new files are created, if not in the data folder.
  */
-export type Need = { diskBytes: number; memoryBytes: number };
+export type Need = { diskBytes: number; memoryBytes: number; folder?: string | undefined };
 
 type Arrival = Need & {
   /** The files that the migration writes to, and the space that they had before. */
@@ -54,8 +54,8 @@ export class ReceptionRoom {
   }
 
   /** Throws DESTINATION_FULL or DESTINATION_MEMORY if the domain does not fit beside the others that are arriving. */
-  async refuse({ diskBytes, memoryBytes }: Need, hypervisor: Hypervisor): Promise<void> {
-    if (diskBytes > 0) await this.#refuseSpace(diskBytes, [...this.#arrivals.values()]);
+  async refuse({ diskBytes, memoryBytes, folder }: Need, hypervisor: Hypervisor): Promise<void> {
+    if (diskBytes > 0) await this.#refuseSpace(diskBytes, [...this.#arrivals.values()], folder);
     await this.refuseMemory(memoryBytes, hypervisor);
   }
 
@@ -93,9 +93,9 @@ export class ReceptionRoom {
     // Blocks that replace older ones need no space.
     if (grownBytes <= 0) return;
     const leftBytes = arrival.diskBytes - grownBytes;
-    if (leftBytes > 0) return this.#refuseSpace(Math.min(leftBytes, LOOK_EVERY_BYTES), []);
+    if (leftBytes > 0) return this.#refuseSpace(Math.min(leftBytes, LOOK_EVERY_BYTES), [], arrival.folder);
     const others = [...this.#arrivals].flatMap(([id, other]) => (id === migration ? [] : [other]));
-    await this.#refuseSpace(LOOK_EVERY_BYTES, others);
+    await this.#refuseSpace(LOOK_EVERY_BYTES, others, arrival.folder);
   }
 
   /**
@@ -143,21 +143,21 @@ export class ReceptionRoom {
     return freeBytes - reservedBytes;
   }
 
-  async #refuseSpace(neededBytes: number, others: readonly Arrival[]): Promise<void> {
+  async #refuseSpace(neededBytes: number, others: readonly Arrival[], folder?: string): Promise<void> {
     const { hostName: host, makeRoom } = this.#parts;
     const isEnough = ({ freeBytes, reservedBytes }: Space): boolean =>
       freeBytes - reservedBytes >= neededBytes;
-    if (isEnough(await this.#space(others))) return;
+    if (isEnough(await this.#space(others, folder))) return;
     await makeRoom?.();
-    const space = await this.#space(others);
+    const space = await this.#space(others, folder);
     if (isEnough(space)) return;
     throw new NodeError("DESTINATION_FULL", { host, neededBytes, ...space });
   }
 
-  async #space(others: readonly Arrival[]): Promise<Space> {
+  async #space(others: readonly Arrival[], folder?: string): Promise<Space> {
     const { paths, limits } = this.#parts;
     // The vbds' folder does not exist before the first domain.
-    const { bavail, blocks, bsize } = await statfs(paths.vbds).catch(() => statfs(paths.dataDir));
+    const { bavail, blocks, bsize } = await statfs(folder ?? paths.vbds).catch(() => statfs(paths.dataDir));
     const keptBytes =
       limits.freeBytesMin ?? Math.min(FREE_BYTES_MIN, Math.floor(blocks * bsize * FREE_SHARE_MIN));
     const promisedBytes = sumOf(

@@ -13,12 +13,16 @@ function withDevice(element: string): string {
   return XML.replace("  </devices>", `    ${element}\n  </devices>`);
 }
 
+function withOs(element: string): string {
+  return XML.replace("<boot dev='hd'/>", element);
+}
+
 describe("the XML of a libvirt domain", () => {
   it("has the disks, networks and memory of the domain", () => {
     const { disks, ...domain } = readDomain(
       withDevice("<interface type='bridge'><source bridge='br0'/></interface>"),
     );
-    expect(domain).toEqual({
+    expect(domain).toMatchObject({
       uuid: "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001",
       name: "vm",
       memoryBytes: 32 << 20,
@@ -38,6 +42,15 @@ describe("the XML of a libvirt domain", () => {
     );
   });
 
+  it("has a disk as a block device or as a file, whichever it is on the host", () => {
+    const onDevice = withPaths(XML, new Map([["vda", "/dev/vg/vm"]]), () => true);
+    expect(onDevice).toMatch(
+      /<disk type='block' device='disk'>\s*<driver [^>]*'raw'[^>]*>\s*<source dev='\/dev\/vg\/vm'/,
+    );
+    const inFile = new Map([["vda", "/srv/vm.img"]]);
+    expect(withPaths(onDevice, inFile)).toBe(withPaths(XML, inFile));
+  });
+
   it("is not accepted without a place for each of its disks", () => {
     expect(() => withPaths(XML, new Map())).toThrow("no vbd has its name");
   });
@@ -50,15 +63,28 @@ describe("the XML of a libvirt domain", () => {
       XML.replace("<backingStore/>", "<backingStore type='file'><source file='/b'/></backingStore>"),
       "virsh blockcommit DOMAIN vda",
     ],
-    ["a block device", XML.replace("<disk type='file'", "<disk type='block'"), 'type \\"block\\"'],
+    ["a disk on a server", XML.replace("<disk type='file'", "<disk type='network'"), 'type \\"network\\"'],
+    ["a SCSI device of this host", XML.replace("device='disk'", "device='lun'"), "commands to a device"],
     ["a disk that is being copied", XML.replace("<backingStore/>", "<mirror type='file'/>"), '\\"mirror\\"'],
     ["a device of this host", withDevice("<hostdev mode='subsystem' type='pci'/>"), "virsh detach-device"],
     ["a shared folder", withDevice("<filesystem type='mount'/>"), "a folder of this host"],
-    ["a TPM", withDevice("<tpm model='tpm-crb'/>"), "TPM"],
+    ["the host's TPM", withDevice("<tpm><backend type='passthrough'/></tpm>"), "TPM or its state"],
+    [
+      "a TPM's state elsewhere",
+      withDevice("<tpm><backend type='emulator'><source/></backend></tpm>"),
+      "TPM or its state",
+    ],
+    ["USB over a connection", withDevice("<redirdev bus='usb' type='tcp'/>"), "connection of this host"],
+    ["a card's own ROM", withDevice("<interface type='user'><rom file='rom'/></interface>"), "names a file"],
+    [
+      "a screen's own socket",
+      withDevice("<graphics><listen socket='/run/libvirt/qemu/channel/../../x'/></graphics>"),
+      "names a file",
+    ],
     ["a device that nobody has heard of", withDevice("<new-thing/>"), "cannot move it yet"],
     [
-      "a CD in the drive",
-      withDevice("<disk type='file' device='cdrom'><source file='/a.iso'/><target dev='sda'/></disk>"),
+      "the host's CD drive",
+      withDevice("<disk type='block' device='cdrom'><source dev='/dev/sr0'/><target dev='sda'/></disk>"),
       "virsh change-media DOMAIN sda --eject",
     ],
     [
@@ -96,9 +122,16 @@ describe("the XML of a libvirt domain", () => {
       XML.replace("<boot dev='hd'/>", "<kernel>/etc/shadow</kernel>"),
       "the kernel is a file of this host",
     ],
-    ["UEFI", XML.replace("<os>", "<os firmware='efi'>"), "UEFI"],
-    ["an identity that changes", XML.replace("  <os>", "  <genid>3</genid>\n  <os>"), "new identity"],
-    ["shared memory", XML.replace("  <os>", "  <memoryBacking/>\n  <os>"), "memory has settings"],
+    ["a firmware of its own", withOs("<loader>/usr/share/../../etc/shadow</loader>"), "firmware is a file"],
+    ["variables from any file", withOs("<nvram template='/etc/shadow'/>"), "firmware is a file"],
+    ["variables on a server", withOs("<nvram type='network'><source/></nvram>"), "not a plain file"],
+    ["a firmware that it may change", withOs("<loader type='pflash'>/usr/share/a.fd</loader>"), "may write"],
+    ["huge pages", XML.replace("  <os>", "<memoryBacking><hugepages/></memoryBacking><os>"), "huge pages"],
+    [
+      "a file for its firmware",
+      XML.replace("  <os>", "<sysinfo><entry file='/etc/shadow'/></sysinfo><os>"),
+      "names a file",
+    ],
   ])("is refused with %s, by line and with a remedy", (_, xml, words) => {
     expect(xml).not.toBe(XML);
     expect(() => readDomain(xml)).toThrow(words);

@@ -37,6 +37,14 @@ describe("libvirt's hook", () => {
     return String(stderr);
   }
 
+  it("refuses a domain that has arrived until its disks have all blocks", async () => {
+    await elsewhere.lacksBlocks(UUID, [DISK]);
+    expect(start(UUID, DISK)).toContain("have not arrived yet: `sojourn start vm`");
+    expect(elsewhere.all()).toEqual([]);
+    await elsewhere.isHere(UUID);
+    expect(start(UUID, DISK)).toBe("");
+  });
+
   it("lets every domain start on a host that no domain has left", () => {
     expect(start(UUID, DISK)).toBe("");
   });

@@ -1,0 +1,112 @@
+/**
+ * Makes a domain that has arrived an ordinary one of libvirt. It gets its definition as soon as it runs. But while its disks
+ * lack blocks, only our exports know which, and a guest that libvirt started on the files would damage them. So libvirt's hook
+ * refuses `virsh start` and autostart until the last block is on disk.
+ */
+
+import { messageOf } from "../../../../protocol/errors.ts";
+import { Turns } from "../../../system/turns.ts";
+import type { DomainFolder } from "../domain-folder.ts";
+import type { DomainSpec } from "../hypervisor.ts";
+import { parseLibvirtConfig } from "./config.ts";
+import type { Definitions } from "./definitions.ts";
+import type { Elsewhere } from "./elsewhere.ts";
+
+export type ArrivalsParts = {
+  elsewhere: Elsewhere;
+  definitions: Definitions;
+  folderOf(id: string): DomainFolder;
+  log?: { warn(message: string, fields?: Record<string, unknown>): void } | undefined;
+};
+
+/** If libvirt does not take a definition, for example because it restarts, it is asked again at this interval. */
+const AGAIN_MS = 3_000;
+
+/** What this process knows of a domain's present stay. `isWhole`: its disks lack nothing. */
+type Stay = { isWhole: boolean; isDefined: boolean; hasWarned: boolean; turns: Turns };
+
+export class Arrivals {
+  readonly #parts: ArrivalsParts;
+  readonly #stays = new Map<string, Stay>();
+
+  constructor(parts: ArrivalsParts) {
+    this.#parts = parts;
+  }
+
+  /** The domain is on its way here, or is forgotten: what was known of an earlier stay does not count. */
+  forget(id: string): void {
+    this.#stays.delete(id);
+  }
+
+  /** The received domain is this host's. Does not wait for libvirt, because the guest's missing blocks come after this. */
+  async owns(spec: DomainSpec): Promise<void> {
+    const { elsewhere, folderOf } = this.#parts;
+    await elsewhere.lacksBlocks(uuidOf(spec), pathsOf(spec));
+    // From now on the domain is found like one that has been started here.
+    await folderOf(spec.id).write({ mode: "boot", spec });
+    void this.#finish(spec.id);
+  }
+
+  /** The domain is this host's, and all blocks of its disks are on disk. Idempotent. */
+  async isWhole(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
+    const { elsewhere } = this.#parts;
+    this.#stay(domain.id).isWhole = true;
+    if (elsewhere.isLacking(uuidOf(domain))) await this.#finish(domain.id);
+    else await elsewhere.isHere(uuidOf(domain));
+  }
+
+  /** Lets `start` pass the hook. It may start a domain that lacks blocks, because it connects the guest to our exports. */
+  starting(spec: DomainSpec, start: () => Promise<unknown>): Promise<void> {
+    const { elsewhere } = this.#parts;
+    const stay = this.#stay(spec.id);
+    return stay.turns.run(async () => {
+      if (stay.isWhole) await elsewhere.isHere(uuidOf(spec));
+      else await elsewhere.arrives(uuidOf(spec), pathsOf(spec));
+      try {
+        await start();
+        stay.isDefined = true;
+      } finally {
+        if (!stay.isWhole) await elsewhere.lacksBlocks(uuidOf(spec), pathsOf(spec));
+      }
+    });
+  }
+
+  /** Never rejects. */
+  async #finish(id: string): Promise<void> {
+    const { elsewhere, definitions, folderOf, log } = this.#parts;
+    const stay = this.#stay(id);
+    try {
+      await stay.turns.run(async () => {
+        const spec = (await folderOf(id).domain())?.spec;
+        if (spec === undefined || !elsewhere.isLacking(uuidOf(spec))) return;
+        if (!stay.isDefined) await definitions.give(spec, { isNew: true });
+        stay.isDefined = true;
+        if (stay.isWhole) await elsewhere.isHere(uuidOf(spec));
+      });
+    } catch (error) {
+      const facts = { domain: id, reason: messageOf(error) };
+      if (!stay.hasWarned) log?.warn("libvirt has no definition yet of a domain that has arrived", facts);
+      stay.hasWarned = true;
+      setTimeout(() => void this.#finish(id), AGAIN_MS).unref();
+    }
+  }
+
+  #stay(id: string): Stay {
+    const stay = this.#stays.get(id) ?? {
+      isWhole: false,
+      isDefined: false,
+      hasWarned: false,
+      turns: new Turns(),
+    };
+    this.#stays.set(id, stay);
+    return stay;
+  }
+}
+
+function uuidOf({ config }: Pick<DomainSpec, "config">): string {
+  return parseLibvirtConfig(config).uuid;
+}
+
+export function pathsOf({ vbds }: Pick<DomainSpec, "vbds">): string[] {
+  return vbds.map(({ path = "" }) => path);
+}

@@ -1,0 +1,88 @@
+/** Reads the firmware and the TPM in a libvirt domain's XML, and finds those that cannot move. */
+
+import { normalize } from "node:path";
+import { type Obstacle, TAKE_OUT } from "./obstacle.ts";
+import { attributeAt, elementsAt, escaped, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
+
+/** Where libvirt keeps the UEFI variables of its domains. */
+export const NVRAM_FOLDER = "/var/lib/libvirt/qemu/nvram";
+
+export type Firmware = {
+  /** The firmware's file. Empty for QEMU's own BIOS, and while libvirt has not chosen a file. */
+  loader: string;
+  /** The file from which libvirt makes the UEFI variables of a domain that has none; may be empty. */
+  template: string;
+  /** True if libvirt chooses among the host's UEFI firmwares. */
+  isChosen: boolean;
+  /** The file with the domain's UEFI variables, if it has them. */
+  nvram: { path: string; format: string } | undefined;
+  /** `secret`: the UUID of libvirt's secret that encrypts the TPM's state; may be empty. */
+  tpm: { version: string; secret: string } | undefined;
+};
+
+/** Packages install firmware below these folders, which hold no host's secrets. */
+const PACKAGED = ["/usr/share/", "/usr/lib/", "/usr/local/share/"];
+const HARMLESS = ["type", "boot", "bootmenu", "bios", "smbios", "firmware"];
+
+export function firmwareOf(domain: XmlElement): Firmware {
+  const [loader] = elementsAt(domain, "os", "loader");
+  const isChosen = attributeAt(domain, "firmware", "os") === "efi";
+  const isFlash = isChosen || loader?.attributes.type === "pflash";
+  const nvram = {
+    path: textAt(domain, "os", "nvram") || `${NVRAM_FOLDER}/${textAt(domain, "name")}_VARS.fd`,
+    format: attributeAt(domain, "format", "os", "nvram") || "raw",
+  };
+  const [backend] = elementsAt(domain, "devices", "tpm", "backend");
+  return {
+    loader: textAt(domain, "os", "loader"),
+    template: attributeAt(domain, "template", "os", "nvram"),
+    isChosen,
+    nvram: isFlash && loader?.attributes.stateless !== "yes" ? nvram : undefined,
+    tpm: backend && {
+      version: backend.attributes.version ?? "2.0",
+      secret: attributeAt(backend, "secret", "encryption"),
+    },
+  };
+}
+
+/** Returns the XML with another file for the UEFI variables. */
+export function withNvram(xml: string, path: string): string {
+  const domain = parseXml(xml);
+  const [nvram] = elementsAt(domain, "os", "nvram");
+  if (nvram === undefined && firmwareOf(domain).nvram === undefined) return xml;
+  const attributes = Object.entries(nvram?.attributes ?? {}).map(([key, it]) => ` ${key}='${escaped(it)}'`);
+  const by = `<nvram${attributes.join("")}>${escaped(path)}</nvram>`;
+  if (nvram !== undefined) return replaced(xml, [{ element: nvram, by }]);
+  const [type] = elementsAt(domain, "os", "type");
+  return type === undefined ? xml : xml.slice(0, type.end) + by + xml.slice(type.end);
+}
+
+export function* firmwareObstacles(os: XmlElement): Generator<Obstacle> {
+  const packaged = "use a firmware of the package ovmf";
+  for (const element of os.children) {
+    const { name, attributes, children } = element;
+    if (HARMLESS.includes(name)) continue;
+    if (["kernel", "initrd", "cmdline", "dtb"].includes(name))
+      yield { element, why: "the kernel is a file of this host", remedy: "boot it from the guest's disk" };
+    else if (name !== "loader" && name !== "nvram")
+      yield { element, why: "Sojourn cannot move it yet", remedy: TAKE_OUT };
+    else if (children.length > 0 || elementsAt(os, name).length > 1)
+      yield { element, why: "it is not a plain file", remedy: `write it as <${name}>PATH</${name}>` };
+    else if (!isPackaged(name === "loader" ? element.text.trim() : (attributes.template ?? "")))
+      yield { element, why: "the firmware is a file of this host", remedy: packaged };
+    else if (attributes.type === "pflash" && element.text !== "" && attributes.readonly !== "yes")
+      yield { element, why: "the guest may write to the host's firmware", remedy: packaged };
+  }
+}
+
+export function* tpmObstacles(tpm: XmlElement): Generator<Obstacle> {
+  for (const element of elementsAt(tpm, "backend")) {
+    const remedy = "only `<backend type='emulator'/>` moves, with its state in libvirt's own folder";
+    if (element.attributes.type !== "emulator" || elementsAt(element, "source").length > 0)
+      yield { element, why: "the TPM or its state belongs to this host", remedy };
+  }
+}
+
+function isPackaged(path: string): boolean {
+  return path === "" || (path === normalize(path) && PACKAGED.some((folder) => path.startsWith(folder)));
+}

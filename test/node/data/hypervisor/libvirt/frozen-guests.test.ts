@@ -1,0 +1,76 @@
+/** Tests that a guest which another host may run ends when somebody types `virsh resume`. */
+
+import { appendFileSync, mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
+import { Elsewhere } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
+import { FrozenGuests } from "../../../../../node/data/hypervisor/libvirt/frozen-guests.ts";
+import { Virsh } from "../../../../../node/data/hypervisor/libvirt/virsh.ts";
+import { VirshMonitor } from "../../../../../node/data/hypervisor/libvirt/virsh-monitor.ts";
+import { QmpConnections, type QmpLease } from "../../../../../node/data/qmp/qmp-connections.ts";
+import { RecordedHost } from "./recorded-host.ts";
+import { standInVirsh } from "./stand-in-virsh.ts";
+
+const VERSION = { return: { qemu: { micro: 2, minor: 0, major: 10 }, package: "" }, id: "libvirt-512" };
+
+describe("a frozen guest of libvirt", () => {
+  let folder: string;
+  let host: RecordedHost;
+  let elsewhere: Elsewhere;
+  let frozen: FrozenGuests;
+  let lease: QmpLease;
+  let warnings: string[];
+
+  beforeEach(async () => {
+    folder = mkdtempSync(join(tmpdir(), "sojourn-frozen-"));
+    const monitor = new Virsh(standInVirsh(folder, { "query-version": VERSION }));
+    const qmp = new QmpConnections({ open: (name) => new VirshMonitor(name, { virsh: monitor }) });
+    host = new RecordedHost(join(folder, "host"), "9.0", folder);
+    host.change("list", () => "vm\n");
+    elsewhere = new Elsewhere(folder);
+    await elsewhere.leaves("vm", []);
+    warnings = [];
+    frozen = new FrozenGuests({
+      virsh: host.virsh,
+      qmp,
+      elsewhere,
+      log: { warn: (it) => warnings.push(it) },
+    });
+    lease = await qmp.acquire("vm");
+  });
+
+  afterEach(() => {
+    lease.client.close();
+    rmSync(folder, { recursive: true });
+  });
+
+  function resume(): Promise<unknown> {
+    const heard = lease.client.nextEvent("RESUME");
+    appendFileSync(join(folder, "events"), "event RESUME at 1797957344.187197 for domain 'vm': <null>\n");
+    return heard;
+  }
+
+  it("ends when it is resumed, also if an earlier process has frozen it", async () => {
+    await frozen.watchLeft();
+    await resume();
+    await vi.waitFor(() => expect(host.answer("asked")).toContain("destroy vm"), 20_000);
+  });
+
+  it("counts as lost when its QEMU ends", async () => {
+    const lost = Promise.withResolvers<string>();
+    await frozen.watch("vm", () => lost.resolve("lost"));
+    appendFileSync(join(folder, "events"), "error: Disconnected from qemu:///system due to end of file\n");
+    expect(await lost.promise).toBe("lost");
+  });
+
+  it("runs on once Sojourn has let it, or its domain is here again", async () => {
+    await frozen.watch("vm");
+    frozen.release("vm");
+    await resume();
+    await frozen.watch("vm");
+    await elsewhere.isHere("vm");
+    await resume();
+    expect(warnings).toEqual([]);
+  });
+});
