@@ -25,6 +25,7 @@ import {
   type Draft,
   type Host,
   type HostName,
+  hooked,
   type Link,
   type Machine,
   type SourceMachine,
@@ -295,6 +296,7 @@ export function boot(draft: Draft, name: HostName): void {
   const isIncoming = entries.some(({ role, record }) => role === "destination" && record.phase === "owner");
   const mayOpen = draft.parts.daemon.exportsWithoutLooking === true || domain?.owner === name;
   if (domain !== undefined && mayOpen && !isIncoming) {
+    hooked(draft, host, "here");
     if (host.guest !== undefined) daemon.exported = domain.generation;
     if (host.guest?.state === "suspended" && draft.parts.daemon.exportsWithoutLooking) {
       host.guest = { ...host.guest, state: "running" };

@@ -20,6 +20,7 @@ import {
   type Draft,
   type Host,
   type HostName,
+  hooked,
   maskOf,
   Violation,
 } from "./state.ts";
@@ -70,7 +71,9 @@ export function performDestination(
       if (effect.record.phase === "owner" && !travelsOff(effect.record.domain))
         owning(draft, host, effect.record.generation + 1);
       persistDestination(host, machine, effect.record);
-      if (effect.record.phase === "synchronised") host.presence = undefined;
+      if (effect.record.phase !== "synchronised") return;
+      host.presence = undefined;
+      if (host.hook === "lacking") hooked(draft, host, "here");
       return;
     case "report-missing": {
       const blocks = [bitmapOf(host.presence?.now ?? 0, host.disk!.now.length)];
@@ -93,10 +96,10 @@ function isPromised(draft: Draft, host: Host, { migration, peer }: DestinationMa
 
 /**
  * Notes that the domain may run on this host from now on. The source may then delete the domain's memory, so this
- * host must have received it.
+ * host must have received it. Only if a person has ended the guest by libvirt does the domain arrive without it, and is off.
  */
 function owning(draft: Draft, host: Host, generation: number): void {
-  if (host.guest === undefined)
+  if (host.guest === undefined && host.hook === undefined)
     throw new Violation("a host takes a domain over whose memory it does not have");
   draft.truth = { ...draft.truth, ran: Math.max(draft.truth.ran, generation) };
 }
@@ -288,6 +291,7 @@ function resume(draft: Draft, host: Host, machine: DestinationMachine): Destinat
   if (domain?.owner !== host.name) throw new EffectFailure("NOT_OWNER");
   machine.isOpen = false;
   machine.incoming = undefined;
+  hooked(draft, host, domain.state === "stopped" ? "here" : "lacking");
   // The vbds of a domain that is off stay closed. It needs no block any more.
   if (domain.state !== "stopped") host.daemon!.exported = domain.generation;
   if (!host.tracker.isTrusted || host.tracker.generation !== domain.generation) {

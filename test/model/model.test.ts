@@ -27,6 +27,8 @@ describe("model of two hosts and a migration", () => {
       }),
       after: lostWhilePrepared,
     },
+    scenario("somebody types two commands of virsh", ["AB"], { faults: ["virsh"], faultsMax: 2, writes: 1 }),
+    scenario("virsh, and a domain that is off", ["AB"], { faults: ["virsh"], isOff: true }),
     scenario("forged certificates and a lost link", ["AB"], {
       faults: ["forgeries", "losses"],
       custody: true,

@@ -18,6 +18,7 @@ import {
   type SourceMachine,
   type World,
 } from "./state.ts";
+import { virshMoves } from "./virsh.ts";
 
 export type Hop = { from: HostName; to: HostName };
 
@@ -44,7 +45,7 @@ export function movesOf(world: World, plan: readonly Hop[]): Move[] {
     if (may("crashes") && host.daemon !== undefined) moves.push(death(host.name, false));
   }
   for (const [migration, link] of Object.entries(world.links)) moves.push(...ofLink(world, migration, link));
-  moves.push(...ofOperator(world, may));
+  moves.push(...ofOperator(world, may), ...virshMoves(world));
   const hop = plan[world.hops];
   if (hop !== undefined && mayMigrate(world.hosts[hop.from]!)) moves.push(migrate(hop, `m${world.hops + 1}`));
   return moves;

@@ -42,8 +42,21 @@ function daemon(wrong: Parts["daemon"]): Parts {
 
 const oneCrash = scenario("one crash", ["AB"], { faults: ["crashes"] });
 const oneLoss = scenario("one loss", ["AB"], { faults: ["losses"] });
+const twoCommands = scenario("two commands of virsh", ["AB"], { faults: ["virsh"], faultsMax: 2, writes: 1 });
 
 export const mutants: readonly Mutant[] = [
+  {
+    name: "hook-forgets-leaving",
+    bug: "libvirt's hook does not hear that the domain leaves",
+    scenario: twoCommands,
+    parts: daemon({ hookForgetsLeaving: true }),
+  },
+  {
+    name: "hook-opens-early",
+    bug: "libvirt may start a domain whose last blocks have not arrived",
+    scenario: twoCommands,
+    parts: daemon({ hookOpensEarly: true }),
+  },
   {
     name: "handover-before-persist",
     bug: "the source sends `handover` before its record is durable",

@@ -14,7 +14,7 @@ import type { DomainRecord } from "../../storage/records.ts";
 import { certified, doubted } from "./custody.ts";
 import { type Cut, commit, feed, inOrder, removeMachine } from "./daemon.ts";
 import { DOMAIN_ID, domainRecord } from "./domain.ts";
-import { type Draft, type Host, type HostName, Violation } from "./state.ts";
+import { type Draft, type Host, type HostName, hooked, Violation } from "./state.ts";
 
 export function testimonyOf(host: Host): Testimony {
   const { domain, entries, replicas } = host.journal;
@@ -200,6 +200,7 @@ function own(
     () => {
       commit(host, { ...changes, ...owned });
       certified(draft, host, { kind, generation, from, to: host.name });
+      hooked(draft, host, "here");
     },
     ...(isOffState(domain.state) ? [] : run(draft, host, domain)),
   ];

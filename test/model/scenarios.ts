@@ -113,6 +113,11 @@ const EVERYTHING: readonly Fault[] = ["crashes", "powers", "losses", "cancels", 
 /** The scenarios that `npm run model` explores if it is run without options. */
 export const scenarios: readonly Scenario[] = [
   scenario("trouble-free", ["AB"], { blocks: 2, writes: 2 }),
+  scenario("virsh and another fault", ["AB"], {
+    faults: ["virsh", "crashes", "powers", "cancels"],
+    faultsMax: 2,
+    writes: 1,
+  }),
   scenario("two of everything", ["AB"], { faults: EVERYTHING, faultsMax: 2 }),
   {
     ...scenario("power lost while prepared", ["AB"], { faults: EVERYTHING, faultsMax: 2 }),
@@ -160,6 +165,7 @@ export function worldOf({
     hosts: Object.fromEntries(
       names.map((name) => {
         const host = name === "A" ? owner(values, { isOff }) : empty(name);
+        if (faults.includes("virsh")) host.hook = name === "A" ? "here" : "away";
         return [name, custody ? { ...host, journal: { ...host.journal, custody: [] } } : host];
       }),
     ),

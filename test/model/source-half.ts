@@ -8,6 +8,7 @@ import {
   type Draft,
   type Host,
   type HostName,
+  hooked,
   type SourceJob,
   type SourceMachine,
   Violation,
@@ -69,11 +70,14 @@ export function performSource(
     case "unfence":
       return;
     case "cancel-memory":
+      if (host.journal.domain?.owner === name) hooked(draft, host, "here");
       machine.stream = undefined;
       return;
     case "freeze-domain": {
       const { attempt } = effect;
       if (travelsOff(machine.context.domain)) {
+        // libvirt has started the domain before its hook knew of the migration.
+        if (host.guest !== undefined) throw new EffectFailure("HYPERVISOR");
         later({ type: "domain-frozen", attempt });
         later({ type: "memory-ended", attempt, memoryBytes: 0 });
         return;
@@ -98,6 +102,7 @@ export function performSource(
       if (machine.stream !== undefined) unfreeze(host);
       return;
     case "unfreeze-domain":
+      hooked(draft, host, "here");
       machine.stream = undefined;
       unfreeze(host);
       return;
@@ -173,6 +178,7 @@ function answerOf(draft: Draft, host: Host, machine: SourceMachine, job: SourceJ
     case "begin-memory":
       if (host.guest?.state !== "running" && !travelsOff(machine.context.domain))
         return { type: "failed", reason: "the domain does not run" };
+      hooked(draft, host, "away");
       machine.stream = job.attempt;
       return undefined;
     case "destroy-remains":

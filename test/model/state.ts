@@ -137,6 +137,8 @@ export type Host = {
   presence: Presence | undefined;
   guest: Guest | undefined;
   daemon: Daemon | undefined;
+  /** For a domain of libvirt: what its hook knows durably. libvirt starts only a domain that is `here`. */
+  hook?: "here" | "away" | "lacking";
 };
 
 /**
@@ -201,6 +203,8 @@ export type Fault =
   | "recovers"
   | "adopts"
   | "starts"
+  /** A person types a command of libvirt. */
+  | "virsh"
   | "forgeries";
 
 export type World = {
@@ -241,6 +245,8 @@ export type Parts = {
     believesClaims?: boolean;
     believesSources?: boolean;
     startsWithoutAsking?: boolean;
+    hookForgetsLeaving?: boolean;
+    hookOpensEarly?: boolean;
   };
 };
 
@@ -352,4 +358,11 @@ export function bitmapOf(mask: Mask, blockCount: number): BlockBitmap {
   const bitmap = new BlockBitmap(blockCount);
   for (let block = 0; block < blockCount; block++) if ((mask & (1 << block)) !== 0) bitmap.add(block);
   return bitmap;
+}
+
+/** Changes what libvirt's hook knows of the domain, if it is libvirt's. */
+export function hooked(draft: Draft, host: Host, hook: NonNullable<Host["hook"]>): void {
+  const { hookOpensEarly, hookForgetsLeaving } = draft.parts.daemon;
+  if (host.hook === undefined || (hook === "away" && hookForgetsLeaving)) return;
+  host.hook = hook === "lacking" && hookOpensEarly ? "here" : hook;
 }
