@@ -1,22 +1,46 @@
 #!/bin/bash
-# Becomes a libvirt host of its own on this machine:  unshare --mount host.sh FOLDER UUID LIBVIRT QEMU
-# Its root is this machine's, with the unpacked packages above it. What it writes is in memory, and ends with it.
+# Becomes a libvirt host of its own on this machine:  unshare --mount --net --uts host.sh FOLDER UUID PACKAGES SHARED...
+# Its root is PACKAGES (host-root.ts), with this machine's folders SHARED in it. What it writes is in memory, and ends with it.
 set -e
-folder=$1 uuid=$2 libvirt=$3 qemu=$4 root=$1/root
+folder=$1 uuid=$2 packages=$3 root=$1/root
+shift 3
+PATH=$PATH:/usr/sbin:/sbin
 mount --make-rprivate /
-mkdir -p "$folder"/{layer,root}
+mkdir -p "$folder"/{layer,root,run}
 mount -t tmpfs layer "$folder/layer"
-mkdir "$folder"/layer/{upper,work,packages}
-cp -a "$libvirt/." "$qemu/usr" "$folder/layer/packages"
-mount -t overlay -o "lowerdir=$folder/layer/packages:/,upperdir=$folder/layer/upper,workdir=$folder/layer/work" overlay "$root"
-for shared in /proc /sys /dev /tmp "$5"; do mount --rbind "$shared" "$root$shared"; done
+mkdir "$folder"/layer/{upper,work}
+mount -t overlay -o "lowerdir=$packages,upperdir=$folder/layer/upper,workdir=$folder/layer/work" overlay "$root"
+for shared in /proc /dev "$@"; do
+  if [ -d "$shared" ]; then mkdir -p "$root$shared"; elif [ ! -e "$root$shared" ]; then install -D /dev/null "$root$shared"; fi
+  mount --rbind "$shared" "$root$shared"
+done
+mount -t sysfs sys "$root/sys"
 mount -t tmpfs run "$root/run"
-# QEMU loads no modules of another version.
-mount --bind "$qemu/usr/lib/x86_64-linux-gnu/qemu" "$root/usr/lib/x86_64-linux-gnu/qemu"
-mkdir -p "$root"/run/{lock,libvirt} "$root/var/lib/libvirt/images"
+mkdir -p "$root"/run/{lock,libvirt} "$root"/var/lib/libvirt/{images,swtpm,qemu/nvram} "$root/etc/libvirt/hooks/qemu.d"
+# `virsh migrate` on another host reaches this host's libvirt there.
+mount --bind "$folder/run" "$root/run/libvirt"
+mount -t tmpfs -o size=1g,mode=711 images "$root/var/lib/libvirt/images"
+
+# What the packages' install scripts would do.
+cp "$root/usr/share/base-passwd/passwd.master" "$root/etc/passwd"
+cp "$root/usr/share/base-passwd/group.master" "$root/etc/group"
+printf '%s\n' libvirt-qemu:x:64055:64055::/var/lib/libvirt:/bin/false swtpm:x:64053:64053::/:/bin/false tss:x:64052:64052::/:/bin/false >>"$root/etc/passwd"
+printf '%s\n' libvirt-qemu:x:64055: kvm:x:64054: swtpm:x:64053: tss:x:64052: >>"$root/etc/group"
+mkdir -p "$root/var/lib/swtpm-localca" "$root/var/log/swtpm/libvirt/qemu"
+chown 64053:64053 "$root/var/lib/swtpm-localca"
+ln -sf mawk "$root/usr/bin/awk"
+mkdir -p "$root/etc/ssl/certs"
+cat "$root"/usr/share/ca-certificates/mozilla/*.crt >"$root/etc/ssl/certs/ca-certificates.crt"
+rm -rf "$root"/var/{run,lock}
+ln -s /run /run/lock "$root/var"
+tr -d - <<<"$uuid" >"$root/etc/machine-id"
+echo "127.0.0.1 localhost ${folder##*/}" >"$root/etc/hosts"
+
 printf 'host_uuid = "%s"\nauth_unix_rw = "none"\n' "$uuid" >"$root/etc/libvirt/libvirtd.conf"
-printf 'stdio_handler = "file"\nremember_owner = 0\nnamespaces = []\ncgroup_controllers = []\n' >"$root/etc/libvirt/qemu.conf"
-echo 'libvirt-qemu:x:64055:64055::/var/lib/libvirt:/usr/sbin/nologin' >>"$root/etc/passwd"
-printf 'libvirt-qemu:x:64055:\n' >>"$root/etc/group"
-grep -q '^kvm:' "$root/etc/group" || echo 'kvm:x:64054:' >>"$root/etc/group"
-exec chroot "$root" libvirtd
+printf '%s\n' 'stdio_handler = "file"' 'remember_owner = 0' 'namespaces = []' 'cgroup_controllers = []' \
+  'swtpm_user = "swtpm"' 'swtpm_group = "swtpm"' >"$root/etc/libvirt/qemu.conf"
+rm -rf "$root/etc/libvirt/qemu/networks"
+echo "${folder##*/}" >/proc/sys/kernel/hostname
+ip link set lo up
+touch "$folder/ready"
+exec sleep infinity

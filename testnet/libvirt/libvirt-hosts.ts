@@ -1,71 +1,46 @@
 /**
- * Runs libvirt hosts on one machine, each with a root and a libvirtd of its own. They share the machine's processes and
- * network, so daemons of Sojourn in them find each other on loopback. Needs root, and the unpacked packages of libvirt.
+ * Runs libvirt hosts on one machine, each with a Debian root, a libvirtd and a network for guests of its own. Daemons of Sojourn
+ * in them stay in the machine's network, and find each other on loopback. Needs root, and the packages (host-root.ts).
  */
 
 import { type ChildProcess, execFile, spawn, spawnSync } from "node:child_process";
-import { existsSync, mkdtempSync, openSync, rmSync } from "node:fs";
-import { mkdir, rename, rm, writeFile } from "node:fs/promises";
+import { once } from "node:events";
+import { closeSync, existsSync, mkdtempSync, openSync, readFileSync, realpathSync, rmSync } from "node:fs";
+import { mkdir } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import type { Place } from "../cluster.ts";
 import { killProcessesWithin, killQuietly, mountNamespaceOf } from "../processes.ts";
-import { Apt } from "../qemu/packages.ts";
 import { until } from "../waiting.ts";
+import { isUnpacked, type Release, rootOf } from "./host-root.ts";
 
 const CHECKOUT = join(import.meta.dirname, "../..");
-const CACHE = join(CHECKOUT, ".cache", "libvirt");
-const PACKAGES = join(CACHE, "root");
-const QEMU = join(CHECKOUT, ".cache", "qemu", "root");
-const NAMES = [
-  ...["libvirt0", "libvirt-clients", "libvirt-daemon", "libvirt-daemon-driver-qemu", "libvirt-daemon-system"],
-  ...["libyajl2", "libparted2", "libpcap0.8"],
-];
+const run = promisify(execFile);
 
 /** Why this machine cannot run libvirt hosts; undefined if it can. */
-export function libvirtLacks(): string | undefined {
+export function libvirtLacks(release: Release = "12"): string | undefined {
   if (process.getuid?.() !== 0) return "root";
-  if (spawnSync("unshare", ["--mount", "true"]).status !== 0) return "the right to mount";
-  if (!existsSync(join(QEMU, "usr/bin/qemu-system-x86_64"))) return "QEMU, which `npm run qemu` unpacks";
-  return existsSync(join(PACKAGES, "complete")) ? undefined : "libvirt, which `npm run libvirt` unpacks";
+  if (spawnSync("unshare", ["--mount", "--net", "true"]).status !== 0) return "the right to mount";
+  return isUnpacked(release) ? undefined : "libvirt, which `npm run libvirt` unpacks";
 }
 
-/** Unpacks libvirt from Debian's packages into the project's cache folder. Takes some seconds; installs nothing. */
-export async function unpackLibvirt(): Promise<void> {
-  if (existsSync(join(PACKAGES, "complete"))) return;
-  const apt = await Apt.open(join(CACHE, "apt"));
-  await apt.update();
-  await apt.download(NAMES);
-  const partial = `${PACKAGES}.partial`;
-  await rm(partial, { recursive: true, force: true });
-  await mkdir(partial, { recursive: true });
-  for (const file of await apt.packages()) await run("dpkg-deb", ["-x", file, partial]);
-  // Where the machine has /lib as a link to /usr/lib, a folder /lib would hide it.
-  await run("sh", ["-c", 'cd "$0" && if [ -d lib ]; then cp -a lib/. usr/lib && rm -r lib; fi', partial]);
-  await mkdir(join(partial, "etc/libvirt/hooks/qemu.d"), { recursive: true });
-  await writeFile(join(partial, "complete"), "");
-  await rm(PACKAGES, { recursive: true, force: true });
-  await rename(partial, PACKAGES);
-}
-
-const run = promisify(execFile);
+/** `holder`: the process that has the host's namespaces. `namespace`: its guests, which outlive libvirt, are found by it. */
+type Host = { holder: ChildProcess; namespace?: string | undefined; libvirtd?: ChildProcess };
 
 export class LibvirtHosts {
   readonly #folder = mkdtempSync(join(tmpdir(), "libvirt-"));
-  readonly #daemons = new Map<string, ChildProcess>();
-  /** The hosts' mount namespaces: the guests, which outlive libvirt, are found by them. */
-  readonly #namespaces: string[] = [];
+  readonly #hosts = new Map<string, Host>();
   readonly #end = (): void => this.#kill();
 
   private constructor() {
     process.on("exit", this.#end);
   }
 
-  static async start(names: readonly string[]): Promise<LibvirtHosts> {
+  static async start(names: readonly string[], release: Release = "12"): Promise<LibvirtHosts> {
     const hosts = new LibvirtHosts();
     try {
-      await Promise.all(names.map((name, index) => hosts.#start(name, index + 1)));
+      await Promise.all(names.map((name, index) => hosts.#start(name, { number: index + 1, release })));
       return hosts;
     } catch (error) {
       await hosts.stop();
@@ -75,15 +50,35 @@ export class LibvirtHosts {
 
   /** Where a daemon of Sojourn runs on this host. */
   place(name: string): Place {
-    const { pid } = this.#daemons.get(name)!;
-    const root = join(this.#folder, name, "root");
-    return { ip: "127.0.0.1", within: ["nsenter", `--target=${pid}`, "--mount", "chroot", root] };
+    return { ip: "127.0.0.1", within: this.#within(name) };
+  }
+
+  /** The path by which this machine reaches a file of the host. */
+  path(name: string, path: string): string {
+    return join(`/proc/${this.#hosts.get(name)!.holder.pid}/root`, this.#folder, name, "root", path);
+  }
+
+  /** The address by which another host's `virsh migrate` reaches this host's libvirt. */
+  uri(name: string): string {
+    return `qemu+unix:///system?socket=${join(this.#folder, name, "run", "libvirt-sock")}`;
+  }
+
+  /** The mount namespace of all the host's processes. */
+  namespace(name: string): string {
+    return this.#hosts.get(name)!.namespace!;
   }
 
   /** Runs a command on the host, and returns its output. */
   async run(name: string, ...words: readonly string[]): Promise<string> {
-    const [command = "", ...args] = [...this.place(name).within, ...words];
-    return (await run(command, args)).stdout.trim();
+    const [command = "", ...args] = [...this.#within(name), ...words];
+    const env = { PATH: "/usr/sbin:/usr/bin", LC_ALL: "C.UTF-8", HOME: "/root" };
+    return (await run(command, args, { env })).stdout.trim();
+  }
+
+  /** Runs a command in the network of the host's guests. */
+  async runInNetwork(name: string, ...words: readonly string[]): Promise<void> {
+    const [command = "", ...args] = [...this.#within(name, "--net"), ...words];
+    await run(command, args);
   }
 
   virsh(name: string, ...words: readonly string[]): Promise<string> {
@@ -92,7 +87,25 @@ export class LibvirtHosts {
 
   /** Makes libvirt notice a new hook, as `systemctl reload libvirtd` does. */
   reload(name: string): void {
-    this.#daemons.get(name)!.kill("SIGHUP");
+    this.#hosts.get(name)!.libvirtd!.kill("SIGHUP");
+  }
+
+  /** Kills libvirtd alone. Its guests run on. */
+  async killLibvirt(name: string): Promise<void> {
+    const libvirtd = this.#hosts.get(name)!.libvirtd!;
+    const exited = once(libvirtd, "exit");
+    libvirtd.kill("SIGKILL");
+    await exited;
+  }
+
+  /** Resolves when libvirt answers. */
+  async startLibvirt(name: string): Promise<void> {
+    const libvirtd = this.#spawn(name, [...this.#within(name, "--net"), "libvirtd"]);
+    this.#hosts.get(name)!.libvirtd = libvirtd;
+    await until(`libvirt answers on ${name}`, async () => {
+      this.#refuseEnded(name, libvirtd);
+      return this.virsh(name, "list").catch(() => undefined);
+    });
   }
 
   /** Ends libvirt and its guests. */
@@ -102,27 +115,52 @@ export class LibvirtHosts {
   }
 
   #kill(): void {
-    for (const { pid } of this.#daemons.values()) if (pid !== undefined) killQuietly(pid);
-    for (const namespace of this.#namespaces) killProcessesWithin(namespace);
+    for (const { holder, namespace } of this.#hosts.values()) {
+      if (namespace !== undefined) killProcessesWithin(namespace);
+      else if (holder.pid !== undefined) killQuietly(holder.pid);
+    }
     rmSync(this.#folder, { recursive: true, force: true, maxRetries: 5 });
   }
 
-  async #start(name: string, number: number): Promise<void> {
+  async #start(name: string, { number, release }: { number: number; release: Release }): Promise<void> {
     const folder = join(this.#folder, name);
     await mkdir(folder);
-    const log = openSync(`${folder}.log`, "a");
     const uuid = `${String(number).repeat(8)}-1111-4111-8111-111111111111`;
-    const args = [join(import.meta.dirname, "host.sh"), folder, uuid, PACKAGES, QEMU, CHECKOUT];
-    const daemon = spawn("unshare", ["--mount", ...args], { stdio: ["ignore", log, log], detached: true });
-    this.#daemons.set(name, daemon);
-    await until(`libvirt answers on ${name}`, async () => {
-      if (daemon.exitCode !== null) throw new Error(`libvirt of ${name} has ended: see ${folder}.log`);
-      return this.virsh(name, "list").then(
-        () => true,
-        () => undefined,
-      );
+    const script = [join(import.meta.dirname, "host.sh"), folder, uuid, rootOf(release), ...sharedFolders()];
+    const host: Host = { holder: this.#spawn(name, ["unshare", "--mount", "--net", "--uts", ...script]) };
+    this.#hosts.set(name, host);
+    await until(`${name} has its root`, () => {
+      this.#refuseEnded(name, host.holder);
+      return existsSync(join(folder, "ready")) ? true : undefined;
     });
-    const namespace = mountNamespaceOf(daemon.pid!);
-    if (namespace !== undefined) this.#namespaces.push(namespace);
+    host.namespace = mountNamespaceOf(host.holder.pid!);
+    await this.startLibvirt(name);
   }
+
+  #within(name: string, ...more: readonly string[]): string[] {
+    const target = `--target=${this.#hosts.get(name)!.holder.pid}`;
+    return ["nsenter", target, "--mount", "--uts", ...more, "chroot", join(this.#folder, name, "root")];
+  }
+
+  #spawn(name: string, [command = "", ...args]: readonly string[]): ChildProcess {
+    const log = openSync(join(this.#folder, `${name}.log`), "a");
+    const env = { PATH: "/usr/sbin:/usr/bin:/sbin:/bin" };
+    try {
+      return spawn(command, args, { stdio: ["ignore", log, log], detached: true, env });
+    } finally {
+      closeSync(log);
+    }
+  }
+
+  #refuseEnded(name: string, { exitCode }: ChildProcess): void {
+    if (exitCode === null) return;
+    throw new Error(`${name} does not start: ${readFileSync(join(this.#folder, `${name}.log`), "utf8")}`);
+  }
+}
+
+/** The folders that a daemon needs: its data, its sources, and Node. */
+function sharedFolders(): string[] {
+  return [tmpdir(), CHECKOUT, join(CHECKOUT, "node_modules"), process.execPath].map((path) =>
+    realpathSync(path),
+  );
 }

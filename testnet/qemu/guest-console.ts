@@ -3,7 +3,9 @@
  * line.
  */
 
+import { closeSync, constants, openSync } from "node:fs";
 import type { Socket } from "node:net";
+import { ReadStream } from "node:tty";
 import { z } from "zod";
 import { connectUnix } from "../../node/system/connect-unix.ts";
 
@@ -29,6 +31,17 @@ export class GuestConsole {
 
   static async open(path: string): Promise<GuestConsole> {
     return new GuestConsole(await connectUnix(path));
+  }
+
+  /** Opens a console that is a terminal, as libvirt makes it. */
+  static onTerminal(path: string): GuestConsole {
+    const fd = openSync(path, constants.O_RDWR | constants.O_NOCTTY);
+    const terminal = new ReadStream(fd);
+    // Node has opened the terminal again. If this descriptor stayed open, the guest would wait for a reader.
+    closeSync(fd);
+    // Ignore the error: the terminal is closed too when its guest ends.
+    terminal.on("error", () => undefined);
+    return new GuestConsole(terminal.setRawMode(true));
   }
 
   /** Resolves with the next line for which `matches` is true. */

@@ -64,7 +64,7 @@ const TOOLS = [
 const CONTENTS = `${TOOLS.join("\n")}\n`;
 const LIBRARIES = "usr/lib/x86_64-linux-gnu";
 const LOADER = "ld-linux-x86-64.so.2";
-const MERGED = ["bin", "lib", "lib32", "lib64", "libx32", "sbin"];
+export const MERGED = ["bin", "lib", "lib32", "lib64", "libx32", "sbin"];
 const run = promisify(execFile);
 
 /**
@@ -138,7 +138,7 @@ async function fetchPackages({ cacheDir, folder, release, say }: Fetching): Prom
 }
 
 /** Unpacks a package into a folder. Some folders there, such as `/bin` and `/lib`, are links, which must stay. */
-async function unpack(file: string, folder: string): Promise<void> {
+export async function unpack(file: string, folder: string): Promise<void> {
   await run("sh", [
     "-c",
     'dpkg-deb --fsys-tarfile "$1" | tar -x -C "$2" --keep-directory-symlink',

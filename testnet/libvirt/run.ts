@@ -1,0 +1,99 @@
+/**
+ * `npm run libvirt`: a Linux that `virt-install` has made, with UEFI and a TPM, moves between two libvirt hosts while it works
+ * and checks itself. See `--help` and testnet/README.md.
+ */
+
+import { Command, Option } from "commander";
+import { integer } from "../../node/cli/arguments.ts";
+import { formatDuration } from "../../node/cli/format.ts";
+import type { FaultPoint } from "../../node/system/fault-points.ts";
+import { messageOf } from "../../protocol/errors.ts";
+import { complain } from "../complaints.ts";
+import { guestParts } from "../qemu/qemu-cluster.ts";
+import { median } from "../statistics.ts";
+import { breakAll, FAULT_NAMES, type FaultName, STEPS } from "./breaks.ts";
+import { RELEASES, type Release, unpackLibvirt } from "./host-root.ts";
+import { afterLoss, byVirsh, type Say, thereAndBack, whileOff } from "./journeys.ts";
+import { libvirtLacks } from "./libvirt-hosts.ts";
+import { LibvirtStage } from "./stage.ts";
+
+type Options = {
+  debian: Release;
+  hops: number;
+  format: "raw" | "qcow2";
+  iothread?: boolean;
+  besideVirsh?: boolean;
+  off?: boolean;
+  protect?: boolean;
+  break?: (FaultName | "all")[];
+  at?: FaultPoint[];
+};
+
+function parseOptions(): Options {
+  return new Command("libvirt")
+    .description("takes a domain of libvirt to another host and back, while it works")
+    .addOption(new Option("--debian <release>", "of the hosts").choices(Object.keys(RELEASES)).default("12"))
+    .option("--hops <n>", "how often the running domain moves", integer({ min: 0, max: 10_000 }), 2)
+    .addOption(new Option("--format <format>", "of its second disk").choices(["raw", "qcow2"]).default("raw"))
+    .option("--iothread", "give its disks a thread of their own")
+    .option("--beside-virsh", "first move it as often by `virsh migrate`, and compare the pauses")
+    .addOption(
+      new Option(
+        "--break <fault...>",
+        "then once for each fault at each step: a kill, or a command of virsh",
+      ).choices([...FAULT_NAMES, "all"]),
+    )
+    .addOption(new Option("--at <step...>", "with --break: only at these steps").choices(STEPS))
+    .option("--off", "then move it there and back while it is off")
+    .option("--protect", "at last protect it, lose its host, and start the copy")
+    .parse()
+    .opts<Options>();
+}
+
+async function travel(stage: LibvirtStage, options: Options, say: Say): Promise<void> {
+  await stage.verify();
+  say("the guest works");
+  const theirs = options.besideVirsh ? await byVirsh(stage, options.hops, say) : undefined;
+  await stage.takeOver();
+  const ours = await thereAndBack(stage, options.hops, say);
+  if (theirs !== undefined) {
+    const [own, other] = [ours, theirs].map((pauses) => Math.round(median(pauses)));
+    say(`median pause: ${own} ms, and ${other} ms by virsh migrate`);
+  }
+  const faults = FAULT_NAMES.filter((name) => options.break?.some((it) => it === name || it === "all"));
+  await breakAll(stage, { faults, steps: options.at ?? STEPS }, say);
+  if (options.off) await whileOff(stage, say);
+  if (options.protect) await afterLoss(stage, say);
+  await stage.halt();
+}
+
+async function main(): Promise<void> {
+  const options = parseOptions();
+  const startedAtMs = performance.now();
+  const say: Say = (line) =>
+    console.log(`${formatDuration(performance.now() - startedAtMs).padStart(9)}  ${line}`);
+  const { image } = await guestParts(say);
+  await unpackLibvirt(options.debian);
+  const lack = libvirtLacks(options.debian);
+  if (lack !== undefined) throw new Error(`this run needs ${lack}`);
+  say(`two hosts with Debian ${options.debian} start`);
+  const what = { name: "web", image, format: options.format, hasIothread: options.iothread === true };
+  const stage = await LibvirtStage.start(options.debian, what, { hasLinks: options.break !== undefined });
+  try {
+    await travel(stage, options, say);
+    say("All checks passed.");
+  } catch (error) {
+    await complain(stage.cluster);
+    throw error;
+  } finally {
+    await stage.stop();
+  }
+}
+
+try {
+  await main();
+} catch (error) {
+  process.stderr.write(`libvirt: ${messageOf(error)}\n`);
+  // This also ends hosts whose start has failed half way.
+  process.exit(1);
+}
