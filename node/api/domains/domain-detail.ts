@@ -4,7 +4,6 @@ import { existsSync } from "node:fs";
 import { occupiedBytes } from "../../../storage/path-size.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
-import { withoutSecrets } from "./without-secrets.ts";
 import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { adviceOf, alarmOf, revocationAdvice } from "./advice.ts";
@@ -12,6 +11,7 @@ import { looksOf } from "./domain-looks.ts";
 import { domainRow, placedRow, withRevocation } from "./domain-rows.ts";
 import { leftOver } from "./left-over.ts";
 import { spaceWarnings } from "./space-warnings.ts";
+import { withoutSecrets } from "./without-secrets.ts";
 
 export async function showDomain(parts: ApiParts, query: string): Promise<DomainDetail> {
   const detail = withRevocation(parts, await detailOf(parts, query));

@@ -4,8 +4,8 @@
  */
 
 import type { HostAsker } from "../../control/peers/host-questions.ts";
-import { withoutSecrets } from "../domains/without-secrets.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
+import { withoutSecrets } from "../domains/without-secrets.ts";
 import type { ApiParts } from "../parts.ts";
 
 const ANSWER_MS = 30_000;
