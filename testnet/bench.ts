@@ -6,6 +6,7 @@ import { runNbd } from "./bench/nbd.ts";
 import { runPivots } from "./bench/pivots.ts";
 import { runSteady } from "./bench/steady.ts";
 import { runStream } from "./bench/stream.ts";
+import { runThinLine } from "./bench/thin-line.ts";
 import { runTracker } from "./bench/tracker.ts";
 import { runWan } from "./bench/wan.ts";
 import { runXenTracker } from "./bench/xen-tracker.ts";
@@ -17,6 +18,7 @@ const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   pivots: runPivots,
   steady: runSteady,
   stream: runStream,
+  "thin-line": runThinLine,
   tracker: runTracker,
   wan: runWan,
   "xen-tracker": runXenTracker,

@@ -16,6 +16,7 @@ export type TourOptions = {
   seed: number;
   image?: string;
   extraMoves?: number;
+  freshPoint?: boolean;
   restartDaemons?: boolean;
   links?: boolean;
   keep?: boolean;
@@ -24,7 +25,8 @@ export type TourOptions = {
   folder?: string;
 };
 
-export type Hop = { from: string; to: string };
+/** `isProtected`: the destination gets a point of the domain before the migration. */
+export type Hop = { from: string; to: string; isProtected?: true };
 
 const HOSTS_MAX = 16;
 const EXTRA_MOVES = 5;
@@ -45,6 +47,10 @@ export function tourCommand(): Command {
       "--extra-moves [n]",
       `afterwards so many moves between the last two hosts, then one to the host left longest ago (${EXTRA_MOVES})`,
       integer({ min: 1, max: 1000 }),
+    )
+    .option(
+      "--fresh-point",
+      "last, a move to the host left longest ago, which has just got a point of the domain",
     )
     .option("--restart-daemons", "restart every daemon between two hops; the guest runs on")
     .option("--links", "through relays that count every byte, as a check of the daemons' own count")
@@ -85,15 +91,19 @@ export function hostsOf(options: Pick<TourOptions, "route">): string[] {
  * Returns the migrations along the route. With `extraMoves`, adds moves back and forth at its end, and a return to
  * the host that the domain left first.
  */
-export function hopsOf({ route, extraMoves = 0 }: Pick<TourOptions, "route" | "extraMoves">): Hop[] {
+export function hopsOf({
+  route,
+  extraMoves = 0,
+  freshPoint = false,
+}: Pick<TourOptions, "route" | "extraMoves" | "freshPoint">): Hop[] {
   const places = [...route];
   const [here, there] = [route.at(-1)!, route.at(-2)!];
+  const oldest = (): string =>
+    hostsOf({ route }).toSorted((a, b) => places.lastIndexOf(a) - places.lastIndexOf(b))[0]!;
   for (let move = 1; move <= extraMoves; move++) places.push(move % 2 === 1 ? there : here);
-  if (extraMoves > 0) {
-    const oldest = hostsOf({ route }).toSorted((a, b) => places.lastIndexOf(a) - places.lastIndexOf(b))[0]!;
-    if (oldest !== places.at(-1)) places.push(oldest);
-  }
-  return places.slice(1).map((to, index) => ({ from: places[index]!, to }));
+  if (extraMoves > 0 && oldest() !== places.at(-1)) places.push(oldest());
+  const hops = places.slice(1).map((to, index): Hop => ({ from: places[index]!, to }));
+  return freshPoint ? [...hops, { from: places.at(-1)!, to: oldest(), isProtected: true }] : hops;
 }
 
 export function route(text: string): string[] {

@@ -17,6 +17,8 @@ export type HopResult = HopReport & {
   hop: number;
   verified: boolean;
   isReturn: boolean;
+  /** The point that the destination had. */
+  point?: string;
   blocksAllocated: number;
   blocksDiffering?: number;
   linkBytes?: number;
@@ -45,6 +47,12 @@ const COLUMNS: readonly Column<HopResult>[] = [
   { title: "VERIFIED", cell: ({ verified }) => (verified ? "yes" : "NO") },
 ];
 
+const HAD: Column<HopResult> = {
+  title: "DESTINATION HAD",
+  cell: ({ point, isReturn }) =>
+    point === undefined ? (isReturn ? "an old replica" : "nothing") : `point ${point}`,
+};
+
 type Comparison = {
   who: string;
   total: string;
@@ -68,7 +76,7 @@ const COMPARISON_COLUMNS: readonly Column<Comparison>[] = [
 export function formatTour(hops: readonly HopResult[], options: TourOptions): string {
   const comparison = compare(hops, options);
   return [
-    formatTable(COLUMNS, hops),
+    formatTable(hops.some(({ point }) => point !== undefined) ? COLUMNS.toSpliced(1, 0, HAD) : COLUMNS, hops),
     formatForecastQuality(hops),
     comparison.length < 2 ? "" : `\n${formatTable(COMPARISON_COLUMNS, comparison)}`,
   ].join("");

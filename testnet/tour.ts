@@ -24,6 +24,7 @@ import { type Check, check, checkHop } from "./tour-checks.ts";
 import { type Hop, hopsOf, hostsOf, parseTourOptions, type TourOptions } from "./tour-options.ts";
 import { formatFailures, formatTour, type HopResult, type TourSummary } from "./tour-report.ts";
 import { type BlockSums, countDiffering, countNonZero, readBlockSums, sha256OfFile } from "./vbd-blocks.ts";
+import { until } from "./waiting.ts";
 
 const DOMAIN = "tour";
 const IMAGE = "image";
@@ -74,8 +75,23 @@ class Tour {
     });
   }
 
-  async hop({ from, to }: Hop): Promise<HopResult> {
+  /** Gives the destination a point, which then counts as the copy that the domain has left there. Returns its name. */
+  async #protect(source: ClusterHost, destination: ClusterHost): Promise<string> {
+    this.#status.update(`${destination.name} gets a point`);
+    this.#figuresAtLeaving.set(destination.name, await guestFigures(source, DOMAIN));
+    // No further point must arrive while the copy is read here.
+    await source.call("protect", { domain: DOMAIN, host: destination.name, everyMs: 3_600_000 });
+    const point = await until(
+      "the point",
+      async () => (await source.call("points", { domain: DOMAIN }))[0]?.point,
+    );
+    this.#left.set(destination.name, await this.#vbdsOf(destination));
+    return point.name;
+  }
+
+  async hop({ from, to, isProtected }: Hop): Promise<HopResult> {
     const [source, destination] = [this.#cluster.host(from), this.#cluster.host(to)];
+    const point = isProtected && (await this.#protect(source, destination));
     const hop = this.hops.length + 1;
     const title = `hop ${hop}, ${from} -> ${to}`;
     const before = await guestFigures(source, DOMAIN);
@@ -104,6 +120,7 @@ class Tour {
     const evidence = {
       report,
       isReturn: replica !== undefined,
+      hadPoint: point !== undefined,
       allocatedBlocks: left.reduce((sum, sums) => sum + countNonZero(sums), 0),
       differingBlocks: replica?.reduce((sum, sums, index) => sum + countDiffering(sums, left[index]!), 0),
       writtenBlocksMax: figuresThen === undefined ? undefined : blocksWritten(figuresThen, after),
@@ -119,6 +136,7 @@ class Tour {
       ...report,
       verified: verify.ok,
       isReturn: evidence.isReturn,
+      ...(point && { point }),
       blocksAllocated: evidence.allocatedBlocks,
       ...(evidence.differingBlocks === undefined ? {} : { blocksDiffering: evidence.differingBlocks }),
       ...(evidence.linkBytes === undefined ? {} : { linkBytes: evidence.linkBytes }),

@@ -17,6 +17,7 @@ import { guestConfig } from "../qemu/guest-journey.ts";
 import { PlainGuest } from "../qemu/plain-guest.ts";
 import { until } from "../waiting.ts";
 import { OthersMeter, ProcessMeter } from "./process-meter.ts";
+import { backupMaker, type Copier, type CopySample, type CopyWay, pointTaker } from "./steady-points.ts";
 
 /** Which guest is measured in a turn, and whether its dirty bitmaps are on. */
 export type Turn = "plain" | "on" | "off";
@@ -139,6 +140,36 @@ export class SteadyGuests {
     this.#wake(everybody);
     await running;
     return rounds;
+  }
+
+  /** Makes the first, full copy of both guests. Call it after the other ways: the host B has a copy from then on. */
+  async copiers(): Promise<Record<"points" | "backup", Copier>> {
+    const points = pointTaker(this.#host, { domain: DOMAIN, to: "B" });
+    await this.#alone("on", points);
+    const target = { path: join(this.#plainFolder, "backup.img"), sizeBytes: this.#options.size };
+    return { points, backup: await this.#alone("plain", () => backupMaker(this.#plain!.qmp, target)) };
+  }
+
+  /** Runs fio for one interval. `copy` begins when the measurement does. */
+  interval(
+    way: CopyWay,
+    { everyMs, copy }: { everyMs: number; copy: Copier | undefined },
+  ): Promise<CopySample> {
+    const isPlain = way === "plain" || way === "backup";
+    const { console, qmp } = isPlain ? this.#plain! : this.#managed!;
+    const copying = async (): Promise<{ copyMs?: number }> => {
+      await until("fio works", () => isBusy(qmp));
+      await pause(RAMP_SECONDS * 1000);
+      const begunMs = performance.now();
+      await copy?.();
+      return copy === undefined ? {} : { copyMs: performance.now() - begunMs };
+    };
+    return this.#alone(isPlain ? "plain" : "on", async () => {
+      if (!isPlain) await this.#isNative();
+      const job = [...this.#job(), `--ramp_time=${RAMP_SECONDS}`, `--runtime=${Math.ceil(everyMs / 1000)}`];
+      const [figures, copied] = await Promise.all([runFio(console, job), copying()]);
+      return { way, ...figures, ...copied };
+    });
   }
 
   async #turn(way: Turn): Promise<number> {

@@ -5,17 +5,25 @@
  * work disturbed are left out if there are others.
  *
  * These ratios vary by more than the small cost of tracking. So the first three ways have a second measurement, in
- * which fio never stops and the turns are short.
+ * which fio never stops and the turns are short. `steady-points.ts` has the last part: the guest while it is copied.
  */
 
 import { Command } from "commander";
-import { integer, size } from "../../node/cli/arguments.ts";
+import { duration, integer, size } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
 import { withFio } from "../qemu/guest-fio.ts";
 import { guestParts, startQemuCluster } from "../qemu/qemu-cluster.ts";
 import { type Interval, median, medianInterval } from "../statistics.ts";
 import { StatusLine } from "../status-line.ts";
 import { type Figures, SteadyGuests, type Turn, type Way } from "./steady-guests.ts";
+import {
+  COPY_WAYS,
+  type CopyRow,
+  type CopySample,
+  type CopyWay,
+  copyRows,
+  formatCopies,
+} from "./steady-points.ts";
 
 type Options = {
   turns: number;
@@ -23,6 +31,9 @@ type Options = {
   seconds: number;
   size: number;
   depth: number;
+  every: number;
+  pointRounds: number;
+  onlyPoints?: boolean;
   json?: boolean;
 };
 
@@ -65,16 +76,27 @@ export async function runSteady(argv: readonly string[]): Promise<boolean> {
   const guests = new SteadyGuests({ cluster, executable: packages.executable, options });
   try {
     await guests.boot(say);
+    if (options.onlyPoints) {
+      const copies = await measureCopies(guests, { options, say });
+      status.end();
+      const result = { options, qemuVersion: packages.version, copies };
+      process.stdout.write(
+        options.json ? `${JSON.stringify(result)}\n` : formatCopies(copies, options.every),
+      );
+      return true;
+    }
     const samples = await measure(guests, { rounds: options.rounds, say });
     const turns = await guests.turns(options.turns, say);
+    const copies = await measureCopies(guests, { options, say });
     status.end();
     const rows = ORDER.map((way) => rowOf(way, samples));
     const inTurns = {
       ofPlain: turnRatio("on", "plain", turns),
       trackingOnOverOff: turnRatio("on", "off", turns),
     };
-    const result = { options, qemuVersion: packages.version, rows, inTurns, samples, turns };
-    process.stdout.write(options.json ? `${JSON.stringify(result)}\n` : report(rows, { inTurns, options }));
+    const result = { options, qemuVersion: packages.version, rows, inTurns, samples, turns, copies };
+    const text = `${report(rows, { inTurns, options })}\n${formatCopies(copies, options.every)}`;
+    process.stdout.write(options.json ? `${JSON.stringify(result)}\n` : text);
     return true;
   } finally {
     status.end();
@@ -95,6 +117,26 @@ async function measure(
     }
   }
   return samples;
+}
+
+async function measureCopies(
+  guests: SteadyGuests,
+  { options, say }: { options: Options; say: (what: string) => void },
+): Promise<CopyRow[]> {
+  say("the first copies of both guests");
+  const copiers = await guests.copiers();
+  const rounds: CopySample[][] = [];
+  for (let round = 1; round <= options.pointRounds; round++) {
+    const samples: CopySample[] = [];
+    // Each copy follows an interval without one, whose writes it has to carry.
+    for (const way of Object.keys(COPY_WAYS) as CopyWay[]) {
+      say(`copies, round ${round} of ${options.pointRounds}: ${COPY_WAYS[way]}`);
+      const copy = way === "points" || way === "backup" ? copiers[way] : undefined;
+      samples.push(await guests.interval(way, { everyMs: options.every, copy }));
+    }
+    rounds.push(samples);
+  }
+  return copyRows(rounds);
 }
 
 function rowOf(way: Way, samples: readonly Sample[]): Row {
@@ -183,12 +225,17 @@ function spread({ min, max }: Ratio): string {
 
 function parse(argv: readonly string[]): Options {
   return new Command("steady")
-    .description("fio in a guest: QEMU alone, managed with and without tracking, in a migration's window")
+    .description(
+      "fio in a guest: QEMU alone, managed with and without tracking, in a migration's window, with points",
+    )
     .option("--turns <n>", "rounds in which the guests take turns", integer({ min: 1, max: 45 }), 40)
     .option("--rounds <n>", "of every way; medians count", integer({ min: 1, max: 100 }), 5)
     .option("--seconds <n>", "of each measurement", integer({ min: 1, max: 120 }), 10)
     .option("--size <size>", "of the vbd that fio works on", size, 256 << 20)
     .option("--depth <n>", "requests at once", integer({ min: 1, max: 256 }), 8)
+    .option("--every <duration>", "between two points, and between two backups", duration, 60_000)
+    .option("--point-rounds <n>", "of the ways with and without these", integer({ min: 1, max: 100 }), 1)
+    .option("--only-points", "leave the other ways out")
     .option("--json", "one JSON object")
     .parse(argv, { from: "user" })
     .opts<Options>();

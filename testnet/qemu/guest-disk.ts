@@ -82,7 +82,10 @@ export async function readFileSums(path: string): Promise<Map<string, { size: nu
  * Runs a tool for file systems. These tools are in folders that only root's PATH has, so the folders are added to the
  * PATH here.
  */
-async function tool(name: string, args: readonly string[]): Promise<{ stdout: string; stderr: string }> {
+export async function tool(
+  name: string,
+  args: readonly string[],
+): Promise<{ stdout: string; stderr: string }> {
   const env = { ...process.env, PATH: `${process.env.PATH ?? ""}:/usr/sbin:/sbin` };
   try {
     return await run(name, args, { env, maxBuffer: 16 << 20 });

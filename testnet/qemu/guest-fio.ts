@@ -3,14 +3,13 @@
  * the results.
  */
 
-import { execFile } from "node:child_process";
-import { readFile, realpath, rename, writeFile } from "node:fs/promises";
-import { delimiter, dirname, join } from "node:path";
-import { promisify } from "node:util";
+import { readFile, rename, writeFile } from "node:fs/promises";
+import { dirname, join } from "node:path";
 import { gzipSync } from "node:zlib";
 import { z } from "zod";
 import type { GuestConsole } from "./guest-console.ts";
-import { type ArchiveEntry, type GuestImage, MODE, newcArchive } from "./guest-image.ts";
+import { type GuestImage, newcArchive } from "./guest-image.ts";
+import { programEntries, programPath } from "./guest-programs.ts";
 
 /**
  * The results of fio, for reads and writes together. A latency is the time from a request's submission to its
@@ -20,8 +19,6 @@ export type FioFigures = { iops: number; bytesPerSecond: number; p50Us: number; 
 
 /** The memory of a guest that runs fio. It unpacks 80 MB of libraries into its memory. */
 export const FIO_MEMORY_BYTES = 384 << 20;
-
-const run = promisify(execFile);
 
 /** Adds fio to the guest's initramfs. It is packed again each time, because this machine's fio may have changed. */
 export async function withFio(image: GuestImage): Promise<GuestImage> {
@@ -76,37 +73,5 @@ const FioLine = z.object({
 
 /** Makes an archive with fio to append to a guest's initramfs: the kernel unpacks one archive after the other. */
 export async function fioArchive(): Promise<Buffer> {
-  return gzipSync(newcArchive(await fioEntries()), { level: 1 });
-}
-
-/**
- * Returns fio and its libraries. They keep the paths that they have on this machine, because the loader looks for
- * them there.
- */
-async function fioEntries(): Promise<ArchiveEntry[]> {
-  const fio = await fioPath();
-  const { stdout } = await run("ldd", [fio]);
-  const libraries = [...stdout.matchAll(/(\/\S+) \(0x/g)].map(([, path]) => path!);
-  const files = [{ path: "bin/fio", from: fio }, ...libraries.map((from) => ({ path: from.slice(1), from }))];
-  const folders = new Set(files.flatMap(({ path }) => foldersOf(path)));
-  return [
-    ...[...folders].toSorted().map((path) => ({ path, mode: MODE.folder, data: Buffer.alloc(0) })),
-    ...(await Promise.all(
-      files.map(async ({ path, from }) => ({ path, mode: MODE.executable, data: await readFile(from) })),
-    )),
-  ];
-}
-
-async function fioPath(): Promise<string> {
-  for (const folder of (process.env.PATH ?? "").split(delimiter)) {
-    const path = await realpath(join(folder, "fio")).catch(() => undefined);
-    if (path !== undefined) return path;
-  }
-  throw new Error("fio is needed: apt-get install fio");
-}
-
-/** Returns all folders above a path: `a` and `a/b` for `a/b/c`. */
-function foldersOf(path: string): string[] {
-  const parts = path.split("/").slice(0, -1);
-  return parts.map((_, index) => parts.slice(0, index + 1).join("/"));
+  return gzipSync(newcArchive(await programEntries([await programPath("fio")])), { level: 1 });
 }

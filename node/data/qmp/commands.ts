@@ -123,6 +123,13 @@ export type QmpCommands = {
     target: string;
     sync: "full" | "top" | "none";
   }>;
+  "blockdev-backup": Command<{
+    "job-id": string;
+    device: string;
+    target: string;
+    sync: "full" | "incremental";
+    bitmap?: string;
+  }>;
   block_resize: Command<{ "node-name": string; size: number }>;
 
   "block-dirty-bitmap-add": Command<

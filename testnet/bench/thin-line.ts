@@ -1,0 +1,234 @@
+/**
+ * `npm run bench -- thin-line`: points over a link of 20 Mbit/s with 50 ms. A guest that writes 5 Mbit/s must get its points
+ * in time, for hardly more bytes than have changed. A guest that writes more than the link takes must keep its speed, and
+ * `show` must say that its copy is behind. Needs root, for network namespaces.
+ */
+
+import { execFile } from "node:child_process";
+import { promisify } from "node:util";
+import { Command } from "commander";
+import { duration, integer } from "../../node/cli/arguments.ts";
+import { formatDuration } from "../../node/cli/format.ts";
+import { type Column, formatTable } from "../../node/cli/output.ts";
+import type { Protection } from "../../node/contract/api.ts";
+import { formatSize } from "../../node/system/sizes.ts";
+import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
+import { Cluster, type ClusterHost } from "../cluster.ts";
+import { guestFigures, guestIsFilled } from "../guest.ts";
+import { StatusLine } from "../status-line.ts";
+import { check } from "../tour-checks.ts";
+import { countDiffering, readBlockSums } from "../vbd-blocks.ts";
+import { pause, until } from "../waiting.ts";
+import { FarLink } from "../wan/far-link.ts";
+
+type Options = { every: number; points: number; json?: boolean };
+type Stage = { owner: ClusterHost; keeper: ClusterHost; link: FarLink; say(what: string): void };
+
+/** `linkBytes`: all that the owner's network card has sent since the last point, with TCP's headers and the cluster's own talk. */
+type Row = {
+  name: string;
+  afterMs: number;
+  tookMs: number;
+  changedBytes: number;
+  linkBytes: number;
+  guestBitsPerSecond: number;
+};
+
+const LINK = { bitsPerSecond: 20e6, roundTripMs: 50 };
+const BYTES_OF_CHANGED_MAX = 1.05;
+const SPEED_MIN = 0.9;
+/** A point may begin this much later than it is due. */
+const LATE_SHARE_MAX = 1.1;
+const HEAVY_EVERY_MS = 10_000;
+const POLL_MS = 250;
+
+/** These write about 5 and 60 Mbit/s. */
+const LIGHT = { workload: "web", opsPerSecond: 75, wholeBlocks: true, fillBytes: 8 << 20 };
+const HEAVY = { workload: "diabolical", opsPerSecond: 200, wholeBlocks: true, fillBytes: 48 << 20 };
+
+export async function runThinLine(argv: readonly string[]): Promise<boolean> {
+  const options = parse(argv);
+  const status = new StatusLine(process.stderr);
+  const link = new FarLink(["A", "B"], LINK);
+  link.start();
+  status.update("starting two daemons");
+  const cluster = await Cluster.start({ names: ["A", "B"], place: (name) => link.place(name) });
+  try {
+    const stage = {
+      owner: cluster.host("A"),
+      keeper: cluster.host("B"),
+      link,
+      say: (what: string) => status.update(what),
+    };
+    const rows = await lightGuest(stage, options);
+    const heavy = await heavyGuest(stage);
+    status.end();
+    const sum = (key: "linkBytes" | "changedBytes"): number => rows.reduce((all, row) => all + row[key], 0);
+    const ofChanged = sum("linkBytes") / sum("changedBytes");
+    const longestMs = Math.max(...rows.map(({ afterMs }) => afterMs));
+    const mbit = (bitsPerSecond: number): string => `${(bitsPerSecond / 1e6).toFixed(1)} Mbit/s`;
+    const checks = [
+      check(
+        "the points hold",
+        longestMs <= options.every * LATE_SHARE_MAX,
+        `at most ${formatDuration(longestMs)} apart`,
+      ),
+      check("the bytes", ofChanged <= BYTES_OF_CHANGED_MAX, `${ofChanged.toFixed(3)} × what changed`),
+      check(
+        "a faster guest keeps its speed",
+        heavy.during >= heavy.before * SPEED_MIN,
+        `${mbit(heavy.before)} before, ${mbit(heavy.during)} with points`,
+      ),
+      check("`show` says that its copy is behind", heavy.late !== undefined, heavy.late ?? "it says nothing"),
+    ];
+    const lines = checks.map(({ ok, name, detail }) => `${ok ? "ok" : "FAILED"}: ${name}: ${detail}\n`);
+    process.stdout.write(
+      options.json
+        ? `${JSON.stringify({ rows, heavy, checks })}\n`
+        : formatTable(COLUMNS, rows) + lines.join(""),
+    );
+    return checks.every(({ ok }) => ok);
+  } finally {
+    status.end();
+    await cluster.stop();
+    link.stop();
+  }
+}
+
+async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }: Options): Promise<Row[]> {
+  const domain = "light";
+  say("the first copy of a guest that writes 5 Mbit/s");
+  await create(owner, domain, LIGHT);
+  await owner.call("protect", { domain, host: keeper.name, everyMs: every });
+  const next = async (after?: string) => {
+    const { name, at } = await untilShown(
+      owner,
+      domain,
+      ({ point }) => (point?.name === after ? undefined : point),
+      every,
+    );
+    const [wholeMs, sentBytes, guest] = [Date.now(), await sentBy(link), await guestFigures(owner, domain)];
+    // The copy stays as it is until the next point is due.
+    const { vbdFiles = [] } = await keeper.call("show", { domain });
+    return {
+      name,
+      atMs: Date.parse(at),
+      wholeMs,
+      sentBytes,
+      guest,
+      sums: await readBlockSums(vbdFiles[0]!.path),
+    };
+  };
+  const rows: Row[] = [];
+  for (let last = await next(); rows.length < points; ) {
+    say(`point ${rows.length + 1} of ${points}`);
+    const now = await next(last.name);
+    rows.push({
+      ...{ name: now.name, afterMs: now.atMs - last.atMs, tookMs: now.wholeMs - now.atMs },
+      changedBytes: countDiffering(last.sums, now.sums) * BLOCK_SIZE_BYTES,
+      linkBytes: now.sentBytes - last.sentBytes,
+      guestBitsPerSecond: rateOf(last.guest, now.guest),
+    });
+    last = now;
+  }
+  await owner.call("unprotect", { domain });
+  await owner.call("destroy", { domain });
+  return rows;
+}
+
+/** Returns the guest's rate of writes without points and with them, in bits per second, and what `show` says of the copy. */
+async function heavyGuest({
+  owner,
+  keeper,
+  say,
+}: Stage): Promise<{ before: number; during: number; late?: string }> {
+  const domain = "heavy";
+  say("a guest that writes more than the link takes");
+  await create(owner, domain, HEAVY);
+  // The guest writes in phases, so its operations count here: their rate is constant.
+  const first = await guestFigures(owner, domain);
+  await pause(HEAVY_EVERY_MS);
+  const second = await guestFigures(owner, domain);
+  await owner.call("protect", { domain, host: keeper.name, everyMs: HEAVY_EVERY_MS });
+  await untilShown(owner, domain, ({ point }) => point, 0);
+  await pause(HEAVY_EVERY_MS * LATE_SHARE_MAX);
+  const { late } = await untilShown(owner, domain, (copy) => copy, 0);
+  const third = await guestFigures(owner, domain);
+  const bitsPerOperation =
+    (8 * (third.bytesWritten - first.bytesWritten)) / (operationsOf(third) - operationsOf(first));
+  const rate = (from: typeof first, to: typeof first): number =>
+    (bitsPerOperation * 1000 * (operationsOf(to) - operationsOf(from))) / (to.uptimeMs - from.uptimeMs);
+  return { before: rate(first, second), during: rate(second, third), ...(late !== undefined && { late }) };
+}
+
+function operationsOf({ reads, writes }: { reads: number; writes: number }): number {
+  return reads + writes;
+}
+
+function rateOf(from: { bytesWritten: number; uptimeMs: number }, to: typeof from): number {
+  return (8000 * (to.bytesWritten - from.bytesWritten)) / (to.uptimeMs - from.uptimeMs);
+}
+
+async function create(host: ClusterHost, name: string, config: object): Promise<void> {
+  const vbds = [{ name: "root", sizeBytes: 1 << 30 }];
+  await host.call("create", {
+    name,
+    hypervisor: "wasm",
+    memoryBytes: 32 << 20,
+    vbds,
+    config: JSON.stringify(config),
+  });
+  await guestIsFilled(host, { domain: name, onFigures: () => undefined });
+}
+
+function untilShown<T>(
+  host: ClusterHost,
+  domain: string,
+  look: (copy: Protection) => T | undefined,
+  dueMs: number,
+): Promise<T> {
+  const shown = async (): Promise<T | undefined> => {
+    const [copy] = (await host.call("show", { domain })).protection ?? [];
+    return (copy && look(copy)) ?? pause(POLL_MS).then(() => undefined);
+  };
+  return until(`a point of ${domain}`, shown, { timeoutMs: dueMs + 300_000 });
+}
+
+async function sentBy(link: FarLink): Promise<number> {
+  const [command = "", ...args] = [
+    ...link.place("A").within,
+    "cat",
+    "/sys/class/net/eth0/statistics/tx_bytes",
+  ];
+  return Number((await promisify(execFile)(command, args)).stdout);
+}
+
+const COLUMNS: readonly Column<Row>[] = [
+  { title: "POINT", cell: ({ name }) => name },
+  { title: "AFTER", align: "right", cell: ({ afterMs }) => formatDuration(afterMs) },
+  { title: "TOOK", align: "right", cell: ({ tookMs }) => formatDuration(tookMs) },
+  {
+    title: "GUEST MBIT/S",
+    align: "right",
+    cell: ({ guestBitsPerSecond }) => (guestBitsPerSecond / 1e6).toFixed(1),
+  },
+  { title: "CHANGED", align: "right", cell: ({ changedBytes }) => formatSize(changedBytes) },
+  { title: "ON THE LINK", align: "right", cell: ({ linkBytes }) => formatSize(linkBytes) },
+  {
+    title: "OF CHANGED",
+    align: "right",
+    cell: ({ linkBytes, changedBytes }) => (linkBytes / changedBytes).toFixed(3),
+  },
+];
+
+function parse(argv: readonly string[]): Options {
+  return new Command("thin-line")
+    .description(
+      "points over 20 Mbit/s with 50 ms, of a guest that writes 5 Mbit/s and of one that writes more than the link takes",
+    )
+    .option("--every <duration>", "between two points of the first guest", duration, 60_000)
+    .option("--points <n>", "how many of them are measured", integer({ min: 1, max: 1000 }), 3)
+    .option("--json", "one JSON object")
+    .parse(argv, { from: "user" })
+    .opts<Options>();
+}

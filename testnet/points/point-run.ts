@@ -1,0 +1,165 @@
+/** Takes points of a writer between two hosts, checks each on the disks of the copy's host, and breaks things at every step. */
+
+import { execFile } from "node:child_process";
+import { mkdtemp, rm } from "node:fs/promises";
+import { basename, join } from "node:path";
+import { promisify } from "node:util";
+import { FAULT_POINTS, type FaultPoint } from "../../node/system/fault-points.ts";
+import type { ClusterHost } from "../cluster.ts";
+import { sojournJson } from "../executable.ts";
+import { FaultLog, gone } from "../faults/stage.ts";
+import { killQuietly, processesOf } from "../processes.ts";
+import { until } from "../waiting.ts";
+import { DOMAIN, type Writer, type WriterState } from "./writer.ts";
+
+/** `afterwards`: the domain's host goes on, or is lost, so that the last whole point has to boot. */
+export type Break = { step: FaultPoint; how: "kill" | "cut"; afterwards: "goes-on" | "lost" };
+export type Tally = { points: number; clean: number; breaks: number; boots: number };
+
+const WHOLE = "destination-point-whole";
+const HOLD = "stall:600000";
+
+export function breaksOf({ quiesce }: { quiesce: boolean }): Break[] {
+  const steps = (Object.keys(FAULT_POINTS) as FaultPoint[]).filter(
+    (step) =>
+      step.includes("-point-") &&
+      step !== "source-point-exporting" &&
+      (quiesce || step !== "source-point-frozen"),
+  );
+  return steps.flatMap((step) =>
+    (["goes-on", "lost"] as const).flatMap((afterwards) =>
+      (["kill", "cut"] as const).map((how) => ({ step, how, afterwards })),
+    ),
+  );
+}
+
+export function nameOf({ step, how, afterwards }: Break): string {
+  return `${step}:${how}:${afterwards}`;
+}
+
+export class PointRun {
+  readonly tally: Tally = { points: 0, clean: 0, breaks: 0, boots: 0 };
+  readonly #writer: Writer;
+  readonly #quiesce: readonly string[];
+  #owner: ClusterHost;
+  #keeper: ClusterHost;
+  /** How far the writer had come at the last point that was checked. */
+  #steps = -1;
+  /** Tells when the copy's host waits at its next whole point. */
+  #held: FaultLog | undefined;
+
+  constructor(writer: Writer, { quiesce }: { quiesce: boolean }) {
+    this.#writer = writer;
+    this.#quiesce = quiesce ? ["--quiesce"] : [];
+    [this.#owner, this.#keeper] = writer.cluster.hosts as [ClusterHost, ClusterHost];
+  }
+
+  /** Boots the domain. Its first copy travels in a file, and is checked like a point. */
+  async begin(): Promise<void> {
+    await this.#writer.create(this.#owner);
+    await this.#writer.booted(this.#owner);
+    const file = join(this.#writer.cluster.folder, "first.sojourn");
+    const { isFrozen } = await this.#type(this.#owner, "export", DOMAIN, file, ...this.#quiesce);
+    await this.#type(this.#keeper, "import", file);
+    const { isClean } = await this.#checkCopy(async () => undefined);
+    if (isFrozen === true && isClean !== true)
+      throw new Error("the export counts as frozen, but needs a recovery");
+    await this.#protect();
+  }
+
+  /** Waits for the next whole point, and checks it. The copy's host waits while its files are copied. */
+  async point(): Promise<void> {
+    const held = this.#held ?? (await this.#hold());
+    this.#held = undefined;
+    await held.fired(WHOLE);
+    await this.#checkCopy(() => this.#keeper.call("arm-fault", { point: WHOLE, action: "release" }));
+  }
+
+  async break({ step, how, afterwards }: Break): Promise<void> {
+    const { cluster } = this.#writer;
+    const host = step.startsWith("source-") ? this.#owner : this.#keeper;
+    const [log, pids] = [new FaultLog(host), host.pids()];
+    await host.call("arm-fault", { point: step, action: how === "kill" ? "kill" : HOLD });
+    await log.fired(step);
+    if (how === "kill") await Promise.all([host.exited(), gone(pids)]);
+    else {
+      await cluster.breakLink(this.#owner.name, this.#keeper.name, "cut");
+      await host.call("arm-fault", { point: step, action: "release" });
+    }
+    if (afterwards === "lost") await this.#loseOwner();
+    await this.#keeper.start();
+    await cluster.breakLink(this.#owner.name, this.#keeper.name, "heal");
+    if (afterwards === "lost") await this.#adopt();
+    else await this.#owner.start();
+    this.tally.breaks += 1;
+    // A point that was taken before the break may still arrive. The one after it shows that the guest writes on.
+    await this.point();
+    await this.point();
+  }
+
+  async #loseOwner(): Promise<void> {
+    await this.#owner.kill9();
+    const guests = processesOf(this.#owner.dataDir);
+    for (const pid of guests) killQuietly(pid);
+    await Promise.all([gone(guests), this.#writer.end()]);
+  }
+
+  /** Boots the last whole point. Then the lost host returns, and keeps the copy from now on. */
+  async #adopt(): Promise<void> {
+    await this.#type(this.#keeper, "recover", DOMAIN, "--adopt", "--reason", "its host was killed");
+    [this.#owner, this.#keeper] = [this.#keeper, this.#owner];
+    const { steps } = await this.#writer.booted(this.#owner);
+    if (steps < this.#steps)
+      throw new Error(`step ${steps} has booted, but a whole point had step ${this.#steps}`);
+    this.#steps = steps - 1;
+    this.tally.boots += 1;
+    await this.#keeper.start();
+    await until("the returning host gives the domain up", async () => {
+      const { host } = await this.#keeper.call("show", { domain: DOMAIN });
+      return host === this.#owner.hostId ? true : undefined;
+    });
+    await this.#writer.cluster.formed();
+    await this.#protect();
+  }
+
+  async #protect(): Promise<void> {
+    this.#held = await this.#hold();
+    await this.#type(
+      this.#owner,
+      "protect",
+      DOMAIN,
+      "--on",
+      this.#keeper.name,
+      "--every",
+      "10s",
+      ...this.#quiesce,
+    );
+  }
+
+  async #hold(): Promise<FaultLog> {
+    const log = new FaultLog(this.#keeper);
+    await this.#keeper.call("arm-fault", { point: WHOLE, action: HOLD });
+    return log;
+  }
+
+  async #checkCopy(release: () => Promise<unknown>): Promise<WriterState> {
+    const { vbdFiles = [] } = await this.#keeper.call("show", { domain: DOMAIN });
+    const folder = await mkdtemp(join(this.#writer.cluster.folder, "point-"));
+    await promisify(execFile)("cp", [...vbdFiles.map(({ path }) => path), folder]);
+    await release();
+    const state = await this.#writer.check(vbdFiles.map(({ path }) => join(folder, basename(path))));
+    if (state.steps <= this.#steps)
+      throw new Error(
+        `the guest does not write on: this point has step ${state.steps}, the last one ${this.#steps}`,
+      );
+    this.#steps = state.steps;
+    this.tally.points += 1;
+    if (state.isClean === true) this.tally.clean += 1;
+    await rm(folder, { recursive: true });
+    return state;
+  }
+
+  #type(host: ClusterHost, ...words: string[]): Promise<Record<string, unknown>> {
+    return sojournJson([...words, "--address", host.socketPath], {});
+  }
+}
