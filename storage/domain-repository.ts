@@ -98,7 +98,7 @@ export class DomainRepository implements Domains {
   async remove(id: string, durability: Durability): Promise<void> {
     await this.#store.exclusive(async () => {
       const prefixes = (
-        ["vbd", "generation", "bitmap", "replica", "custody", "failure", "protection"] as const
+        ["vbd", "generation", "bitmap", "replica", "custody", "failure", "protection", "exported"] as const
       ).map((space) => prefixOf(space, id));
       const keys = await Promise.all(prefixes.map((prefix) => this.#store.keys({ prefix })));
       const single = (["point", "keptPoints", "terms"] as const).map((space) => keyOf(space, id));

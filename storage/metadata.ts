@@ -6,6 +6,7 @@
  */
 import { type Custody, CustodyRepository } from "./custody-repository.ts";
 import { DomainRepository, type Domains } from "./domain-repository.ts";
+import { ExportRepository, type Exports } from "./export-repository.ts";
 import { type FailedMigrations, FailureRepository } from "./failure-repository.ts";
 import { ForecastRepository, type Forecasts } from "./forecast-repository.ts";
 import { GenerationRepository, type Generations } from "./generation-repository.ts";
@@ -38,6 +39,7 @@ export interface Metadata {
   readonly custody: Custody;
   readonly guards: Guards;
   readonly journal: MigrationJournal;
+  readonly exports: Exports;
   readonly waiting: WaitingMigrations;
   readonly forecasts: Forecasts;
   readonly failures: FailedMigrations;
@@ -62,6 +64,7 @@ export class StoredMetadata implements Metadata {
   readonly custody: CustodyRepository;
   readonly guards: GuardRepository;
   readonly journal: JournalRepository;
+  readonly exports: ExportRepository;
   readonly waiting: WaitingRepository;
   readonly forecasts: ForecastRepository;
   readonly failures: FailureRepository;
@@ -86,6 +89,7 @@ export class StoredMetadata implements Metadata {
     this.terms = new PerDomainRepository(store, "terms", TermsRecord);
     this.journal = new JournalRepository(store, this);
     this.waiting = new WaitingRepository(store);
+    this.exports = new ExportRepository(store);
     this.forecasts = new ForecastRepository(store);
     this.failures = new FailureRepository(store);
     this.protections = new ProtectionRepository(store);
@@ -107,7 +111,9 @@ export class StoredMetadata implements Metadata {
       this.guards,
     ];
     const repositories = [...all, this.waiting, this.forecasts, this.failures, this.protections, this.points];
-    return (await Promise.all(repositories.map((repository) => repository.invalid()))).flat();
+    return (
+      await Promise.all([...repositories, this.exports].map((repository) => repository.invalid()))
+    ).flat();
   }
 
   async close(): Promise<void> {

@@ -7,6 +7,7 @@ import { afterAll, beforeAll, expect, test } from "vitest";
 import type { Exported, HopReport, Imported } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { commandLine, environmentOf } from "../../testnet/executable.ts";
+import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 
@@ -125,4 +126,19 @@ test("a command that needs the disks ends an export, and does not wait for it", 
   await alpha.call("migrate", { domain: "mail", to: "beta" });
   expect(await exporting).toContain("another command needs the domain's disks");
   await expectUnharmed(beta, "mail");
+}, 240_000);
+
+test("an imported copy is adopted when its host is lost, and that host gives the domain up when it returns", async () => {
+  await createDomain(alpha, "shop");
+  const file = join(cluster.folder, "shop.sojourn");
+  await sojournJson(alpha, "export", "shop", file);
+  await alpha.kill9();
+  for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
+  await sojournJson(beta, "import", file);
+  await sojournJson(beta, "recover", "shop", "--adopt", "--reason", "alpha burnt down");
+  await expectUnharmed(beta, "shop");
+  await alpha.start();
+  await expect(alpha.call("start", { domain: "shop" })).rejects.toThrow();
+  expect(await alpha.call("show", { domain: "shop" })).toMatchObject({ hostName: "beta" });
+  await expectUnharmed(beta, "shop");
 }, 240_000);

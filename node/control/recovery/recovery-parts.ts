@@ -30,6 +30,7 @@ export type RecoveryParts = AdoptionParts & {
    * each move) comes first.
    */
   claimants(domain: string): readonly { host: string; generation: number }[];
+  members: RivalsParts["members"];
   ownPast: RivalsParts["ownPast"];
   laterStay: RivalsParts["laterStay"];
   /** Returns the id and name of a domain if some host says that it has the domain. */
@@ -56,10 +57,10 @@ export function recoveryParts(
   const { hostName, metadata, log } = parts;
   const { hostId: self, privateKey } = identity;
   const asker = new RecoveryAsker(links);
-  const answers = new FirstAnswers({
-    members: () => [...new Set([...membership.active(), ...peers.views().map(({ host }) => host)])],
-    ask: (host) => placements.ask(host),
-  });
+  const members = (): string[] => [
+    ...new Set([...membership.active(), ...peers.views().map(({ host }) => host)]),
+  ];
+  const answers = new FirstAnswers({ members, ask: (host) => placements.ask(host) });
   placements.onAnswer((host) => answers.answered(host));
   return {
     ...parts,
@@ -68,6 +69,7 @@ export function recoveryParts(
     custody: new CustodyKeeper({ self, metadata, asker, sign: hostSigner(privateKey), log }),
     nameOf: (host) => (host === self ? hostName : peers.nameOf(host)),
     isMember: (host) => membership.isMember(host),
+    members,
     isTwice: (host) => membership.isTwice(host),
     isAlive: (host) => membership.statusOf(host) === "alive",
     living: () => membership.active(),

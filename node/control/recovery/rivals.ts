@@ -29,6 +29,8 @@ export type RivalsParts = {
   log: Log;
   nameOf(host: string): string;
   isMember(host: string): boolean;
+  /** Returns the other members, also those that are down. */
+  members(): readonly string[];
   /** Whether another daemon runs with this host's key. It believes that it owns the same domains. */
   isTwice(host: string): boolean;
   /**
@@ -356,6 +358,10 @@ export class Rivals {
     const { metadata } = this.#parts;
     const holders = (await metadata.replicas.list(of)).map(({ domain, host }) => ({ domain, host }));
     const fresh = (await metadata.protections.list(of)).map(({ domain, host }) => ({ domain, host }));
+    // Any member may have imported the file of an export.
+    const carried = (await metadata.exports.list(of)).flatMap(({ domain }) =>
+      this.#parts.members().map((host) => ({ domain, host })),
+    );
     const hops = (await metadata.history.list(of)).flatMap(({ domain, from, to }) => {
       return [from, to].map((host) => ({ domain, host }));
     });
@@ -363,6 +369,6 @@ export class Rivals {
       if ("destination" in entry) return [{ domain, host: entry.destination }];
       return "source" in entry ? [{ domain, host: entry.source }] : [];
     });
-    return [...holders, ...fresh, ...hops, ...peers];
+    return [...holders, ...fresh, ...carried, ...hops, ...peers];
   }
 }

@@ -120,6 +120,8 @@ export class Couriers implements CourierSide {
         ? run.ofRunning(attachment!, { quiesce })
         : run.ofResting());
       const points = (await metadata.protections.list(id)).map(({ point }) => point?.number ?? 0);
+      // From here on the file can be imported and adopted, and this host has to believe that.
+      await metadata.exports.put({ domain: id, generation }, { sync: true });
       await file.finish(contents, { number: Math.max(0, ...points) + 1, atMs, ...instant });
       const at = new Date(atMs).toISOString();
       return { domain: id, name, generation, at, ...instant, ...(notFrozen && { notFrozen }) };

@@ -78,6 +78,7 @@ beforeEach(async () => {
     } as unknown as CustodyKeeper,
     data: () => data,
     isMember: () => true,
+    members: () => [],
     isTwice: () => false,
     isAlive: () => aliveFor-- > 0,
     living: () => ["C"],

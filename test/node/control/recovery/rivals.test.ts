@@ -50,6 +50,7 @@ beforeEach(async () => {
     ...{ self: A, metadata, log: NO_LOG, clock: { nowMs: () => nowMs, wallMs: () => nowMs } },
     nameOf: (host: string) => (host === B ? "beta" : "gamma"),
     isMember: () => true,
+    members: () => [B, C],
     isTwice: () => isTwice,
     ownPast: async () => {},
     laterStay: () => later,
@@ -154,6 +155,19 @@ test("a host that got points of the domain has a copy: it is asked, and its adop
   expect(await rivals.doubt("d", claim)).toBeUndefined();
   expect(await rivals.refuse("d")).toEqual([]);
   expect(given).toEqual([C]);
+});
+
+test("after an export any member may have a copy: all are asked, and an adoption is believed", async () => {
+  answers.set(B, {});
+  adoptedBy(C, 3);
+  expect(await rivals.met(C)).toEqual([]);
+  await metadata.exports.put({ domain: "d", generation: 2 }, SYNC);
+  expect(await rivals.met(C)).toEqual(["d"]);
+  expect(await rivals.doubt("d", { host: C, generation: 3 })).toBeUndefined();
+  await rivals.refuse("d");
+  expect(given).toEqual([C]);
+  await metadata.domains.remove("d", SYNC);
+  expect(await metadata.exports.list()).toEqual([]);
 });
 
 test("a domain never starts while another host names an owner that does not answer", async () => {

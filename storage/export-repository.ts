@@ -1,0 +1,41 @@
+/**
+ * Lists the domains that this host has exported to a file. It does not learn which hosts import that file, so any member may
+ * have a copy, and may adopt the domain (OWNERSHIP.md §15.7).
+ */
+import { z } from "zod";
+import type { Durability, KeyValueStore } from "./key-value-store.ts";
+import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+
+export const ExportRecord = z.strictObject({
+  domain: z.string().min(1).max(256),
+  generation: z.int().min(1),
+});
+export type ExportRecord = z.infer<typeof ExportRecord>;
+
+export interface Exports {
+  put(record: ExportRecord, durability: Durability): Promise<void>;
+  /** Returns the records of one domain, or of all. */
+  list(domain?: string): Promise<ExportRecord[]>;
+}
+
+export class ExportRepository implements Exports {
+  readonly #store: KeyValueStore;
+  readonly #records: RecordSpace<ExportRecord>;
+
+  constructor(store: KeyValueStore) {
+    this.#store = store;
+    this.#records = new RecordSpace(store, "exported", ExportRecord);
+  }
+
+  async put(record: ExportRecord, durability: Durability): Promise<void> {
+    await this.#store.write([this.#records.put([record.domain, record.generation], record)], durability);
+  }
+
+  async list(domain?: string): Promise<ExportRecord[]> {
+    return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
+  }
+
+  async invalid(): Promise<InvalidRecord[]> {
+    return this.#records.invalid();
+  }
+}
