@@ -1,0 +1,60 @@
+/** Tests that the checks of `npm run points` and of the benchmarks of points find what they are for. */
+
+import { expect, test } from "vitest";
+import { type CopySample, copyRows } from "../../testnet/bench/steady-points.ts";
+import { disksAfter, stepsOf as stepsOfBlocks } from "../../testnet/points/block-writer.ts";
+import { stepsOf as stepsOfDatabase } from "../../testnet/points/database-writer.ts";
+import { breaksOf } from "../../testnet/points/point-run.ts";
+import { hopsOf, parseTourOptions } from "../../testnet/tour-options.ts";
+
+test("numbered blocks show a vbd that is ahead, and a single block of another instant", () => {
+  for (const steps of [0, 1, 5000]) expect(stepsOfBlocks(disksAfter(steps))).toBe(steps);
+  expect(() => stepsOfBlocks([disksAfter(5002)[0]!, disksAfter(5000)[1]!])).toThrow(/not one instant/);
+  const mixed = disksAfter(5000);
+  disksAfter(2000)[1]!.copy(mixed[1]!, 4096, 4096, 8192);
+  expect(() => stepsOfBlocks(mixed)).toThrow(/not one instant/);
+});
+
+test("the database shows a vbd that is ahead, a lost row and damage", () => {
+  const state = { last: 1500, first: 501, count: 1000, tally: 1499, integrity: "ok" };
+  const steps = (changes: object) => (): number => stepsOfDatabase(JSON.stringify({ ...state, ...changes }));
+  expect([steps({})(), steps({ tally: 1500 })()]).toEqual([1500, 1500]);
+  for (const tally of [1498, 1501]) expect(steps({ tally })).toThrow(/one vbd is ahead/);
+  expect(steps({ first: 300 })).toThrow(/1000 of the rows 300 to 1500/);
+  expect(steps({ integrity: "page 7 is never used" })).toThrow(/damaged/);
+  expect(() => stepsOfDatabase('{"failed":"SQLite has ended"}')).toThrow(/does not open/);
+});
+
+test("the breaks let at least ten points boot, and freeze only with --quiesce", () => {
+  expect(
+    breaksOf({ quiesce: true }).filter(({ afterwards }) => afterwards === "lost").length,
+  ).toBeGreaterThanOrEqual(10);
+  expect(breaksOf({ quiesce: false }).map(({ step }) => step)).not.toContain("source-point-frozen");
+});
+
+test("a guest that is copied is compared with the same guest without a copy", () => {
+  const sample = (way: CopySample["way"], iops: number): CopySample => ({
+    way,
+    iops,
+    bytesPerSecond: 0,
+    p50Us: 1,
+    p99Us: 1e6 / iops,
+  });
+  const rows = copyRows([
+    [sample("on", 1000), sample("points", 500), sample("plain", 2000), sample("backup", 500)],
+  ]);
+  expect(rows.map(({ way, ofNone, p99OfNone }) => [way, ofNone, p99OfNone])).toEqual([
+    ["on", 1, 1],
+    ["points", 0.5, 2],
+    ["plain", 1, 1],
+    ["backup", 0.25, 4],
+  ]);
+});
+
+test("the tour's move to a fresh point comes last, and leads to the host left longest ago", () => {
+  expect(hopsOf(parseTourOptions(["--fresh-point"])).at(-1)).toEqual({
+    from: "B",
+    to: "C",
+    isProtected: true,
+  });
+});
