@@ -100,7 +100,9 @@ test("a domain that is off travels, too; its copy is protected from then on, and
 
   await alpha.call("start", { domain: "db" });
   await alpha.call("protect", { domain: "db", host: "beta", everyMs: 3_600_000 });
-  await until("a point", async () => (await alpha.call("points", { domain: "db" }))[0]?.point);
+  const point = await until("a point", async () => (await alpha.call("points", { domain: "db" }))[0]?.point);
+  // The two attempts to export have had the first two numbers.
+  expect(point.name).toBe("1.3");
   expect((await refusal(beta, ["import", file], "IMPORT_REFUSED")).message).toContain("has a newer copy");
 
   const stranger = await Cluster.start({ names: ["gamma"] });

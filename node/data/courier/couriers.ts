@@ -13,6 +13,7 @@ import { changeOf } from "../domains/vbd-identity.ts";
 import { isOff } from "../hypervisor/hypervisor.ts";
 import type { IncomingPoints } from "../protection/incoming-points.ts";
 import { PointRefused } from "../protection/point-talk.ts";
+import type { Protections } from "../protection/protections.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { type ExportParts, ExportRun } from "./export-run.ts";
 import { Contents, Ending } from "./file/format.ts";
@@ -26,6 +27,7 @@ export type CouriersParts = ExportParts & {
   metadata: Metadata;
   domains: Pick<HostDomains, "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "survey">;
   points: Pick<IncomingPoints, "receiveFromFile">;
+  protections: Pick<Protections, "nextNumber">;
   freezer: Pick<Freezer, "refuseWithout">;
   /** Throws MIGRATION_BUSY if a migration of the domain has begun. */
   refuseBusy(domain: DomainRecord): void;
@@ -119,10 +121,10 @@ export class Couriers implements CourierSide {
       const { atMs, notFrozen, ...instant } = await (isRunning
         ? run.ofRunning(attachment!, { quiesce })
         : run.ofResting());
-      const points = (await metadata.protections.list(id)).map(({ point }) => point?.number ?? 0);
+      const number = await this.#parts.protections.nextNumber(id);
       // From here on the file can be imported and adopted, and this host has to believe that.
-      await metadata.exports.put({ domain: id, generation }, { sync: true });
-      await file.finish(contents, { number: Math.max(0, ...points) + 1, atMs, ...instant });
+      await metadata.exports.put({ domain: id, generation, number }, { sync: true });
+      await file.finish(contents, { number, atMs, ...instant });
       const at = new Date(atMs).toISOString();
       return { domain: id, name, generation, at, ...instant, ...(notFrozen && { notFrozen }) };
     } catch (error) {

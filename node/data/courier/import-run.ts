@@ -91,6 +91,7 @@ class ImportRun {
     if (!next.isIntact || ending === undefined) return { isWhole: false, writtenBytes: this.#writtenBytes };
     for (const [vbd, isNew] of this.#isNew.entries()) if (!isNew) await this.#clearRest(vbd);
     await this.#storing.below(1);
+    if (ending.isFrozen) await this.#talk.tell({ type: "frozen" });
     await this.#talk.point({ type: "point", generation, number: ending.number, atMs: ending.atMs });
     return { isWhole: true, writtenBytes: this.#writtenBytes };
   }

@@ -409,7 +409,7 @@ export class Protections {
     const point = new OutgoingPoint(this.#parts, { domain, protection, limiter, schedules, quiesce });
     running.point = point;
     running.stop.signal.throwIfAborted();
-    const sent = await point.send(copies, this.#nextNumber(domain.id));
+    const sent = await point.send(copies, await this.nextNumber(domain.id));
     const isFirst = schedule.record.point?.generation !== sent.point.generation;
     schedule.record = { ...schedule.record, ...sent };
     schedule.sentBytesPerSecond = point.bytesPerSecond;
@@ -425,11 +425,13 @@ export class Protections {
     return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
   }
 
-  #nextNumber(domain: string): number {
+  /** Returns a number that no point of the domain has had, also none in the file of an export. */
+  async nextNumber(domain: string): Promise<number> {
+    const exported = (await this.#parts.metadata.exports.list(domain)).map(({ number }) => number);
     const known = [...(this.#schedules.get(domain)?.values() ?? [])].map(
       ({ record }) => record.point?.number ?? 0,
     );
-    const number = Math.max(this.#numbers.get(domain) ?? 0, ...known) + 1;
+    const number = Math.max(this.#numbers.get(domain) ?? 0, ...known, ...exported) + 1;
     this.#numbers.set(domain, number);
     return number;
   }

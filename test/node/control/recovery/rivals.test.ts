@@ -161,7 +161,7 @@ test("after an export any member may have a copy: all are asked, and an adoption
   answers.set(B, {});
   adoptedBy(C, 3);
   expect(await rivals.met(C)).toEqual([]);
-  await metadata.exports.put({ domain: "d", generation: 2 }, SYNC);
+  await metadata.exports.put({ domain: "d", generation: 2, number: 1 }, SYNC);
   expect(await rivals.met(C)).toEqual(["d"]);
   expect(await rivals.doubt("d", { host: C, generation: 3 })).toBeUndefined();
   await rivals.refuse("d");
