@@ -238,6 +238,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
   const parts: ApiParts = {
     ...names,
     migrationsAtOnceMax: config.migration.atOnceMax,
+    protectByDefault: config.protect,
     self: hostId,
     cluster: cluster.cluster,
     hostCluster: cluster,

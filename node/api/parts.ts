@@ -30,6 +30,8 @@ export type ApiParts = {
   hostName: string;
   dataDir: string;
   migrationsAtOnceMax: number;
+  /** The hosts, by name, that get points of each new domain. */
+  protectByDefault: { on: readonly string[]; everyMs: number; keep: number };
   startedAtMs: number;
   metadata: Metadata;
   cluster: Cluster;

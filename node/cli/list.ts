@@ -63,7 +63,7 @@ function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions):
   return formatFittingTable(isProtected ? COLUMNS : COLUMNS.filter((column) => column !== PROTECTED), sorted);
 }
 
-/** Without a fresh copy, it matters that there is none at all. */
+/** While the first fresh copy is made, it is no news that there is none. */
 export function formatReplicas({ replicas, protection = [] }: DomainRow): string {
   return replicas.map(formatReplica).join(", ") || (protection.length > 0 ? "" : "no copy");
 }

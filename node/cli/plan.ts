@@ -11,6 +11,7 @@ import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount, formatExpected } from "./format.ts";
 import { planNearest } from "./nearest-plan.ts";
 import { type Column, printable } from "./output.ts";
+import { formatProtection } from "./points.ts";
 
 /** With fewer forecasts than this, nothing is said about how good they are. */
 const FORECASTS_MIN = 3;
@@ -86,6 +87,7 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
   const hasSeveral = rows.some(({ vbds }) => vbds.length > 1);
   const columns = [...COLUMNS, ...(hasSeveral ? VBD_COLUMNS : []), WHY];
   const notes = [
+    ...rows.flatMap(({ protection }) => (protection ? [`protected by ${formatProtection(protection)}`] : [])),
     ...rows.flatMap(({ hostName, differences = [] }) => differenceLines(hostName, differences)),
     ...rows.flatMap(({ hostName, protectionLost }) =>
       protectionLost ? [`${hostName}: the protection would end: ${lostProtection(hostName)}`] : [],

@@ -3,27 +3,64 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { Protection } from "../contract/api.ts";
+import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatDuration } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 
-const COLUMNS: readonly Column<Protection>[] = [
-  { title: "HOST", cell: ({ hostName }) => hostName },
+type KeptPoint = NonNullable<Protection["kept"]>[number];
+/** One point of a host. The host's first line also has its schedule. */
+type Line = {
+  copy: Protection;
+  point: (Protection["point"] & Partial<KeptPoint>) | undefined;
+  isFirst: boolean;
+};
+
+const COLUMNS: readonly Column<Line>[] = [
+  { title: "HOST", cell: ({ copy }) => copy.hostName },
   { title: "POINT", cell: ({ point }) => point?.name ?? "none yet" },
   { title: "TAKEN", cell: ({ point }) => point?.at ?? "" },
   { title: "AGE", align: "right", cell: ({ point }) => (point === undefined ? "" : ageOf(point)) },
   {
     title: "EVERY",
     align: "right",
-    cell: ({ everySeconds }) => (everySeconds === undefined ? "" : formatDuration(everySeconds * 1000)),
+    cell: ({ copy: { everySeconds }, isFirst }) =>
+      isFirst && everySeconds ? formatDuration(everySeconds * 1000) : "",
   },
-  { title: "LATE, BECAUSE", cell: ({ late = "" }) => late },
+  { title: "CHANGED AFTER", rank: 1, align: "right", cell: changedAfter },
+  { title: "NOTES", cell: notesOf },
 ];
+
+function changedAfter({ copy, point, isFirst }: Line): string {
+  const bytes = isFirst ? copy.behindBytes : point?.bytes;
+  return bytes === undefined ? "" : formatSize(bytes);
+}
+
+function notesOf({ copy, point, isFirst }: Line): string {
+  const { hostName, late, notFrozen, isLast, kept, keep } = copy;
+  const until = point?.ownEndUntil?.slice(0, 10);
+  const ofHost = [
+    isLast && "the domain is off",
+    late !== undefined && `late, because ${late}`,
+    notFrozen !== undefined && `not frozen: ${notFrozen}`,
+    kept === undefined && keep !== undefined && `${hostName} does not say which older points it has`,
+  ];
+  const ofPoint = [
+    point?.isFrozen && "frozen",
+    until !== undefined && `${hostName}'s own end, kept until ${until}`,
+  ];
+  return [...ofPoint, ...(isFirst ? ofHost : [])].filter(Boolean).join("; ");
+}
+
+function linesOf(copy: Protection): Line[] {
+  const points = copy.kept !== undefined && copy.kept.length > 0 ? copy.kept : [copy.point];
+  return points.map((point, index) => ({ copy, point, isFirst: index === 0 }));
+}
 
 export function addPoints(program: Command): void {
   addApiCommand(program, "points", {
-    summary: "list the points to which a domain can go back if its host is lost (see `protect`)",
+    summary: "list the points on all hosts to which a domain can go back (see `protect`)",
     example: "sojourn points web",
   })
     .argument("<domain>", "name or id")
@@ -35,25 +72,30 @@ export function addPoints(program: Command): void {
     );
 }
 
-/** After a migration too there is none, until somebody protects the domain on its new host. */
 export function formatPoints(domain: string, rows: readonly Protection[]): string {
-  if (rows.length > 0) return formatFittingTable(COLUMNS, rows);
+  if (rows.length > 0) return formatFittingTable(COLUMNS, rows.flatMap(linesOf));
   return `no host keeps a fresh copy of ${printable(domain)}; ${toType`sojourn protect ${domain} --on HOST`} begins one\n`;
 }
 
 /** For a list: "beta 40 s ago". */
-export function formatFreshness({ hostName, point }: Protection): string {
-  return point === undefined ? `${hostName} not yet` : `${hostName} ${ageOf(point)} ago`;
+export function formatFreshness({ hostName, point, late, isLast }: Protection): string {
+  if (point === undefined) return `${hostName} not yet`;
+  if (isLast) return `${hostName} up to date`;
+  return `${hostName} ${ageOf(point)} ${late === undefined ? "ago" : "behind"}`;
 }
 
-/** For the details of a domain: which point the copy is at, and why there is no newer one. */
+/** For the details of a domain: which point the copy is at, what it lacks, and why there is no newer one. */
 export function formatProtection(copy: Protection): string {
-  const { hostName, point, late, everySeconds = 0 } = copy;
-  const every = `every ${formatDuration(everySeconds * 1000)}`;
-  if (point === undefined)
-    return `${hostName} ${every}: no point yet${late === undefined ? "" : `, ${late}`}`;
-  const last = `point ${point.name} of ${ageOf(point)} ago`;
-  return `${hostName} ${every}: ${last}${late === undefined ? "" : `; late, because ${late}`}`;
+  const { hostName, point, late, everySeconds = 0, keep, quiesce, notFrozen, behindBytes, isLast } = copy;
+  const more = `${keep === undefined ? "" : `, keeps ${keep}`}${quiesce ? ", quiesced" : ""}`;
+  const head = `${hostName} every ${formatDuration(everySeconds * 1000)}${more}`;
+  if (point === undefined) return `${head}: no point yet${late === undefined ? "" : `, ${late}`}`;
+  const behind = behindBytes === undefined ? "" : `, ${formatSize(behindBytes)} behind`;
+  return [
+    `${head}: point ${point.name} of ${ageOf(point)} ago${isLast ? ", which lacks nothing" : behind}`,
+    ...(late === undefined ? [] : [`late, because ${late}`]),
+    ...(notFrozen === undefined ? [] : [`not frozen, because ${notFrozen}`]),
+  ].join("; ");
 }
 
 function ageOf({ ageSeconds }: NonNullable<Protection["point"]>): string {

@@ -2,11 +2,12 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
+import { KEEP_MAX } from "../../protocol/limits.ts";
 import type { BandwidthRule, Protected } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
-import { bandwidth, duration } from "./arguments.ts";
+import { bandwidth, duration, integer } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
-import { UsageError } from "./output.ts";
+import { printable, UsageError } from "./output.ts";
 import { formatProtection } from "./points.ts";
 import {
   addRestartOptions,
@@ -22,6 +23,8 @@ type ProtectOptions = ApiOptions &
     off?: string;
     every?: number;
     bandwidth?: BandwidthRule[];
+    keep?: number;
+    quiesce?: boolean;
   };
 
 const MINUTE_MS = 60_000;
@@ -38,6 +41,12 @@ export function addProtect(program: Command): void {
       "how often the copy is brought up to date, from 10s (default: 1m)",
       duration,
     )
+    .option(
+      "--keep <n>",
+      "how many points that host keeps, each ready to start (default: 1)",
+      integer({ min: 1, max: KEEP_MAX }),
+    )
+    .option("--quiesce", "freeze the guest's file systems for each point; needs its guest agent")
     .option("--bandwidth <size>", "most bytes per second for that, as for `migrate --bandwidth`", bandwidth)
     .option("--off <host>", "end this for one host, or for `all`; the copy stays as it is then");
   addRestartOptions(command)
@@ -46,10 +55,10 @@ export function addProtect(program: Command): void {
       `
 If the domain's host is lost, \`sojourn recover DOMAIN --adopt --reason TEXT\` on the other host runs the domain from there.
 With --restart nobody has to type that.
-\`sojourn points DOMAIN\` says how much would be lost.`,
+\`sojourn points DOMAIN\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule.`,
     )
     .action((domain: string, options: ProtectOptions) => {
-      const { on, off, every = MINUTE_MS } = options;
+      const { on, off } = options;
       checkRestartOptions(options);
       if (options.restart !== undefined)
         return withClient(options, (client) => restart(client, domain, options));
@@ -57,37 +66,51 @@ With --restart nobody has to type that.
         throw new UsageError(
           `${toType`sojourn protect ${domain} --on HOST`} keeps a copy there; --off HOST ends that; --restart also boots the domain there by itself`,
         );
-      if (off !== undefined && (options.every !== undefined || options.bandwidth !== undefined))
-        throw new UsageError("--off takes neither --every nor --bandwidth");
+      if (off !== undefined && hasSchedule(options))
+        throw new UsageError("--off takes none of --every, --keep, --quiesce and --bandwidth");
       return withClient(options, async (client) => {
-        const limits = options.bandwidth && { bandwidth: options.bandwidth };
         const done =
           on === undefined
             ? await client.call("unprotect", { domain, ...(off !== "all" && { host: off! }) })
-            : await client.call("protect", { domain, host: on, everyMs: every, ...limits });
+            : await protect(client, domain, on, options);
         printResult(options, done, formatProtected);
       });
     });
 }
 
+function hasSchedule({ every, bandwidth, keep, quiesce }: ProtectOptions): boolean {
+  return (every ?? bandwidth ?? keep ?? quiesce) !== undefined;
+}
+
+function protect(
+  client: ControlClient,
+  domain: string,
+  host: string,
+  options: ProtectOptions,
+): Promise<Protected> {
+  const { every: everyMs = MINUTE_MS, bandwidth, keep, quiesce } = options;
+  // Daemons of earlier versions refuse parameters that they do not know, so send only those that are set.
+  const more = {
+    ...(bandwidth && { bandwidth }),
+    ...(keep !== undefined && { keep }),
+    ...(quiesce && { quiesce }),
+  };
+  return client.call("protect", { domain, host, everyMs, ...more });
+}
+
 /** `--on` names the host for the copy in the same command. */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<void> {
-  const { on, off, every, bandwidth: limits } = options;
+  const { on, off } = options;
   if (off !== undefined) throw new UsageError("--off stands without --restart and --no-restart");
-  if (on === undefined && (every !== undefined || limits !== undefined))
-    throw new UsageError("--every and --bandwidth belong to --on HOST");
-  if (on !== undefined)
-    await client.call("protect", {
-      domain,
-      host: on,
-      everyMs: every ?? MINUTE_MS,
-      ...(limits && { bandwidth: limits }),
-    });
+  if (on === undefined && hasSchedule(options))
+    throw new UsageError("--every and --bandwidth belong to --on HOST, like --keep and --quiesce");
+  if (on !== undefined) await protect(client, domain, on, options);
   printResult(options, await changeRestart(client, domain, options), formatRestarting);
 }
 
-function formatProtected({ name, protection }: Protected): string {
+function formatProtected({ name, protection, notes = [] }: Protected): string {
   if (protection.length === 0)
     return `${name} is not protected any more; what other hosts have stays there\n`;
-  return protection.map((copy) => `${name} is protected by ${formatProtection(copy)}\n`).join("");
+  const lines = protection.map((copy) => `${name} is protected by ${formatProtection(copy)}`);
+  return [...lines, ...notes].map((line) => `${printable(line)}\n`).join("");
 }

@@ -16,6 +16,7 @@ import { Announce, Listen, ListenOrNone, Networks, Seeds, WebNames, withPort } f
 import { optionsOf } from "./config-flags.ts";
 import { issueTexts } from "./config-issues.ts";
 import { isLoopback, parseListen } from "./listen.ts";
+import { Protect } from "./protect-settings.ts";
 import { choice, List, Milliseconds, option, Path, Rate, Size, sizeFrom, tidy } from "./setting-types.ts";
 import { checkSocketPath, defaultDataDir } from "./socket-path.ts";
 
@@ -362,6 +363,7 @@ export const NodeConfigSchema = z
     xen: Xen.prefault({}),
     libvirt: Libvirt.prefault({}),
     hooks: Hooks.prefault({}),
+    protect: Protect.prefault({}),
     restart: Restart.prefault({}),
     faults: option(z.boolean().default(false), {
       description: "allow tests to make this daemon fail on purpose; never set it where domains matter",

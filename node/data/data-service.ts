@@ -31,6 +31,7 @@ import type {
   LeftOver,
   LookedAt,
   Needy,
+  Outrun,
   PlannedProbe,
   Probe,
   ProtectionWish,
@@ -249,6 +250,10 @@ export class DataService implements DataSide {
 
   protect(query: string, wish: ProtectionWish): Promise<DomainRecord> {
     return this.#parts.protections.protect(query, wish);
+  }
+
+  async outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined> {
+    return this.#parts.forecasts.outrun(await this.#parts.domains.mine(query), wish);
   }
 
   unprotect(query: string, host?: string): Promise<readonly string[]> {

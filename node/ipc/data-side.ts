@@ -109,6 +109,9 @@ export type ProtectionLook = {
   sentBytesPerSecond?: number;
 };
 
+/** A domain writes faster than the link to a host with a copy carries. */
+export type Outrun = { writtenBytesPerSecond: number; sentBytesPerSecond: number };
+
 export type Resize = { vbd: string; sizeBytes: number };
 
 /** The result of `change`: the domain's new record, and texts for the user. */
@@ -274,6 +277,8 @@ export type DataSide = {
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined>;
   /** Has another host keep a fresh copy of the domain. Throws PROTECTION_REFUSED, USAGE. */
   protect(query: string, wish: ProtectionWish): Promise<DomainRecord>;
+  /** Forecasts whether that host would fall behind; undefined if not, or if that is not known. */
+  outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined>;
   /** Ends that for one host, or for all. Returns the hosts for which it ended. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;
   /** Says which points this host has of another host's domain. */

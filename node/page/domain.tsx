@@ -4,7 +4,7 @@
  */
 
 import { useState } from "preact/hooks";
-import type { DomainDetail, HistoryRow, Restart, Status } from "../contract/api.ts";
+import type { DomainDetail, HistoryRow, Protection, Restart, Status } from "../contract/api.ts";
 import { type List, part } from "./client.ts";
 import { CopyHintButton, PowerButton } from "./commands.tsx";
 import { Disk } from "./disk.tsx";
@@ -137,6 +137,17 @@ function Restarts({ restart: { state, says, remedy, voters } }: { restart: Resta
   );
 }
 
+function freshness({ point, everySeconds = 0, behindBytes, isLast }: Protection): string {
+  const every = `every ${span(everySeconds)}`;
+  if (point === undefined) return `${every}, no point yet`;
+  const behind = isLast
+    ? ", lacks nothing"
+    : behindBytes === undefined
+      ? ""
+      : `, ${size(behindBytes)} behind`;
+  return `${every}; point ${point.name}, taken ${ago(point.ageSeconds)}${behind}`;
+}
+
 function Facts({ domain }: { domain: DomainDetail }) {
   const { id, name: domainName, memoryBytes, hypervisor, vbds, vbdFiles, replicas, isCopyPutAway } = domain;
   return (
@@ -170,6 +181,15 @@ function Facts({ domain }: { domain: DomainDetail }) {
             </>
           )}
         </dd>
+        {domain.protection?.map((copy) => (
+          <>
+            <dt key={copy.host}>Fresh copy on {copy.hostName}</dt>
+            <dd>
+              {freshness(copy)}
+              {copy.late !== undefined && <span class="warn">; late, because {copy.late}</span>}
+            </dd>
+          </>
+        ))}
         {domain.restart && <Restarts restart={domain.restart} />}
         <dt>Id</dt>
         <dd class="mono">{id}</dd>

@@ -3,6 +3,7 @@
  * many questions to the database and to the data process as a list of one.
  */
 
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { DomainRecord, ReplicaRecord } from "../../../storage/records.ts";
 import type { DomainRow, ReplicaSummary } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
@@ -47,14 +48,30 @@ export async function looksOf(
   const looks = await lookAtAll(parts, asked);
   const seen = records.map(async (record, index): Promise<SeenDomain> => {
     const look = looks[index];
-    const copies = copiesOf(record).map((replica, copy) => {
+    const left = copiesOf(record).map((replica, copy) => {
       return { host: replica.host, summary: summaryOf(parts, replica, look?.lacking[copy]) };
     });
+    const fresh = freshCopies(parts, record, look);
+    const copies = [...fresh, ...left.filter(({ host }) => fresh.every((copy) => copy.host !== host))];
     const isSaidHere = record.owner === self || placements.view(record.id)?.claim.host === self;
     const older = isSaidHere ? await olderRow(parts, record) : {};
-    return { record, look, copies, older, writtenBlocks: look?.lacking[copies.length] };
+    return { record, look, copies, older, writtenBlocks: look?.lacking[left.length] };
   });
   return Promise.all(seen);
+}
+
+/** Returns the copies that get points of the domain. */
+function freshCopies(
+  parts: ApiParts,
+  { id: domain }: DomainRecord,
+  look: DomainLook | undefined,
+): SeenDomain["copies"] {
+  return (look?.protection ?? []).flatMap(({ host, point, isLast, behindBytes }) => {
+    if (point === undefined) return [];
+    const blocks = isLast ? 0 : behindBytes && behindBytes / BLOCK_SIZE_BYTES;
+    const replica = { domain, host, generation: point.generation, updatedAt: point.atMs };
+    return [{ host, summary: summaryOf(parts, replica, blocks) }];
+  });
 }
 
 /** If the data process cannot answer, returns the states in the journal, with the reason. */

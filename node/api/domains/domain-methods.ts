@@ -6,6 +6,7 @@ import type { DomainRecord } from "../../../storage/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
 import { domainHere } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { protectNew } from "../protection/protection-methods.ts";
 import { toldOff } from "../restarts/guarded-commands.ts";
 import { changeDomain } from "./change-domain.ts";
 import { showDomain } from "./domain-detail.ts";
@@ -39,7 +40,8 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     create: async (params) => {
       await parts.checkKernels(params);
       const config = await settingsOfNew(parts, params);
-      const { record, notes } = await parts.data().create({ ...params, config });
+      const { record, notes: told } = await parts.data().create({ ...params, config });
+      const notes = [...told, ...(await protectNew(parts, record))];
       return { ...done(record, "running"), ...(notes.length > 0 && { notes }) };
     },
     start: async ({ domain, generation }) => {

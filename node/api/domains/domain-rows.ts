@@ -7,7 +7,7 @@ import type { DomainLook } from "../../ipc/data-side.ts";
 import { revocationOf } from "../cluster/member-rows.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
-import { protections } from "../protection/protection-methods.ts";
+import { protections } from "../protection/protection-rows.ts";
 import { withRestart } from "../restarts/restart-rows.ts";
 import { looksOf, type SeenDomain } from "./domain-looks.ts";
 import { olderRow } from "./older-rows.ts";

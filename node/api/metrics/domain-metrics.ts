@@ -57,7 +57,7 @@ export function domainFamilies(domains: readonly MeasuredDomain[]): MetricFamily
     each("domain_tracker_trusted", "0: the next migration compares the whole disk", ({ untrusted }) =>
       untrusted === undefined ? 1 : 0,
     ),
-    each("domain_copies", "copies on other hosts", copyCount),
+    each("domain_copies", "copies on other hosts", ({ replicas }) => replicas.length),
     gauge(
       "copy_lacks_bytes",
       "what the copy on that host lacks",
@@ -105,12 +105,6 @@ function restartFamilies(domains: readonly MeasuredDomain[]): MetricFamily[] {
       ({ voters }) => voters.filter(({ answers }) => answers === false).length,
     ),
   ];
-}
-
-/** The copy of a domain that never moved is only known by its points. */
-function copyCount({ replicas, protection = [] }: MeasuredDomain): number {
-  const fresh = protection.filter(({ point }) => point !== undefined);
-  return new Set([...replicas, ...fresh].map(({ hostName }) => hostName)).size;
 }
 
 function protectedCopies(

@@ -17,6 +17,7 @@ import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from ".
 import { filesOf } from "../domains/domain-detail.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
 import type { ApiParts } from "../parts.ts";
+import { protectionOf } from "../protection/protection-methods.ts";
 import { differencesOf } from "./host-differences.ts";
 import { likelyFirst } from "./likely-hosts.ts";
 
@@ -77,8 +78,10 @@ export async function plan(
       return { host, vbds: plans[index]!, ...(roundTripMs !== undefined && { roundTripMs }) };
     }),
   );
+  const fresh = protections.length === 0 ? [] : await protectionOf(parts, id);
   return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
     const rows = plans[index]!;
+    const protection = fresh.find((copy) => copy.host === host);
     return {
       host,
       hostName,
@@ -89,6 +92,7 @@ export async function plan(
         ? { refusal: probe.refusal }
         : withReason(foretold[index]!, unmeasured.get(host))),
       ...(differences.length > 0 && { differences }),
+      ...(protection && { protection }),
       ...(protectionLost && { protectionLost }),
     };
   });

@@ -1,25 +1,22 @@
-/** Says how fresh the copies of a domain are on other hosts, and why one is late. */
+/** Begins and ends the protection of a domain, and lists its points on all hosts. */
 
-import { nameOfPoint } from "../../../protocol/points/messages.ts";
-import { presentPoint } from "../../../storage/point-repository.ts";
-import type { PointName } from "../../../storage/records.ts";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
 import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { ProtectionLook } from "../../ipc/data-side.ts";
-import { formatSize } from "../../system/sizes.ts";
-import { domainHere, hostCalled, hostNameOf, type Names } from "../names.ts";
+import type { HeldPoint } from "../../ipc/held-points.ts";
+import { untilAborted } from "../../system/turns.ts";
+import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { pointOf, protections, ratesText } from "./protection-rows.ts";
+
+/** How long `points` waits for a host's answer. */
+const ASKED_MS = 5_000;
 
 export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect" | "unprotect" | "points"> {
   return {
-    protect: async ({ domain: query, host: wanted, everyMs, bandwidth }) => {
-      const domain = await domainHere(parts, query);
-      const { host, hostName: name } = hostCalled(parts, wanted);
-      const record = await parts
-        .data()
-        .protect(domain, { host, name, everyMs, ...(bandwidth && { bandwidth }) });
-      return { domain, name: record.name, protection: await protectionOf(parts, domain) };
-    },
+    protect: (params) => protect(parts, params),
     unprotect: async ({ domain: query, host }) => {
       const domain = await domainHere(parts, query);
       const { name } = (await parts.metadata.domains.get(domain))!;
@@ -35,47 +32,104 @@ export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect"
   };
 }
 
-/** Returns the copies that this host keeps fresh elsewhere, or its own copy of another host's domain. */
+async function protect(
+  parts: ApiParts,
+  { domain: query, host: wanted, quiesce, ...schedule }: Api["protect"]["params"],
+): Promise<Api["protect"]["result"]> {
+  const domain = await domainHere(parts, query);
+  const { host, hostName } = hostCalled(parts, wanted);
+  const wish = { host, name: hostName, ...schedule, ...(quiesce && { quiesce }) };
+  const { name } = await parts.data().protect(domain, wish);
+  const outrun = await parts.data().outrun(domain, wish);
+  const notes = [
+    ...(outrun === undefined
+      ? []
+      : [
+          `${hostName} will fall behind: ${ratesText(outrun.writtenBytesPerSecond, outrun.sentBytesPerSecond)}; a longer --every sends less`,
+        ]),
+    ...((schedule.keep ?? 1) > 1
+      ? [`if ${name} ever runs on ${hostName}, the older points there are lost`]
+      : []),
+  ];
+  return { domain, name, protection: await protectionOf(parts, domain), ...(notes.length > 0 && { notes }) };
+}
+
+/** Protects a new domain as this host's configuration says. Returns what the user has to know. Never rejects. */
+export async function protectNew(parts: ApiParts, { id, name }: DomainRecord): Promise<string[]> {
+  const { on, ...schedule } = parts.protectByDefault;
+  const notes: string[] = [];
+  for (const wanted of on) {
+    try {
+      const { host, hostName } = hostCalled(parts, wanted);
+      // All hosts may have the same list. A host that is absent gets its copy when it is back.
+      if (host !== parts.self)
+        await parts.data().protect(id, { host, name: hostName, ...schedule, isUnasked: true });
+    } catch (error) {
+      const remedy = `correct protect.on in config.json; ${toType`sojourn protect ${name} --on HOST`} protects it now`;
+      notes.push(`${name} is not protected on ${wanted}: ${messageOf(error)}; ${remedy}`);
+    }
+  }
+  return notes;
+}
+
+/** Returns the hosts that get points from this one, and then all others that have points; this host is the first of those. */
 async function points(parts: ApiParts, query: string): Promise<Api["points"]["result"]> {
   const { metadata, self } = parts;
   const record = await metadata.domains.find(query);
-  if (record === undefined || record.owner === self)
-    return protectionOf(parts, await domainHere(parts, query));
-  const point = (await presentPoint(metadata, { domain: record.id, self }))?.whole?.point;
-  if (point === undefined) await domainHere(parts, query);
-  return [{ host: self, hostName: parts.hostName, ...(point && { point: pointOf(point) }) }];
+  const isMine = record?.owner === self;
+  const id = isMine
+    ? record.id
+    : ((await domainElsewhere(parts, query).catch(() => undefined))?.id ?? record?.id);
+  const domain = id ?? (await domainHere(parts, query));
+  const scheduled = isMine ? await protectionOf(parts, domain) : [];
+  const hosts = [{ host: self, hostName: parts.hostName }, ...parts.peers.views()];
+  const held = new Map(
+    await Promise.all(hosts.map(async ({ host }) => [host, await heldBy(parts, host, domain)] as const)),
+  );
+  const withKept = (row: Protection): Protection => {
+    const found = held.get(row.host);
+    return found === undefined ? row : { ...row, kept: found.map(keptOf) };
+  };
+  const others = hosts.flatMap(({ host, hostName }): Protection[] => {
+    const [newest] = held.get(host) ?? [];
+    // `replicas` lists the copies that migrations have left.
+    if (newest === undefined || newest.name.endsWith(".end") || scheduled.some((row) => row.host === host))
+      return [];
+    return [{ host, hostName, point: pointOf(newest) }];
+  });
+  if (!isMine && others.length === 0) await domainHere(parts, query);
+  return [...scheduled, ...others].map(withKept);
 }
 
-async function protectionOf(parts: ApiParts, domain: string): Promise<readonly Protection[]> {
+/** Returns undefined if the host does not answer, or runs an earlier version. */
+async function heldBy(
+  parts: ApiParts,
+  host: string,
+  domain: string,
+): Promise<readonly HeldPoint[] | undefined> {
+  if (host === parts.self) return (await parts.data().heldPoints(domain)).points;
+  if (parts.membership.view(host)?.status === "dead") return undefined;
+  const signal = AbortSignal.timeout(ASKED_MS);
+  const asked = parts.peers.ask(host).then((asker) => asker.points(domain, signal));
+  return (await untilAborted(asked, signal).catch(() => undefined))?.points;
+}
+
+function keptOf({
+  bytes,
+  isFrozen,
+  ownEndUntilMs,
+  ...point
+}: HeldPoint): NonNullable<Protection["kept"]>[number] {
+  return {
+    ...{ ...pointOf(point), bytes, isFrozen },
+    ...(ownEndUntilMs !== undefined && { ownEndUntil: new Date(ownEndUntilMs).toISOString() }),
+  };
+}
+
+/** Returns the copies that this host keeps fresh of one of its domains. */
+export async function protectionOf(parts: ApiParts, domain: string): Promise<readonly Protection[]> {
   const record = await parts.metadata.domains.get(domain);
   if (record === undefined) return [];
   const [look] = await parts.data().lookAtAll([{ record, generations: [] }]);
   return protections(parts, look?.protection);
-}
-
-export function protections(names: Names, looks: readonly ProtectionLook[] = []): readonly Protection[] {
-  return looks.map((look) => {
-    const { host, everyMs, point, leftBytes } = look;
-    const late = lateText(look);
-    return {
-      ...{ host, hostName: hostNameOf(names, host), everySeconds: everyMs / 1000 },
-      ...(point && { point: pointOf(point) }),
-      ...(leftBytes !== undefined && { leftBytes }),
-      ...(late !== undefined && { late }),
-    };
-  });
-}
-
-function pointOf(point: PointName): NonNullable<Protection["point"]> {
-  const ageSeconds = Math.max(0, (Date.now() - point.atMs) / 1000);
-  return { name: nameOfPoint(point), at: new Date(point.atMs).toISOString(), ageSeconds };
-}
-
-/** A point is whole some time after it was taken, so the last one may be as old as two intervals. */
-function lateText({ everyMs, point, problem, leftBytes }: ProtectionLook): string | undefined {
-  if (point !== undefined && Date.now() - point.atMs <= 2 * everyMs) return undefined;
-  if (problem !== undefined) return problem;
-  const left = leftBytes === undefined ? "" : `, with ${formatSize(leftBytes)} left`;
-  if (point === undefined) return `the first copy is being made${left}`;
-  return `the next point takes longer than that${left}`;
 }

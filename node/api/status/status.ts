@@ -192,12 +192,14 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
 /** Copies that should be kept fresh, and are not. */
 function lateCopies({ domains }: StatusFacts): Want[] {
   return domains.flatMap(({ name, state, hostName, protection = [] }) =>
-    protection.flatMap(({ hostName: copyHost, point, late }): Want[] => {
-      if (late === undefined || point === undefined || state !== "running") return [];
+    protection.flatMap(({ hostName: copyHost, point, late, isFailing }): Want[] => {
+      // A first copy takes its time, and so does the last point of a domain that is off.
+      if (late === undefined || (!isFailing && (point === undefined || state !== "running"))) return [];
+      const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
       return [
         {
           ...{ code: "COPY_LATE", isUrgent: false, domain: name, host: hostName },
-          says: `The copy of ${name} on ${copyHost} is ${roughly(point.ageSeconds)} old: ${late}`,
+          says: `The copy of ${name} on ${copyHost} ${age}: ${late}`,
         },
       ];
     }),

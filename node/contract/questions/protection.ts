@@ -1,6 +1,7 @@
 /** The questions about fresh copies of a running domain on other hosts. */
 
 import { z } from "zod";
+import { KEEP_MAX } from "../../../protocol/limits.ts";
 import { bandwidth, DAY_MS, domainParams, reference } from "../fields.ts";
 import { question } from "../question.ts";
 import { Protected, Protection } from "../schemas/protection.ts";
@@ -8,7 +9,7 @@ import { Protected, Protection } from "../schemas/protection.ts";
 export const protectionQuestions = {
   /**
    * Has another host keep a fresh copy of the running domain: it gets a point, the state of all disks at one instant, every
-   * `everyMs`. If the host has such a copy already, changes how often, and the limits of the rate.
+   * `everyMs`. If the host has such a copy already, replaces its schedule.
    */
   protect: question({
     params: z.strictObject({
@@ -19,10 +20,17 @@ export const protectionQuestions = {
         .min(10_000, "a point takes at least 10 s")
         .max(365 * DAY_MS),
       bandwidth: bandwidth.exactOptional(),
+      keep: z
+        .int()
+        .min(1)
+        .max(KEEP_MAX)
+        .describe("how many points the host keeps; one by default")
+        .exactOptional(),
+      quiesce: z.boolean().describe("freeze the guest's file systems for each point").exactOptional(),
     }),
     /** How fresh the domain's copies are now. */
     result: Protected,
-    audited: ["host", "everyMs", "bandwidth"],
+    audited: ["host", "everyMs", "bandwidth", "keep", "quiesce"],
   }),
   /** Ends that for one host; without `host`, for all. The copies stay. */
   unprotect: question({
@@ -30,7 +38,7 @@ export const protectionQuestions = {
     result: Protected,
     audited: ["host"],
   }),
-  /** Lists the points that copies of the domain are at. */
+  /** Lists the points of the domain on all hosts that answer. */
   points: question({
     params: domainParams,
     result: z.array(Protection).readonly(),

@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import type { Rung } from "../../../protocol/messages.ts";
+import { Protection } from "./protection.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Time } from "./values.ts";
 
 const RungName = z
@@ -181,6 +182,7 @@ export const PlanRow = z.strictObject({
     "how good the forecasts of this domain's migrations from here were",
   ).exactOptional(),
   refusal: z.string().describe("why the destination would refuse the domain").exactOptional(),
+  protection: Protection.describe("the fresh copy that the host keeps").exactOptional(),
   protectionLost: z
     .boolean()
     .describe(

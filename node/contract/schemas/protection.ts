@@ -1,7 +1,21 @@
 /** Schemas of copies that are kept fresh while their domain runs. */
 
 import { z } from "zod";
-import { Bytes, Seconds, Time } from "./values.ts";
+import { Bytes, Count, Seconds, Time } from "./values.ts";
+
+const Point = z.strictObject({
+  name: z.string().describe("such as 7.412: the domain's generation, and the number of the point"),
+  at: Time.describe("when it was taken: a start from this copy loses all later writes"),
+  ageSeconds: Seconds,
+});
+
+const KeptPoint = Point.extend({
+  bytes: Bytes.describe("how much the next newer point has changed; 0 for the newest one"),
+  isFrozen: z.boolean().describe("whether the guest's file systems were frozen"),
+  ownEndUntil: Time.describe(
+    "only for what the host had when another one adopted the domain: until when it is kept",
+  ).exactOptional(),
+});
 
 export const Protection = z.strictObject({
   host: z.string().describe("the host with the copy"),
@@ -9,13 +23,22 @@ export const Protection = z.strictObject({
   everySeconds: Seconds.describe(
     "how often it gets a point; only the domain's own host knows this",
   ).exactOptional(),
-  point: z
-    .strictObject({
-      name: z.string().describe("such as 7.412: the domain's generation, and the number of the point"),
-      at: Time.describe("when it was taken: a start from this copy loses all later writes"),
-      ageSeconds: Seconds,
-    })
-    .describe("the last point that is whole there; absent until the first one is")
+  keep: Count.describe("how many points it keeps; absent for one").exactOptional(),
+  quiesce: z.boolean().describe("true if the guest's file systems are frozen for each point").exactOptional(),
+  notFrozen: z.string().describe("why they were not frozen for the last point").exactOptional(),
+  point: Point.describe("the last point that is whole there; absent until the first one is").exactOptional(),
+  kept: z
+    .array(KeptPoint)
+    .readonly()
+    .describe("only from `points`: all points there, the newest first; absent if the host does not say")
+    .exactOptional(),
+  behindBytes: Bytes.describe(
+    "how much the domain has changed since the last point, if that is known",
+  ).exactOptional(),
+  isLast: z.boolean().describe("true if the domain is off, and the last point lacks nothing").exactOptional(),
+  isFailing: z
+    .boolean()
+    .describe("true if the copy is late because the last attempt has failed")
     .exactOptional(),
   leftBytes: Bytes.describe("how much the copy lacks of the point that is being sent").exactOptional(),
   late: z
@@ -29,5 +52,6 @@ export const Protected = z.strictObject({
   domain: z.string(),
   name: z.string(),
   protection: z.array(Protection).readonly(),
+  notes: z.array(z.string()).readonly().describe("what the user has to know").exactOptional(),
 });
 export type Protected = z.infer<typeof Protected>;

@@ -17,11 +17,12 @@ import {
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import type { PlanVbd } from "../../contract/api.ts";
-import type { Foretold, Way } from "../../ipc/data-side.ts";
+import type { Foretold, Outrun, ProtectionWish, Way } from "../../ipc/data-side.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import { accuracyFor, forecastOf } from "./forecast.ts";
 import { type EndedMove, guestFiguresOf, type Known } from "./known-figures.ts";
+import { outrunOf } from "./outrun-points.ts";
 import type { Rules } from "./played-migration.ts";
 import { type MovedDomain, moveOfReport } from "./reported-moves.ts";
 import { WriteWatch } from "./write-watch.ts";
@@ -90,6 +91,17 @@ export class Forecasts {
         ...(accuracy && { accuracy }),
       };
     });
+  }
+
+  /** Forecasts whether the points for a host would fall behind. Of limits by the hour, the highest one counts. */
+  async outrun(
+    domain: DomainRecord,
+    { host, everyMs, bandwidth = [] }: ProtectionWish,
+  ): Promise<Outrun | undefined> {
+    const isAlwaysLimited = bandwidth.some(({ hours }) => hours === undefined);
+    const limits = isAlwaysLimited ? bandwidth.map(({ bytesPerSecond }) => bytesPerSecond) : [Infinity];
+    const journey = { domain: domain.id, hypervisor: domain.hypervisor, from: this.#parts.self, to: host };
+    return outrunOf(await this.known(domain), journey, { everyMs, bytesPerSecondMax: Math.max(...limits) });
   }
 
   /**

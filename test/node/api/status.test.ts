@@ -260,6 +260,10 @@ describe("when a user asks for the status", () => {
     // A domain that is off writes nothing.
     const off: DomainRow = { ...protectedRow("the domain is off"), state: "shutoff" };
     expect(statusOf({ ...fine, domains: [off] }).wants).toEqual([]);
+    const failing = [{ host: "B", hostName: "beta", late: "its disk is full", isFailing: true }];
+    expect(statusOf({ ...fine, domains: [{ ...off, protection: failing }] }).wants).toMatchObject([
+      { code: "COPY_LATE", says: "The copy of web on beta is not made yet: its disk is full" },
+    ]);
   });
 
   test("the status says how to mend domains that end at their guests' next reboot", () => {
