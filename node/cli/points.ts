@@ -26,7 +26,7 @@ const COLUMNS: readonly Column<Line>[] = [
     title: "EVERY",
     align: "right",
     cell: ({ copy: { everySeconds }, isFirst }) =>
-      isFirst && everySeconds ? formatDuration(everySeconds * 1000) : "",
+      isFirst && everySeconds ? formatSeconds(everySeconds) : "",
   },
   { title: "CHANGED AFTER", rank: 1, align: "right", cell: changedAfter },
   { title: "NOTES", cell: notesOf },
@@ -88,7 +88,7 @@ export function formatFreshness({ hostName, point, late, isLast }: Protection): 
 export function formatProtection(copy: Protection): string {
   const { hostName, point, late, everySeconds = 0, keep, quiesce, notFrozen, behindBytes, isLast } = copy;
   const more = `${keep === undefined ? "" : `, keeps ${keep}`}${quiesce ? ", quiesced" : ""}`;
-  const head = `${hostName} every ${formatDuration(everySeconds * 1000)}${more}`;
+  const head = `${hostName} every ${formatSeconds(everySeconds)}${more}`;
   if (point === undefined) return `${head}: no point yet${late === undefined ? "" : `, ${late}`}`;
   const behind = behindBytes === undefined ? "" : `, ${formatSize(behindBytes)} behind`;
   return [
@@ -99,5 +99,9 @@ export function formatProtection(copy: Protection): string {
 }
 
 function ageOf({ ageSeconds }: NonNullable<Protection["point"]>): string {
-  return formatDuration(Math.round(ageSeconds) * 1000);
+  return formatSeconds(ageSeconds);
+}
+
+function formatSeconds(seconds: number): string {
+  return formatDuration(Math.round(seconds) * 1000).replace(/ 0 (s|min)$/, "");
 }

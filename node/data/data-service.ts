@@ -46,6 +46,7 @@ import type { HeldPoints } from "../ipc/held-points.ts";
 import type { DialBackNetwork } from "../network/dial-back.ts";
 import type { FaultPoints } from "../system/fault-points.ts";
 import { type ProcessUsage, processUsage } from "../system/process-usage.ts";
+import { untilAborted } from "../system/turns.ts";
 import type { Couriers } from "./courier/couriers.ts";
 import { changeDomain } from "./domains/change-domain.ts";
 import { type CopiesParts, examineCopies } from "./domains/copies.ts";
@@ -83,6 +84,8 @@ export type DataServiceParts = CopiesParts & {
   ended(domain: string): void;
   stop(): Promise<void>;
 };
+
+const LAST_POINTS_MS = 15_000;
 
 export class DataService implements DataSide {
   readonly #parts: DataServiceParts;
@@ -125,6 +128,9 @@ export class DataService implements DataSide {
     const { id } = await this.#there(query);
     const record = await this.#withoutPoints(id, () => this.#parts.domains.stop(query, options));
     await this.#parts.migrations.recheck(record.id);
+    // This host may shut down next, so give the domain's copies some time to get their last point.
+    const last = options.isDrain ? this.#parts.protections.catchUp(id) : Promise.resolve();
+    await untilAborted(last, AbortSignal.timeout(LAST_POINTS_MS)).catch(() => undefined);
     return record;
   }
 

@@ -21,7 +21,7 @@ import { changeOf } from "../domains/vbd-identity.ts";
 export type CopyStateParts = {
   self: string;
   metadata: Metadata;
-  domains: Pick<HostDomains, "identify" | "vbdsOf" | "exclusive">;
+  domains: Pick<HostDomains, "identify" | "vbdsOf" | "exclusive" | "bootId">;
   paths: HostPaths;
   clock: Clock;
   log: Log;

@@ -10,7 +10,6 @@ import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
 import { isSameState, nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
 import { stateAt } from "../../../protocol/points/messages.ts";
-import { currentBootId } from "../../../storage/boot-id.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
@@ -166,7 +165,7 @@ export class KeptPoints {
         await this.logs.with(paths.undoLog(domain, vbd, undo), 0, (log) => log.verify(blocks));
     for (const [index, { undo, logs: _logs, ...newest }] of steps.entries()) {
       const { source } = (await presentPoint(metadata, { domain, self }))!;
-      const arriving = { bootId: currentBootId(), undo };
+      const arriving = { bootId: this.#parts.domains.bootId, undo };
       const record = { domain, source, state: randomUUID(), whole: wholeOf(newest), arriving };
       // The newer state now counts as a point that was cut short.
       await this.commit(domain, {

@@ -17,7 +17,6 @@ import {
 } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/block-store.ts";
-import { currentBootId } from "../../../storage/boot-id.ts";
 import { digestsOf } from "../../../storage/digests.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { FileBlockStore } from "../../../storage/file-block-store.ts";
@@ -232,7 +231,7 @@ export class PointReception {
     if (found.arriving !== undefined) {
       const { bootId, left = "unknown" } = found.arriving;
       // A loss of power has changed the files, too, and the undo logs mend that.
-      const isSameBoot = bootId === currentBootId();
+      const isSameBoot = bootId === this.#parts.domains.bootId;
       isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
       if (isTouched && !isKept) return {};
       if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
@@ -323,7 +322,7 @@ export class PointReception {
       createdAt: known?.createdAt ?? clock.wallMs(),
     };
     const isKnown = known?.generation === generation && known.owner === source && isDescribed(known, domain);
-    const arriving = { bootId: currentBootId(), undo };
+    const arriving = { bootId: this.#parts.domains.bootId, undo };
     const marks = receivingCommit(this.#parts, {
       domain: id,
       source,

@@ -193,6 +193,16 @@ export class Protections {
     });
   }
 
+  /** Tries once to send each point of the domain that is due, and resolves when these attempts have ended. */
+  async catchUp(domain: string): Promise<void> {
+    await this.#load(domain);
+    for (const schedule of [...(this.#schedules.get(domain)?.values() ?? [])]) {
+      while (this.#running.has(domain)) await this.#running.get(domain)!.ended;
+      if (this.#isStopped || this.#barred.has(domain)) return;
+      if (schedule.dueAtMs <= this.#parts.clock.nowMs()) await this.#begin(schedule);
+    }
+  }
+
   /** Returns the schedules that go with the domain to another host. */
   schedules(domain: string): Promise<ToldSchedule[]> {
     return schedulesOf(this.#parts, domain);
@@ -335,14 +345,16 @@ export class Protections {
     if (next === undefined) return;
     const inMs = Math.max(0, next.dueAtMs - this.#parts.clock.nowMs());
     // A timer cannot wait for more than 24 days.
-    const begin = (): void => (inMs < 2 ** 31 ? this.#begin(next) : this.#plan(domain));
+    const begin = (): void => (inMs < 2 ** 31 ? void this.#begin(next) : this.#plan(domain));
     this.#timers.set(domain, setTimeout(begin, Math.min(inMs, 2 ** 31 - 1)).unref());
   }
 
-  #begin(schedule: Schedule): void {
+  #begin(schedule: Schedule): Promise<void> {
+    clearTimeout(this.#timers.get(schedule.record.domain));
     const running: Running = { schedule, stop: new AbortController(), ended: Promise.resolve() };
     this.#running.set(schedule.record.domain, running);
     running.ended = this.#attempt(schedule, running);
+    return running.ended;
   }
 
   async #attempt(schedule: Schedule, running: Running): Promise<void> {

@@ -18,9 +18,9 @@ function rowOf(ageSeconds: number, look: Partial<ProtectionLook> = {}) {
 test("a copy that falls behind says by how much, and names both rates", () => {
   const row = rowOf(360, { behindBytes: 360 * 31 * MEGABIT, sentBytesPerSecond: 18 * MEGABIT });
   expect(row.late).toBe("it writes 31 Mbit/s, the link takes 18");
-  expect(formatFreshness(row)).toMatch(/^beta 6 min.* behind$/);
+  expect(formatFreshness(row)).toMatch(/^beta 6 min behind$/);
   expect(formatProtection(row)).toMatch(
-    /point 7.412 of 6 min.* ago, 1.3 GiB behind; late, because it writes 31/,
+    /point 7.412 of 6 min ago, 1.3GiB behind; late, because it writes 31/,
   );
   expect(rowOf(100, { problem: "no route" })).not.toHaveProperty("late");
   expect(rowOf(360, { problem: "no route" })).toMatchObject({ late: "no route", isFailing: true });
