@@ -244,6 +244,20 @@ export class BlockSender {
     return shipments;
   }
 
+  /** Returns shipments with those of `blocks` that still have to be sent. Call this while no shipment is on its way. */
+  takeAmong(blocks: readonly BlockBitmap[]): Shipment[] {
+    const shipments: Shipment[] = [];
+    for (const [vbd, among] of blocks.entries()) {
+      const due = this.toSend[vbd]!.clone();
+      due.intersect(among);
+      for (let run = due.nextRun(0, BLOCKS_PER_MESSAGE_MAX); run !== undefined; ) {
+        shipments.push(this.#ship(vbd, [run], false));
+        run = due.nextRun(run.start + run.count, BLOCKS_PER_MESSAGE_MAX);
+      }
+    }
+    return shipments;
+  }
+
   /**
    * Notes that the destination has stored a shipment. Returns false if no shipment with this ticket was on its way.
    */

@@ -210,7 +210,8 @@ export type Ability =
   | "known-pages"
   | "sparse-sums"
   | "off-domains"
-  | "schedules";
+  | "schedules"
+  | "qcow2";
 
 export type DestinationMessage =
   /**

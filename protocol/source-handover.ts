@@ -18,6 +18,7 @@ import {
   type SourceEvent,
   type SourceState,
   type SourceStep,
+  sendAmong,
   unexpected,
 } from "./source-state.ts";
 
@@ -39,9 +40,12 @@ export function freezing(state: Phase<"freezing">, event: SourceEvent): SourceSt
       if (event.attempt !== attempt) return [state, []];
       trip.roundsOpen -= 1;
       trip.sender.add(event.dirty);
-      return prepare(state, event.written);
+      return fenced(state, event);
     case "received": {
       const { message } = event;
+      const { written } = state;
+      if (message.type === "stored" && written !== undefined && trip.sender.acknowledge(message.ticket))
+        return trip.sender.hasInFlight ? [state, []] : prepare(state, written);
       if (message.type === "memory-taken") {
         return [state, [{ type: "forget-memory", offset: message.offset }]];
       }
@@ -56,14 +60,22 @@ export function freezing(state: Phase<"freezing">, event: SourceEvent): SourceSt
   }
 }
 
+/** Sends the blocks that cannot wait for post-copy, or else `prepare` at once. */
+function fenced(state: Phase<"freezing">, event: Extract<SourceEvent, { type: "fenced" }>): SourceStep {
+  const { sender, deferred } = state.trip;
+  const { written, needed = [] } = event;
+  sender.add(deferred);
+  for (const hot of deferred) hot.clear();
+  const effects = sendAmong(sender, needed);
+  return effects.length === 0 ? prepare(state, written) : [{ ...state, written }, effects];
+}
+
 /**
  * Sends the destination everything that it needs to run the domain, except the missing blocks (paper §1.6, phase 2).
  * The end of the memory may still be on its way; meanwhile the destination writes the vbds to disk.
  */
 function prepare(state: Phase<"freezing">, written: readonly BlockBitmap[]): SourceStep {
   const { attempt, trip, memory, memoryBytes } = state;
-  trip.sender.add(trip.deferred);
-  for (const hot of trip.deferred) hot.clear();
   const missing = trip.sender.toSend.map((bitmap) => bitmap.clone());
   return [
     { phase: "preparing", attempt, trip, memory, isMemoryEnded: memoryBytes !== undefined },
@@ -107,6 +119,7 @@ export function preparing(state: Phase<"preparing">, event: SourceEvent, context
  * host's.
  */
 function thaw({ attempt, trip, memory }: Phase<"freezing"> | Phase<"preparing">): SourceStep {
+  trip.sender.takeBack();
   return [
     {
       phase: "memory-copy",

@@ -27,6 +27,7 @@ import {
   type SourceEffect,
   type SourceEvent,
   type SourceStep,
+  sendAmong,
   type Trip,
   unexpected,
 } from "./source-state.ts";
@@ -256,7 +257,8 @@ function collect(trip: Trip): SourceEffect[] {
 
 /** Sends the first blocks. If there are none, asks at once which blocks the guest has written meanwhile. */
 export function startCopying(trip: Trip, context: SourceContext): SourceEffect[] {
-  const effects = fill(trip.sender, "precopy", context);
+  const first = sendAmong(trip.sender, context.firstBlocks ?? []);
+  const effects = [...first, ...fill(trip.sender, "precopy", context)];
   return effects.length > 0 ? effects : collect(trip);
 }
 

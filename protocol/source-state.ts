@@ -34,6 +34,8 @@ export type SourceContext = {
   readonly dataBytes: number;
   /** The domain's generation at this host. It ends with the handover, which creates `generation + 1`. */
   readonly generation: Generation;
+  /** Per vbd: blocks that are sent before all others, because the destination's hypervisor cannot start without them. */
+  readonly firstBlocks?: readonly BlockBitmap[];
   readonly log: GenerationLog;
   readonly replicas: readonly ReplicaNote[];
   /**
@@ -115,10 +117,12 @@ export type SourceEvent =
   | { type: "memory-ended"; attempt: number; memoryBytes: number }
   /**
    * Answers `fence`: no further write can arrive, and everything is on disk. `dirty`: blocks written since the last
-   * round; `written`: all blocks written since this host got the domain.
+   * round; `written`: all blocks written since this host got the domain. `needed`: blocks that the destination's
+   * hypervisor reads before it lets the guest run. It cannot wait for post-copy, so they are sent before `prepare`.
    */
   | {
       type: "fenced";
+      needed?: readonly BlockBitmap[];
       attempt: number;
       dirty: readonly BlockBitmap[];
       written: readonly BlockBitmap[];
@@ -281,6 +285,8 @@ export type SourceState =
       memory: MemoryStream;
       /** Length of the memory stream, if it ended before `fence` was answered. */
       memoryBytes: number | undefined;
+      /** What `fenced` said, while its `needed` blocks are on their way. */
+      written?: readonly BlockBitmap[];
     }
   | { phase: "preparing"; attempt: number; trip: Trip; memory: MemoryStream; isMemoryEnded: boolean }
   /**
@@ -331,4 +337,11 @@ export function fill(
     .map(({ ticket, vbd, runs, urgent }) => {
       return { type: "send-blocks", ticket, purpose: urgent ? "pull" : purpose, vbd, runs };
     });
+}
+
+/** Returns effects that send those of `blocks` that the destination lacks, before the handover. */
+export function sendAmong(sender: BlockSender, blocks: readonly BlockBitmap[]): SourceEffect[] {
+  return sender
+    .takeAmong(blocks)
+    .map(({ ticket, vbd, runs }) => ({ type: "send-blocks", ticket, purpose: "precopy", vbd, runs }));
 }

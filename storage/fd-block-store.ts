@@ -66,7 +66,7 @@ export abstract class FdBlockStore implements BlockStore {
    * never resizes it.
    */
   grow(sizeBytes: number): void {
-    const foundBytes = sizeOfDescriptor(this.openFd("grow"));
+    const foundBytes = this.roomBytes();
     if (sizeBytes < this.#sizeBytes || sizeBytes > foundBytes) {
       const reason = `from ${this.#sizeBytes} to ${sizeBytes} bytes, where ${foundBytes} are there`;
       throw new StorageError({ code: "STORAGE_IO", operation: "grow", reason });
@@ -152,6 +152,11 @@ export abstract class FdBlockStore implements BlockStore {
   close(): Promise<void> {
     this.#closing ??= this.#close();
     return this.#closing;
+  }
+
+  /** The largest size that the store can have now. */
+  protected roomBytes(): number {
+    return sizeOfDescriptor(this.openFd("grow"));
   }
 
   protected openFd(operation: string): number {

@@ -17,7 +17,7 @@ export class FileBlockStore extends FdBlockStore {
    */
   #ahead = { offset: 0, dataEnd: 0 };
 
-  private constructor(path: string, options: { fd: number; sizeBytes: number; readOnly: boolean }) {
+  protected constructor(path: string, options: { fd: number; sizeBytes: number; readOnly: boolean }) {
     super({ ...options, allocationUnitBytes: 1 });
     this.path = path;
   }

@@ -83,7 +83,8 @@ function vbdFields(
   { name, sizeBytes }: DomainDetail["vbds"][number],
   file: VbdFile | undefined,
 ): [string, string][] {
-  const size = formatSize(sizeBytes);
+  const size =
+    file?.qcow2Bytes === undefined ? formatSize(sizeBytes) : `${formatSize(file.qcow2Bytes)} in qcow2`;
   if (file === undefined) return [[`vbd ${name}`, size]];
   const { path, attachment, bytesAllocated, uri } = file;
   const allocated = bytesAllocated === undefined ? "" : `, ${formatSize(bytesAllocated)} allocated`;

@@ -38,7 +38,7 @@ export type HostPaths = {
   readonly vbds: string;
   domainFolder(domain: string): string;
   /** Returns the path of a new virtual disk's file. The disk's two logs get paths beside it. */
-  vbdFile(domain: string, vbd: string): string;
+  vbdFile(domain: string, vbd: string, format?: "raw" | "qcow2"): string;
   dirtyLog(domain: string, vbd: string): string;
   presenceLog(domain: string, vbd: string): string;
   /** The file for the old contents of blocks that the guest overwrites while a point of the domain is sent. */
@@ -67,7 +67,7 @@ export function hostPaths(dataDir: string): HostPaths {
     putAway: join(dataDir, "put-away.json"),
     vbds,
     domainFolder,
-    vbdFile: (domain, vbd) => join(domainFolder(domain), `${vbd}.raw`),
+    vbdFile: (domain, vbd, format = "raw") => join(domainFolder(domain), `${vbd}.${format}`),
     dirtyLog: (domain, vbd) => join(domainFolder(domain), `${vbd}.written`),
     presenceLog: (domain, vbd) => join(domainFolder(domain), `${vbd}.missing`),
     asideFile: (domain, vbd) => join(domainFolder(domain), `${vbd}.cut`),

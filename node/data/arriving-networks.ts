@@ -11,6 +11,7 @@ import type { ControlSide } from "../ipc/control-side.ts";
 import type { HypervisorKind } from "./hypervisor/hypervisor.ts";
 import { parseLibvirtConfig } from "./hypervisor/libvirt/config.ts";
 import { readDomain } from "./hypervisor/libvirt/domain-xml.ts";
+import { snapshotMachines } from "./hypervisor/libvirt/snapshots.ts";
 import { parseQemuConfig } from "./hypervisor/qemu/config.ts";
 import { parseXenConfig } from "./hypervisor/xen/config.ts";
 
@@ -80,9 +81,9 @@ const NETWORKS: Readonly<Record<HypervisorKind, (config: string) => string[]>> =
       return backend.type === "bridge" ? `bridge:${backend.bridge}` : `stream:${backend.path}`;
     }),
   libvirt: (config) => {
-    // From its next start on, the domain may have other networks.
+    // From its next start on, or in a snapshot, the domain may have other networks.
     const { xml, definition } = parseLibvirtConfig(config);
-    const machines = [xml, definition].filter((text) => text !== "");
+    const machines = [xml, definition, ...snapshotMachines(config)].filter((text) => text !== "");
     return [...new Set(machines.flatMap((text) => readDomain(text).networks))];
   },
   wasm: () => [],

@@ -18,6 +18,7 @@ import { boundLogs } from "./hypervisor/bounded-logs.ts";
 import { DomainFolder } from "./hypervisor/domain-folder.ts";
 import type { Hypervisor, HypervisorKind } from "./hypervisor/hypervisor.ts";
 import { parseLibvirtConfig } from "./hypervisor/libvirt/config.ts";
+import { formatOptionsIn } from "./hypervisor/libvirt/disks.ts";
 import { Elsewhere, hasLibvirt } from "./hypervisor/libvirt/elsewhere.ts";
 import { FirmwareStates } from "./hypervisor/libvirt/firmware-state.ts";
 import { LibvirtHypervisor } from "./hypervisor/libvirt/libvirt-hypervisor.ts";
@@ -158,7 +159,12 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
       return QmpAttachment.open({
         ...{ ...options, ...windowOptions(domain.id, parts), socketFolder: paths.runDir, qmpPath: uuid },
         connections: { acquire: (path) => acquireHere(qmp, path, arriving) },
-        holding: libvirtHolding({ vbds, generation, sockets: () => sockets.of(uuid) }),
+        holding: libvirtHolding({
+          vbds,
+          generation,
+          sockets: () => sockets.of(uuid),
+          formats: async () => formatOptionsIn(await virsh.run("dumpxml", uuid)),
+        }),
       });
     },
   };

@@ -6,6 +6,10 @@ import { nodeErrorOf } from "./told-errors.ts";
 export const TAKES_NO_OFF_DOMAINS =
   "it runs an earlier version of Sojourn, which takes only domains that run";
 
+/** Why a host of an earlier version does not get a domain with a qcow2 image. */
+export const TAKES_NO_QCOW2 =
+  "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";
+
 /** What this host tells another one whose domain it does not take. */
 export function refusalOf(error: unknown): { code: string; reason: string } {
   const { code, message, remedy } = nodeErrorOf(error);

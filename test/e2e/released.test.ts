@@ -11,6 +11,7 @@ import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { createOperatorKey, OperatorKey } from "../../node/control/cluster/operator-signing.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { type Build, sojournJson } from "../../testnet/executable.ts";
+import { isInstalled } from "../../testnet/is-installed.ts";
 import { processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
 import {
@@ -22,6 +23,7 @@ import {
   tellToReset,
 } from "../node/data/hypervisor/qemu/sector-guest.ts";
 import { createDomain, expectUnharmed, refusal } from "./hosts.ts";
+import { makeImage } from "./qcow2-images.ts";
 import { type ReleasedVersion, releasedProgram, whyMissing } from "./released-program.ts";
 
 const VM_BYTES = 4 << 20;
@@ -130,6 +132,25 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       expect(existsSync(join(beta.dataDir, "vbds", id))).toBe(false);
       await alpha.call("purge", { domain: "resting", onlyCopy: true });
     });
+
+    test.skipIf(NO_QEMU || !isInstalled("qemu-img"))(
+      "a qcow2 image is not sent to a released host: the refusal names the cause, and nothing is copied",
+      async () => {
+        const path = join(folder, "vm.qcow2");
+        await makeImage(path);
+        const { domain } = await alpha.call("create", {
+          ...{ name: "image", hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}" },
+          vbds: [{ name: "root", path }],
+        });
+        const why = "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";
+        expect(await alpha.call("plan", { domain })).toMatchObject([{ refusal: why }]);
+        const { message } = await refusal(alpha, ["migrate", "image", "beta"], "MIGRATION_REFUSED");
+        expect(message).toContain(`beta refuses image: ${why}`);
+        expect(existsSync(join(beta.dataDir, "vbds", domain))).toBe(false);
+        await alpha.call("destroy", { domain });
+        await alpha.call("purge", { domain, onlyCopy: true });
+      },
+    );
 
     test.runIf(isFirst)(
       "an upgraded host can follow an operator's key, and reports that the released host does not know it",

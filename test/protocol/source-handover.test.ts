@@ -24,6 +24,37 @@ describe("while the source freezes the domain", () => {
     ]);
   });
 
+  it("blocks that the destination's hypervisor needs to start are stored before `prepare`, and the others wait", () => {
+    const story = new SourceStory().toFreezing();
+    story.on({ type: "domain-frozen", attempt: 1 });
+    story.on({
+      type: "fenced",
+      attempt: 1,
+      dirty: [blocks(0, 3, 7)],
+      written: [blocks()],
+      needed: [blocks(0, 1, 3)],
+    });
+    const { handedOut, tickets, sent } = story;
+    expect({ handedOut, sent }).toEqual({ handedOut: [0, 3], sent: [] });
+    expect(story.receives({ type: "stored", ticket: tickets[0]! })).toEqual([]);
+    story.receives({ type: "stored", ticket: tickets[1]! });
+    expect(missingOf(story)).toEqual([7]);
+  });
+
+  it("needed blocks that were on their way when the link was lost are sent again", () => {
+    const story = new SourceStory().toFreezing();
+    story.on({ type: "domain-frozen", attempt: 1 });
+    story.on({ type: "fenced", attempt: 1, dirty: [blocks(3)], written: [blocks()], needed: [blocks(3)] });
+    story.reconnects();
+    story.accepted();
+    expect(story.handedOut).toEqual([3]);
+  });
+
+  it("the blocks without which the destination's hypervisor cannot begin are the first of pre-copy", () => {
+    const story = new SourceStory({ firstBlocks: [blocks(9, 10)] }).toPreCopy(blocks(5, 9));
+    expect(story.handedOut).toEqual([9, 2, 5]);
+  });
+
   it("if the memory was sent before the vbds were fenced, `memory-ended` still follows `prepare`", () => {
     const story = new SourceStory().toFreezing();
     story.on({ type: "domain-frozen", attempt: 1 });

@@ -1,19 +1,23 @@
 /**
  * `npm run bench -- pivots`: switches the vbds of a busy Linux between their files and Sojourn's exports, again and
  * again. The guest checks what it reads. In the end, every block that has changed must be among those that the tracker
- * reports as written.
+ * reports as written. Options make the root disk a qcow2 image, give the disks an iothread, and libvirt's block nodes.
  */
 
-import { copyFile, mkdir, mkdtemp, open, rm, symlink } from "node:fs/promises";
+import { execFile } from "node:child_process";
+import { copyFile, mkdir, mkdtemp, open, rename, rm, symlink } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { promisify } from "node:util";
 import { Command } from "commander";
 import { integer } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
 import type { NbdVbd } from "../../node/data/attachment/nbd-attachment.ts";
+import { libvirtHolding } from "../../node/data/attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "../../node/data/attachment/qmp/qmp-attachment.ts";
 import { DomainFolder } from "../../node/data/hypervisor/domain-folder.ts";
 import { QemuHypervisor } from "../../node/data/hypervisor/qemu/qemu-hypervisor.ts";
+import { connectVbds } from "../../node/data/qmp/libvirt-disks.ts";
 import { QmpConnections } from "../../node/data/qmp/qmp-connections.ts";
 import { systemClock } from "../../node/system/clock.ts";
 import { createLog } from "../../node/system/log.ts";
@@ -24,6 +28,7 @@ import { DirtyLog } from "../../storage/dirty-log.ts";
 import { FileBlockStore } from "../../storage/file-block-store.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../storage/nbd/server.ts";
+import { roomOf } from "../../storage/qcow2-layout.ts";
 import { BeatListener } from "../qemu/beat-listener.ts";
 import { GuestConsole } from "../qemu/guest-console.ts";
 import { makeFileSystem } from "../qemu/guest-disk.ts";
@@ -31,8 +36,17 @@ import { guestImage } from "../qemu/guest-image.ts";
 import { qemuPackages } from "../qemu/packages.ts";
 import { quantile } from "../statistics.ts";
 import { StatusLine } from "../status-line.ts";
+import { formatsOf, libvirtArguments } from "./libvirt-nodes.ts";
 
-type Options = { count: number; blocksPerSecond: number; filesPerSecond: number; json?: boolean };
+type Options = {
+  count: number;
+  blocksPerSecond: number;
+  filesPerSecond: number;
+  qcow2?: boolean;
+  iothread?: boolean;
+  libvirt?: boolean;
+  json?: boolean;
+};
 
 type Direction = { direction: string; ms: number[] };
 
@@ -42,6 +56,8 @@ const ROOT_BYTES = 256 << 20;
 const SECOND_BYTES = 64 << 20;
 const MEMORY_BYTES = 192 << 20;
 const FLAG_EVERY = 10;
+
+const run = promisify(execFile);
 
 export async function runPivots(argv: readonly string[]): Promise<boolean> {
   const options = parse(argv);
@@ -104,14 +120,14 @@ class Stage {
     await symlink(image.initrd, join(kernels, "initrd.img"));
     this.#beats = await BeatListener.listen(join(this.#folder, "net"));
     await this.#makeVbds();
-    await this.#server.listen({ unixPath: join(this.#folder, "nbd") });
+    await this.#server.listen({ unixPath: this.#socketPath });
     this.#hypervisor = new QemuHypervisor({
       runDir,
       host: {
         executable: packages.executable,
         acceleration: "tcg",
         kernelFolder: kernels,
-        extraArguments: false,
+        extraArguments: true,
       },
       qmp: this.#qmp,
     });
@@ -122,13 +138,23 @@ class Stage {
       name: "linux",
       memoryBytes: MEMORY_BYTES,
       config: this.#config(),
-      vbds: this.#vbds.map(({ name, sizeBytes, exportName }) => {
-        return { name, sizeBytes, exportName, socketPath: join(this.#folder, "nbd") };
-      }),
+      vbds: this.#options.libvirt ? [] : this.#vbds.map((vbd) => ({ ...vbd, socketPath: this.#socketPath })),
     });
+    if (this.#options.libvirt) await this.#connectAsLibvirts(runDir);
     await this.#attachment.endWindow();
     this.#console = await GuestConsole.open(new DomainFolder({ runDir, id: DOMAIN }).serialPath);
     await this.#console.next(({ type }) => type === "status");
+  }
+
+  get #socketPath(): string {
+    return join(this.#folder, "nbd");
+  }
+
+  async #connectAsLibvirts(runDir: string): Promise<void> {
+    const { client, release } = await this.#qmp.acquire(new DomainFolder({ runDir, id: DOMAIN }).controlPath);
+    await connectVbds(client, this.#vbds, { socketPath: this.#socketPath, formats: formatsOf(this.#vbds) });
+    await client.execute("cont");
+    release();
   }
 
   /** Switches the disks to the exports and back as often as requested, without a pause. */
@@ -152,6 +178,8 @@ class Stage {
     const { errors = Number.NaN } = await this.#console!.next(({ type }) => type === "verified");
     await this.#hypervisor!.suspend(DOMAIN);
     await this.#attachment!.beginWindow();
+    // This rejects if the image has errors or leaks.
+    if (this.#options.qcow2) await run("qemu-img", ["check", "-U", this.#vbds[0]!.path]);
     const checks = { guestErrors: errors, writtenBlocks: 0, changedBlocks: 0, unknownBlocks: 0 };
     for (const [index, written] of this.#attachment!.written().entries()) {
       const changed = await differingBlocks(this.#vbds[index]!);
@@ -174,6 +202,7 @@ class Stage {
   async #makeVbds(): Promise<void> {
     const [root, second] = this.#vbds;
     await makeFileSystem(root!.path, ROOT_BYTES);
+    if (this.#options.qcow2) await convertToQcow2(root!);
     await FileBlockStore.create(second!.path, { sizeBytes: SECOND_BYTES }).close();
     for (const vbd of this.#vbds) {
       await copyFile(vbd.path, beginningOf(vbd));
@@ -184,6 +213,10 @@ class Stage {
   }
 
   #attach(runDir: string): Promise<QmpAttachment> {
+    const holding = libvirtHolding({
+      ...{ vbds: this.#vbds, generation: 1, formats: async () => formatsOf(this.#vbds) },
+      sockets: async () => ({ folder: runDir, exports: this.#socketPath }),
+    });
     return QmpAttachment.open({
       vbds: this.#vbds,
       generation: 1,
@@ -192,14 +225,16 @@ class Stage {
       clock: systemClock,
       connections: this.#qmp,
       qmpPath: new DomainFolder({ runDir, id: DOMAIN }).controlPath,
-      nbdSocketPath: join(this.#folder, "nbd"),
+      nbdSocketPath: this.#socketPath,
+      ...(this.#options.libvirt && { holding }),
       socketFolder: runDir,
       log: createLog({ level: "warn", sink: (line) => process.stderr.write(line) }),
     });
   }
 
   #config(): string {
-    const { blocksPerSecond, filesPerSecond } = this.#options;
+    const { blocksPerSecond, filesPerSecond, iothread, libvirt } = this.#options;
+    const threads = this.#vbds.flatMap((_, index) => ["-set", `device.vbd${index}-device.iothread=io0`]);
     const append = [
       ...["console=ttyS0", "quiet", "panic=1", "work.memory_mib=24", "work.pages_per_s=500"],
       ...[`work.blocks_per_s=${blocksPerSecond}`, `work.files_per_s=${filesPerSecond}`, "work.files=64"],
@@ -208,9 +243,20 @@ class Stage {
       kernel: "vmlinuz",
       initrd: "initrd.img",
       append: append.join(" "),
+      arguments: [
+        ...(libvirt ? libvirtArguments(this.#vbds) : []),
+        ...(iothread ? ["-object", "iothread,id=io0", ...threads] : []),
+      ],
       nics: [{ mac: "52:54:00:50:4a:02", backend: { type: "stream", path: join(this.#folder, "net") } }],
     });
   }
+}
+
+async function convertToQcow2(vbd: NbdVbd): Promise<void> {
+  await run("qemu-img", ["convert", "-f", "raw", "-O", "qcow2", vbd.path, `${vbd.path}.new`]);
+  await rename(`${vbd.path}.new`, vbd.path);
+  vbd.isQcow2 = true;
+  vbd.sizeBytes = roomOf(vbd.path)!;
 }
 
 function beginningOf({ path }: NbdVbd): string {
@@ -223,8 +269,9 @@ async function differingBlocks(vbd: NbdVbd): Promise<BlockBitmap> {
   try {
     const [old, now] = [Buffer.alloc(1 << 20), Buffer.alloc(1 << 20)];
     for (let at = 0; at < vbd.sizeBytes; at += now.length) {
-      await before.read(old, 0, old.length, at);
-      await after.read(now, 0, now.length, at);
+      // A qcow2 image ends before its vbd does.
+      await before.read(old.fill(0), 0, old.length, at);
+      await after.read(now.fill(0), 0, now.length, at);
       for (let offset = 0; offset < now.length; offset += BLOCK_SIZE_BYTES) {
         const end = offset + BLOCK_SIZE_BYTES;
         if (now.compare(old, offset, end, offset, end) !== 0) differing.add((at + offset) / BLOCK_SIZE_BYTES);
@@ -268,6 +315,12 @@ function parse(argv: readonly string[]): Options {
     .option("--count <n>", "pivots, there and back", integer({ min: 2, max: 100_000 }), 1000)
     .option("--blocks-per-second <n>", "that the guest reads and writes", integer({ min: 0 }), 500)
     .option("--files-per-second <n>", "that the guest reads and writes", integer({ min: 0 }), 20)
+    .option("--qcow2", "the root disk is a qcow2 image, which grows; the second one stays raw")
+    .option("--iothread", "an iothread of QEMU serves the disks")
+    .option(
+      "--libvirt",
+      "QEMU has the block nodes that libvirt gives it, and they are switched as for libvirt",
+    )
     .option("--json", "one JSON object")
     .parse(argv, { from: "user" })
     .opts<Options>();

@@ -1,7 +1,9 @@
 /** Collects everything that this host knows of one domain, for `show`. */
 
 import { existsSync } from "node:fs";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { occupiedBytes } from "../../../storage/path-size.ts";
+import { readLayout } from "../../../storage/qcow2-layout.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
 import { rowCalled } from "../names.ts";
@@ -60,6 +62,7 @@ async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
       path,
       attachment: seen?.attachment ?? "closed",
       ...(existsSync(path) && { bytesAllocated: occupiedBytes(path) }),
+      ...(qcow2Names(record).includes(name) && guestSizeOf(path)),
       ...(seen?.uris?.[name] && { uri: seen.uris[name] }),
     })),
     ...(seen?.guest === undefined ? {} : { guest: seen.guest }),
@@ -96,4 +99,10 @@ async function lastMoveOf(
 ): Promise<DomainDetail["lastMove"]> {
   const source = await recovery.cameFrom(id, generation);
   return source && { generation, fromName: source.name, at: new Date(source.timeMs).toISOString() };
+}
+
+/** A copy that is still arriving may have no header yet. */
+function guestSizeOf(path: string): { qcow2Bytes?: number } {
+  const layout = existsSync(path) ? readLayout(path) : undefined;
+  return layout === undefined ? {} : { qcow2Bytes: layout.diskBytes };
 }

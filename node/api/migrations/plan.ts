@@ -12,7 +12,7 @@ import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-questions.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import { HostRefusal } from "../../control/peers/question.ts";
-import { TAKES_NO_OFF_DOMAINS, wordsOf } from "../../errors/peer-words.ts";
+import { TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../errors/peer-words.ts";
 import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
 import { filesOf } from "../domains/domain-detail.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
@@ -29,6 +29,8 @@ type Answer = {
   protectionLost?: true;
 };
 
+/** How hosts of earlier versions refuse the setting that names a domain's qcow2 images. */
+const UNKNOWN_QCOW2 = /(?:unrecognized key|unknown)[^;]*"qcow2"/i;
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
 
@@ -166,9 +168,10 @@ async function probeOf(
   const { domain } = candidate;
   const travelling = { ...domain, config: travellingConfig(state, domain.config) };
   const answer = await asker.probe({ ...candidate, domain: travelling }, AbortSignal.timeout(ASKED_MS));
-  if ("copies" in answer || !isOffState(state)) return answer;
-  const ifItRan = await asker.probe(candidate, AbortSignal.timeout(ASKED_MS));
-  return "copies" in ifItRan ? { refusal: TAKES_NO_OFF_DOMAINS } : ifItRan;
+  if ("copies" in answer) return answer;
+  const ifItRan = isOffState(state) ? await asker.probe(candidate, AbortSignal.timeout(ASKED_MS)) : answer;
+  if ("copies" in ifItRan) return { refusal: TAKES_NO_OFF_DOMAINS };
+  return UNKNOWN_QCOW2.test(ifItRan.refusal) ? { refusal: TAKES_NO_QCOW2 } : ifItRan;
 }
 
 /**

@@ -60,7 +60,7 @@ export async function examineStorage({
 /** Checks whether the disks have enough free space for the journal, and for virtual disks in the data folder. */
 async function examineSpace(journal: string, folder: string): Promise<Finding[]> {
   const files = await readdir(folder, { recursive: true }).catch(() => []);
-  const vbds = files.filter((name) => name.endsWith(".raw")).map((name) => join(folder, name));
+  const vbds = files.filter((name) => /\.(raw|qcow2)$/.test(name)).map((name) => join(folder, name));
   const found = await shortagesOf({ journal, vbds });
   return found.map((shortage) => ({ what: "space", state: "limited", ...describeShortage(shortage) }));
 }

@@ -1,6 +1,7 @@
 /** Reads a domain of libvirt that Sojourn is to take over. libvirt goes on managing it. */
 
 import type { CreateParams } from "../../contract/api.ts";
+import { qcow2Of, refuseChains } from "../../data/hypervisor/libvirt/disks.ts";
 import { readDomain } from "../../data/hypervisor/libvirt/domain-xml.ts";
 import { isNoDomain, Virsh, VirshError } from "../../data/hypervisor/libvirt/virsh.ts";
 import { nearestName } from "../../system/nearest-name.ts";
@@ -14,10 +15,11 @@ export async function readLibvirtDomain(
 ): Promise<CreateParams> {
   const xml = await definitionOf(virsh, domain);
   const { uuid, name: called, memoryBytes, disks } = readDomain(xml);
+  if (disks.some(({ isQcow2 }) => isQcow2)) refuseChains(await virsh.run("dumpxml", domain));
   return {
     ...{ name: name ?? called, hypervisor: "libvirt", memoryBytes },
     vbds: disks.map((disk) => ({ name: disk.name, path: disk.path })),
-    config: JSON.stringify({ uuid }),
+    config: JSON.stringify({ uuid, ...qcow2Of(disks) }),
   };
 }
 

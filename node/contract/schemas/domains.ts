@@ -117,6 +117,7 @@ export const VbdFile = z.strictObject({
     .describe("the disk's NBD address for other programs of this host; absent while there is none")
     .exactOptional(),
   bytesAllocated: Bytes.exactOptional(),
+  qcow2Bytes: Bytes.describe("for a qcow2 image: the size of the disk that its guest sees").exactOptional(),
 });
 export type VbdFile = z.infer<typeof VbdFile>;
 

@@ -12,11 +12,13 @@ import type { BlockStore } from "../../../storage/block-store.ts";
 import { DeviceBlockStore } from "../../../storage/device-block-store.ts";
 import type { FdBlockStore } from "../../../storage/fd-block-store.ts";
 import { FileBlockStore } from "../../../storage/file-block-store.ts";
+import { Qcow2FileStore } from "../../../storage/qcow2-file-store.ts";
 import { UnflushedBlocks } from "../../../storage/unflushed-blocks.ts";
 import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
 
-export type CopyFile = { path: string; sizeBytes: number };
+/** `isQcow2`: the file is a qcow2 image, and may be shorter than the vbd. `withFormats` sets it. */
+export type CopyFile = { path: string; sizeBytes: number; isQcow2?: true };
 /**
  * Called before received blocks are written, with their size in bytes. If the promise rejects, the blocks are not
  * written.
@@ -24,7 +26,8 @@ export type CopyFile = { path: string; sizeBytes: number };
 type Arriving = (bytes: number) => Promise<void>;
 
 /** Opens the file or device at `path`. Fails if its size differs from `sizeBytes`. */
-export function openCopy({ path, sizeBytes }: CopyFile, { readOnly = false } = {}): FdBlockStore {
+export function openCopy({ path, sizeBytes, isQcow2 }: CopyFile, { readOnly = false } = {}): FdBlockStore {
+  if (isQcow2) return Qcow2FileStore.open(path, { sizeBytes, readOnly });
   const Store = statSync(path).isBlockDevice() ? DeviceBlockStore : FileBlockStore;
   return Store.open(path, { sizeBytes, readOnly });
 }

@@ -11,6 +11,7 @@ import { DirtyLog } from "../../../storage/dirty-log.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { openCopy } from "./copy-attachment.ts";
+import { growQcow2Log } from "./grown-log.ts";
 import type { NbdAttachment, NbdVbd } from "./nbd-attachment.ts";
 
 export class NativeVbds {
@@ -62,11 +63,23 @@ export async function addHarvest(
   }
 }
 
+/** Gives the vbds new sizes while the guest uses them directly, so that their logs are closed. */
+export async function growNative(
+  { vbds, generation, bootId }: { vbds: readonly NbdVbd[]; generation: Generation; bootId: string },
+  sizesBytes: readonly number[],
+): Promise<void> {
+  for (const [index, vbd] of vbds.entries()) {
+    const sizeBytes = sizesBytes[index]!;
+    if (vbd.isQcow2) await growQcow2Log(vbd, { sizeBytes, generation, bootId });
+    vbd.sizeBytes = sizeBytes;
+  }
+}
+
 /** Throws VBD_RESIZED if a vbd's size differs from the recorded one: our bitmaps would not match its blocks. */
 export function refuseResized(vbds: readonly NbdVbd[]): void {
-  for (const { name, path, sizeBytes } of vbds) {
+  for (const { name, path, sizeBytes, isQcow2 } of vbds) {
     const foundBytes = sizeOfPath(path);
-    if (foundBytes !== sizeBytes)
+    if (isQcow2 ? foundBytes > sizeBytes : foundBytes !== sizeBytes)
       throw new NodeError("VBD_RESIZED", { vbd: `${name} (${path})`, sizeBytes, foundBytes });
   }
 }

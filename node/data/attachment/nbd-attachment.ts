@@ -43,6 +43,8 @@ export type NbdVbd = {
    * new size.
    */
   sizeBytes: number;
+  /** The file is a qcow2 image, and may be shorter than the vbd. */
+  isQcow2?: true;
   exportName: string;
   dirtyLogPath: string;
   presenceLogPath: string;

@@ -23,7 +23,7 @@ import type { Log } from "../../system/log.ts";
 import { Turns } from "../../system/turns.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
 import { type PointAccess, pointsInWindow } from "./domain-cut.ts";
-import { addHarvest, NativeVbds, ownersOf, refuseResized, sizesOf } from "./native-vbds.ts";
+import { addHarvest, growNative, NativeVbds, ownersOf, refuseResized, sizesOf } from "./native-vbds.ts";
 import { NbdAttachment, type NbdAttachmentOptions } from "./nbd-attachment.ts";
 import type { VbdHolder } from "./vbd-holder.ts";
 import { atTheEnd, VbdSpace } from "./vbd-space.ts";
@@ -146,7 +146,7 @@ export abstract class WindowedAttachment implements Attachment {
       if (this.#closing !== undefined) return;
       if (this.#mode.kind === "window") await this.#growWindow(this.#mode.window, sizesBytes);
       else {
-        for (const [vbd, sizeBytes] of sizesBytes.entries()) this.#options.vbds[vbd]!.sizeBytes = sizeBytes;
+        await growNative(this.#options, sizesBytes);
         this.#options.since?.lose();
         // Tell QEMU the new size first, so that its tracker also covers the new blocks.
         await (await this.connect())?.grow?.();

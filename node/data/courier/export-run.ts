@@ -31,7 +31,7 @@ import { blockDigests, type PieceHead } from "./file/format.ts";
 import type { ExportTarget } from "./file-link.ts";
 
 export type ExportParts = {
-  domains: Pick<HostDomains, "attachment" | "hypervisor" | "vbdsOf">;
+  domains: Pick<HostDomains, "attachment" | "hypervisor" | "filesOf">;
   protections: Pick<Protections, "without">;
   freezer: Pick<Freezer, "around">;
   paths: HostPaths;
@@ -72,7 +72,7 @@ export class ExportRun {
   async ofResting(): Promise<Instant> {
     const { domains, clock } = this.#parts;
     const { id, hypervisor } = this.#domain;
-    const vbds = await domains.vbdsOf(this.#domain);
+    const vbds = await domains.filesOf(this.#domain);
     const seed = randomBytes(8).toString("hex");
     const identities = () => Promise.all(vbds.map(({ path }) => fingerprint(path, { seed })));
     const before = await identities();

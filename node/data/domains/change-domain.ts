@@ -11,6 +11,7 @@ import { existsSync } from "node:fs";
 import { copyFile, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { qcow2Names, withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { FdByteFile } from "../../../storage/byte-file.ts";
 import { DirtyLog } from "../../../storage/dirty-log.ts";
@@ -25,7 +26,7 @@ import { formatSize } from "../../system/sizes.ts";
 import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
 import { isTheirs } from "./boot.ts";
 import type { HostDomains } from "./host-domains.ts";
-import { newVbds } from "./new-vbd.ts";
+import { newVbds, qcow2Among } from "./new-vbd.ts";
 import { freePlace, nameAlso, releasedPlace } from "./released-files.ts";
 import { enlargeVbds } from "./resize-vbd.ts";
 import { sparingConfig } from "./sparing-config.ts";
@@ -117,13 +118,21 @@ async function changeMachine(
   const { memoryBytes = record.memoryBytes } = machine;
   const vbds = await domains.vbdsOf(record);
   const known = await metadata.vbds.list(id);
-  const changes = vbdChanges({ id, name: record.name, vbds, known, paths }, machine);
+  const changes = vbdChanges(
+    { id, name: record.name, vbds, known, paths, qcow2: qcow2Names(record) },
+    machine,
+  );
   const notes: string[] = [];
   const note = (text: string): void => void notes.push(text);
-  const config = configAfter({ ...record, name, memoryBytes }, { hypervisor, machine, changes, note });
+  const qcow2 = [
+    ...changes.kept.filter(({ vbd }) => qcow2Names(record).includes(vbd.name)).map((kept) => kept.name),
+    ...qcow2Among(changes.added, { hypervisor, config: record.config }),
+  ];
+  const settings = configAfter({ ...record, name, memoryBytes }, { hypervisor, machine, changes, note });
+  const config = withQcow2Names(settings, qcow2);
   hypervisor.check?.({ memoryBytes, config });
   const { after, removed } = await storeNew(parts, id, changes, async () => {
-    const made = await newVbds(changes.added, { domain: id, paths, mayBeOpen: false, note });
+    const made = await newVbds(changes.added, { domain: id, paths, mayBeOpen: false, qcow2, note });
     refuseSameFile(vbds, made);
     // Do this for one domain at a time: two could want the same file.
     return domains.exclusive("new domains", async () => {
@@ -294,7 +303,7 @@ async function renamedFile(parts: ChangeParts, vbd: VbdRecord, name: string): Pr
   const { paths } = parts;
   const folder = paths.domainFolder(vbd.domain);
   const isOurs = dirname(vbd.path) === folder;
-  // The file of a vbd that is created or arrives ends in `.raw`, so none ever gets this path.
+  // The file of a vbd that is created or arrives ends in `.raw` or `.qcow2`, so none ever gets this path.
   const place = isOurs ? freePlace(join(folder, name), ".disk", vbd.path) : vbd.path;
   const moved = await moveFile(parts, vbd, place);
   const log = paths.dirtyLog(vbd.domain, vbd.name);

@@ -9,6 +9,7 @@ import { dirname } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import type { CopyAtDestination, DomainDescription, VbdDescription } from "../../../protocol/messages.ts";
 import { isPlainName } from "../../../protocol/names.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import type { Generation } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
@@ -85,7 +86,7 @@ export async function examineCopies(
   const places: Place[] = [];
   for (const vbd of domain.vbds) {
     const record = await metadata.vbds.get(domain.id, vbd.name);
-    const path = record?.path ?? newFileOf({ hypervisor, paths }, domain.id, vbd.name);
+    const path = record?.path ?? newFileOf({ hypervisor, paths }, domain, vbd.name);
     places.push({ vbd, record, path });
   }
   const folder = hypervisor.arrivingFile && dirname(hypervisor.arrivingFile(domain.id, ""));
@@ -117,10 +118,11 @@ export async function examineCopies(
 /** Returns where this host creates the file of an arriving vbd. */
 export function newFileOf(
   { hypervisor, paths }: { hypervisor: Hypervisor; paths: Pick<HostPaths, "vbdFile"> },
-  domain: string,
+  domain: Pick<DomainDescription, "id" | "config">,
   vbd: string,
 ): string {
-  return hypervisor.arrivingFile?.(domain, vbd) ?? paths.vbdFile(domain, vbd);
+  const format = qcow2Names(domain).includes(vbd) ? "qcow2" : "raw";
+  return hypervisor.arrivingFile?.(domain.id, vbd) ?? paths.vbdFile(domain.id, vbd, format);
 }
 
 /**
@@ -214,7 +216,7 @@ async function examineCopy(
 }
 
 /**
- * Throws VBD_SIZE_MISMATCH if the copy's size does not fit. A smaller file is fine if it has its recorded size: it is
+ * Throws VBD_SIZE_MISMATCH if the copy's size does not fit. A smaller file is fine if it has its recorded size, or is a qcow2 image: it is
  * enlarged when it is opened. A device must be enlarged by the operator.
  */
 function refuseOtherSize(
@@ -228,7 +230,8 @@ function refuseOtherSize(
 ): void {
   const foundBytes = sizeOfPath(path);
   const isDevice = statSync(path).isBlockDevice();
-  const grows = !isDevice && foundBytes === knownBytes && foundBytes < sizeBytes;
+  const mayBeShort = foundBytes === knownBytes || qcow2Names(domain).includes(name);
+  const grows = !isDevice && mayBeShort && foundBytes < sizeBytes;
   if (foundBytes === sizeBytes || grows) return;
   const vbd = `${domain.name}/${name} (${path} on ${hostName})`;
   const enlarge = `enlarge ${path} on ${hostName} (${toType`lvextend --size ${sizeBytes}b ${path}`}, if it is a logical volume)`;

@@ -12,6 +12,7 @@ import { rmSync } from "node:fs";
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
+import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
@@ -23,7 +24,7 @@ import { boot, isTheirs } from "./boot.ts";
 import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
 import { HostVbds, type HostVbdsParts } from "./host-vbds.ts";
-import { newVbds } from "./new-vbd.ts";
+import { newVbds, qcow2Among } from "./new-vbd.ts";
 import { removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 import { sparingConfig } from "./sparing-config.ts";
@@ -192,8 +193,9 @@ export class HostDomains extends HostVbds {
     makeDomainFolder(paths, id);
     try {
       const mayBeOpen = hypervisor.adopts?.(params.config) ?? false;
-      const vbds = await newVbds(params.vbds, { domain: id, paths, mayBeOpen, note });
-      const settings = sparingConfig(params, { hypervisor, note });
+      const qcow2 = qcow2Among(params.vbds, { hypervisor, config: params.config });
+      const vbds = await newVbds(params.vbds, { domain: id, paths, mayBeOpen, qcow2, note });
+      const settings = withQcow2Names(sparingConfig(params, { hypervisor, note }), qcow2);
       const requested: DomainRecord = {
         id,
         name: params.name,

@@ -13,12 +13,14 @@ import { FdByteFile } from "../../../storage/byte-file.ts";
 import { DirtyLog } from "../../../storage/dirty-log.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
+import { readLayout } from "../../../storage/qcow2-layout.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import type { Attachment } from "../attachment/attachment.ts";
+import type { CopyFile } from "../attachment/copy-attachment.ts";
 import {
   type NbdAttachmentOptions,
   type NbdVbd,
@@ -28,6 +30,7 @@ import {
 import { WritesSince } from "../attachment/writes-since.ts";
 import { type DomainSpec, type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
 import { generationContexts } from "./generation-contexts.ts";
+import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
 import { changeOf, identified } from "./vbd-identity.ts";
 
 export type HostVbdsParts = {
@@ -91,7 +94,14 @@ export class HostVbds {
 
   /** Per vbd: why another process may have changed it since it was closed. Empty if the guest still has the vbds open. */
   async #doubtsOf(record: DomainRecord): Promise<readonly (string | undefined)[]> {
-    const doubts = await Promise.all((await this.vbdsOf(record)).map((vbd) => changeOf(vbd)));
+    const { isTheirs } = this.hypervisor(record.hypervisor);
+    const doubts = await Promise.all(
+      withFormats(record, await this.vbdsOf(record)).map(async (vbd) => {
+        // libvirt's QEMU opens an image before it can be connected to our exports.
+        const isMissed = isTheirs && vbd.isQcow2 && readLayout(vbd.path)?.isWrittenAtOpen;
+        return (await changeOf(vbd)) ?? (isMissed ? "QEMU writes to this image when it opens it" : undefined);
+      }),
+    );
     if (doubts.every((doubt) => doubt === undefined)) return doubts;
     const { state } = await this.hypervisor(record.hypervisor).status(record.id);
     if (!isOff(state)) return [];
@@ -174,7 +184,7 @@ export class HostVbds {
     const late: LateContexts = {};
     if (options.held !== true) late.contexts = await generationContexts(metadata, record);
     const attachment = await this.#parts.attach(record, {
-      vbds: vbds.map((vbd) => this.#nbdVbd(record, vbd)),
+      vbds: withFormats(record, vbds).map((vbd) => this.#nbdVbd(record, vbd)),
       generation: record.generation,
       bootId: this.bootId,
       exports,
@@ -234,9 +244,16 @@ export class HostVbds {
     });
   }
 
+  /** The domain's vbds as `openCopy` takes them. Do not store them as records. */
+  async filesOf(record: Pick<DomainRecord, "id" | "vbds" | "config">): Promise<(VbdRecord & CopyFile)[]> {
+    return withFormats(record, await this.vbdsOf(record));
+  }
+
   /** Closes the vbds and stores the files' identity, by which a later migration recognises the replica. */
-  async identify(record: Pick<DomainRecord, "id" | "vbds">): Promise<VbdRecord[]> {
+  async identify(record: Pick<DomainRecord, "id" | "vbds"> & { config?: string }): Promise<VbdRecord[]> {
     await this.close(record.id);
+    // A copy that goes on getting points comes without settings, and keeps its length.
+    await shortenClosed(await this.filesOf({ config: "", ...record }));
     return Promise.all((await this.vbdsOf(record)).map((vbd) => identified(vbd)));
   }
 
@@ -268,7 +285,8 @@ export class HostVbds {
       name,
       memoryBytes,
       config,
-      vbds: vbds.map((vbd) => ({
+      vbds: withFormats(domain, vbds).map((vbd) => ({
+        ...(vbd.isQcow2 && { isQcow2: true }),
         name: vbd.name,
         sizeBytes: vbd.sizeBytes,
         path: vbd.path,
@@ -278,9 +296,10 @@ export class HostVbds {
     };
   }
 
-  #nbdVbd(record: DomainRecord, vbd: VbdRecord): NbdVbd {
+  #nbdVbd(record: DomainRecord, vbd: VbdRecord & CopyFile): NbdVbd {
     const { paths } = this.#parts;
     return {
+      ...(vbd.isQcow2 && { isQcow2: true }),
       name: vbd.name,
       path: vbd.path,
       sizeBytes: vbd.sizeBytes,

@@ -8,16 +8,20 @@ import { existsSync } from "node:fs";
 import { truncate } from "node:fs/promises";
 import { isAbsolute } from "node:path";
 import { VBD_SIZE_BYTES_MAX } from "../../../protocol/limits.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { FileBlockStore } from "../../../storage/file-block-store.ts";
 import { nodeOfPath } from "../../../storage/file-identity.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
+import { readQcow2Header } from "../../../storage/qcow2-header.ts";
 import type { VbdRecord } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { VbdRequest } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { formatSize } from "../../system/sizes.ts";
+import type { Hypervisor } from "../hypervisor/hypervisor.ts";
 import { isVbdName } from "./copies.ts";
+import { qcow2SizeOf } from "./qcow2-vbds.ts";
 import { identified } from "./vbd-identity.ts";
 import { copyImage, refuseImage } from "./vbd-image.ts";
 import { hasWholeSectors, refuseOddSize, wholeBlocks } from "./vbd-size.ts";
@@ -28,9 +32,23 @@ export type NewVbdParts = {
   paths: HostPaths;
   /** True if the domain runs already and has its vbds open. */
   mayBeOpen: boolean;
+  /** The vbds whose existing files are used as qcow2 images: see `qcow2Among`. */
+  qcow2?: readonly string[];
   /** Tells the user how the result differs from the request. */
   note?(text: string): void;
 };
+
+/** Returns the names of the requested vbds that are existing qcow2 images, if the domain can have such vbds. */
+export function qcow2Among(
+  requests: readonly VbdRequest[],
+  { hypervisor, config }: { hypervisor: Hypervisor; config: string },
+): string[] {
+  if (hypervisor.takesQcow2?.(config) !== true) return [];
+  // libvirt says which format a disk has.
+  if (hypervisor.isTheirs) return [...qcow2Names({ config })];
+  const isQcow2 = (path = ""): boolean => existsSync(path) && readQcow2Header(path) !== undefined;
+  return requests.filter(({ path }) => isQcow2(path)).map(({ name }) => name);
+}
 
 /**
  * Makes the vbds and returns their records. Throws USAGE, VBD_BUSY, VBD_FORMAT, FILE_UNUSABLE; some of the new files
@@ -49,7 +67,7 @@ export async function newVbds(requests: readonly VbdRequest[], parts: NewVbdPart
 
 async function newVbd(
   { name, sizeBytes: wantedBytes, path, image, flatten = false }: VbdRequest,
-  { domain, paths, mayBeOpen, note }: NewVbdParts,
+  { domain, paths, mayBeOpen, qcow2 = [], note }: NewVbdParts,
 ): Promise<VbdRecord> {
   if (!isVbdName(name)) {
     throw usage(`"${name}" cannot be a vbd's name: letters, digits, ".", "_" and "-", at most 64`);
@@ -60,6 +78,7 @@ async function newVbd(
     if (!isAbsolute(path)) throw usage(`${path} has to be an absolute path`);
     if (!existsSync(path)) throw usage(`there is no ${path}`);
     if (!mayBeOpen) await refuseOpenElsewhere(path, { isNew: true });
+    if (qcow2.includes(name)) return recordOf({ domain, name, path, sizeBytes: qcow2SizeOf(path) });
     refuseImage(path, name);
     refuseOddSize(path);
   } else if (image !== undefined) {
@@ -83,11 +102,15 @@ async function newVbd(
   if (sizeBytes < BLOCK_SIZE_BYTES) throw usage(`${image} has ${sizeBytes} bytes, too few for a disk`);
   if (sizeBytes !== askedBytes)
     note?.(`vbd ${name} has ${sizeBytes} bytes, not ${askedBytes}: whole blocks of 4KiB`);
+  return recordOf({ domain, name, path: file, sizeBytes, ...(origin && { origin }) });
+}
+
+function recordOf(vbd: Omit<VbdRecord, "exportToken">): Promise<VbdRecord> {
+  const { path, sizeBytes } = vbd;
   if (sizeBytes > VBD_SIZE_BYTES_MAX) {
-    throw usage(`${file} has ${formatSize(sizeBytes)}: a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
+    throw usage(`${path} has ${formatSize(sizeBytes)}: a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
   }
-  const exportToken = randomBytes(16).toString("hex");
-  return identified({ domain, name, path: file, sizeBytes, exportToken, ...(origin && { origin }) });
+  return identified({ ...vbd, exportToken: randomBytes(16).toString("hex") });
 }
 
 function usage(reason: string): NodeError {

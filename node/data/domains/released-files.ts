@@ -4,6 +4,7 @@ import { existsSync } from "node:fs";
 import { link, mkdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { domainNameOrId } from "../../../protocol/names.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { nodeOfPath } from "../../../storage/file-identity.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
@@ -20,7 +21,8 @@ export function releasedPlace(
 ): string {
   if (dirname(path) !== paths.domainFolder(record.id)) return path;
   const folder = `${domainNameOrId(record.id, record.name)}-${record.id.slice(0, 8)}`;
-  return freePlace(join(paths.vbds, FOLDER, folder, name), ".raw", path);
+  const ending = qcow2Names(record).includes(name) ? ".qcow2" : ".raw";
+  return freePlace(join(paths.vbds, FOLDER, folder, name), ending, path);
 }
 
 /** Returns the first path that no other file than `from` has: `wanted.raw`, `wanted-2.raw` and so on. */

@@ -4,6 +4,8 @@
  */
 
 import { closeSync, fsyncSync, ftruncateSync, openSync, statSync, truncateSync } from "node:fs";
+import { toType } from "../../../protocol/command-text.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
@@ -23,6 +25,8 @@ export async function resizeVbd(
   { vbd: name, sizeBytes }: Resize,
 ): Promise<VbdRecord> {
   const before = find(await domains.vbdsOf(known), { domain: known.name, name });
+  if (qcow2Names(known).includes(name))
+    refuseQcow2Size(before, { sizeBytes, isTheirs: domains.hypervisor(known.hypervisor).isTheirs === true });
   const record = await domains.fit(known);
   const vbd = find(await domains.vbdsOf(record), { domain: known.name, name });
   // A logical volume is rounded up, so it may be larger than requested.
@@ -32,6 +36,17 @@ export async function resizeVbd(
   refuseSize(record.name, vbd, sizeBytes);
   await enlargeVbds(metadata, [{ vbd, sizeBytes }]);
   return find(await domains.vbdsOf(await domains.fit(record)), { domain: known.name, name });
+}
+
+/** Throws USAGE: the size that a guest sees is a matter of its qcow2 image, which only QEMU's programs change. */
+export function refuseQcow2Size(
+  { name, path }: VbdRecord,
+  { sizeBytes, isTheirs = false }: { sizeBytes: number; isTheirs?: boolean },
+): never {
+  const how = isTheirs
+    ? `${toType`virsh blockresize DOMAIN ${name} ${`${sizeBytes}B`}`} enlarges it while its guest runs`
+    : `${toType`qemu-img resize ${path} ${sizeBytes}`} enlarges it while its guest is off`;
+  throw usage(`${name} is a qcow2 image: ${how}`);
 }
 
 /** Throws USAGE or VBD_DEVICE_SMALL if the vbd cannot get this size. */

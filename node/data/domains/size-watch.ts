@@ -1,6 +1,7 @@
 /** Detects virtual disks (vbds) that were enlarged by hand, and updates records, guests and other hosts. */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
 import type { VbdRecord } from "../../../storage/records.ts";
@@ -30,9 +31,10 @@ async function lookAtSizes(
   { self, metadata, domains, log }: SizeWatchParts,
   reported = new Map<string, string>(),
 ): Promise<void> {
-  const resized = new Set(
-    (await metadata.vbds.list().catch(() => [])).filter(isResized).map((vbd) => vbd.domain),
-  );
+  const resized = new Set<string>();
+  for (const vbd of await metadata.vbds.list().catch(() => [])) {
+    if (await isResized(vbd, metadata).catch(() => false)) resized.add(vbd.domain);
+  }
   for (const domain of reported.keys()) if (!resized.has(domain)) reported.delete(domain);
   for (const id of resized) {
     try {
@@ -50,11 +52,11 @@ async function lookAtSizes(
   }
 }
 
-function isResized({ path, sizeBytes }: VbdRecord): boolean {
-  try {
-    return sizeOfPath(path) !== sizeBytes;
-  } catch {
-    // The file is missing; its next use reports that.
-    return false;
-  }
+/** Rejects if the file is missing; its next use reports that. */
+async function isResized({ domain, name, path, sizeBytes }: VbdRecord, metadata: Metadata): Promise<boolean> {
+  const foundBytes = sizeOfPath(path);
+  if (foundBytes >= sizeBytes) return foundBytes > sizeBytes;
+  // The file of a qcow2 image is shorter than its vbd.
+  const record = await metadata.domains.get(domain);
+  return record !== undefined && !qcow2Names(record).includes(name);
 }

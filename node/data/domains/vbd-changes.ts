@@ -8,7 +8,7 @@ import type { HostPaths } from "../../config/host-paths.ts";
 import type { SetParams, VbdRequest } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isVbdName } from "./copies.ts";
-import { refuseSize } from "./resize-vbd.ts";
+import { refuseQcow2Size, refuseSize } from "./resize-vbd.ts";
 import { wholeBlocks } from "./vbd-size.ts";
 
 export type VbdChanges = {
@@ -30,6 +30,8 @@ type Domain = {
   /** All that this host has records of, also of disks that the domain had earlier. */
   known: readonly VbdRecord[];
   paths: Pick<HostPaths, "vbdFile">;
+  /** The names of its vbds that are qcow2 images. */
+  qcow2?: readonly string[];
 };
 
 /** Throws USAGE, VBD_DEVICE_SMALL. */
@@ -57,6 +59,7 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
     }
     if (path !== undefined || image !== undefined || sizeBytes === undefined)
       throw usage(`${domain.name} has a vbd ${name} already: choose another name for the new one`);
+    if (domain.qcow2?.includes(name)) refuseQcow2Size(same, { sizeBytes });
     // `create` rounds up, too. An image keeps the size that it has, which may end within a block.
     const wanted = sizeBytes === same.sizeBytes ? sizeBytes : wholeBlocks(sizeBytes);
     refuseSize(domain.name, same, wanted);

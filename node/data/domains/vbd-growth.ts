@@ -1,6 +1,7 @@
 /**
  * Adapts this host's records when the file or device of a virtual disk (vbd) has been enlarged, by `lvextend`,
- * `truncate`, `block_resize` or `sojourn resize`. A vbd is never made smaller.
+ * `truncate`, `block_resize` or `sojourn resize`. A vbd is never made smaller. The vbd of a qcow2 image
+ * grows with its file, so that the file always has room for all that its guest can write.
  */
 
 import { existsSync } from "node:fs";
@@ -17,8 +18,10 @@ import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { formatSize } from "../../system/sizes.ts";
+import { growQcow2Log } from "../attachment/grown-log.ts";
 import { isOff } from "../hypervisor/hypervisor.ts";
 import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
+import { qcow2SizeOf, withFormats } from "./qcow2-vbds.ts";
 import { readGenerationLog, storedEntries } from "./stored-log.ts";
 
 export type GrowthParts = Pick<HostVbdsParts, "metadata" | "paths" | "log"> & {
@@ -36,7 +39,8 @@ export async function fitRecord(
   const { id } = record;
   if (isMoving(id)) return record;
   const vbds = await host.vbdsOf(record);
-  const sizesBytes = measured(vbds);
+  const files = withFormats(record, vbds);
+  const sizesBytes = measured(files);
   const fits = (vbd: { sizeBytes: number }, index: number): boolean => vbd.sizeBytes === sizesBytes[index];
   if (vbds.every(fits) && record.vbds.every(fits)) return record;
   // First tell the guest the sizes that are recorded already. This changes nothing, but if the guest cannot be told
@@ -45,7 +49,14 @@ export async function fitRecord(
   const attachment = host.attachment(id);
   // Enlarge the logs before the records: after a crash in between, the next check completes the change.
   if (attachment !== undefined) await attachment.grow(sizesBytes);
-  else for (const vbd of vbds) await markShortEnd(vbd, { record, paths, bootId: host.bootId });
+  else {
+    const { bootId } = host;
+    for (const [index, vbd] of files.entries()) {
+      const log = { ...vbd, dirtyLogPath: paths.dirtyLog(id, vbd.name) };
+      const after = { sizeBytes: sizesBytes[index]!, generation: record.generation, bootId };
+      await (vbd.isQcow2 ? growQcow2Log(log, after) : markShortEnd(vbd, { record, paths, bootId }));
+    }
+  }
   const next = await grown(metadata, { record, vbds, sizesBytes });
   await metadata.journal.commit(next);
   log.info("a domain's vbds have grown", { domain: id, vbds: next.domain.vbds });
@@ -77,9 +88,9 @@ export async function tellSizes(
  * The present size of each vbd's file or device. Throws VBD_RESIZED if one has become smaller, before anything is written to
  * it.
  */
-function measured(vbds: readonly VbdRecord[]): number[] {
-  return vbds.map(({ name, path, sizeBytes }) => {
-    const foundBytes = sizeOfPath(path);
+function measured(vbds: readonly (VbdRecord & { isQcow2?: true })[]): number[] {
+  return vbds.map(({ name, path, sizeBytes, isQcow2 }) => {
+    const foundBytes = isQcow2 ? qcow2SizeOf(path, sizeBytes) : sizeOfPath(path);
     if (foundBytes < sizeBytes)
       throw new NodeError("VBD_RESIZED", { vbd: `${name} (${path})`, sizeBytes, foundBytes });
     if (foundBytes <= VBD_SIZE_BYTES_MAX) return foundBytes;

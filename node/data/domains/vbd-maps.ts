@@ -33,7 +33,7 @@ const EXTENTS_TIME_MAX_MS = 3_000;
 
 type Parts = {
   metadata: Metadata;
-  domains: Pick<HostDomains, "mine" | "writesOf" | "attachment" | "vbdsOf">;
+  domains: Pick<HostDomains, "mine" | "writesOf" | "attachment" | "filesOf">;
   migrations: Pick<Migrations, "summary" | "incoming" | "outgoing">;
 };
 
@@ -149,7 +149,7 @@ export class VbdMaps {
     vbd: number,
     { cells, onTurn }: { cells: Cells; onTurn(): void },
   ): Promise<BlockBitmap | undefined> {
-    const file = (await this.#parts.domains.vbdsOf(record))[vbd]!;
+    const file = (await this.#parts.domains.filesOf(record))[vbd]!;
     const store = openCopy(file, { readOnly: true });
     const blocks = new BlockBitmap(blockCountOf(store.sizeBytes));
     const stopMs = performance.now() + EXTENTS_TIME_MAX_MS;

@@ -34,6 +34,7 @@ const DomainFile = z.object({
       z.object({
         ...{ name: z.string(), sizeBytes: z.number(), socketPath: z.string(), exportName: z.string() },
         path: z.string().exactOptional(),
+        isQcow2: z.literal(true).exactOptional(),
       }),
     ),
   }),

@@ -25,6 +25,8 @@ export type VbdAttachment = {
    * the file open itself.
    */
   path?: string;
+  /** The vbd is the file of a qcow2 image, and `sizeBytes` is the room that the file may take. */
+  isQcow2?: true;
 };
 
 export type DomainSpec = {
@@ -177,6 +179,8 @@ export interface Hypervisor {
    * it runs.
    */
   readonly isTheirs?: boolean;
+  /** True if a domain with these settings may have qcow2 images as vbds. Its setting `qcow2` then names them. */
+  takesQcow2?(config: string): boolean;
   /** Missing if only Sojourn starts the domains. */
   readonly resting?: RestingDomains;
   /** Boots a domain and lets it run. */

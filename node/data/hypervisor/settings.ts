@@ -6,6 +6,7 @@
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
+import { NAME_LENGTH_MAX, VBDS_MAX } from "../../../protocol/limits.ts";
 import { plainMac } from "../../system/mac-address.ts";
 import { mistakes } from "./allowed-values.ts";
 import { badSpec, HypervisorError } from "./errors.ts";
@@ -25,6 +26,13 @@ export const MacAddress = z
   .string()
   .overwrite(plainMac)
   .regex(/^[0-9a-f]{2}(?::[0-9a-f]{2}){5}$/, "as 52:54:00:12:34:56");
+
+/** See `protocol/qcow2-names.ts`. */
+export const Qcow2Names = z
+  .array(z.string().max(NAME_LENGTH_MAX))
+  .max(VBDS_MAX)
+  .optional()
+  .describe("the vbds that are qcow2 images; `create` and `set` fill this in");
 
 /** A file in this host's kernel folder. A peer must not be able to name any other file. */
 export const KernelName = z

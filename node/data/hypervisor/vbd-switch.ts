@@ -5,6 +5,7 @@
  * is a single step for all vbds.
  */
 
+import { formatOptions, ownQcow2Nodes } from "../qmp/qcow2-nodes.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "../qmp/vbd-nodes.ts";
 import type { VbdAttachment } from "./hypervisor.ts";
@@ -17,18 +18,11 @@ export function placeholderNode(index: number): string {
   return `${vbdNode(index)}-0000000000`;
 }
 
-/** True if the domain still uses placeholders; an earlier process of the daemon may have received it. */
-export async function hasPlaceholders(client: QmpClient): Promise<boolean> {
-  const nodes = await client.execute("query-named-block-nodes", { flat: true });
-  // A vbd's upper node only passes requests on to the node below it, and QEMU describes that lower node in `file`: by
-  // its file's name, or, if it has no file, by its options. A placeholder has the driver `null-co`.
-  return nodes.some((node) => node["node-name"] === vbdNode(0) && node.file.includes('"null-co"'));
-}
-
 /**
  * Moves QEMU from the placeholders to our exports; the domain must be stopped. The placeholders stay, unused: to
  * delete one, QEMU would wait for all requests, also for a read of a block that the source still has to send.
- * `nodes`: names of the vbds' upper nodes, if they are not `vbd0`, `vbd1` and so on.
+ * `nodes`: names of the vbds' upper nodes, if they are not `vbd0`, `vbd1` and so on. QEMU opens a qcow2 image
+ * here, and may write to it, so the domain must be this host's by then.
  */
 export async function leavePlaceholders(
   client: QmpClient,
@@ -37,6 +31,19 @@ export async function leavePlaceholders(
 ): Promise<void> {
   const pairs = vbds.map((vbd, index) => ({ vbd, node: nodes[index]!, child: childNode(vbdNode(index)) }));
   await Promise.all(pairs.map(({ vbd, child }) => client.execute("blockdev-add", exportOptions(child, vbd))));
-  const options = pairs.map(({ node, child }) => upperOptions(node, child));
+  const options = await Promise.all(
+    pairs.map(async ({ vbd, node, child }, index) =>
+      upperOptions(node, vbd.isQcow2 ? await openQcow2(client, index, child) : child),
+    ),
+  );
   if (options.length > 0) await client.execute("blockdev-reopen", { options });
+}
+
+/** Returns the name of the new format node. */
+async function openQcow2(client: QmpClient, index: number, child: string): Promise<string> {
+  const nodes = ownQcow2Nodes(index);
+  // Ignore the error: the node exists only if an earlier attempt was interrupted.
+  const removed = client.execute("blockdev-del", { "node-name": nodes.format }).catch(() => undefined);
+  await Promise.all([removed, client.execute("blockdev-add", formatOptions(nodes, child))]);
+  return nodes.format;
 }

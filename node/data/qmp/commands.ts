@@ -21,6 +21,7 @@ export type BlockNodeInfo = {
   drv: string;
   file: string;
   ro: boolean;
+  detect_zeroes: string;
   /** False for a node of a received domain that does not run yet. Only QEMU 10 and newer say so. */
   active?: boolean;
   cache: { writeback: boolean; direct: boolean; "no-flush": boolean };

@@ -5,9 +5,14 @@
  *
  *     device ── libvirt-1-format        ⇄        device ── vbd0 (raw) ──▶ our NBD export
  *                                                libvirt-1-format (unused, and still open)
+ *
+ * A qcow2 image needs no node of ours. Its format node stays with the device, and gets our export instead of the file:
+ *
+ *     device ── libvirt-1-format (qcow2) ──▶ libvirt-1-storage   ⇄   our NBD export
  */
 
-import type { BlockNodeInfo } from "./commands.ts";
+import type { BlockdevOptions, BlockNodeInfo } from "./commands.ts";
+import { formatOptions, type Qcow2Nodes } from "./qcow2-nodes.ts";
 import type { QmpClient } from "./qmp-client.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "./vbd-nodes.ts";
 
@@ -20,20 +25,33 @@ export type LibvirtDisk = {
   upper: BlockNodeInfo | undefined;
   /** True if the guest uses our node now. */
   isOnUpper: boolean;
+  /** For a qcow2 image: libvirt's node for the format, which the device uses. `node` is the one for the file. */
+  format?: BlockNodeInfo & { "node-name": string };
 };
+
+type Vbd = { name: string; path?: string; exportName: string; isQcow2?: true };
+
+/** By the vbds' names: options of libvirt's format nodes that only the domain's XML tells. */
+export type FormatOptions = ReadonlyMap<string, Qcow2Nodes["options"]>;
 
 const LIBVIRTS = /^libvirt-\d+-(format|storage)$/;
 
 /** Finds the disks by the paths of their files or devices, in the given order. Throws if QEMU lacks one. */
-export async function libvirtDisks(qmp: QmpClient, paths: readonly string[]): Promise<LibvirtDisk[]> {
+export async function libvirtDisks(qmp: QmpClient, vbds: readonly Vbd[]): Promise<LibvirtDisk[]> {
   const [nodes, devices] = await Promise.all([
     qmp.execute("query-named-block-nodes", { flat: true }),
     qmp.execute("query-block"),
   ]);
-  return paths.map((path, index) => {
+  return vbds.map(({ path, isQcow2 = false }, index) => {
     const theirs = nodes.filter(
       ({ "node-name": name = "", image }) => LIBVIRTS.test(name) && image.filename === path,
     );
+    const storage = theirs.find((one) => one["node-name"]!.endsWith("storage"));
+    const above = storage?.["node-name"]?.replace(/storage$/, "format");
+    const format = nodes.find((one) => one["node-name"] === above && one.drv === "qcow2");
+    if (storage !== undefined && isQcow2 !== (format !== undefined))
+      throw new Error(`the domain's QEMU uses ${path} in another format than before`);
+    if (storage !== undefined && format !== undefined) return qcow2Disk(storage, format);
     // Older versions of libvirt have a node for the format above the one for the file. The guest then uses that.
     const node = theirs.find((one) => one["node-name"]!.endsWith("format")) ?? theirs[0];
     const upper = nodes.find((one) => one["node-name"] === vbdNode(index));
@@ -51,9 +69,38 @@ export async function libvirtDisks(qmp: QmpClient, paths: readonly string[]): Pr
   });
 }
 
+function qcow2Disk(storage: BlockNodeInfo, format: BlockNodeInfo): LibvirtDisk {
+  // `formatOptions` would cut a backing file off, and make an image writable that a snapshot lies above.
+  if (format.ro || format.image["backing-filename"] !== undefined)
+    throw new Error(`${storage.image.filename} is one of several files of a disk`);
+  return {
+    ...{ device: "", upper: undefined, isOnUpper: false },
+    node: { ...storage, "node-name": storage["node-name"]! },
+    format: { ...format, "node-name": format["node-name"]! },
+  };
+}
+
+/** Per vbd: its nodes, if it is a qcow2 image. */
+export function qcow2NodesOf(
+  disks: readonly LibvirtDisk[],
+  vbds: readonly Vbd[],
+  formats: FormatOptions,
+): (Qcow2Nodes | undefined)[] {
+  return disks.map(({ node, format }, index) => {
+    if (format === undefined) return undefined;
+    const options = {
+      ...formats.get(vbds[index]!.name),
+      cache: { direct: format.cache.direct, "no-flush": format.cache["no-flush"] },
+      "detect-zeroes": format.detect_zeroes,
+    };
+    return { format: format["node-name"], storage: node["node-name"], options };
+  });
+}
+
 /** Puts our nodes between the devices and libvirt's nodes. The guest still uses its own files. */
 export async function putUpperNodes(qmp: QmpClient, disks: readonly LibvirtDisk[]): Promise<void> {
-  for (const [index, { device, node, upper, isOnUpper }] of disks.entries()) {
+  for (const [index, { device, node, upper, isOnUpper, format }] of disks.entries()) {
+    if (format !== undefined) continue;
     const name = vbdNode(index);
     if (upper === undefined) await qmp.execute("blockdev-add", upperOptions(name, node["node-name"]));
     if (!isOnUpper) await qmp.execute("qom-set", { path: device, property: "drive", value: name });
@@ -64,32 +111,44 @@ export async function putUpperNodes(qmp: QmpClient, disks: readonly LibvirtDisk[
  * Connects a domain that has just been received, and has not run yet, to our exports. libvirt's nodes are inactive until the
  * domain runs, and QEMU allows no active node above an inactive one. So our node begins on the export.
  */
-export async function connectReceived(
+export async function connectVbds(
   qmp: QmpClient,
-  disks: readonly LibvirtDisk[],
-  exports: readonly { socketPath: string; exportName: string }[],
+  vbds: readonly Vbd[],
+  { socketPath, formats }: { socketPath: string; formats: FormatOptions },
 ): Promise<void> {
+  const disks = await libvirtDisks(qmp, vbds);
+  const qcow2 = qcow2NodesOf(disks, vbds, formats);
   await Promise.all(
     disks.map(async ({ device, upper, isOnUpper }, index) => {
       const name = vbdNode(index);
       const { file: _file, ...options } = upperOptions(name, "");
-      const file = exportOptions(childNode(name), exports[index]!);
+      const child = childNode(name);
+      const file = exportOptions(child, { socketPath, exportName: vbds[index]!.exportName });
+      const nodes = qcow2[index];
+      if (nodes !== undefined) {
+        await qmp.execute("blockdev-add", file);
+        await qmp.execute("blockdev-reopen", { options: [formatOptions(nodes, child)] });
+        return;
+      }
       if (upper === undefined) await qmp.execute("blockdev-add", { ...options, driver: "raw", file });
       if (!isOnUpper) await qmp.execute("qom-set", { path: device, property: "drive", value: name });
     }),
   );
 }
 
-/** Lets the guest use libvirt's nodes again, and removes ours. */
-export async function takeUpperNodes(qmp: QmpClient, disks: readonly LibvirtDisk[]): Promise<void> {
+/**
+ * Lets the guest use libvirt's nodes again, and removes ours. `formats`: the options with which the format nodes of qcow2
+ * images use their files.
+ */
+export async function takeUpperNodes(
+  qmp: QmpClient,
+  disks: readonly LibvirtDisk[],
+  formats: readonly BlockdevOptions[],
+): Promise<void> {
   const uppers = disks.flatMap(({ upper, ...disk }, index) =>
     upper === undefined ? [] : [{ ...disk, name: vbdNode(index) }],
   );
-  for (const { node } of uppers) {
-    if (isInactive(node))
-      await qmp.execute("blockdev-set-active", { "node-name": node["node-name"], active: true });
-  }
-  const options = uppers.map(({ name, node }) => upperOptions(name, node["node-name"]));
+  const options = [...formats, ...uppers.map(({ name, node }) => upperOptions(name, node["node-name"]))];
   if (options.length > 0) await qmp.execute("blockdev-reopen", { options });
   for (const { device, name, node, isOnUpper } of uppers) {
     if (isOnUpper)
@@ -102,6 +161,14 @@ export async function takeUpperNodes(qmp: QmpClient, disks: readonly LibvirtDisk
   await Promise.allSettled(
     left.map(({ "node-name": name = "" }) => qmp.execute("blockdev-del", { "node-name": name })),
   );
+}
+
+/** Makes libvirt's nodes usable that the guest has not used since it was received. */
+export async function activate(qmp: QmpClient, disks: readonly LibvirtDisk[]): Promise<void> {
+  for (const { node, upper, format } of disks) {
+    if (isInactive(node) && (upper ?? format) !== undefined)
+      await qmp.execute("blockdev-set-active", { "node-name": node["node-name"], active: true });
+  }
 }
 
 /** Removes our records of the guest's writes. */

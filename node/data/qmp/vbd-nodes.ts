@@ -12,6 +12,7 @@
 
 import { randomBytes } from "node:crypto";
 import type { BlockdevOptions } from "./commands.ts";
+import type { QmpClient } from "./qmp-client.ts";
 
 /** QEMU holds the guest's requests for this long while the daemon is away; after that they fail. */
 const RECONNECT_DELAY_S = 7 * 24 * 3600;
@@ -29,9 +30,17 @@ export function childNode(node: string): string {
   return `${node}-${randomBytes(5).toString("hex")}`;
 }
 
-/** True if both names belong to nodes that lie, one after the other, below the same upper node. */
-export function isSibling(name: string, child: string): boolean {
-  return /-[0-9a-f]{10}$/.test(name) && name !== child && name.slice(0, -10) === child.slice(0, -10);
+/** True if `childNode` has made this name for the vbd with this index. */
+export function isChildOf(name: string, index: number): boolean {
+  return /-[0-9a-f]{10}$/.test(name) && name.slice(0, -11) === vbdNode(index);
+}
+
+/** True if the domain still uses placeholders; an earlier process of the daemon may have received it. */
+export async function hasPlaceholders(client: QmpClient): Promise<boolean> {
+  const nodes = await client.execute("query-named-block-nodes", { flat: true });
+  // A vbd's upper node only passes requests on to the node below it, and QEMU describes that lower node in `file`: by
+  // its file's name, or, if it has no file, by its options. A placeholder has the driver `null-co`.
+  return nodes.some((node) => node["node-name"] === vbdNode(0) && node.file.includes('"null-co"'));
 }
 
 /** A new name for a node that temporarily holds a copy of a dirty bitmap. */

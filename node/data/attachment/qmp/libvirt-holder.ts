@@ -4,18 +4,23 @@
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
-import type { BlockNodeInfo } from "../../qmp/commands.ts";
+import type { BlockdevOptions, BlockNodeInfo } from "../../qmp/commands.ts";
 import {
-  connectReceived,
+  activate,
+  connectVbds,
+  type FormatOptions,
   isInactive,
   type LibvirtDisk,
   libvirtDisks,
   putUpperNodes,
+  qcow2NodesOf,
   takeUpperNodes,
 } from "../../qmp/libvirt-disks.ts";
+import { formatOptions, type Qcow2Nodes } from "../../qmp/qcow2-nodes.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { Harvest, VbdHolder } from "../vbd-holder.ts";
 import { DirtyTracker } from "./dirty-tracker.ts";
+import { renewLength, withinVbds } from "./qcow2-storage.ts";
 import type { Holding } from "./qmp-attachment.ts";
 import { QmpHolder, type QmpHolderOptions } from "./qmp-holder.ts";
 
@@ -25,18 +30,19 @@ export type LibvirtHolderOptions = Omit<QmpHolderOptions, "nbdSocketPath" | "soc
    * exports. Both are new whenever libvirt starts the domain.
    */
   sockets(): Promise<{ folder: string; exports: string }>;
+  /** Asks libvirt for the options of the running domain's qcow2 images. */
+  formats(): Promise<FormatOptions>;
 };
 
 export function libvirtHolding(options: LibvirtHolderOptions): Holding {
   return {
     hold: (qmp) => new LibvirtHolder(qmp, options),
     look: async (qmp) => {
-      const disks = await libvirtDisks(qmp, pathsOf(options));
-      // While our node lies above libvirt's, it says where the guest's writes go.
-      return disks.map(
-        ({ node, upper, isOnUpper }): BlockNodeInfo =>
-          isOnUpper && upper !== undefined ? { ...node, file: upper.file } : node,
-      );
+      const disks = await libvirtDisks(qmp, options.vbds);
+      // A node that lies above the file's says where the guest's writes go.
+      return disks.map(({ node, upper, isOnUpper, format }): BlockNodeInfo => {
+        return { ...node, file: (format ?? (isOnUpper ? upper : undefined) ?? node).file };
+      });
     },
   };
 }
@@ -57,22 +63,40 @@ class LibvirtHolder implements VbdHolder {
   async toExports(): Promise<void> {
     const disks = await this.#disks();
     const { exports: socketPath } = await this.#options.sockets();
-    if (disks.some(({ node, upper }) => upper === undefined && isInactive(node))) {
-      const exports = this.#options.vbds.map(({ exportName }) => ({ socketPath, exportName }));
-      return connectReceived(this.#qmp, disks, exports);
-    }
+    if (disks.some(({ node, upper, format }) => upper === undefined && isInactive(format ?? node)))
+      return connectVbds(this.#qmp, this.#options.vbds, { socketPath, formats: await this.#formats() });
     try {
       await putUpperNodes(this.#qmp, disks);
-      await (await this.#upper()).toExports();
+      await (await this.#upper(await this.#qcow2(disks))).toExports();
     } catch (error) {
       // Ignore a second error: the guest also works with our nodes above libvirt's.
-      await this.toNative().catch(() => undefined);
+      await this.#disks()
+        .then((now) => takeUpperNodes(this.#qmp, now, []))
+        .catch(() => undefined);
       throw error;
     }
   }
 
   async toNative(): Promise<void> {
-    await takeUpperNodes(this.#qmp, await this.#disks());
+    const disks = await this.#disks();
+    await activate(this.#qmp, disks);
+    const formats: BlockdevOptions[] = [];
+    for (const [index, nodes] of (await this.#qcow2(disks)).entries()) {
+      const vbd = this.#options.vbds[index]!;
+      if (nodes === undefined || !disks[index]!.format!.file.includes(vbd.exportName)) continue;
+      await renewLength(this.#qmp, nodes.storage, vbd);
+      formats.push(formatOptions(nodes, nodes.storage));
+    }
+    await takeUpperNodes(this.#qmp, disks, formats);
+  }
+
+  /** A connection to our export keeps the size that the export had, so a qcow2 image that has more room needs a new one. */
+  async grow(): Promise<void> {
+    const { vbds } = this.#options;
+    if (!vbds.some(({ isQcow2 }) => isQcow2)) return;
+    const disks = await this.#disks();
+    if (disks.some(({ format }, index) => format?.file.includes(vbds[index]!.exportName)))
+      await (await this.#upper(await this.#qcow2(disks))).toExports();
   }
 
   async track(): Promise<string> {
@@ -85,11 +109,12 @@ class LibvirtHolder implements VbdHolder {
   }
 
   async written(tracker: string): Promise<readonly BlockBitmap[]> {
-    return (await this.#tracker(tracker)).look(this.#qmp);
+    return withinVbds(await (await this.#tracker(tracker)).look(this.#qmp), this.#options.vbds);
   }
 
   async harvest(tracker: string): Promise<Harvest> {
-    return (await this.#tracker(tracker)).harvest(this.#qmp);
+    const { written, forget } = await (await this.#tracker(tracker)).harvest(this.#qmp);
+    return { written: withinVbds(written, this.#options.vbds), forget };
   }
 
   async forget(tracker: string): Promise<void> {
@@ -97,17 +122,27 @@ class LibvirtHolder implements VbdHolder {
   }
 
   /** Controls our nodes, once they are there. */
-  async #upper(): Promise<QmpHolder> {
+  async #upper(qcow2: readonly (Qcow2Nodes | undefined)[] = []): Promise<QmpHolder> {
     const { folder, exports } = await this.#options.sockets();
     return new QmpHolder(this.#qmp, {
       ...this.#options,
+      qcow2,
       nbdSocketPath: exports,
       socketFolder: folder,
     });
   }
 
   #disks(): Promise<LibvirtDisk[]> {
-    return libvirtDisks(this.#qmp, pathsOf(this.#options));
+    return libvirtDisks(this.#qmp, this.#options.vbds);
+  }
+
+  async #qcow2(disks: readonly LibvirtDisk[]): Promise<(Qcow2Nodes | undefined)[]> {
+    return qcow2NodesOf(disks, this.#options.vbds, await this.#formats());
+  }
+
+  async #formats(): Promise<FormatOptions> {
+    const { vbds, formats } = this.#options;
+    return vbds.some(({ isQcow2 }) => isQcow2) ? formats() : new Map();
   }
 
   async #tracker(id: string): Promise<DirtyTracker> {
@@ -118,8 +153,4 @@ class LibvirtHolder implements VbdHolder {
     const { folder } = await this.#options.sockets();
     return { nodes: (await this.#disks()).map(({ node }) => node["node-name"]), socketFolder: folder };
   }
-}
-
-function pathsOf({ vbds }: Pick<LibvirtHolderOptions, "vbds">): readonly string[] {
-  return vbds.map(({ path }) => path);
 }

@@ -8,27 +8,28 @@ import { NodeError } from "../../../errors/errors.ts";
 import type { BlockdevOptions } from "../../qmp/commands.ts";
 import { QmpError } from "../../qmp/errors.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
-import { isSibling, upperOptions } from "../../qmp/vbd-nodes.ts";
+import { isChildOf } from "../../qmp/vbd-nodes.ts";
 
 /**
- * One switch: `node` is the block node that the guest uses. From now on it reads and writes through `child`, a new
- * node that is created for this.
+ * The switch of one vbd. `reopened`: the new options of the node that stays; `file` names the node through which it reads
+ * and writes from now on. `child`: the options of that node, if it has to be created.
  */
-export type Pivot = { node: string; child: BlockdevOptions & { "node-name": string } };
+export type Pivot = { vbd: number; reopened: BlockdevOptions; child?: BlockdevOptions };
 
 /**
  * Switches all disks, or none. Throws QMP_ERROR if QEMU refuses: nothing has changed then. Throws QMP_CLOSED if the
  * connection broke: the result is unknown.
  */
 export async function pivot(qmp: QmpClient, pivots: readonly Pivot[]): Promise<void> {
-  const options = pivots.map(({ node, child }) => upperOptions(node, child["node-name"]));
+  const options = pivots.map(({ reopened }) => reopened);
+  const children = pivots.flatMap(({ child }) => child ?? []);
   try {
-    await Promise.all(pivots.map(({ child }) => qmp.execute("blockdev-add", child)));
+    await Promise.all(children.map((child) => qmp.execute("blockdev-add", child)));
     await qmp.execute("blockdev-reopen", { options });
   } catch (error) {
     // QEMU runs commands in order, so these removals come after any `blockdev-add` still in progress. Removing a missing
     // node only fails.
-    await Promise.all(pivots.map(({ child }) => remove(qmp, child["node-name"])));
+    await Promise.all(children.map(({ "node-name": name = "" }) => remove(qmp, name)));
     throw error;
   }
   await removeOthers(qmp, pivots);
@@ -38,7 +39,8 @@ export async function pivot(qmp: QmpClient, pivots: readonly Pivot[]): Promise<v
 async function removeOthers(qmp: QmpClient, pivots: readonly Pivot[]): Promise<void> {
   try {
     for (const { "node-name": name = "" } of await qmp.execute("query-named-block-nodes", { flat: true })) {
-      if (pivots.some(({ child }) => isSibling(name, child["node-name"]))) await remove(qmp, name);
+      if (pivots.some(({ vbd, reopened }) => isChildOf(name, vbd) && name !== reopened.file))
+        await remove(qmp, name);
     }
   } catch {
     // Ignore the error: the switch itself has succeeded, and a lost connection is reported elsewhere.

@@ -13,8 +13,8 @@ import { refuseResized } from "../native-vbds.ts";
 import { NbdAttachment } from "../nbd-attachment.ts";
 import type { VbdHolder } from "../vbd-holder.ts";
 import { WindowedAttachment, type WindowedOptions } from "../windowed-attachment.ts";
-import { nodesOf, trackersOf } from "./dirty-tracker.ts";
-import { QmpHolder, upperNodes } from "./qmp-holder.ts";
+import { trackersOf } from "./dirty-tracker.ts";
+import { lookAtNodes, QmpHolder } from "./qmp-holder.ts";
 
 export type QmpAttachmentOptions = WindowedOptions & {
   connections: Pick<QmpConnections, "acquire">;
@@ -222,7 +222,7 @@ function holdingOf(options: QmpAttachmentOptions): Holding {
   const { holding } = options;
   return (
     holding ?? {
-      look: (qmp) => nodesOf(qmp, upperNodes(options)),
+      look: (qmp) => lookAtNodes(qmp, options),
       hold: (qmp) => new QmpHolder(qmp, options),
     }
   );

@@ -6,19 +6,31 @@
 import { statSync } from "node:fs";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { Generation } from "../../../../protocol/units.ts";
+import type { BlockdevOptions, BlockNodeInfo } from "../../qmp/commands.ts";
 import { guestSocketPath } from "../../qmp/guest-sockets.ts";
+import { formatOptions, ownQcow2Nodes, type Qcow2Nodes } from "../../qmp/qcow2-nodes.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
-import { childNode, exportOptions, nativeOptions, vbdNode } from "../../qmp/vbd-nodes.ts";
+import {
+  childNode,
+  exportOptions,
+  hasPlaceholders,
+  nativeOptions,
+  upperOptions,
+  vbdNode,
+} from "../../qmp/vbd-nodes.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
 import type { Harvest, VbdHolder } from "../vbd-holder.ts";
 import { DirtyTracker, nodesOf, type TrackerOptions } from "./dirty-tracker.ts";
 import { filesByPath, PassedFiles } from "./passed-files.ts";
 import { busyError, type Pivot, pivot } from "./pivot.ts";
+import { renewLength, withinVbds } from "./qcow2-storage.ts";
 
 export type QmpHolderOptions = {
   vbds: readonly NbdVbd[];
   /** The names of the vbds' block nodes in QEMU, if they are not `vbd0`, `vbd1` and so on. */
   nodes?: readonly string[];
+  /** Per vbd: its nodes if it is a qcow2 image, in a QEMU that another program started. */
+  qcow2?: readonly (Qcow2Nodes | undefined)[];
   generation: Generation;
   /** The socket on which QEMU reaches our exports. */
   nbdSocketPath: string;
@@ -38,32 +50,57 @@ export type QmpHolderOptions = {
 /** QEMU's run states without a migration in progress. Only then may the guest's disks be switched. */
 const SETTLED = ["running", "paused", "prelaunch", "suspended", "io-error", "debug"];
 
-export function upperNodes({ vbds, nodes }: Pick<QmpHolderOptions, "vbds" | "nodes">): readonly string[] {
+function upperNodes({ vbds, nodes }: Pick<QmpHolderOptions, "vbds" | "nodes">): readonly string[] {
   return nodes ?? vbds.map((_, index) => vbdNode(index));
+}
+
+/** Describes what each vbd's guest uses now, with the bitmaps that record its direct writes. */
+export async function lookAtNodes(
+  qmp: QmpClient,
+  options: Pick<QmpHolderOptions, "vbds" | "nodes">,
+): Promise<BlockNodeInfo[]> {
+  const uppers = await nodesOf(qmp, upperNodes(options));
+  if (!options.vbds.some(({ isQcow2 }) => isQcow2)) return uppers;
+  const all = await qmp.execute("query-named-block-nodes", { flat: true });
+  return uppers.map((upper, vbd) => {
+    const storage = all.find((node) => node["node-name"] === ownQcow2Nodes(vbd).storage);
+    return storage === undefined ? upper : { ...storage, file: upper.file };
+  });
 }
 
 export class QmpHolder implements VbdHolder {
   readonly #qmp: QmpClient;
   readonly #options: QmpHolderOptions;
   readonly #nodes: readonly string[];
+  readonly #qcow2: readonly (Qcow2Nodes | undefined)[];
 
   constructor(qmp: QmpClient, options: QmpHolderOptions) {
     this.#qmp = qmp;
     this.#options = options;
     this.#nodes = upperNodes(options);
+    this.#qcow2 = options.qcow2 ?? options.vbds.map(({ isQcow2 }, vbd) => isQcow2 && ownQcow2Nodes(vbd));
   }
 
   async isSettled(): Promise<boolean> {
-    return SETTLED.includes((await this.#qmp.execute("query-status")).status);
+    if (!SETTLED.includes((await this.#qmp.execute("query-status")).status)) return false;
+    return !(await this.#isUnopened());
+  }
+
+  /** True for a received domain with qcow2 images that has not run yet: QEMU opens the images when it is resumed. */
+  async #isUnopened(): Promise<boolean> {
+    return this.#qcow2.some((nodes) => nodes !== undefined) && hasPlaceholders(this.#qmp);
   }
 
   async toExports(): Promise<void> {
     const { vbds, nbdSocketPath } = this.#options;
     const socketPath = this.#isGuarded ? guestSocketPath(nbdSocketPath) : nbdSocketPath;
-    const pivots = vbds.map(({ exportName }, index): Pivot => {
-      const name = childNode(vbdNode(index));
-      const child = { ...exportOptions(name, { socketPath, exportName }), "node-name": name };
-      return { node: this.#nodes[index]!, child };
+    const pivots = vbds.map(({ exportName }, vbd): Pivot => {
+      const name = childNode(vbdNode(vbd));
+      return {
+        vbd,
+        reopened: this.#above(vbd, name),
+        child: exportOptions(name, { socketPath, exportName }),
+      };
     });
     await pivot(this.#qmp, pivots);
   }
@@ -73,20 +110,40 @@ export class QmpHolder implements VbdHolder {
    * is in the page cache, and QEMU uses the same cache and flushes it itself.
    */
   async toNative(): Promise<void> {
-    const { vbds, allocatesFiles = false } = this.#options;
-    const files = this.#isGuarded ? await PassedFiles.pass(this.#qmp, vbds) : filesByPath(vbds);
-    const pivots = vbds.map(({ path }, index): Pivot => {
-      const name = childNode(vbdNode(index));
-      const isDevice = statSync(path).isBlockDevice();
-      const keepsSpace = allocatesFiles && !isDevice;
-      const child = {
-        ...nativeOptions(name, { path: files.names[index]!, isDevice, keepsSpace }),
-        "node-name": name,
-      };
-      return { node: this.#nodes[index]!, child };
-    });
-    try {
+    const { vbds } = this.#options;
+    await this.#withFiles(async (names) => {
+      const pivots: Pivot[] = [];
+      for (const [vbd, file] of vbds.entries()) {
+        const storage = this.#qcow2[vbd]?.storage;
+        const name = storage ?? childNode(vbdNode(vbd));
+        const reopened = this.#above(vbd, name);
+        if (storage !== undefined) await renewLength(this.#qmp, storage, file);
+        const isThere = storage !== undefined;
+        pivots.push(isThere ? { vbd, reopened } : { vbd, reopened, child: this.#native(vbd, name, names) });
+      }
       await pivot(this.#qmp, pivots);
+    });
+  }
+
+  /** The options of the node that stays, if `child` lies below it. */
+  #above(vbd: number, child: string): BlockdevOptions {
+    const qcow2 = this.#qcow2[vbd];
+    return qcow2 === undefined ? upperOptions(this.#nodes[vbd]!, child) : formatOptions(qcow2, child);
+  }
+
+  /** The options of a node for the vbd's own file or device. `names`: by which QEMU can open the vbds. */
+  #native(vbd: number, node: string, names: readonly string[]): BlockdevOptions {
+    const { vbds, allocatesFiles = false } = this.#options;
+    const isDevice = statSync(vbds[vbd]!.path).isBlockDevice();
+    return nativeOptions(node, { path: names[vbd]!, isDevice, keepsSpace: allocatesFiles && !isDevice });
+  }
+
+  /** Calls `work` with the names by which QEMU can open the vbds. Throws VBD_BUSY if another process has locked one. */
+  async #withFiles(work: (names: readonly string[]) => Promise<void>): Promise<void> {
+    const { vbds } = this.#options;
+    const files = this.#isGuarded ? await PassedFiles.pass(this.#qmp, vbds) : filesByPath(vbds);
+    try {
+      await work(files.names);
     } catch (error) {
       const paths = vbds.map(({ path }, index) => ({ path, name: files.names[index]! }));
       throw busyError(error, paths);
@@ -99,20 +156,34 @@ export class QmpHolder implements VbdHolder {
     // QEMU's dirty bitmaps are lost when QEMU exits. With `pause`, QEMU does not exit when its guest shuts down, so
     // the bitmaps can still be read.
     await this.#qmp.execute("set-action", { shutdown: "pause" });
+    for (const { vbd, storage } of await this.#lackingStorage()) {
+      await this.#withFiles(async (names) => {
+        await this.#qmp.execute("blockdev-add", this.#native(vbd, storage, names));
+      });
+    }
     const { id } = await DirtyTracker.begin(this.#qmp, this.#options.generation, this.#trackerOptions);
     return id;
   }
 
-  isTracking(tracker: string): Promise<boolean> {
-    return this.#tracker(tracker).isRecording(this.#qmp);
+  /** The qcow2 images whose files QEMU has never used directly. */
+  async #lackingStorage(): Promise<{ vbd: number; storage: string }[]> {
+    const wanted = this.#qcow2.flatMap((nodes, vbd) => (nodes ? [{ vbd, storage: nodes.storage }] : []));
+    if (wanted.length === 0) return [];
+    const nodes = await this.#qmp.execute("query-named-block-nodes", { flat: true });
+    return wanted.filter(({ storage }) => nodes.every((node) => node["node-name"] !== storage));
   }
 
-  written(tracker: string): Promise<readonly BlockBitmap[]> {
-    return this.#tracker(tracker).look(this.#qmp);
+  async isTracking(tracker: string): Promise<boolean> {
+    return (await this.#lackingStorage()).length === 0 && this.#tracker(tracker).isRecording(this.#qmp);
   }
 
-  harvest(tracker: string): Promise<Harvest> {
-    return this.#tracker(tracker).harvest(this.#qmp);
+  async written(tracker: string): Promise<readonly BlockBitmap[]> {
+    return withinVbds(await this.#tracker(tracker).look(this.#qmp), this.#options.vbds);
+  }
+
+  async harvest(tracker: string): Promise<Harvest> {
+    const { written, forget } = await this.#tracker(tracker).harvest(this.#qmp);
+    return { written: withinVbds(written, this.#options.vbds), forget };
   }
 
   forget(tracker: string): Promise<void> {
@@ -126,16 +197,24 @@ export class QmpHolder implements VbdHolder {
   async grow(): Promise<void> {
     const smaller = await this.#smaller();
     // An NBD connection keeps the size that the export had when it was opened, so let QEMU connect again.
-    if (smaller.some(({ isOnExport }) => isOnExport)) await this.toExports();
+    if (smaller.some(({ isOnExport }) => isOnExport) || (await this.#hasQcow2OnExport()))
+      await this.toExports();
     for (const { node, size } of smaller)
       await this.#qmp.execute("block_resize", { "node-name": node, size });
   }
 
+  async #hasQcow2OnExport(): Promise<boolean> {
+    const nodes = await nodesOf(this.#qmp, this.#nodes);
+    const { vbds } = this.#options;
+    return vbds.some(({ isQcow2, exportName }, index) => isQcow2 && nodes[index]!.file.includes(exportName));
+  }
+
+  /** The raw vbds of which the guest sees an old size. More room for a qcow2 image changes nothing for its guest. */
   async #smaller(): Promise<{ node: string; size: number; isOnExport: boolean }[]> {
     const nodes = await nodesOf(this.#qmp, this.#nodes);
-    return this.#options.vbds.flatMap(({ sizeBytes: size, exportName }, index) => {
+    return this.#options.vbds.flatMap(({ sizeBytes: size, exportName, isQcow2 }, index) => {
       const { image, file } = nodes[index]!;
-      if (image["virtual-size"] >= size) return [];
+      if (isQcow2 || image["virtual-size"] >= size) return [];
       return [{ node: this.#nodes[index]!, size, isOnExport: file.includes(exportName) }];
     });
   }
@@ -146,7 +225,8 @@ export class QmpHolder implements VbdHolder {
 
   get #trackerOptions(): TrackerOptions {
     const { socketFolder } = this.#options;
-    return { nodes: this.#nodes, socketFolder, isGuarded: this.#isGuarded };
+    const nodes = this.#nodes.map((node, vbd) => this.#qcow2[vbd]?.storage ?? node);
+    return { nodes, socketFolder, isGuarded: this.#isGuarded };
   }
 
   get #isGuarded(): boolean {

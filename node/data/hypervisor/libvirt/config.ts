@@ -1,9 +1,11 @@
 /** The settings of a domain of libvirt. They travel with the domain, so another host may have written them. */
 
 import { z } from "zod";
-import { parseSettings } from "../settings.ts";
+import { parseSettings, Qcow2Names } from "../settings.ts";
 
 const XML_MAX = 256 << 10;
+/** All settings together may have 1 MiB. */
+export const SNAPSHOTS_BYTES_MAX = 512 << 10;
 /** The longest text of a file in the settings. UEFI variables with all keys of Secure Boot take less than a third. */
 export const PACKED_MAX = 160 << 10;
 
@@ -15,6 +17,11 @@ const FirmwareState = z.strictObject({ mark: z.string().max(64), nvram: Packed, 
 export type FirmwareState = z.infer<typeof FirmwareState>;
 
 export const LibvirtConfig = z.strictObject({
+  qcow2: Qcow2Names,
+  snapshots: z
+    .array(z.strictObject({ xml: z.string().max(XML_MAX), isCurrent: z.boolean() }))
+    .optional()
+    .describe("the snapshots in its qcow2 images; read from libvirt before each move"),
   uuid: z
     .string()
     .regex(/^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$/, "a UUID as libvirt writes it")

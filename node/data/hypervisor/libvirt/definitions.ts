@@ -1,7 +1,8 @@
 /** The definitions by which libvirt knows domains that are off, and starts them. Each is on the host that has the domain. */
 
+import type { Log } from "../../../system/log.ts";
 import { rm, writeFile } from "node:fs/promises";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import type { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
@@ -9,6 +10,7 @@ import { withPaths } from "./domain-xml.ts";
 import { firmwareOf, withNvram } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { refreshPools } from "./pools.ts";
+import { giveSnapshots } from "./snapshots.ts";
 import type { Virsh } from "./virsh.ts";
 import { parseXml } from "./xml.ts";
 
@@ -18,14 +20,16 @@ const KEPT = ["--managed-save", "--keep-nvram", "--snapshots-metadata", "--check
 export class Definitions {
   readonly #virsh: Virsh;
   readonly #states: FirmwareStates;
+  readonly #log: Pick<Log, "warn"> | undefined;
   readonly #folderOf: (id: string) => DomainFolder;
 
   constructor(
-    { virsh, states }: { virsh: Virsh; states: FirmwareStates },
+    { virsh, states, log }: { virsh: Virsh; states: FirmwareStates; log?: Pick<Log, "warn"> },
     folderOf: (id: string) => DomainFolder,
   ) {
     this.#virsh = virsh;
     this.#states = states;
+    this.#log = log;
     this.#folderOf = folderOf;
   }
 
@@ -33,8 +37,12 @@ export class Definitions {
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
     await this.#states.write(config.uuid, config.state);
-    const paths = new Map(spec.vbds.map(({ name, path = "" }) => [name, path]));
-    return withNvram(withPaths(config[machine], paths), this.#states.nvramOf(config.uuid));
+    return this.#here(spec, config[machine]);
+  }
+
+  #here({ config, vbds }: DomainSpec, machine: string): string {
+    const paths = new Map(vbds.map(({ name, path = "" }) => [name, path]));
+    return withNvram(withPaths(machine, paths), this.#states.nvramOf(parseLibvirtConfig(config).uuid));
   }
 
   /**
@@ -54,6 +62,9 @@ export class Definitions {
     await rm(path, { force: true });
     await this.#virsh.run("autostart", uuid, ...(autostart ? [] : ["--disable"]));
     await refreshPools(this.#virsh, spec);
+    const here = (machine: string): string => this.#here(spec, machine);
+    for (const reason of await giveSnapshots(this.#virsh, spec.config, { here, folder: dirname(path) }))
+      this.#log?.warn("libvirt refuses its record of a snapshot", { domain: spec.id, reason });
   }
 
   /** Makes libvirt forget a domain that has left this host. */

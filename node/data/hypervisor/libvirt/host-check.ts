@@ -1,5 +1,6 @@
 /** Says what this host lacks to run a domain of libvirt that is to come here, before anything is copied. */
 
+import { snapshotLacks } from "./snapshots.ts";
 import { existsSync, statSync } from "node:fs";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
@@ -38,7 +39,7 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   // Both machines mostly need the same, so ask libvirt each question once.
   const asking = { ...host, virsh: remembering(host.virsh) };
   const lacks = await Promise.all(machines.map((machine) => lacksFor(asking, machine, config)));
-  const all = new Set(lacks.flat());
+  const all = new Set([...lacks.flat(), ...(await snapshotLacks(text, host.root))]);
   if (!existsSync(join(host.root ?? "/", host.imageFolder)))
     all.add(
       `the folder ${host.imageFolder} for its disks (libvirt.imageFolder in config.json names another)`,

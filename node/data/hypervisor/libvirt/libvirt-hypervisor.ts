@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
 import type { HostDifference } from "../../../ipc/data-side.ts";
-import { connectReceived, libvirtDisks, removeTrackers } from "../../qmp/libvirt-disks.ts";
+import { connectVbds, removeTrackers } from "../../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { QmpConnections, QmpLease } from "../../qmp/qmp-connections.ts";
 import { DomainFolder } from "../domain-folder.ts";
@@ -31,6 +31,7 @@ import { refuseOldQemu } from "../qemu/version.ts";
 import { Arrivals, pathsOf } from "./arrivals.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
 import { Definitions } from "./definitions.ts";
+import { formatOptionsIn } from "./disks.ts";
 import { readDomain } from "./domain-xml.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
@@ -80,6 +81,7 @@ const UNASKED_STOP_MS = 3_000;
 export class LibvirtHypervisor implements Hypervisor {
   readonly kind = "libvirt";
   readonly isTheirs = true;
+  readonly takesQcow2 = (): boolean => true;
   readonly #parts: LibvirtHypervisorOptions;
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #ready = new Set<string>();
@@ -181,8 +183,7 @@ export class LibvirtHypervisor implements Hypervisor {
     await refuseOldQemu(client, "libvirt's QEMU");
     // The guest begins on our exports, which know its first writes.
     const { exports: socketPath } = await sockets.of(uuid);
-    const exports = spec.vbds.map(({ exportName }) => ({ socketPath, exportName }));
-    await connectReceived(client, await libvirtDisks(client, pathsOf(spec)), exports);
+    await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(await this.#xmlOf(uuid)) });
     await client.execute("cont");
   }
 
@@ -221,12 +222,11 @@ export class LibvirtHypervisor implements Hypervisor {
   async makeReady(id: string): Promise<void> {
     if (this.#ready.has(id)) return;
     const spec = await this.#specOf(id);
-    const { uuid } = parseLibvirtConfig(spec.config);
+    const { uuid, xml } = parseLibvirtConfig(spec.config);
     await this.#parts.arriving.get(uuid);
     const client = await this.#client(id);
     const { exports: socketPath } = await this.#parts.sockets.of(uuid);
-    const exports = spec.vbds.map(({ exportName }) => ({ socketPath, exportName }));
-    await connectReceived(client, await libvirtDisks(client, pathsOf(spec)), exports);
+    await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(xml) });
     this.#ready.add(id);
   }
 

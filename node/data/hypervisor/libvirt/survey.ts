@@ -5,6 +5,8 @@ import { toType } from "../../../../protocol/command-text.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
 import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
+import { qcow2Of, refuseOtherFormats } from "./disks.ts";
+import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
 import { hasHook } from "./elsewhere.ts";
@@ -18,9 +20,10 @@ const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
 
 /** See `Hypervisor.check`. */
 export function checkHere({ config, memoryBytes }: Pick<DomainSpec, "config" | "memoryBytes">): void {
-  const { uuid, xml, definition } = parseLibvirtConfig(config);
-  for (const text of [xml, definition].filter((each) => each !== "")) {
+  const { uuid, xml, definition, qcow2 } = parseLibvirtConfig(config);
+  for (const text of [xml, definition, ...snapshotMachines(config)].filter((each) => each !== "")) {
     const domain = readDomain(text);
+    refuseOtherFormats(domain.disks, qcow2);
     if (domain.uuid !== uuid) throw badSpec("config", "the UUID in its XML is another one");
     // The definition may say another size, which the domain gets at its next start.
     if (text === xml && domain.memoryBytes !== memoryBytes)
@@ -68,18 +71,15 @@ async function settingsOf(
     const remedy = `${toType`virsh start ${domain.name}`} goes on with it, ${toType`virsh managedsave-remove ${domain.name}`} drops it`;
     throw immovable("libvirt has saved its memory to a file, which does not move", remedy);
   }
-  if ((await virsh.run("snapshot-list", uuid, "--name")).trim() !== "") {
-    const remedy = `${toType`virsh snapshot-delete ${domain.name} SNAPSHOT`} removes one`;
-    throw immovable("its snapshots in libvirt do not move yet", remedy);
-  }
+  const images = { ...qcow2Of(domain.disks), ...(await surveySnapshots(virsh, spec, domain.name)) };
   const autostart = /^Autostart:\s+enable/m.test(info);
   const firmware = await states.read(
     uuid,
     machines.map((machine) => machine.firmware),
   );
-  const media = await fingerprintsOf(machines);
+  const media = await fingerprintsOf([...machines, ...snapshotMachines(JSON.stringify({ uuid, ...images })).map(readDomain)]);
   // Hosts of an earlier version refuse fields that they do not know.
-  return { uuid, xml, definition, autostart, ...(firmware && { state: firmware }), ...(media && { media }) };
+  return { uuid, xml, definition, autostart, ...images, ...(firmware && { state: firmware }), ...(media && { media }) };
 }
 
 async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
@@ -98,7 +98,11 @@ async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<Libvi
 function refuseOtherDisks({ vbds }: DomainSpec, { name, disks }: LibvirtDomain): void {
   const isSame =
     vbds.length === disks.length &&
-    vbds.every((vbd) => disks.some((disk) => disk.name === vbd.name && disk.path === vbd.path));
+    vbds.every((vbd) =>
+      disks.some(
+        (disk) => disk.name === vbd.name && disk.path === vbd.path && disk.isQcow2 === (vbd.isQcow2 ?? false),
+      ),
+    );
   if (isSame) return;
   const theirs = disks.map((disk) => `${disk.name} (${disk.path})`).join(", ");
   const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create --from-libvirt ${name}`}`;

@@ -3,7 +3,9 @@
  * each device's place on the bus follows from its order, and nothing depends on a default that differs between versions.
  */
 
+import { readLayout } from "../../../../storage/qcow2-layout.ts";
 import type { BlockdevOptions } from "../../qmp/commands.ts";
+import { formatOptions, ownQcow2Nodes } from "../../qmp/qcow2-nodes.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "../../qmp/vbd-nodes.ts";
 import type { DomainFolder } from "../domain-folder.ts";
 import { badSpec } from "../errors.ts";
@@ -165,18 +167,19 @@ function vbdArguments(vbd: VbdAttachment, { index, mode }: { index: number; mode
     // boot indexes begin at 1, because 0 is for a kernel.
     ...["write-cache=on", "werror=stop", "rerror=stop", `bootindex=${index + 1}`],
   ];
-  return [
-    ...["-blockdev", JSON.stringify(lower), "-blockdev", JSON.stringify(upperOptions(node, child))],
-    ...["-device", device.join(",")],
-  ];
+  const format = vbd.isQcow2 && mode === "boot" ? formatOptions(ownQcow2Nodes(index), child) : undefined;
+  const nodes = [lower, ...(format ? [format] : []), upperOptions(node, format?.["node-name"] ?? child)];
+  return [...nodes.flatMap((options) => ["-blockdev", JSON.stringify(options)]), "-device", device.join(",")];
 }
 
 /**
  * Options of a placeholder: a disk of the right size without data. QEMU reads a disk's first block when it creates
  * the device, and our export does not answer yet then.
  */
-function placeholderOptions(name: string, { sizeBytes }: VbdAttachment): BlockdevOptions {
-  return { driver: "null-co", "node-name": name, size: sizeBytes, "read-zeroes": true };
+function placeholderOptions(name: string, vbd: VbdAttachment): BlockdevOptions {
+  const size = vbd.isQcow2 ? readLayout(vbd.path ?? "")?.diskBytes : vbd.sizeBytes;
+  if (size === undefined) throw badSpec("vbds", `${vbd.name} is not a qcow2 image`);
+  return { driver: "null-co", "node-name": name, size, "read-zeroes": true };
 }
 
 function nicArguments(

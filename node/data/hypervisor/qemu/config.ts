@@ -4,7 +4,16 @@
  */
 
 import { z } from "zod";
-import { CPUS_MAX, KernelName, MacAddress, NICS_MAX, parseSettings, TEXT_MAX, Word } from "../settings.ts";
+import {
+  CPUS_MAX,
+  KernelName,
+  MacAddress,
+  NICS_MAX,
+  parseSettings,
+  Qcow2Names,
+  TEXT_MAX,
+  Word,
+} from "../settings.ts";
 
 /**
  * The processor of new domains: the oldest one with all features for which distributions such as RHEL 9 are built
@@ -78,6 +87,7 @@ export const QemuConfig = z.strictObject({
     .array(Word)
     .optional()
     .describe("with qmp: the raw block nodes of the vbds, in their order, where they are not vbd0, vbd1, …"),
+  qcow2: Qcow2Names,
 });
 export type QemuConfig = z.infer<typeof QemuConfig>;
 

@@ -7,6 +7,7 @@ import { symlink } from "node:fs/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { QmpConnections, QmpLease } from "../../qmp/qmp-connections.ts";
+import { hasPlaceholders } from "../../qmp/vbd-nodes.ts";
 import { DomainFolder, isAlive } from "../domain-folder.ts";
 import { badSpec, badState, HypervisorError } from "../errors.ts";
 import {
@@ -21,7 +22,7 @@ import {
   type VbdAttachment,
 } from "../hypervisor.ts";
 import { KnownEnds } from "../known-ends.ts";
-import { hasPlaceholders, leavePlaceholders } from "../vbd-switch.ts";
+import { leavePlaceholders } from "../vbd-switch.ts";
 import { checkAdoptable, namedNodes, quitAdopted, withUpperNodes } from "./adoption.ts";
 import { announce } from "./announcement.ts";
 import { changedQemuSettings } from "./changed-settings.ts";
@@ -37,7 +38,7 @@ import { openStream } from "./outgoing-stream.ts";
 import { putRawNodes, takeRawNodes } from "./raw-nodes.ts";
 import { releaseToQemu } from "./release.ts";
 import { ResetFaults } from "./reset-fault.ts";
-import { stateOf } from "./run-state.ts";
+import { stateOf, stateOfSilent } from "./run-state.ts";
 import { surveyMachine } from "./survey.ts";
 import { Trials } from "./trial.ts";
 import { refuseOldQemu, textOf } from "./version.ts";
@@ -75,6 +76,7 @@ export class QemuHypervisor implements Hypervisor {
   readonly movesPaused = true;
   readonly newSettings = (config: string): string => withProcessor(config);
   readonly machines = (): Promise<readonly string[]> => machinesOf(this.#host.executable);
+  readonly takesQcow2 = (config: string): boolean => !this.adopts(config);
   readonly changeSettings = changedQemuSettings;
   readonly #runDir: string;
   readonly #host: QemuHostOptions;
@@ -210,9 +212,8 @@ export class QemuHypervisor implements Hypervisor {
     if (this.#ready.has(id)) return;
     const client = await this.#client(id);
     const received = await this.#received(id, client);
-    if (received !== undefined) await leavePlaceholders(client, this.#reachable(received));
-    this.#incoming.delete(id);
-    this.#ready.add(id);
+    if (received === undefined) this.#ready.add(id);
+    else await this.#connectVbds(received, client);
   }
 
   async resume(id: string): Promise<void> {
@@ -231,6 +232,14 @@ export class QemuHypervisor implements Hypervisor {
     // The guest was stopped by a migration that will not finish. When it is cancelled, QEMU resumes the guest.
     if (runState.status === "finish-migrate") await endEarlier(client);
     await goOn(client);
+  }
+
+  /** Connects a received domain to its vbds before it is this host's. Opening a qcow2 image has to wait for `resume`. */
+  async #connectVbds(spec: DomainSpec, client: QmpClient): Promise<void> {
+    if (spec.vbds.some(({ isQcow2 }) => isQcow2)) return;
+    await leavePlaceholders(client, this.#reachable(spec));
+    this.#incoming.delete(spec.id);
+    this.#ready.add(spec.id);
   }
 
   /** The specification of a domain that was received and has not run here yet; otherwise undefined. */
@@ -370,9 +379,7 @@ export class QemuHypervisor implements Hypervisor {
    */
   async #leaveEarly(spec: DomainSpec, client: QmpClient): Promise<void> {
     try {
-      await leavePlaceholders(client, this.#reachable(spec));
-      this.#incoming.delete(spec.id);
-      this.#ready.add(spec.id);
+      await this.#connectVbds(spec, client);
     } catch (error) {
       const reason = messageOf(error);
       this.#log?.info("QEMU is connected to its vbds only when the domain is resumed", {
@@ -441,23 +448,7 @@ export class QemuHypervisor implements Hypervisor {
   }
 
   async #stateOfDead(folder: DomainFolder): Promise<DomainStatus> {
-    const exit = await this.#ends.read(folder);
-    if (exit !== undefined) return exit;
-    const file = await folder.process();
-    if (!file) {
-      const isAdopted = (await folder.domain()) !== undefined;
-      return isAdopted
-        ? { state: "crashed", detail: "its QEMU, which we did not start, ended" }
-        : { state: "shutoff" };
-    }
-    const isSilent = isAlive(file);
-    const what = isSilent ? "does not answer" : "ended";
-    const words = await folder.logTail();
-    return {
-      state: "crashed",
-      detail: `QEMU, process ${file.pid}, ${what}${words === "" ? "" : `: ${words}`}`,
-      ...(isSilent && { isSilent }),
-    };
+    return (await this.#ends.read(folder)) ?? stateOfSilent(folder);
   }
 
   /** Ends QEMU in order, so that it flushes its data. */

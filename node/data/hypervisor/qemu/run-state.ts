@@ -1,6 +1,7 @@
 /** Translates QEMU's run states into a domain's states. */
 
 import type { RunState } from "../../qmp/commands.ts";
+import { type DomainFolder, isAlive } from "../domain-folder.ts";
 import type { DomainStatus } from "../hypervisor.ts";
 
 const STATES: Readonly<Record<string, DomainStatus>> = {
@@ -29,4 +30,23 @@ export function stateOf({ status, running }: RunState): DomainStatus {
   const known = STATES[status];
   if (known !== undefined) return known;
   return { state: running ? "running" : "suspended", detail: `QEMU calls its state "${status}"` };
+}
+
+/** The state of a domain whose QEMU does not answer, and has not said how it ended. */
+export async function stateOfSilent(folder: DomainFolder): Promise<DomainStatus> {
+  const file = await folder.process();
+  if (!file) {
+    const isAdopted = (await folder.domain()) !== undefined;
+    return isAdopted
+      ? { state: "crashed", detail: "its QEMU, which we did not start, ended" }
+      : { state: "shutoff" };
+  }
+  const isSilent = isAlive(file);
+  const what = isSilent ? "does not answer" : "ended";
+  const words = await folder.logTail();
+  return {
+    state: "crashed",
+    detail: `QEMU, process ${file.pid}, ${what}${words === "" ? "" : `: ${words}`}`,
+    ...(isSilent && { isSilent }),
+  };
 }

@@ -29,6 +29,7 @@ import type { HostDomains } from "../../domains/host-domains.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/kept-copies.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
 import { filesOf } from "../../domains/left-over.ts";
+import { refuseOtherFile, withFormats } from "../../domains/qcow2-vbds.ts";
 import { enlarge } from "../../domains/resize-vbd.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { DomainSpec, DomainStatus, IncomingMemory } from "../../hypervisor/hypervisor.ts";
@@ -125,7 +126,7 @@ export class DomainReception {
     const vbds: VbdRecord[] = [];
     for (const { name, sizeBytes } of domain.vbds) {
       const known = await metadata.vbds.get(domain.id, name);
-      const path = known?.path ?? newFileOf({ hypervisor, paths }, domain.id, name);
+      const path = known?.path ?? newFileOf({ hypervisor, paths }, domain, name);
       if (this.doubt !== undefined && existsSync(path)) {
         const vbd = { domain: domain.id, name, path, sizeBytes };
         vbds.push(besideKept(paths, known, { ...vbd, ...(await this.#reasonToKeep(this.doubt)) }));
@@ -151,7 +152,9 @@ export class DomainReception {
       migration,
       vbds.map(({ path }) => path),
     );
-    this.#copies = CopyAttachment.open(vbds, { arriving: (bytes) => room.arrived(migration, bytes) });
+    this.#copies = CopyAttachment.open(withFormats(domain, vbds), {
+      arriving: (bytes) => room.arrived(migration, bytes),
+    });
     return this.#copies;
   }
 
@@ -212,7 +215,7 @@ export class DomainReception {
     }
     const { dirtySince: _dirtySince, reason: _reason, ...label } = replica;
     await metadata.journal.commit({
-      vbds: await domains.identify({ id: domain.id, vbds: [...domain.vbds] }),
+      vbds: await domains.identify(domain),
       replicas: [{ ...label, updatedAt, state: "whole" }],
     });
   }
@@ -222,6 +225,8 @@ export class DomainReception {
     const { domain, generation } = this.#incoming;
     await this.#startGeneration();
     const spec = domains.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
+    // No block that arrives can name another file, but the copy may have been a raw disk before, with any contents.
+    for (const { path = "", isQcow2 } of spec.vbds) if (isQcow2) refuseOtherFile(path);
     if (this.#isOff) {
       await domains.hypervisor(domain.hypervisor).resting?.leaves(spec);
       return NO_MEMORY;
@@ -348,7 +353,7 @@ export class DomainReception {
     if (this.#isOff) {
       // The domain's start, or its next migration, sees by this whether another program has changed the disks.
       await metadata.journal.commit({
-        vbds: await domains.identify({ id: domain.id, vbds: [...domain.vbds] }),
+        vbds: await domains.identify(domain),
       });
       const spec = domains.spec(this.#record(), await this.#vbds());
       await domains.hypervisor(domain.hypervisor).resting?.arrives(spec);

@@ -29,6 +29,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
     "sparse-sums",
     "off-domains",
     "schedules",
+    "qcow2",
     ...(HAS_ZSTD ? (["zstd", "zstd-stream"] as const) : []),
     ...(HAS_ZSTD && hasMemoryForLong(freeBytes) ? (["zstd-long"] as const) : []),
   ];

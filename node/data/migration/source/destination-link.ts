@@ -8,7 +8,7 @@ import { messageOf, toError } from "../../../../protocol/errors.ts";
 import { MIGRATION_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { Ability, DestinationMessage } from "../../../../protocol/messages.ts";
 import { hasEnded, isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
-import { wordsOf } from "../../../errors/peer-words.ts";
+import { TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../../errors/peer-words.ts";
 import type { Connection, Pace } from "../../../network/network.ts";
 import { codec, Session } from "../session.ts";
 import { wait, watchForStall } from "../stall-watch.ts";
@@ -90,6 +90,13 @@ export class DestinationLink {
     return this.#abilities.includes(ability);
   }
 
+  /** Why the destination's version cannot take this domain; undefined if it can. */
+  #whyTooOld(): string | undefined {
+    const { isOff, openingBlocks } = this.#run.parts;
+    if (openingBlocks !== undefined && !this.has("qcow2")) return TAKES_NO_QCOW2;
+    return isOff && !this.has("off-domains") ? TAKES_NO_OFF_DOMAINS : undefined;
+  }
+
   #peerHas(abilities: readonly string[]): void {
     this.#abilities = abilities;
     this.#run.packer.peerHas(abilities);
@@ -131,7 +138,8 @@ export class DestinationLink {
             hasAnswered = true;
             const message = "reason" in told ? { ...told, reason: wordsOf(parts.toName, told.reason) } : told;
             if (message.type === "abilities") return this.#peerHas(message.names);
-            const answer = parts.isOff && !this.has("off-domains") ? refusalOfOlder(message) : message;
+            const tooOld = this.#whyTooOld();
+            const answer = tooOld === undefined ? message : refusalOfOlder(message, tooOld);
             if (answer.type === "refuse") this.#firstContact.refused(answer);
             return this.#hooks.received(session, answer);
           },

@@ -13,6 +13,7 @@ import type { Session } from "../session.ts";
 import { wait } from "../stall-watch.ts";
 import type { DestinationLink } from "./destination-link.ts";
 import { FlushAhead } from "./flush-ahead.ts";
+import { HeldTail } from "./held-tail.ts";
 import { MemoryConnection, MemoryDial } from "./memory-connection.ts";
 import { KnownPages, MemoryPages } from "./memory-pages.ts";
 import { MemoryRelay } from "./memory-relay.ts";
@@ -109,9 +110,7 @@ export class MemoryCopy {
     const file = isSlow ? await parts.keptMemory.begin(id, memoryBytes) : undefined;
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
-    const source: OutgoingMemory = parts.isOff
-      ? await NoMemory.begin(parts.resting)
-      : await parts.hypervisor.migrateOut(id);
+    const source = await this.#beginStream();
     // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the domain
     // could never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
@@ -135,6 +134,13 @@ export class MemoryCopy {
     );
     await this.connect(attempt, 0);
     return undefined;
+  }
+
+  async #beginStream(): Promise<OutgoingMemory> {
+    const { context, parts } = this.#run;
+    if (parts.isOff) return NoMemory.begin(parts.resting);
+    const memory = await parts.hypervisor.migrateOut(context.domain.id);
+    return parts.openingBlocks === undefined ? memory : new HeldTail(memory);
   }
 
   /** Opens the connection for the memory, and sends the stream from `offset` on. */
@@ -206,6 +212,7 @@ export class MemoryCopy {
       if (parts.isOff) return { type: "domain-frozen", attempt };
       if (isWanted()) this.#standstill.begin(stream.relay);
       meter.frozen(stream.source.stoppedForMs?.() ?? parts.clock.nowMs() - askedAtMs);
+      if (stream.source instanceof HeldTail) await stream.source.closed();
       return { type: "domain-frozen", attempt };
     }, isWanted);
   }

@@ -17,6 +17,7 @@ import { NodeError } from "../../../errors/errors.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import { FencedAttachment } from "../../attachment/fenced-attachment.ts";
+import { openingBlocks } from "../../domains/qcow2-vbds.ts";
 import { ForetoldMove } from "../../forecast/foretold-move.ts";
 import type { HookFacts } from "../../hooks/hooks.ts";
 import { isOff } from "../../hypervisor/hypervisor.ts";
@@ -153,9 +154,11 @@ export class OutgoingMigration {
     const attachment = await this.#attachment();
     await this.#records.open();
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();
+    const files = this.#initial.phase === "negotiating" ? await domains.filesOf(this.#domain) : [];
+    const hasQcow2 = files.some(({ isQcow2 }) => isQcow2);
     const driver = new SourceDriver(
       this.#initial,
-      context,
+      hasQcow2 ? { ...context, firstBlocks: openingBlocks(files, { isExact: false }) } : context,
       {
         network,
         hypervisor: domains.hypervisor(context.domain.hypervisor),
@@ -169,6 +172,7 @@ export class OutgoingMigration {
         toName: this.#to,
         isPaused: this.#domain.state === "suspended",
         isOff: this.isOff,
+        openingBlocks: hasQcow2 ? () => openingBlocks(files, { isExact: true }) : undefined,
         resting: this.isOff ? await this.#restingDomain() : undefined,
         persist: (record) => this.#records.persist(record),
         rehearse: () => this.#records.rehearse(),
@@ -328,7 +332,7 @@ export class OutgoingMigration {
     // how the migration ended.
     const isRead = phase === "handing-over";
     return new FencedAttachment(
-      CopyAttachment.open(isRead ? await domains.vbdsOf(this.#domain) : []),
+      CopyAttachment.open(isRead ? await domains.filesOf(this.#domain) : []),
       generation,
     );
   }
@@ -356,7 +360,7 @@ export class OutgoingMigration {
     });
     for (const { name: vbd, sizeBytes, identity } of vbds) {
       const foundBytes = Number(identity?.sizeBytes ?? sizeBytes);
-      if (foundBytes === sizeBytes) continue;
+      if (foundBytes <= sizeBytes) continue;
       // The vbd was enlarged on this host while the domain migrated. The domain does not see the new size at the
       // destination, so tell the operator what to do.
       const what = "a vbd was enlarged while its domain left: `sojourn resize` there gives it that size";

@@ -6,7 +6,6 @@
 import { ProtocolError } from "../../../../protocol/errors.ts";
 import { PROTOCOL_VERSION } from "../../../../protocol/limits.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
-import { TAKES_NO_OFF_DOMAINS } from "../../../errors/peer-words.ts";
 import type { Clock } from "../../../system/clock.ts";
 
 /** Why the destination does not take the domain. `cause` is an error code of the destination, or PEER_VERSION. */
@@ -70,12 +69,12 @@ function hopelessFailure(
 }
 
 /**
- * Call this with the answers of a host that has not the ability `off-domains`, when the domain is off. Such a host refuses
+ * Call this with the answers of a host that lacks an ability that the domain needs, such as `off-domains`. Such a host refuses
  * with words about the domain's settings, so this function returns a refusal that names the cause. If the host accepts, the
  * migration ends as well, before anything is copied.
  */
-export function refusalOfOlder(answer: DestinationMessage): DestinationMessage {
+export function refusalOfOlder(answer: DestinationMessage, reason: string): DestinationMessage {
   const isAboutSettings = answer.type === "refuse" && answer.code === "DOMAIN_SPEC";
   if (answer.type !== "accept" && !isAboutSettings) return answer;
-  return { type: "refuse", code: "PEER_VERSION", reason: TAKES_NO_OFF_DOMAINS };
+  return { type: "refuse", code: "PEER_VERSION", reason };
 }

@@ -4,6 +4,7 @@ import type { DomainRecord } from "../../../../storage/records.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import { RestingAttachment } from "../../attachment/resting-attachment.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
+import { withFormats } from "../../domains/qcow2-vbds.ts";
 import { changeOf, identified } from "../../domains/vbd-identity.ts";
 import { isOff } from "../../hypervisor/hypervisor.ts";
 
@@ -14,7 +15,7 @@ export async function openResting(domains: HostDomains, record: DomainRecord): P
   const vbds = await Promise.all(
     (await domains.vbdsOf(record)).map((vbd) => (vbd.identity === undefined ? identified(vbd) : vbd)),
   );
-  return new RestingAttachment(CopyAttachment.open(vbds), {
+  return new RestingAttachment(CopyAttachment.open(withFormats(record, vbds)), {
     generation: record.generation,
     writes: written.map((blocks, vbd) => {
       const doubt = untrusted[vbd];

@@ -281,6 +281,8 @@ export class SourceDriver {
 
   async #send({ message }: Extract<SourceEffect, { type: "send" }>): Promise<void> {
     const { faults } = this.#parts;
+    // The destination has the blocks with which QEMU opens its qcow2 images, so QEMU may get the end of the memory.
+    if (message.type === "prepare" && this.#parts.openingBlocks) this.#memory.end(message.attempt);
     if (message.type === "prepare") await faults.point("source-frozen");
     const { session } = this.#link;
     if (message.type === "begin") this.protection.begins(session);
@@ -379,11 +381,12 @@ export class SourceDriver {
   async #fence(attempt: number): Promise<void> {
     await this.#parts.faults.point("source-freezing");
     const { dirty, written, durable } = await this.#parts.attachment.fence();
-    this.#memory.end(attempt);
+    const needed = this.#parts.openingBlocks?.();
+    if (needed === undefined) this.#memory.end(attempt);
     this.#lastWrites.fenced(durable);
     this.#machine.later(() => durable.then(() => undefined));
     this.meter.dirtied(dirty);
-    this.#machine.post({ type: "fenced", attempt, dirty, written });
+    this.#machine.post({ type: "fenced", attempt, dirty, written, ...(needed && { needed }) });
   }
 
   #changed(state: SourceState): void {

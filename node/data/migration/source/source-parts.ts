@@ -46,6 +46,8 @@ export type SourceParts = {
   isPaused: boolean;
   /** The domain is off: it has no memory to copy, and no guest waits for the handover. */
   isOff: boolean;
+  /** For a domain with qcow2 images: returns the blocks that QEMU reads when it opens them. Call it after the fence. */
+  openingBlocks?: (() => readonly BlockBitmap[]) | undefined;
   /** For a domain that is off, and that another program could start here: see `RestingDomains`. */
   resting?: Resting | undefined;
   /**

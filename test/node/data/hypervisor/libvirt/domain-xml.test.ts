@@ -56,8 +56,8 @@ describe("the XML of a libvirt domain", () => {
   });
 
   it.each([
-    ["a disk in qcow2", XML.replace("type='raw'", "type='qcow2'"), "format qcow2"],
-    ["a disk whose format libvirt guesses", XML.replace(" type='raw'", ""), "only raw ones"],
+    ["a disk in VMDK", XML.replace("type='raw'", "type='vmdk'"), "format vmdk"],
+    ["a disk whose format libvirt guesses", XML.replace(" type='raw'", ""), "only raw and qcow2"],
     [
       "a snapshot",
       XML.replace("<backingStore/>", "<backingStore type='file'><source file='/b'/></backingStore>"),

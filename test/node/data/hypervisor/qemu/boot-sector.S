@@ -2,7 +2,8 @@
 # each of which must carry the number of the round before, and writes them with the number of this one. Over the
 # serial port it says `B` when it boots, `.` after each round, `E` where something was not as written. It powers off
 # when asked to, and resets its machine when it is told `R`. If it has a virtio network card, it is a driver that can
-# announce itself; told `U`, it resets the card, as a driver does that lets go of it.
+# announce itself; told `U`, it resets the card, as a driver does that lets go of it. With GROWS, each round also
+# writes its number to the next 64 KiB of the disk's first GiB, and checks that of the round before.
 
 	.set SECTORS, 64
 	.set BUFFER, 0x8000
@@ -106,6 +107,21 @@ write:	movl number, %ecx
 next:	incl lba
 	cmpl $SECTORS, lba
 	jbe sector
+.ifdef GROWS
+	movl number, %ecx
+	decl %ecx
+	jz grow
+	movb $0x42, %ah
+	call far
+	cmpl %ecx, BUFFER
+	je grow
+	movb $'E', %al
+	call say
+grow:	movl number, %ecx
+	movl %ecx, BUFFER
+	movw $0x4300, %ax
+	call far
+.endif
 	movb $'.', %al
 	call say
 	jmp round
@@ -126,6 +142,14 @@ off:	movw $PM1_CONTROL, %dx
 	hlt
 	jmp off
 
+.ifdef GROWS
+# As `disk`, on the sector of the round in %ecx.
+far:	leal -1(%ecx), %edx
+	andl $0x3fff, %edx
+	incl %edx
+	shll $7, %edx
+	movl %edx, lba
+.endif
 # The function in %ah on the sector `lba`; carry where it failed.
 disk:	pushw %es
 	movb drive, %dl

@@ -28,12 +28,12 @@ export const QEMU_EXECUTABLE =
 
 export const HAS_ASSEMBLER = ["as", "ld"].every((tool) => isInstalled(tool));
 
-/** Builds the boot sector with the guest, which has 512 bytes. */
-export async function bootSector(): Promise<Buffer> {
+/** Builds the boot sector with the guest, which has 512 bytes. `grows`: each round also writes to a new part of the disk. */
+export async function bootSector({ grows = false } = {}): Promise<Buffer> {
   const dir = await mkdtemp(join(tmpdir(), "sojourn-sector-"));
   try {
     const [object, sector] = [join(dir, "sector.o"), join(dir, "sector")];
-    execFileSync("as", ["--32", "-o", object, SOURCE]);
+    execFileSync("as", ["--32", ...(grows ? ["--defsym", "GROWS=1"] : []), "-o", object, SOURCE]);
     const link = ["-m", "elf_i386", "-Ttext", "0x7c00", "--oformat", "binary"];
     execFileSync("ld", [...link, "-o", sector, object], { stdio: "ignore" });
     return await readFile(sector);

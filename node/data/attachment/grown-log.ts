@@ -1,0 +1,42 @@
+/**
+ * Enlarges the log of written blocks for a qcow2 image whose vbd gets more room. The new room is empty in every copy, as far
+ * as it lies behind the file's end. So it does not count as written, unlike the new blocks of a raw disk.
+ */
+
+import { existsSync, renameSync, rmSync } from "node:fs";
+import { blockCountOf, type Generation } from "../../../protocol/units.ts";
+import { FdByteFile, syncDirectoryOf } from "../../../storage/byte-file.ts";
+import { DirtyLog } from "../../../storage/dirty-log.ts";
+import { sizeOfPath } from "../../../storage/path-size.ts";
+import type { NbdVbd } from "./nbd-attachment.ts";
+
+/** The log must be closed. `vbd` has the old size. Leaves an untrusted log as it is: all of its blocks count as written. */
+export async function growQcow2Log(
+  { path, sizeBytes: oldBytes, dirtyLogPath }: Pick<NbdVbd, "path" | "sizeBytes" | "dirtyLogPath">,
+  { sizeBytes, generation, bootId }: { sizeBytes: number; generation: Generation; bootId: string },
+): Promise<void> {
+  if (sizeBytes === oldBytes || !existsSync(dirtyLogPath)) return;
+  const [oldCount, blockCount] = [blockCountOf(oldBytes), blockCountOf(sizeBytes)];
+  const file = FdByteFile.open(dirtyLogPath);
+  const opened = await DirtyLog.open(file, { generation, bootId, blockCount: oldCount, owners: "any" });
+  if (!opened.trusted) return file.close();
+  const { owner } = opened.log;
+  const written = opened.log.written.clone();
+  await opened.log.close({ clean: true });
+  // A log in which every block is written stands for writes that are not known.
+  const isUnknown = written.population === oldCount;
+  written.grow(blockCount, { isSet: isUnknown });
+  const usedCount = Math.min(blockCountOf(sizeOfPath(path)), blockCount);
+  if (usedCount > oldCount) written.addRange(oldCount, usedCount - oldCount);
+  // Replace the log in one step: a new log without its tracker's name would be trusted although it lacks writes.
+  const next = `${dirtyLogPath}.new`;
+  rmSync(next, { force: true });
+  const log = await DirtyLog.create(FdByteFile.create(next), { generation, bootId, blockCount }, written);
+  try {
+    await log.setOwner(owner);
+  } finally {
+    await log.close({ clean: true });
+  }
+  renameSync(next, dirtyLogPath);
+  syncDirectoryOf(dirtyLogPath);
+}

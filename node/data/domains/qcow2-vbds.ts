@@ -1,0 +1,83 @@
+/**
+ * Virtual disks (vbds) that are qcow2 images. The vbd is the image's file, not the disk that the guest sees, so snapshots
+ * travel inside it. The vbd's size is the room that the file may take (storage/qcow2-file-store.ts).
+ */
+
+import { statSync } from "node:fs";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { toType } from "../../../protocol/command-text.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import { findOpenElsewhere } from "../../../storage/file-identity.ts";
+import { readQcow2Header } from "../../../storage/qcow2-header.ts";
+import { openingRanges, otherFileOf, readLayout, roomOf, shorten } from "../../../storage/qcow2-layout.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { CopyFile } from "../attachment/copy-attachment.ts";
+
+/** Marks the domain's qcow2 images among `vbds`, so that `openCopy` can open them. Do not store the result as records. */
+export function withFormats<Vbd extends { name: string }>(
+  domain: { config: string },
+  vbds: readonly Vbd[],
+): (Vbd & { isQcow2?: true })[] {
+  const names = qcow2Names(domain);
+  return vbds.map((vbd) => (names.includes(vbd.name) ? { ...vbd, isQcow2: true } : vbd));
+}
+
+/**
+ * Returns the size that the vbd of this image needs now: at least `sizeBytes`, its present one. Throws FILE_UNUSABLE if the
+ * file is no qcow2 image that can move.
+ */
+export function qcow2SizeOf(path: string, sizeBytes = 0): number {
+  refuseOtherFile(path);
+  const image = readQcow2Header(path);
+  const roomBytes = roomOf(path, sizeBytes);
+  const refuse = (reason: string, remedy: string): never => {
+    throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
+  };
+  if (image === undefined || roomBytes === undefined)
+    return refuse("it is not a qcow2 image", `${toType`qemu-img info ${path}`} says what it is`);
+  const convert = `${toType`qemu-img convert -O qcow2 ${path} FILE`} copies it to a file`;
+  if (!statSync(path).isFile()) refuse("it is a device with a qcow2 image, which cannot grow", convert);
+  if (image.isEncrypted)
+    refuse("it is an encrypted qcow2 image", "encrypt the disk within the guest instead");
+  return roomBytes;
+}
+
+/** Throws FILE_UNUSABLE if the image names another file. That file would not move, and on another host it could be any. */
+export function refuseOtherFile(path: string): void {
+  const other = otherFileOf(path);
+  if (other === undefined || readQcow2Header(path) === undefined) return;
+  const remedy =
+    other === "backing file"
+      ? `${toType`qemu-img rebase -f qcow2 -b ${""} ${path}`} makes it one file, while its guest is off`
+      : `${toType`qemu-img convert -O qcow2 ${path} FILE`} makes one file of both, while its guest is off`;
+  throw new NodeError("FILE_UNUSABLE", { path, reason: `this qcow2 image needs its ${other}`, remedy });
+}
+
+/**
+ * Per vbd: the blocks that QEMU reads when it opens the image. `isExact`: all of them, for an image that QEMU has
+ * closed. Otherwise only those without which it cannot even begin to receive a domain.
+ */
+export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact: boolean }): BlockBitmap[] {
+  return files.map(({ path, sizeBytes, isQcow2 }) => {
+    const blocks = new BlockBitmap(blockCountOf(sizeBytes));
+    const layout = isQcow2 ? readLayout(path) : undefined;
+    if (layout === undefined) return blocks;
+    if (isExact && layout.isWrittenAtOpen) return BlockBitmap.full(blocks.blockCount);
+    for (const { offset, length } of openingRanges(layout)) {
+      const first = Math.floor(offset / BLOCK_SIZE_BYTES);
+      const end = Math.min(blockCountOf(offset + length), blocks.blockCount);
+      if (end > first) blocks.addRange(first, end - first);
+    }
+    return blocks;
+  });
+}
+
+/** Gives the closed qcow2 images among `files` their own lengths again, after a migration has lengthened them. */
+export async function shortenClosed(files: readonly CopyFile[]): Promise<void> {
+  for (const { path, sizeBytes, isQcow2 } of files) {
+    if (!isQcow2 || statSync(path, { throwIfNoEntry: false })?.size !== sizeBytes) continue;
+    // libvirt may have started the domain meanwhile.
+    if ((await findOpenElsewhere(path)).length === 0) shorten(path, sizeBytes);
+  }
+}

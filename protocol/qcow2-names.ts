@@ -1,0 +1,25 @@
+/**
+ * Says which virtual disks (vbds) of a domain are qcow2 images.
+ *
+ * A domain's settings name them, in `qcow2`. A file's contents never decide it, because a guest may write anything to
+ * a raw disk. Earlier versions of Sojourn do not know this setting, so they neither start nor take such a domain.
+ */
+
+/** The names of the domain's vbds that are qcow2 images. The hypervisor's adapter checks the setting. */
+export function qcow2Names({ config }: { config: string }): readonly string[] {
+  if (config.trim() === "") return [];
+  try {
+    const { qcow2 } = JSON.parse(config) as { qcow2?: unknown };
+    return Array.isArray(qcow2) ? qcow2.map(String) : [];
+  } catch {
+    // The adapter reports what is wrong with the settings.
+    return [];
+  }
+}
+
+/** Returns the settings with other names of qcow2 images. A domain without any has no such setting. */
+export function withQcow2Names(config: string, names: readonly string[]): string {
+  if (names.join() === qcow2Names({ config }).join()) return config;
+  const { qcow2: _before, ...settings } = JSON.parse(config.trim() || "{}") as Record<string, unknown>;
+  return JSON.stringify(names.length === 0 ? settings : { ...settings, qcow2: names });
+}

@@ -1,0 +1,182 @@
+/**
+ * Two hosts with a real libvirt each, and a domain with a qcow2 image that grows all the time. Each test continues from the
+ * state in which the previous one ended.
+ */
+
+import { spawn } from "node:child_process";
+import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterAll, beforeAll, describe, expect, it } from "vitest";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { commandLine } from "../../testnet/executable.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+import { until } from "../../testnet/waiting.ts";
+import { HAS_ASSEMBLER } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { DISK_BYTES, makeImage } from "./qcow2-images.ts";
+
+const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
+const DISK = "/var/lib/libvirt/images/vm.qcow2";
+const XML = `<domain type='qemu'>
+  <name>vm</name><memory unit='MiB'>32</memory><vcpu>1</vcpu><iothreads>1</iothreads>
+  <os><type arch='x86_64' machine='pc'>hvm</type></os><features><acpi/></features>
+  <devices>
+    <emulator>/usr/bin/qemu-system-x86_64</emulator>
+    <disk type='file' device='disk'>
+      <driver name='qemu' type='qcow2' discard='unmap' detect_zeroes='unmap' iothread='1'>
+        <metadata_cache><max_size unit='KiB'>2048</max_size></metadata_cache>
+      </driver>
+      <source file='${DISK}'/><target dev='vda' bus='virtio'/>
+    </disk>
+    <serial type='pty'/><memballoon model='none'/>
+  </devices>
+</domain>`;
+const PATIENCE_MS = 600_000;
+
+describe.skipIf(LACK !== undefined)(
+  `a domain of libvirt with a qcow2 image${LACK ? ` (this machine lacks ${LACK})` : ""}`,
+  () => {
+    let folder: string;
+    let libvirt: LibvirtHosts;
+    let cluster: Cluster;
+    let alpha: ClusterHost;
+    let beta: ClusterHost;
+
+    beforeAll(async () => {
+      folder = await mkdtemp(join(tmpdir(), "sojourn-libvirt-"));
+      libvirt = await LibvirtHosts.start(["alpha", "beta"]);
+      const place = (name: string): ReturnType<LibvirtHosts["place"]> => libvirt.place(name);
+      cluster = await Cluster.start({ names: ["alpha", "beta"], place, config: { faults: true } });
+      [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+      for (const host of cluster.hosts) {
+        await sojourn(host, "setup", "--libvirt", "--yes", "--data-dir", host.dataDir);
+        libvirt.reload(host.name);
+      }
+      await makeImage(join(folder, "vm.qcow2"));
+      await writeFile(join(folder, "vm.xml"), XML);
+      await libvirt.run("alpha", "cp", join(folder, "vm.qcow2"), DISK);
+      await virsh(alpha, "define", join(folder, "vm.xml"));
+      await virsh(alpha, "start", "vm");
+    }, PATIENCE_MS);
+
+    afterAll(async () => {
+      await cluster?.stop();
+      await libvirt?.stop();
+      await rm(folder, { recursive: true, force: true });
+    });
+
+    const sojourn = ({ name }: ClusterHost, ...args: string[]): Promise<string> =>
+      libvirt.run(name, ...commandLine(args));
+    const virsh = ({ name }: ClusterHost, ...words: string[]): Promise<string> =>
+      libvirt.virsh(name, ...words);
+    const takeOver = (): Promise<string> =>
+      sojourn(alpha, "create", "--from-libvirt", "vm", "--address", alpha.socketPath);
+    const pathOn = async (host: ClusterHost): Promise<string> =>
+      /\/\S+/.exec(await virsh(host, "domblklist", "vm"))![0];
+
+    /** Waits until the guest uses its file directly, and has made three rounds without an error. */
+    async function works(host: ClusterHost): Promise<void> {
+      await until(`the vbd is native on ${host.name}`, async () => {
+        const { vbdFiles } = await host.call("show", { domain: "vm" });
+        return vbdFiles?.[0]?.attachment === "qmp, native" ? true : undefined;
+      });
+      const console = spawn("sh", [
+        "-c",
+        'stty -F "$0" raw -echo; exec cat "$0"',
+        await virsh(host, "ttyconsole", "vm"),
+      ]);
+      let said = "";
+      console.stdout.on("data", (data) => (said += data));
+      try {
+        await until(`the guest works on ${host.name}`, () => (/E|\.{3}/.test(said) ? true : undefined));
+      } finally {
+        console.kill();
+      }
+      expect(said).not.toContain("E");
+    }
+
+    /** Checks an image that no QEMU has open: it has neither errors nor leaks, and its own length. */
+    async function expectClean({ name }: ClusterHost, path: string): Promise<void> {
+      expect(await libvirt.run(name, "qemu-img", "check", path)).toContain("No errors were found");
+      expect(Number(await libvirt.run(name, "stat", "--format=%s", path))).toBeLessThan(DISK_BYTES);
+    }
+
+    it(
+      "is refused above a backing file, with the command that mends it",
+      async () => {
+        await virsh(alpha, "snapshot-create-as", "vm", "outer", "--disk-only", "--no-metadata");
+        await expect(takeOver()).rejects.toThrow("virsh blockcommit DOMAIN vda --active --pivot");
+        await virsh(alpha, "blockcommit", "vm", "vda", "--active", "--pivot");
+        await takeOver();
+        await works(alpha);
+      },
+      PATIENCE_MS,
+    );
+
+    it(
+      "moves with its snapshots, and back by changed blocks although the image grew",
+      async () => {
+        await virsh(alpha, "snapshot-create-as", "vm", "before the move");
+        await alpha.call("migrate", { domain: "vm", to: "beta" });
+        await expectClean(alpha, DISK);
+        await works(beta);
+        const there = await pathOn(beta);
+        expect(await virsh(beta, "snapshot-dumpxml", "vm", "before the move")).toContain(there);
+        const {
+          return: [{ inserted }],
+        } = JSON.parse(await virsh(beta, "qemu-monitor-command", "vm", '{"execute":"query-block"}'));
+        expect(inserted).toMatchObject({ drv: "qcow2", file: there, detect_zeroes: "unmap" });
+        await virsh(beta, "snapshot-create-as", "vm", "after");
+        expect(await beta.call("migrate", { domain: "vm", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
+        await expectClean(beta, there);
+        await works(alpha);
+        expect(await virsh(alpha, "snapshot-current", "vm", "--name")).toBe("after");
+        expect(await virsh(alpha, "snapshot-parent", "vm", "after")).toBe("before the move");
+        await virsh(alpha, "snapshot-revert", "vm", "before the move");
+        await works(alpha);
+      },
+      PATIENCE_MS,
+    );
+
+    it(
+      "runs on at its source if the migration is cancelled after QEMU has closed the image",
+      async () => {
+        await beta.call("arm-fault", {
+          point: "destination-before-prepared-persist",
+          action: "stall:600000",
+        });
+        const moved = alpha.call("migrate", { domain: "vm", to: "beta" }).catch((error: unknown) => error);
+        await until("the guest is frozen", async () => {
+          const { migration } = await alpha.call("show", { domain: "vm" });
+          return migration?.phase === "preparing" ? true : undefined;
+        });
+        await alpha.call("cancel", { domain: "vm" });
+        await beta.call("arm-fault", { point: "destination-before-prepared-persist", action: "release" });
+        expect(await moved).toBeInstanceOf(Error);
+        await works(alpha);
+      },
+      PATIENCE_MS,
+    );
+
+    it(
+      "moves while it is off, and libvirt can go back to a snapshot there",
+      async () => {
+        await alpha.call("stop", { domain: "vm" });
+        await expectClean(alpha, DISK);
+        expect(await alpha.call("migrate", { domain: "vm", to: "beta" })).toMatchObject({ rung: "bitmaps" });
+        const there = await pathOn(beta);
+        await expectClean(beta, there);
+        const sumOf = async (host: string, path: string): Promise<string> => {
+          await libvirt.run(host, "qemu-img", "convert", path, join(folder, "flat"));
+          return libvirt.run(host, "cksum", join(folder, "flat"));
+        };
+        expect(await sumOf("beta", there)).toBe(await sumOf("alpha", DISK));
+        await beta.call("start", { domain: "vm" });
+        await works(beta);
+        await virsh(beta, "snapshot-revert", "vm", "after");
+        await works(beta);
+      },
+      PATIENCE_MS,
+    );
+  },
+);
