@@ -139,26 +139,6 @@ describe.skipIf(LACK !== undefined)(
     );
 
     it(
-      "runs on at its source if the migration is cancelled after QEMU has closed the image",
-      async () => {
-        await beta.call("arm-fault", {
-          point: "destination-before-prepared-persist",
-          action: "stall:600000",
-        });
-        const moved = alpha.call("migrate", { domain: "vm", to: "beta" }).catch((error: unknown) => error);
-        await until("the guest is frozen", async () => {
-          const { migration } = await alpha.call("show", { domain: "vm" });
-          return migration?.phase === "preparing" ? true : undefined;
-        });
-        await alpha.call("cancel", { domain: "vm" });
-        await beta.call("arm-fault", { point: "destination-before-prepared-persist", action: "release" });
-        expect(await moved).toBeInstanceOf(Error);
-        await works(alpha);
-      },
-      PATIENCE_MS,
-    );
-
-    it(
       "moves while it is off, and libvirt can go back to a snapshot there",
       async () => {
         await alpha.call("stop", { domain: "vm" });
@@ -175,6 +155,31 @@ describe.skipIf(LACK !== undefined)(
         await works(beta);
         await virsh(beta, "snapshot-revert", "vm", "after");
         await works(beta);
+      },
+      PATIENCE_MS,
+    );
+
+    it(
+      "runs on at its source if the migration is cancelled after QEMU has closed the image",
+      async () => {
+        await alpha.call("arm-fault", {
+          point: "destination-before-prepared-persist",
+          action: "stall:600000",
+        });
+        const moved = beta.call("migrate", { domain: "vm", to: "alpha" }).catch((error: unknown) => error);
+        await until("the guest is frozen", async () => {
+          const { migration } = await beta.call("show", { domain: "vm" });
+          return migration?.phase === "preparing" ? true : undefined;
+        });
+        await beta.call("cancel", { domain: "vm" });
+        await alpha.call("arm-fault", { point: "destination-before-prepared-persist", action: "release" });
+        expect(await moved).toBeInstanceOf(Error);
+        await works(beta);
+        // The copy has old and new tables now, and no longer counts as whole.
+        await until("alpha has closed its copy", async () => {
+          const [plan] = await beta.call("plan", { domain: "vm" });
+          return plan?.vbds[0]?.reason.includes("cut short") ? true : undefined;
+        });
       },
       PATIENCE_MS,
     );

@@ -8,6 +8,7 @@ import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { DomainDescription, MigrationId, RungChoice, VbdIndex } from "../../../../protocol/messages.ts";
+import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isOffState, type TravellingState } from "../../../../protocol/travelling-state.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/byte-file.ts";
@@ -29,7 +30,7 @@ import type { HostDomains } from "../../domains/host-domains.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/kept-copies.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
 import { filesOf } from "../../domains/left-over.ts";
-import { refuseOtherFile, withFormats } from "../../domains/qcow2-vbds.ts";
+import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/qcow2-vbds.ts";
 import { enlarge } from "../../domains/resize-vbd.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { DomainSpec, DomainStatus, IncomingMemory } from "../../hypervisor/hypervisor.ts";
@@ -202,10 +203,13 @@ export class DomainReception {
     const updatedAt = clock.wallMs();
     const isReplica =
       copies !== undefined &&
+      // Old and new tables of a qcow2 image do not fit together, so such a copy must never be adopted.
+      qcow2Names(domain).length === 0 &&
       replica.generation > 0 &&
       this.#choices.length > 0 &&
       this.#choices.every(({ rung }) => rung === "bitmaps");
     if (!isReplica) {
+      await shortenClosed(withFormats(domain, await metadata.vbds.list(domain.id)));
       await metadata.journal.commit({
         replicas: [
           { ...replica, updatedAt, state: "unknown", reason: "a migration to this host was cut short" },
