@@ -132,8 +132,6 @@ describe.skipIf(LACK !== undefined)(
         await works(alpha);
         expect(await virsh(alpha, "snapshot-current", "vm", "--name")).toBe("after");
         expect(await virsh(alpha, "snapshot-parent", "vm", "after")).toBe("before the move");
-        await virsh(alpha, "snapshot-revert", "vm", "before the move");
-        await works(alpha);
       },
       PATIENCE_MS,
     );
@@ -153,7 +151,7 @@ describe.skipIf(LACK !== undefined)(
         expect(await sumOf("beta", there)).toBe(await sumOf("alpha", DISK));
         await beta.call("start", { domain: "vm" });
         await works(beta);
-        await virsh(beta, "snapshot-revert", "vm", "after");
+        await virsh(beta, "snapshot-revert", "vm", "before the move");
         await works(beta);
       },
       PATIENCE_MS,

@@ -42,7 +42,7 @@ export async function setAside(
     // A device cannot be renamed. It is kept because it is no longer used: a new copy of the domain gets a file of its own.
     const ownFile = newFileOf(
       { hypervisor: domains.hypervisor(known.hypervisor), paths },
-      known.id,
+      known,
       vbd.name,
     );
     vbds.push({ ...vbd, path: existsSync(ownFile) ? `${ownFile}.${now}` : ownFile });

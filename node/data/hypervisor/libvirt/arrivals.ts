@@ -4,6 +4,7 @@
  * refuses `virsh start` and autostart until the last block is on disk.
  */
 
+import { HypervisorError } from "../errors.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { Turns } from "../../../system/turns.ts";
 import type { DomainFolder } from "../domain-folder.ts";
@@ -60,6 +61,11 @@ export class Arrivals {
     const { elsewhere } = this.#parts;
     const stay = this.#stay(spec.id);
     return stay.turns.run(async () => {
+      // QEMU reads a qcow2 image's tables from the file, and repairs them, before it can be connected to our exports.
+      if (!stay.isWhole && spec.vbds.some(({ isQcow2 }) => isQcow2)) {
+        const reason = "its qcow2 images still lack blocks: start it when its migration has ended";
+        throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+      }
       if (stay.isWhole) await elsewhere.isHere(uuidOf(spec));
       else await elsewhere.arrives(uuidOf(spec), pathsOf(spec));
       try {

@@ -1,8 +1,8 @@
 /** The definitions by which libvirt knows domains that are off, and starts them. Each is on the host that has the domain. */
 
-import type { Log } from "../../../system/log.ts";
 import { rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
+import type { Log } from "../../../system/log.ts";
 import type { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";

@@ -21,7 +21,6 @@ export function disksOf(domain: XmlElement): XmlDisk[] {
 
 export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
   const { type, device = "disk" } = disk.attributes;
-  const target = attributeAt(disk, "dev", "target");
   const source = elementsAt(disk, "source")[0];
   if (device !== "disk")
     yield {

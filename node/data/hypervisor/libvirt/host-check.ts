@@ -1,6 +1,5 @@
 /** Says what this host lacks to run a domain of libvirt that is to come here, before anything is copied. */
 
-import { snapshotLacks } from "./snapshots.ts";
 import { existsSync, statSync } from "node:fs";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
@@ -13,6 +12,7 @@ import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
 import { checkState } from "./firmware-state.ts";
+import { snapshotLacks } from "./snapshots.ts";
 import { type Virsh, VirshError } from "./virsh.ts";
 import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
 

@@ -4,16 +4,16 @@
  * is checked like the domain's own XML.
  */
 
-import { messageOf } from "../../../../protocol/errors.ts";
-import type { XmlDisk } from "./disks.ts";
-import { fingerprintOf } from "./drives.ts";
 import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
+import { messageOf } from "../../../../protocol/errors.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig, SNAPSHOTS_BYTES_MAX } from "./config.ts";
+import type { XmlDisk } from "./disks.ts";
 import { readDomain } from "./domain-xml.ts";
+import { fingerprintOf } from "./drives.ts";
 import type { Virsh } from "./virsh.ts";
 import { elementsAt, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
 
@@ -53,7 +53,8 @@ export async function surveySnapshots(
   for (const snapshot of names) {
     const xml = await virsh.run("snapshot-dumpxml", uuid, `--snapshotname=${snapshot}`, "--security-info");
     const why = await whyImmovable(xml, spec);
-    if (why !== undefined) throw immovable(`its snapshot ${snapshot} cannot move: ${why}`, forgetting(xml, name));
+    if (why !== undefined)
+      throw immovable(`its snapshot ${snapshot} cannot move: ${why}`, forgetting(xml, name));
     snapshots.push({ xml, isCurrent: snapshot === current });
   }
   if (JSON.stringify(snapshots).length > SNAPSHOTS_BYTES_MAX) {
@@ -65,11 +66,15 @@ export async function surveySnapshots(
 
 async function whyImmovable(xml: string, { vbds }: DomainSpec): Promise<string | undefined> {
   const isVbd = (disk: XmlDisk): boolean =>
-    vbds.some(({ name, path, isQcow2 = false }) => name === disk.name && path === disk.path && isQcow2 === disk.isQcow2);
+    vbds.some(
+      ({ name, path, isQcow2 = false }) =>
+        name === disk.name && path === disk.path && isQcow2 === disk.isQcow2,
+    );
   try {
     for (const { disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {
       if (!disks.every(isVbd)) return "the domain had other disks then";
-      for (const { path } of media) if ((await fingerprintOf(path)) === undefined) return `its CD ${path} is gone`;
+      for (const { path } of media)
+        if ((await fingerprintOf(path)) === undefined) return `its CD ${path} is gone`;
     }
     return undefined;
   } catch (error) {
@@ -91,7 +96,9 @@ export async function snapshotLacks(config: string, root = "/"): Promise<string[
     for (const { path } of machinesIn(xml).flatMap((machine) => readDomain(machine).media)) {
       const found = await fingerprintOf(join(root, path));
       if (found === undefined || found !== media?.[path])
-        lacks.push(`the CD ${path} of a snapshot (copy it to this path, or at the source ${forgetting(xml)})`);
+        lacks.push(
+          `the CD ${path} of a snapshot (copy it to this path, or at the source ${forgetting(xml)})`,
+        );
     }
   }
   return lacks;
@@ -140,7 +147,8 @@ function machinesIn(xml: string): string[] {
 function machineElements(xml: string): XmlElement[] {
   const snapshot = parseXml(xml);
   const unknown = snapshot.children.find(({ name }) => !KNOWN.includes(name));
-  if (unknown !== undefined) throw immovable(`Sojourn does not know \`${unknown.words}\` in it`, forgetting(xml));
+  if (unknown !== undefined)
+    throw immovable(`Sojourn does not know \`${unknown.words}\` in it`, forgetting(xml));
   const parts = [
     ...elementsAt(snapshot, "memory"),
     ...elementsAt(snapshot, "disks").flatMap((disks) => disks.children),

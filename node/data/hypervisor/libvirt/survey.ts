@@ -6,11 +6,11 @@ import { badSpec, HypervisorError } from "../errors.ts";
 import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { qcow2Of, refuseOtherFormats } from "./disks.ts";
-import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
 import { hasHook } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
+import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
 import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
 
 type SurveyParts = { virsh: Virsh; states: FirmwareStates };
@@ -77,9 +77,20 @@ async function settingsOf(
     uuid,
     machines.map((machine) => machine.firmware),
   );
-  const media = await fingerprintsOf([...machines, ...snapshotMachines(JSON.stringify({ uuid, ...images })).map(readDomain)]);
+  const media = await fingerprintsOf([
+    ...machines,
+    ...snapshotMachines(JSON.stringify({ uuid, ...images })).map(readDomain),
+  ]);
   // Hosts of an earlier version refuse fields that they do not know.
-  return { uuid, xml, definition, autostart, ...images, ...(firmware && { state: firmware }), ...(media && { media }) };
+  return {
+    uuid,
+    xml,
+    definition,
+    autostart,
+    ...images,
+    ...(firmware && { state: firmware }),
+    ...(media && { media }),
+  };
 }
 
 async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
