@@ -40,11 +40,7 @@ export async function setAside(
     if (isFile) await rename(vbd.path, aside);
     files.push(aside);
     // A device cannot be renamed. It is kept because it is no longer used: a new copy of the domain gets a file of its own.
-    const ownFile = newFileOf(
-      { hypervisor: domains.hypervisor(known.hypervisor), paths },
-      known,
-      vbd.name,
-    );
+    const ownFile = newFileOf({ hypervisor: domains.hypervisor(known.hypervisor), paths }, known, vbd.name);
     vbds.push({ ...vbd, path: existsSync(ownFile) ? `${ownFile}.${now}` : ownFile });
   }
   const reason = `this host was fenced; what it had is kept as ${files.join(", ")}`;

@@ -4,10 +4,10 @@
  * refuses `virsh start` and autostart until the last block is on disk.
  */
 
-import { HypervisorError } from "../errors.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { Turns } from "../../../system/turns.ts";
 import type { DomainFolder } from "../domain-folder.ts";
+import { HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import type { Definitions } from "./definitions.ts";
