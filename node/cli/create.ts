@@ -29,7 +29,7 @@ type CreateCliOptions = ApiOptions & {
 
 /** The keys of --config for each kind of hypervisor. `configuration.md` explains them. */
 export const SETTING_KEYS = {
-  qemu: "machine cpus cpuModel kernel initrd append nics arguments qmp nodes qcow2",
+  qemu: "machine cpus cpuModel kernel initrd append nics agent arguments qmp nodes qcow2",
   xen: "type cpus kernel initrd append vifs vdevs readOnly noDiscard cdroms backend bootloader options tscMode",
   wasm: "workload seed fillBytes workingSetBytes opsPerSecond memoryPagesPerSecond touchedMemoryBytes imageOpsPerSecond imageVbds wholeBlocks depth",
 } as const;
