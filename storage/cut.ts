@@ -15,10 +15,11 @@ import { BlockBitmap } from "../protocol/block-bitmap.ts";
 import { assert } from "../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../protocol/units.ts";
 import { BlockRangeLocks } from "./block-range-locks.ts";
-import { type BlockStore, blocksTouched, type Completion, checkRange } from "./block-store.ts";
+import { type BlockStore, blocksTouched, type Completion, checkRange, type Extent } from "./block-store.ts";
 import { openFile } from "./byte-file.ts";
 import { StorageError, storageErrorOf } from "./errors.ts";
 import { FileBlockStore } from "./file-block-store.ts";
+import { runsIn, withData } from "./replaced-blocks.ts";
 import { knownZeroes, zeroParts } from "./zero-parts.ts";
 
 /** How much is copied in one go: 1 MiB. Longer runs are first searched for holes. */
@@ -71,6 +72,13 @@ export class Cut {
     const read = isInPlace ? this.#store.read(offset, target, "bulk") : undefined;
     if (read === undefined) return this.#readAside(run, offset, target);
     return read.then(() => this.#readAside(run, offset, target));
+  }
+
+  /** Returns which parts of the range may have had data at the instant. Only for a cut of all blocks, none of them dropped. */
+  async extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
+    const extents = await this.#store.extents(offset, length);
+    this.#checkReadable();
+    return extents && withData(extents, [this.#copied]);
   }
 
   /** Says that the contents of these blocks are not needed any more. The guest's writes to them copy nothing then. */
@@ -193,7 +201,7 @@ export class Cut {
     if ((this.#taking.population + count) * BLOCK_SIZE_BYTES > maxBytes) {
       throw new StorageError({ code: "STORAGE_CUT_FULL", maxBytes });
     }
-    this.#file ??= openAside(this.#aside.file, this.#sizeBytes);
+    this.#file ??= openNameless(this.#aside.file, this.#sizeBytes);
     void this.#file.write(start * BLOCK_SIZE_BYTES, bytes);
     this.#taking.addRange(start, count);
   }
@@ -251,7 +259,8 @@ export class Cut {
   }
 }
 
-function openAside(path: string, sizeBytes: number): FileBlockStore {
+/** Creates a sparse file, and removes its name at once. Overwrites `path`. */
+export function openNameless(path: string, sizeBytes: number): FileBlockStore {
   rmSync(path, { force: true });
   const fd = openFile(path, "wx+");
   try {
@@ -263,18 +272,4 @@ function openAside(path: string, sizeBytes: number): FileBlockStore {
     closeSync(fd);
     rmSync(path, { force: true });
   }
-}
-
-/** Returns those parts of a run that are in the set. */
-function runsIn(set: BlockBitmap, { start, count }: BlockRun): BlockRun[] {
-  const runs: BlockRun[] = [];
-  const end = start + count;
-  for (let from = start; from < end; ) {
-    const next = set.nextRun(from, end - from, end);
-    if (next === undefined) break;
-    const run = { start: next.start, count: Math.min(next.count, end - next.start) };
-    runs.push(run);
-    from = run.start + run.count;
-  }
-  return runs;
 }

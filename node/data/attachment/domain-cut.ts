@@ -103,6 +103,11 @@ export class DomainCut {
     return this.#cuts[vbd]!.read(offset, target);
   }
 
+  /** Returns which parts may have had data. Only if all blocks were named, and none was dropped. */
+  extents(vbd: VbdIndex, offset: number, length: number): ReturnType<Cut["extents"]> {
+    return this.#cuts[vbd]!.extents(offset, length);
+  }
+
   /** The blocks are not needed any more, so the guest may overwrite them without a copy. */
   drop(vbd: VbdIndex, run: BlockRun): void {
     this.#cuts[vbd]!.drop(run);

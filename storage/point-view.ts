@@ -1,0 +1,103 @@
+/**
+ * Reads a vbd of a copy as it was at one whole point, while newer points overwrite the copy.
+ *
+ *    read the copy ──▶ replace each block that an undo log has by now; the oldest log counts
+ *
+ * A block is in an undo log before it is overwritten. So whatever changed during the read is among the replaced blocks.
+ */
+
+import { BlockBitmap } from "../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../protocol/units.ts";
+import { type BlockStore, blocksTouched, checkRange, type Extent } from "./block-store.ts";
+import { ReadOnlyStore } from "./read-only-store.ts";
+import { runsIn, withData } from "./replaced-blocks.ts";
+
+/** The old contents of some blocks. */
+export type OldBlocks = {
+  readonly blocks: BlockBitmap;
+  /** All blocks of `run` are in `blocks`. `target` has 4 KiB for each. */
+  read(run: BlockRun, target: Uint8Array): void;
+};
+
+/** What the copy has had overwritten since a point. Both parts may change whenever the caller waits. */
+export type WayBack = {
+  /** The undo logs from the point until now, oldest first. */
+  segments(): readonly OldBlocks[];
+  /** Rises whenever an undo log was written back into the copy, and forgot its blocks. */
+  rollBacks(): number;
+};
+
+export class PointView extends ReadOnlyStore {
+  readonly #copy: BlockStore;
+  readonly #way: WayBack;
+
+  /** `copy` has the size that the vbd had at the point. The view closes it when it is closed itself. */
+  constructor(copy: BlockStore, way: WayBack) {
+    super(copy.sizeBytes);
+    this.#copy = copy;
+    this.#way = way;
+  }
+
+  async read(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
+    checkRange(offset, target.length, this.sizeBytes);
+    await this.#steadily(
+      () => this.#copy.read(offset, target, purpose),
+      (_, segments) => {
+        // The oldest log is applied last.
+        for (const segment of segments.toReversed()) replace(segment, offset, target);
+      },
+    );
+  }
+
+  extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
+    return this.#steadily(
+      () => this.#copy.extents(offset, length),
+      (extents, segments) => extents && withData(extents, blocksOf(segments)),
+    );
+  }
+
+  close(): Promise<void> {
+    return this.#copy.close();
+  }
+
+  /** Asks the copy, and corrects its answer at once. Asks again if an undo log has forgotten blocks meanwhile. */
+  async #steadily<Answer, Result>(
+    ask: () => Answer | Promise<Answer>,
+    correct: (answer: Answer, segments: readonly OldBlocks[]) => Result,
+  ): Promise<Result> {
+    for (;;) {
+      const before = this.#way.rollBacks();
+      const answer = await ask();
+      if (this.#way.rollBacks() === before) return correct(answer, this.#way.segments());
+    }
+  }
+}
+
+/** Returns the blocks of a vbd of this size that are in any of the undo logs. */
+export function changedBlocks(segments: readonly OldBlocks[], sizeBytes: number): BlockBitmap {
+  return unionOf(blocksOf(segments), sizeBytes);
+}
+
+/** Unites sets that may be from times when the vbd had another size. */
+export function unionOf(sets: readonly BlockBitmap[], sizeBytes: number): BlockBitmap {
+  const all = new BlockBitmap(blockCountOf(sizeBytes));
+  for (const set of sets) {
+    if (set.blockCount <= all.blockCount) all.union(set);
+    else
+      for (const run of runsIn(set, { start: 0, count: all.blockCount })) all.addRange(run.start, run.count);
+  }
+  return all;
+}
+
+function blocksOf(segments: readonly OldBlocks[]): BlockBitmap[] {
+  return segments.map(({ blocks }) => blocks);
+}
+
+function replace(segment: OldBlocks, offset: number, target: Uint8Array): void {
+  for (const run of runsIn(segment.blocks, blocksTouched(offset, target.length))) {
+    const contents = Buffer.allocUnsafe(run.count * BLOCK_SIZE_BYTES);
+    segment.read(run, contents);
+    const at = run.start * BLOCK_SIZE_BYTES - offset;
+    target.set(contents.subarray(Math.max(0, -at), target.length - at), Math.max(0, at));
+  }
+}
