@@ -101,7 +101,7 @@ export class DomainRepository implements Domains {
         ["vbd", "generation", "bitmap", "replica", "custody", "failure", "protection", "exported"] as const
       ).map((space) => prefixOf(space, id));
       const keys = await Promise.all(prefixes.map((prefix) => this.#store.keys({ prefix })));
-      const single = (["point", "keptPoints", "terms"] as const).map((space) => keyOf(space, id));
+      const single = (["point", "keptPoints", "trial", "terms"] as const).map((space) => keyOf(space, id));
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
       await this.#store.write([this.#records.remove(id), ...rest], durability);
     });

@@ -58,6 +58,8 @@ export const KEYSPACES = {
   point: "14",
   /** One KeptPointsRecord for each such copy, with the older points that it can go back to. The key has the domain's id. */
   keptPoints: "15",
+  /** One TrialRecord for each copy on this host that was booted as a trial, or will be. The key has the domain's id. */
+  trial: "16",
   /** One TermsRecord for each protected domain that this host has, or has a copy of. The key has the domain's id. */
   terms: "21",
   /** One StoredGuard for each guarded domain that this host has had a part in. The key has the domain's id. */

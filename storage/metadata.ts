@@ -26,6 +26,7 @@ import { RepairRecord, UserRecord } from "./records.ts";
 import { ReplicaRepository, type Replicas } from "./replica-repository.ts";
 import { bringToSchema, type SchemaOptions } from "./schema.ts";
 import type { Reserve } from "./space-reserve.ts";
+import { TrialRecord } from "./trial-record.ts";
 import { VbdRepository, type Vbds } from "./vbd-repository.ts";
 import { type WaitingMigrations, WaitingRepository } from "./waiting-repository.ts";
 
@@ -45,6 +46,7 @@ export interface Metadata {
   readonly failures: FailedMigrations;
   readonly protections: Protections;
   readonly points: Points;
+  readonly trials: PerDomain<TrialRecord>;
   readonly keptPoints: PerDomain<KeptPointsRecord>;
   readonly terms: PerDomain<TermsRecord>;
   /** Reads all records and returns those that cannot be read. */
@@ -70,6 +72,7 @@ export class StoredMetadata implements Metadata {
   readonly failures: FailureRepository;
   readonly protections: ProtectionRepository;
   readonly points: PointRepository;
+  readonly trials: PerDomainRepository<TrialRecord>;
   readonly keptPoints: PerDomainRepository<KeptPointsRecord>;
   readonly terms: PerDomainRepository<TermsRecord>;
   readonly #store: KeyValueStore;
@@ -88,6 +91,7 @@ export class StoredMetadata implements Metadata {
     this.keptPoints = new PerDomainRepository(store, "keptPoints", KeptPointsRecord);
     this.terms = new PerDomainRepository(store, "terms", TermsRecord);
     this.journal = new JournalRepository(store, this);
+    this.trials = new PerDomainRepository(store, "trial", TrialRecord);
     this.waiting = new WaitingRepository(store);
     this.exports = new ExportRepository(store);
     this.forecasts = new ForecastRepository(store);
@@ -109,6 +113,7 @@ export class StoredMetadata implements Metadata {
       this.keptPoints,
       this.terms,
       this.guards,
+      this.trials,
     ];
     const repositories = [...all, this.waiting, this.forecasts, this.failures, this.protections, this.points];
     return (

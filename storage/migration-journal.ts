@@ -28,6 +28,7 @@ import type {
   VbdRecord,
 } from "./records.ts";
 import type { ReplicaRepository } from "./replica-repository.ts";
+import type { TrialRecord } from "./trial-record.ts";
 import type { VbdRepository } from "./vbd-repository.ts";
 
 /** Changes that belong together: they are written in one batch, all or none. */
@@ -53,6 +54,7 @@ export type Commit = {
   readonly point?: PointRecord;
   readonly keptPoints?: KeptPointsRecord;
   readonly terms?: TermsRecord;
+  readonly trial?: TrialRecord;
 };
 
 /** Changes written together with a migration's journal record. */
@@ -98,6 +100,7 @@ type Repositories = {
   points: PointRepository;
   keptPoints: PerDomainRepository<KeptPointsRecord>;
   terms: PerDomainRepository<TermsRecord>;
+  trials: PerDomainRepository<TrialRecord>;
 };
 
 /**
@@ -189,9 +192,10 @@ export class JournalRepository implements MigrationJournal {
     for (const replica of changes.replicas ?? []) operations.push(replicas.putOperation(replica));
     if (changes.placement !== undefined) operations.push(placements.putOperation(changes.placement));
     if (changes.point !== undefined) operations.push(points.putOperation(changes.point));
-    const { keptPoints, terms } = this.#repositories;
+    const { keptPoints, terms, trials } = this.#repositories;
     if (changes.keptPoints !== undefined) operations.push(keptPoints.putOperation(changes.keptPoints));
     if (changes.terms !== undefined) operations.push(terms.putOperation(changes.terms));
+    if (changes.trial !== undefined) operations.push(trials.putOperation(changes.trial));
     return operations;
   }
 

@@ -7,22 +7,16 @@
  */
 
 import { BlockBitmap } from "../protocol/block-bitmap.ts";
-import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../protocol/units.ts";
 import { type BlockStore, blocksTouched, checkRange, type Extent } from "./block-store.ts";
 import { ReadOnlyStore } from "./read-only-store.ts";
 import { runsIn, withData } from "./replaced-blocks.ts";
-
-/** The old contents of some blocks. */
-export type OldBlocks = {
-  readonly blocks: BlockBitmap;
-  /** All blocks of `run` are in `blocks`. `target` has 4 KiB for each. */
-  read(run: BlockRun, target: Uint8Array): void;
-};
+import type { UndoSegment } from "./undo-log.ts";
 
 /** What the copy has had overwritten since a point. Both parts may change whenever the caller waits. */
 export type WayBack = {
   /** The undo logs from the point until now, oldest first. */
-  segments(): readonly OldBlocks[];
+  segments(): readonly UndoSegment[];
   /** Rises whenever an undo log was written back into the copy, and forgot its blocks. */
   rollBacks(): number;
 };
@@ -63,7 +57,7 @@ export class PointView extends ReadOnlyStore {
   /** Asks the copy, and corrects its answer at once. Asks again if an undo log has forgotten blocks meanwhile. */
   async #steadily<Answer, Result>(
     ask: () => Answer | Promise<Answer>,
-    correct: (answer: Answer, segments: readonly OldBlocks[]) => Result,
+    correct: (answer: Answer, segments: readonly UndoSegment[]) => Result,
   ): Promise<Result> {
     for (;;) {
       const before = this.#way.rollBacks();
@@ -74,7 +68,7 @@ export class PointView extends ReadOnlyStore {
 }
 
 /** Returns the blocks of a vbd of this size that are in any of the undo logs. */
-export function changedBlocks(segments: readonly OldBlocks[], sizeBytes: number): BlockBitmap {
+export function changedBlocks(segments: readonly UndoSegment[], sizeBytes: number): BlockBitmap {
   return unionOf(blocksOf(segments), sizeBytes);
 }
 
@@ -89,11 +83,11 @@ export function unionOf(sets: readonly BlockBitmap[], sizeBytes: number): BlockB
   return all;
 }
 
-function blocksOf(segments: readonly OldBlocks[]): BlockBitmap[] {
+function blocksOf(segments: readonly UndoSegment[]): BlockBitmap[] {
   return segments.map(({ blocks }) => blocks);
 }
 
-function replace(segment: OldBlocks, offset: number, target: Uint8Array): void {
+function replace(segment: UndoSegment, offset: number, target: Uint8Array): void {
   for (const run of runsIn(segment.blocks, blocksTouched(offset, target.length))) {
     const contents = Buffer.allocUnsafe(run.count * BLOCK_SIZE_BYTES);
     segment.read(run, contents);

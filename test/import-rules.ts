@@ -85,6 +85,8 @@ export const CLI_MAY_IMPORT = [
   "node/data/courier/file-link.ts",
   "node/data/courier/file/file-reader.ts",
   "node/data/courier/file/file-writer.ts",
+  // For `backup --to`, which writes to a folder that the daemon never sees.
+  "node/data/trials/backup-folder.ts",
   // For `nbd-serve`, which runs Sojourn's NBD server without a daemon.
   "storage/nbd/serve-file.ts",
   "protocol/units.ts",

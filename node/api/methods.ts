@@ -19,10 +19,14 @@ import type { ApiParts } from "./parts.ts";
 import { protectionHandlers } from "./protection/protection-methods.ts";
 import { restartHandlers } from "./restarts/restart-methods.ts";
 import { statusHandlers } from "./status/status-methods.ts";
+import { backupHandlers } from "./trials/backup-methods.ts";
+import { trialHandlers } from "./trials/trial-methods.ts";
+import { TriedCopies } from "./trials/tried-copies.ts";
 import { withTypedNames } from "./typed-names.ts";
 
 export function apiHandlers(parts: ApiParts): ApiHandlers {
   const own = { ...domainHandlers(parts), ...migrationHandlers(parts) };
+  const tried = new TriedCopies(parts);
   return withTypedNames(parts, {
     ...hostHandlers(parts),
     ...memberHandlers(parts),
@@ -35,7 +39,9 @@ export function apiHandlers(parts: ApiParts): ApiHandlers {
     ...courierHandlers(parts),
     ...restartHandlers(parts),
     ...allowHandlers(parts),
-    ...statusHandlers(parts),
+    ...backupHandlers(parts),
+    ...trialHandlers(parts, tried),
+    ...statusHandlers(parts, tried),
     ...accessHandlers(parts),
   });
 }

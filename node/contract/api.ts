@@ -28,6 +28,7 @@ export type * from "./schemas/protection.ts";
 export type * from "./schemas/records.ts";
 export type * from "./schemas/restarts.ts";
 export type * from "./schemas/status.ts";
+export type * from "./schemas/trials.ts";
 export type * from "./schemas/vbd-map.ts";
 export type { ApiErrorBody };
 

@@ -10,6 +10,7 @@ import { migrationQuestions } from "./questions/migrations.ts";
 import { protectionQuestions } from "./questions/protection.ts";
 import { restartQuestions } from "./questions/restarts.ts";
 import { statusQuestions } from "./questions/status.ts";
+import { trialQuestions } from "./questions/trials.ts";
 
 export const QUESTIONS = {
   ...clusterQuestions,
@@ -20,6 +21,7 @@ export const QUESTIONS = {
   ...protectionQuestions,
   ...restartQuestions,
   ...statusQuestions,
+  ...trialQuestions,
 };
 
 type Method = keyof typeof QUESTIONS;

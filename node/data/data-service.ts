@@ -87,7 +87,7 @@ export type DataServiceParts = CopiesParts & {
 
 const LAST_POINTS_MS = 15_000;
 
-export class DataService implements DataSide {
+export class DataService implements Omit<DataSide, "backups" | "trials"> {
   readonly #parts: DataServiceParts;
   readonly #maps: VbdMaps;
   readonly #lacking: LackingBlocks;

@@ -50,6 +50,8 @@ import { Protections } from "./protection/protections.ts";
 import { listenForGuests } from "./qmp/guest-sockets.ts";
 import { Freezer } from "./quiesce/freezer.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
+import { BackupMarks } from "./trials/backup-marks.ts";
+import { Readers } from "./trials/readers.ts";
 
 /**
  * How often the daemon asks QEMU and the kernel which blocks the guests have written, which costs the guests nothing
@@ -95,6 +97,7 @@ type DomainParts = {
   points: IncomingPoints;
   leases: Leases;
   courier: Couriers;
+  readers: Readers;
 };
 
 async function main(): Promise<void> {
@@ -103,7 +106,7 @@ async function main(): Promise<void> {
   const parts = buildDomains(config, host);
   const { exported } = parts;
   served.leases = parts.leases;
-  served.service = buildService({ ...host, ...parts });
+  served.service = Object.assign(buildService({ ...host, ...parts }), parts.readers.served);
   await exported.listen({ unixPath: host.paths.nbdSocket });
   await listenForGuests(exported, host.paths);
   await startDomains({ ...host, ...parts });
@@ -204,7 +207,8 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const freezer = new Freezer({ ...host, runDir: paths.runDir, virsh: new Virsh(config.libvirt.virsh) });
   void freezer.thawLeft();
   const shared = { ...host, ...peers, freezer, domains, isMoving, link: config.migration };
-  const points = new IncomingPoints(shared);
+  const marks = new BackupMarks(host);
+  const points = new IncomingPoints({ ...shared, beforeWhole: (...step) => marks.beforeWhole(...step) });
   const protections = new Protections(shared);
   const courier = new Couriers({ ...shared, points, protections, refuseBusy });
   const migrations = new Migrations({
@@ -219,6 +223,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   return {
     ...{ exports, exported, hypervisors, domains, migrations, leases },
     ...{ protections, points, courier },
+    readers: new Readers({ ...shared, exports, marks, protections, points, libvirt: config.libvirt }),
   };
 }
 
@@ -241,6 +246,7 @@ function buildService(parts: HostParts & DomainParts): DataService {
       stopMeasuring();
       stopMakingRoom();
       await parts.courier.stop();
+      await parts.readers.stop();
       await protections.stop();
       await points.stop();
       await migrations.stop();
@@ -269,6 +275,7 @@ async function startDomains(parts: HostParts & DomainParts): Promise<void> {
   await migrations.start();
   parts.leases.vbdsAreOpen();
   await protections.start();
+  await parts.readers.start();
 }
 
 function bulkNetwork(

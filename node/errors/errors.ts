@@ -11,6 +11,7 @@ import { HOST_ERRORS } from "./host-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
 import { PROTECTION_ERRORS } from "./protection-errors.ts";
+import { TRIAL_ERRORS } from "./trial-errors.ts";
 
 /** Errors in what the user provides: the command, the configuration, and files. */
 const WORDS = {
@@ -467,6 +468,7 @@ export const NODE_ERRORS = {
   ...COURIER_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,
+  ...TRIAL_ERRORS,
   ...LEASE_ERRORS,
 } as const;
 

@@ -24,6 +24,7 @@ import type {
 } from "../contract/api.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
 import type { HeldPoints } from "./held-points.ts";
+import type { BackupSide, TrialSide } from "./reader-side.ts";
 
 /**
  * A domain that might be migrated to another host. `bytesNeeded` is the disk space that its virtual disks occupy at
@@ -215,6 +216,8 @@ export type Deed = { did: string } | { isStale: true };
 /** The methods of the data process; `data/data-service.ts` implements them. */
 export type DataSide = {
   readonly courier: CourierSide;
+  backups: BackupSide;
+  trials: TrialSide;
   /** Creates a domain. `notes` are texts for the user: in what way the new domain differs from the request. */
   create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }>;
   /**

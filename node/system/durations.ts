@@ -1,4 +1,4 @@
-/** Durations as users write them: `90s`, `30m`, `24h`, `7d`, `1.5 h`, `20 min`. */
+/** Durations as users write them: `90s`, `30m`, `24h`, `7d`, `1w`, `1.5 h`, `20 min`. */
 
 const UNITS_MS: readonly (readonly [unit: RegExp, ms: number])[] = [
   [/^(?:ms|millis\w*)$/i, 1],
@@ -6,6 +6,7 @@ const UNITS_MS: readonly (readonly [unit: RegExp, ms: number])[] = [
   [/^m(?:ins?|inutes?)?$/i, 60_000],
   [/^h(?:rs?|ours?)?$/i, 3_600_000],
   [/^d(?:ays?)?$/i, 86_400_000],
+  [/^w(?:eeks?)?$/i, 604_800_000],
 ];
 
 /** Reads a duration and returns it in milliseconds. Returns undefined if `text` is none, or has no unit. */

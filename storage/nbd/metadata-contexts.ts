@@ -10,6 +10,8 @@ import type { Extent } from "../block-store.ts";
 import { EXTENTS_MAX, NBD_STATE_HOLE, NBD_STATE_ZERO } from "./constants.ts";
 
 export const BASE_ALLOCATION = "base:allocation";
+/** The context of a backup's exports. Flag bit 0 is set for the ranges that may have changed since an earlier point. */
+export const CHANGED_CONTEXT = "x-sojourn:changed";
 
 /**
  * Returns the name of the metadata context (a property of ranges that a client can query) that reports which blocks

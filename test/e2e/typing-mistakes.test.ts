@@ -107,6 +107,9 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
   ],
   "protect --off": [["protect web --off betta", "beta"]],
   "protect --witness": [["protect web --restart --witness betta", "beta"]],
+  "backup domain": [["backup wbe --run true", "web"]],
+  "try domain": [["try wbe --on beta", "web"]],
+  "try --on": [["try web --on betta", "beta"]],
   "set domain": [["set wbe --memory 1GiB", "web"]],
   "recover domain": [
     ["recover wbe", "web"],

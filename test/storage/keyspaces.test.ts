@@ -20,6 +20,12 @@ test("the numbers of the keyspaces have not changed, so that stored data can sti
     failure: "12",
     protection: "13",
     point: "14",
+    keptPoints: "15",
+    trial: "16",
+    exported: "17",
+    guard: "18",
+    invitation: "19",
+    terms: "21",
   });
 });
 

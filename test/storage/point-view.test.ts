@@ -7,8 +7,9 @@ import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import type { BlockStore } from "../../storage/block-store.ts";
 import { CutStore } from "../../storage/cut-store.ts";
 import { FileBlockStore } from "../../storage/file-block-store.ts";
-import { changedBlocks, type OldBlocks, PointView } from "../../storage/point-view.ts";
+import { changedBlocks, PointView } from "../../storage/point-view.ts";
 import { ScratchStore } from "../../storage/scratch-store.ts";
+import type { UndoSegment } from "../../storage/undo-log.ts";
 import { blockStoreContract, bytesOf, expectSameBytes, pattern } from "../contract/block-store.contract.ts";
 
 const B = BLOCK_SIZE_BYTES;
@@ -27,7 +28,7 @@ async function filledCopy(): Promise<{ copy: FileBlockStore; before: Uint8Array 
 }
 
 /** Keeps these blocks as they are now, as an undo log does. */
-async function saved(copy: BlockStore, blocks: number[]): Promise<OldBlocks> {
+async function saved(copy: BlockStore, blocks: number[]): Promise<UndoSegment> {
   const all = Buffer.concat([await bytesOf(copy), Buffer.alloc(B)]);
   return {
     blocks: BlockBitmap.of(blockCountOf(copy.sizeBytes), blocks),

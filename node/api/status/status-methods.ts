@@ -10,17 +10,18 @@ import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
 import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import type { TriedCopies } from "../trials/tried-copies.ts";
 import type { ClockFacts } from "./clock-wants.ts";
 import { statusOf } from "./status.ts";
 
 type Methods = "status" | "put-away" | "events" | "migrations" | "rates" | "metrics";
 
-export function statusHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+export function statusHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHandlers, Methods> {
   const since = new StateClock(parts);
   const metrics = new Metrics(parts);
   const asked = new AskedMigrations(parts);
   return {
-    status: () => status(parts, since),
+    status: () => status(parts, since, tried),
     "put-away": (params) => putAway(parts, params),
     events: (params) => events(parts, params),
     migrations: async ({ migration, lately }, { caller }) => {
@@ -35,7 +36,7 @@ export function statusHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
   };
 }
 
-async function status(parts: ApiParts, since: StateClock): Promise<Status> {
+async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): Promise<Status> {
   const [domains, members] = [await domainRows(parts), listedMembers(parts, await memberRows(parts))];
   const { bavail, blocks, bsize } = await statfs(parts.dataDir);
   return statusOf({
@@ -50,6 +51,7 @@ async function status(parts: ApiParts, since: StateClock): Promise<Status> {
     disk: { freeBytes: bavail * bsize, sizeBytes: blocks * bsize },
     doubts: await parts.doubts(),
     clock: clockFacts(parts),
+    tried: await tried.all(),
     narrowPaths: parts.narrowPaths(),
   });
 }

@@ -3,10 +3,11 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { DOMAINS_PER_HOST_MAX } from "../../../protocol/placement-table.ts";
 import type { Doubt } from "../../config/config-doubts.ts";
-import type { DomainRow, MemberRow, Migration, Status, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, Migration, Status, TriedCopy, Want } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { stuckRestarts, unreadyRestarts } from "../restarts/restart-wants.ts";
+import { untrustedCopies } from "../trials/tried-copies.ts";
 import { type ClockFacts, wrongClocks } from "./clock-wants.ts";
 import { lostAmong, lostHosts, NAMED_MAX } from "./lost-hosts.ts";
 import { named, roughly } from "./status-words.ts";
@@ -32,6 +33,8 @@ export type StatusFacts = {
   narrowPaths?: readonly string[];
   /** This host's settings that most likely do not say what the user means. */
   doubts?: readonly Doubt[];
+  /** The copies that were booted as a trial. */
+  tried?: readonly TriedCopy[];
 };
 
 /**
@@ -118,6 +121,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       };
     }),
   wrongClocks,
+  untrustedCopies,
   // A host whose records are refused because of a clock is not silent.
   ({ members, clock, ...facts }) =>
     lostHosts({

@@ -55,7 +55,8 @@ const RECORDED_REFUSALS = { burst: 20, perSecond: 1 / 60 };
 
 /**
  * The right that a host needs for each method. `drained` lists the domains that `drain` has stopped, and `undrain`
- * asks for this list before it starts them. So `drained` needs the right to start domains.
+ * asks for this list before it starts them. So `drained` needs the right to start domains. So do trials, which start
+ * guests.
  */
 const RIGHTS: Readonly<Record<TravellingMethod, HostCommand>> = {
   start: "start",
@@ -64,6 +65,9 @@ const RIGHTS: Readonly<Record<TravellingMethod, HostCommand>> = {
   cancel: "cancel",
   bandwidth: "migrate",
   drained: "start",
+  try: "start",
+  "end-try": "start",
+  "try-every": "start",
 };
 
 export class CommandTaker {

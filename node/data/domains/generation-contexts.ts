@@ -66,7 +66,7 @@ function contextOf({
 }
 
 /** Splits the range into parts with written blocks (blocks in any of the bitmaps) and parts without. */
-function* writtenExtents(
+export function* writtenExtents(
   bitmaps: readonly BlockBitmap[],
   { offset, length }: { offset: number; length: number },
 ): Generator<StatusExtent> {

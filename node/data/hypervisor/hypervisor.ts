@@ -289,3 +289,6 @@ export interface Hypervisor {
    */
   verify?(id: string): Promise<VerifyResult>;
 }
+
+/** What a throw-away guest needs of a hypervisor (`sojourn try`). */
+export type TrialGuest = Pick<Hypervisor, "start" | "status" | "inspect" | "destroy" | "verify">;

@@ -318,9 +318,9 @@ describe("when a user asks for help", () => {
     expect(code).toBe(0);
     const commands = [...stdout.matchAll(/^ {2}([a-z][a-z-]+)(?:\|| )/gm)].map((match) => match[1]!);
     expect(commands.sort().join(" ")).toBe(
-      "allow audit bandwidth cancel completion console create destroy doctor down drain help history hosts info init invite join leave list logs members " +
+      "allow audit backup bandwidth cancel completion console create destroy doctor down drain export help history hosts import info init invite join leave list logs members " +
         "migrate nbd-serve operator-key plan points protect purge reboot recover release repair replicas resize revoke rotate-secret set setup show start status stop " +
-        "token ui undrain up verify version watch",
+        "token try ui undrain up verify version watch",
     );
     for (const command of commands.filter((name) => name !== "help")) {
       const help = await runSojourn([command, "--help"]);

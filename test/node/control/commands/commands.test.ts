@@ -211,7 +211,17 @@ describe("when another host sends commands", () => {
     return answers.at(-1)!;
   }
 
-  const travelling = ["start", "stop", "migrate", "cancel", "bandwidth", "drained"];
+  const travelling = [
+    "start",
+    "stop",
+    "migrate",
+    "cancel",
+    "bandwidth",
+    "drained",
+    "try",
+    "end-try",
+    "try-every",
+  ];
 
   test.each(API_METHODS.filter((method) => !travelling.includes(method)))(
     "another host cannot ask for %s, whatever it is allowed to do",

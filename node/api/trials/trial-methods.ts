@@ -1,0 +1,144 @@
+/**
+ * Boots throw-away guests from copies, on this host or on another one. Another host does it if this one may start domains
+ * there (`sojourn allow`).
+ */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { Api, ApiCall, ApiHandlers, Caller, TrialNews, TrialReport } from "../../contract/api.ts";
+import { callerName } from "../../contract/caller-name.ts";
+import { questionOf } from "../../contract/questions.ts";
+import { TrialNews as News } from "../../contract/schemas/trials.ts";
+import { knownPart, TakesNoCommands } from "../../control/commands/command-sender.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { hostCalled } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { endingWith } from "./backup-methods.ts";
+import { type TriedCopies, triedHere } from "./tried-copies.ts";
+
+type Far = "try" | "end-try" | "try-every";
+type Host = { host: string; hostName: string };
+
+/** A trial for another host ends after this time, unless that host names one: it may be gone without a word. */
+const FAR_TRIAL_MS = 60 * 60_000;
+
+export function trialHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHandlers, Far | "tried"> {
+  return {
+    try: async ({ host, ...wish }, call) => {
+      const { caller, signal } = call;
+      const there = otherHost(parts, host, caller);
+      const domain = await copiedDomain(parts, wish.domain, there);
+      const work = async (): Promise<TrialReport> => {
+        if (there === undefined) return tryHere(parts, { ...wish, domain }, call);
+        return ask(parts, there, { method: "try", params: { ...wish, domain }, caller }, (event) => {
+          // A path on the other host means nothing here, and must not make the client connect to anything.
+          const { consoleSocket: _, ...news } = News.safeParse(event).data ?? {};
+          if ("text" in news) call.emit(news as TrialNews);
+        });
+      };
+      const end = (): Promise<unknown> => endTry(parts, there, { id: wish.id, caller });
+      return endingWith(signal, { end, work }).finally(() => tried.forget());
+    },
+    "end-try": ({ id, host }, { caller }) => endTry(parts, otherHost(parts, host, caller), { id, caller }),
+    "try-every": async ({ host, domain: query, schedule }, { caller }) => {
+      const there = otherHost(parts, host, caller);
+      const domain = await copiedDomain(parts, query, there);
+      try {
+        const params = { domain, ...(schedule && { schedule }) };
+        if (there !== undefined) return await ask(parts, there, { method: "try-every", params, caller });
+        await parts.data().trials.schedule(domain, schedule);
+        const { name } = (await parts.metadata.domains.get(domain))!;
+        return (
+          (await triedHere(parts)).find((row) => row.domain === domain) ?? {
+            domain,
+            name,
+            hostName: parts.hostName,
+          }
+        );
+      } finally {
+        tried.forget();
+      }
+    },
+    tried: (_, { caller }) => (caller.kind === "host" ? triedHere(parts) : tried.all({ isFresh: true })),
+  };
+}
+
+/** Returns the host that `query` names, unless it is this one. A command of another host is never passed on. */
+function otherHost(parts: ApiParts, query: string | undefined, caller: Caller): Host | undefined {
+  if (query === undefined || caller.kind === "host") return undefined;
+  const found = hostCalled(parts, query);
+  return found.host === parts.self ? undefined : found;
+}
+
+/** Returns the domain's id. Throws DOMAIN_UNKNOWN, and TRIAL_REFUSED if the trial is to be here, where there is no copy. */
+async function copiedDomain(parts: ApiParts, query: string, there: Host | undefined): Promise<string> {
+  const { metadata, placements, hostName: host } = parts;
+  const record = await metadata.domains.find(query);
+  if (record !== undefined) return record.id;
+  const claim = placements.find(query)?.claim;
+  if (claim === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
+  if (there !== undefined) return claim.domain;
+  const remedy = `${toType`sojourn show ${claim.name}`} lists its copies; name the host of one with --on`;
+  throw new NodeError("TRIAL_REFUSED", { domain: claim.name, host, reason: "that host has no copy", remedy });
+}
+
+async function tryHere(
+  parts: ApiParts,
+  wish: Omit<Api["try"]["params"], "host">,
+  { caller, emit, signal }: ApiCall<"try">,
+): Promise<TrialReport> {
+  const { hostName } = parts;
+  const { trials } = parts.data();
+  const isFar = caller.kind === "host";
+  const { atMs, consoleSocket, ...point } = await trials.begin({
+    ...(isFar && { forMs: FAR_TRIAL_MS }),
+    ...wish,
+  });
+  if (signal.aborted) await trials.end(wish.id);
+  const begun = { ...point, takenAt: new Date(atMs).toISOString(), hostName };
+  emit({ ...begun, text: "", ...(consoleSocket !== undefined && !isFar && { consoleSocket }) });
+  for (;;) {
+    const { text, outcome } = await trials.news(wish.id);
+    if (text !== "") emit({ ...begun, text });
+    if (outcome === undefined) continue;
+    const { verdict, reason, ms } = outcome;
+    const facts = { domain: point.name, host: hostName, reason };
+    if (verdict === "failed") throw new NodeError("TRIAL_FAILED", { ...facts, point: point.point });
+    if (verdict === "cut-short") throw new NodeError("TRIAL_CUT_SHORT", facts);
+    return {
+      ...begun,
+      ...(wish.expect !== undefined && { hasBooted: verdict === "booted" }),
+      reason,
+      seconds: ms / 1000,
+    };
+  }
+}
+
+async function endTry(
+  parts: ApiParts,
+  there: Host | undefined,
+  { id, caller }: { id: string; caller: Caller },
+): Promise<Api["end-try"]["result"]> {
+  if (there !== undefined) return ask(parts, there, { method: "end-try", params: { id }, caller });
+  await parts.data().trials.end(id);
+  return {};
+}
+
+async function ask<M extends Far>(
+  { commands }: ApiParts,
+  { host, hostName }: Host,
+  { method, params, caller }: { method: M; params: Api[M]["params"]; caller: Caller },
+  onEvent?: (event: unknown) => void,
+): Promise<Api[M]["result"]> {
+  try {
+    const answer = await commands.send(host, { method, params, by: callerName(caller) }, onEvent);
+    return knownPart<unknown>(questionOf(method).result, answer) as Api[M]["result"];
+  } catch (error) {
+    // A host that takes commands, but does not know this one, cannot read the request.
+    if (!(error instanceof TakesNoCommands) && (error as { code?: string }).code !== "CONTROL_BAD_REQUEST")
+      throw error;
+    throw new NodeError("TRIAL_REFUSED", {
+      ...{ domain: "the domain", host: hostName, reason: "it runs an earlier version of Sojourn" },
+      remedy: `install this version on ${hostName}, too`,
+    });
+  }
+}

@@ -1,0 +1,104 @@
+/** Says when copies were last booted as a trial, and names those that did not boot for `status`. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { TriedCopy, Want } from "../../contract/api.ts";
+import { isShort } from "../../control/peers/far-reading.ts";
+import type { ApiParts } from "../parts.ts";
+
+/** `status` is asked often, and must not wait long for other hosts. */
+const KEPT_MS = 30_000;
+const ANSWER_MS = 2_000;
+
+/** Lists the copies on this host that were tried, or will be. */
+export async function triedHere({ metadata, self, hostName }: ApiParts): Promise<TriedCopy[]> {
+  const rows: TriedCopy[] = [];
+  for (const { domain, schedule, last, problem } of await metadata.trials.list()) {
+    const record = await metadata.domains.get(domain);
+    if (record === undefined || record.owner === self || record.state === "gone" || !(schedule ?? last))
+      continue;
+    const { atMs = 0, ...outcome } = last ?? { point: "", hasBooted: false, reason: "" };
+    rows.push({
+      ...{ domain, name: record.name, hostName },
+      ...(schedule && {
+        schedule: {
+          everySeconds: schedule.everyMs / 1000,
+          expect: schedule.expect,
+          forSeconds: schedule.forMs / 1000,
+        },
+      }),
+      ...(last && { last: { at: new Date(atMs).toISOString(), ...outcome } }),
+      ...(problem !== undefined && { problem }),
+    });
+  }
+  return rows;
+}
+
+export class TriedCopies {
+  readonly #parts: ApiParts;
+  #far: { atMs: number; rows: Promise<TriedCopy[]> } | undefined;
+
+  constructor(parts: ApiParts) {
+    this.#parts = parts;
+  }
+
+  /** Lists the copies on this host, and those of this host's domains on the hosts that get points of them. */
+  async all({ isFresh = false } = {}): Promise<TriedCopy[]> {
+    const now = performance.now();
+    if (isFresh || this.#far === undefined || now - this.#far.atMs > KEPT_MS)
+      this.#far = { atMs: now, rows: this.#ask() };
+    const [here, far] = await Promise.all([triedHere(this.#parts), this.#far.rows]);
+    return [...here, ...far];
+  }
+
+  /** Call this when another host's answer may have changed. */
+  forget(): void {
+    this.#far = undefined;
+  }
+
+  async #ask(): Promise<TriedCopy[]> {
+    const { metadata, self, peers, membership, reader } = this.#parts;
+    const own = new Map(
+      (await metadata.domains.list()).flatMap(({ id, name, owner }) =>
+        owner === self ? [[id, name] as const] : [],
+      ),
+    );
+    const keepers = new Set(
+      (await metadata.protections.list()).flatMap(({ domain, host }) => (own.has(domain) ? [host] : [])),
+    );
+    const asked = peers
+      .views()
+      .filter(({ host }) => keepers.has(host) && membership.statusOf(host) === "alive");
+    const answers = asked.map(async ({ host, hostName }) => {
+      // Ignore the error: the host runs an earlier version, or `status` names it as silent.
+      const rows = await reader.read(host, { method: "tried", params: {} }, ANSWER_MS).catch(() => []);
+      return rows
+        .filter((row) => own.has(row.domain) && isShort(row))
+        .map((row) => ({ ...row, name: own.get(row.domain)!, hostName }));
+    });
+    return (await Promise.all(answers)).flat();
+  }
+}
+
+/** Copies that did not boot at their last trial, and those whose scheduled trial could not be made. */
+export function untrustedCopies({ tried = [] }: { tried?: readonly TriedCopy[] }): Want[] {
+  return tried.flatMap(({ name, hostName: host, schedule, last, problem }): Want[] => {
+    const copy = `The copy of ${name} on ${host}`;
+    if (last?.hasBooted === false) {
+      const says = `${copy} did not boot on ${last.at.slice(0, 10)}: ${last.reason}`;
+      const remedy = `${toType`sojourn try ${name} --on ${host}`} shows its console; a trial with --expect that passes ends this`;
+      return [
+        { code: "COPY_DOES_NOT_BOOT", isUrgent: schedule !== undefined, domain: name, host, says, remedy },
+      ];
+    }
+    if (problem === undefined) return [];
+    return [
+      {
+        code: "COPY_NOT_TRIED",
+        isUrgent: false,
+        domain: name,
+        host,
+        says: `${copy} could not be tried: ${problem}`,
+      },
+    ];
+  });
+}

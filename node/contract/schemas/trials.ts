@@ -1,0 +1,59 @@
+/** Schemas of backups and trials. Both read a domain's disks as they were at one point. */
+
+import { z } from "zod";
+import { Count, Time } from "./values.ts";
+
+const ReadPoint = z.strictObject({
+  domain: z.string(),
+  name: z.string(),
+  point: z.string().describe("the name of the instant that is read"),
+  takenAt: Time,
+});
+
+export const Backup = z.strictObject({
+  ...ReadPoint.shape,
+  source: z.enum(["copy", "running", "off"]).describe("this host's copy, or its own domain"),
+  since: z.string().describe("the earlier point; if absent, every block counts as changed").exactOptional(),
+  settings: z.strictObject({ hypervisor: z.string(), memoryBytes: Count, config: z.string() }),
+  socketPath: z.string(),
+  vbds: z
+    .array(z.strictObject({ name: z.string(), sizeBytes: Count, changedBytes: Count, uri: z.string() }))
+    .readonly(),
+});
+export type Backup = z.infer<typeof Backup>;
+
+const BegunTrial = z.strictObject({ ...ReadPoint.shape, hostName: z.string() });
+
+/** Sent when the guest runs, and whenever its console has new text. */
+export const TrialNews = z.strictObject({
+  ...BegunTrial.shape,
+  text: z.string(),
+  consoleSocket: z.string().describe("only for a caller on the guest's host").exactOptional(),
+});
+export type TrialNews = z.infer<typeof TrialNews>;
+
+export const TrialReport = z.strictObject({
+  ...BegunTrial.shape,
+  hasBooted: z
+    .boolean()
+    .describe("true if the expected text came; absent if none was expected")
+    .exactOptional(),
+  reason: z.string().describe("why the trial is over"),
+  seconds: z.number(),
+});
+export type TrialReport = z.infer<typeof TrialReport>;
+
+/** What a host knows of the trials of its copy of a domain. */
+export const TriedCopy = z.strictObject({
+  domain: z.string(),
+  name: z.string(),
+  hostName: z.string(),
+  schedule: z
+    .strictObject({ everySeconds: z.number(), expect: z.string(), forSeconds: z.number() })
+    .exactOptional(),
+  last: z
+    .strictObject({ at: Time, point: z.string(), hasBooted: z.boolean(), reason: z.string() })
+    .exactOptional(),
+  problem: z.string().describe("why the trial that was due could not be made").exactOptional(),
+});
+export type TriedCopy = z.infer<typeof TriedCopy>;

@@ -1,0 +1,235 @@
+/**
+ * Keeps a backup of a domain in a folder: one raw image for each vbd, and `backup.json`, which names their point. This runs in
+ * the command's process, which reads the disks as any NBD client does.
+ *
+ * All that is read goes to files beside the images first. So the last backup stays whole if the domain's host is lost in the
+ * middle of the next one. Only then are the images replaced or changed; `backup.json` names no point meanwhile.
+ */
+
+import { once } from "node:events";
+import { existsSync, lstatSync, statSync } from "node:fs";
+import { mkdir, readFile, rename, rm, truncate } from "node:fs/promises";
+import { createServer } from "node:net";
+import { join } from "node:path";
+import { z } from "zod";
+import { messageOf } from "../../../protocol/errors.ts";
+import { isDiskFull } from "../../../storage/errors.ts";
+import { FileBlockStore } from "../../../storage/file-block-store.ts";
+import { NbdClient } from "../../../storage/nbd/client.ts";
+import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
+import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import { zeroParts } from "../../../storage/zero-parts.ts";
+import type { Backup } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { replaceFile } from "../../system/replace-file.ts";
+
+const LIST = "backup.json";
+const PIECE_BYTES = 4 << 20;
+/** NBD asks for the status of less than 4 GiB at a time. */
+const WINDOW_BYTES = 1 << 30;
+
+/** `asWritten`: size and time of the image. If they differ now, another program has written to it. */
+const List = z.looseObject({
+  domain: z.string(),
+  name: z.string(),
+  point: z.string().optional(),
+  vbds: z.array(z.looseObject({ name: z.string(), asWritten: z.string().optional() })),
+});
+type List = z.infer<typeof List>;
+
+type Range = { offset: number; length: number };
+
+export class BackupFolder {
+  readonly path: string;
+  #list: List | undefined;
+  /** For each vbd that was read: the ranges that its new file has, if that has only the changes. */
+  readonly #read = new Map<string, readonly Range[] | "whole">();
+
+  private constructor(path: string, list: List | undefined) {
+    this.path = path;
+    this.#list = list;
+  }
+
+  /** Creates the folder if it is missing. No other backup can use it until this process ends. Throws BACKUP_FOLDER. */
+  static async open(path: string): Promise<BackupFolder> {
+    await mkdir(path, { recursive: true, mode: 0o700 }).catch((error: unknown) =>
+      refuse(path, `it cannot be created (${messageOf(error)})`),
+    );
+    // A socket without a file is a lock that the kernel releases when this process ends, however it ends.
+    const { dev, ino } = statSync(path);
+    await once(createServer().listen(`\0sojourn-backup-${dev}-${ino}`).unref(), "listening").catch(() =>
+      refuse(path, "another backup writes there now", "wait for it"),
+    );
+    if (!existsSync(join(path, LIST))) return new BackupFolder(path, undefined);
+    try {
+      return new BackupFolder(path, List.parse(JSON.parse(await readFile(join(path, LIST), "utf8"))));
+    } catch {
+      return refuse(path, `its ${LIST} is not Sojourn's, or is damaged`);
+    }
+  }
+
+  /** The point of the images; undefined if there are none, or they are not as they were written. */
+  get point(): string | undefined {
+    const isIntact = this.#list?.vbds.every(
+      ({ name, asWritten }) => asWritten === stampOf(this.#image(name)),
+    );
+    return isIntact ? this.#list?.point : undefined;
+  }
+
+  /** Reads the disks, or what has changed, into new files. Returns how many bytes that were. */
+  async read(backup: Backup): Promise<number> {
+    await this.#claim(backup);
+    let bytes = 0;
+    for (const { name, sizeBytes } of backup.vbds) {
+      const image = statSync(this.#image(name), { throwIfNoEntry: false });
+      const isWhole = backup.since === undefined || image === undefined || image.size > sizeBytes;
+      const path = this.#newFile(name);
+      await rm(path, { force: true });
+      this.#read.set(name, "whole");
+      const file = FileBlockStore.create(path, { sizeBytes });
+      const contexts = [BASE_ALLOCATION, CHANGED_CONTEXT];
+      const disk = await NbdClient.connect({ unixPath: backup.socketPath }, { exportName: name, contexts });
+      try {
+        const ranges = isWhole
+          ? [{ offset: 0, length: sizeBytes }]
+          : await flagged(disk, CHANGED_CONTEXT, { offset: 0, length: sizeBytes }, (flags) => flags !== 0);
+        for (const range of ranges) bytes += await copyData(disk, file, range);
+        await file.flush();
+        if (!isWhole) this.#read.set(name, ranges);
+      } finally {
+        disk.destroy();
+        await file.close();
+      }
+    }
+    return bytes;
+  }
+
+  /** Makes the images those of the backup. Call this when the daemon has confirmed what `read` has read. */
+  async commit({ domain, name, point, takenAt, settings, vbds }: Backup): Promise<void> {
+    const former = this.#list!.vbds;
+    await this.#write({ domain, name, vbds: former.map((vbd) => ({ name: vbd.name })) });
+    for (const { name: vbd, sizeBytes } of vbds) {
+      const ranges = this.#read.get(vbd)!;
+      if (ranges === "whole") await rename(this.#newFile(vbd), this.#image(vbd));
+      else await applyChanges(this.#newFile(vbd), { image: this.#image(vbd), sizeBytes, ranges });
+    }
+    for (const vbd of former) if (!this.#read.has(vbd.name)) await rm(this.#image(vbd.name), { force: true });
+    const images = vbds.map((vbd) => ({
+      name: vbd.name,
+      sizeBytes: vbd.sizeBytes,
+      asWritten: stampOf(this.#image(vbd.name)),
+    }));
+    await this.#write({ domain, name, point, takenAt, ...settings, vbds: images });
+  }
+
+  /** Returns the error to show for one of `read` or `commit`. */
+  explained(error: unknown): unknown {
+    if (!isDiskFull(error)) return error;
+    const remedy = "make room there for what has changed, or the first time for the disks' data";
+    return new NodeError("BACKUP_FOLDER", { folder: this.path, reason: "its disk is full", remedy });
+  }
+
+  /** Deletes the files that `read` has created and `commit` has not used up. */
+  async tidy(): Promise<void> {
+    for (const name of this.#read.keys()) await rm(this.#newFile(name), { force: true });
+  }
+
+  /** Lists the backup's vbds as this folder's. Throws if that would overwrite a file that no backup of the domain has written. */
+  async #claim({ domain, name, vbds }: Backup): Promise<void> {
+    const list = this.#list ?? { domain, name, vbds: [] };
+    if (list.domain !== domain)
+      refuse(this.path, `it has the backup of another domain, ${list.name} (${list.domain})`);
+    const added = vbds.filter((vbd) => !list.vbds.some((known) => known.name === vbd.name));
+    for (const path of added.flatMap((vbd) => [this.#image(vbd.name), this.#newFile(vbd.name)]))
+      if (lstatSync(path, { throwIfNoEntry: false }))
+        refuse(this.path, `${path} is there already, and is no backup`);
+    if (this.#list === undefined || added.length > 0)
+      await this.#write({ ...list, vbds: [...list.vbds, ...added.map((vbd) => ({ name: vbd.name }))] });
+  }
+
+  async #write(list: List): Promise<void> {
+    await replaceFile(join(this.path, LIST), `${JSON.stringify(list, null, 2)}\n`);
+    this.#list = list;
+  }
+
+  #image(vbd: string): string {
+    return join(this.path, `${vbd}.raw`);
+  }
+
+  #newFile(vbd: string): string {
+    return join(this.path, `${vbd}.raw.new`);
+  }
+}
+
+function refuse(
+  folder: string,
+  reason: string,
+  remedy = "name another folder, one for each domain; nothing was changed",
+): never {
+  throw new NodeError("BACKUP_FOLDER", { folder, reason, remedy });
+}
+
+function stampOf(path: string): string | undefined {
+  const found = statSync(path, { bigint: true, throwIfNoEntry: false });
+  return found && `${found.size} ${found.mtimeNs}`;
+}
+
+/** Returns those parts of the range whose flags in the context fit. */
+async function flagged(
+  disk: NbdClient,
+  context: string,
+  { offset, length }: Range,
+  fits: (flags: number) => boolean,
+): Promise<Range[]> {
+  const ranges: Range[] = [];
+  for (let at = offset, end = offset + length; at < end; ) {
+    for (const extent of (await disk.blockStatus(at, Math.min(WINDOW_BYTES, end - at))).get(context)!) {
+      if (fits(extent.flags)) ranges.push({ offset: at, length: extent.length });
+      at += extent.length;
+    }
+  }
+  return ranges;
+}
+
+/** Copies a range into a new file, where zeroes stay holes. Returns how many bytes it has read. */
+async function copyData(disk: NbdClient, file: FileBlockStore, range: Range): Promise<number> {
+  const isData = (flags: number): boolean => (flags & NBD_STATE_ZERO) === 0;
+  let bytes = 0;
+  for (const data of range.length > PIECE_BYTES
+    ? await flagged(disk, BASE_ALLOCATION, range, isData)
+    : [range]) {
+    for (const { offset, length } of piecesOf(data)) {
+      const contents = await disk.read(offset, length);
+      for (const { from, to, isZero } of zeroParts(contents))
+        if (!isZero) await file.write(offset + from, contents.subarray(from, to));
+      bytes += length;
+    }
+  }
+  return bytes;
+}
+
+async function applyChanges(
+  path: string,
+  { image, sizeBytes, ranges }: { image: string; sizeBytes: number; ranges: readonly Range[] },
+): Promise<void> {
+  await truncate(image, sizeBytes);
+  const [changes, target] = [FileBlockStore.open(path, { readOnly: true }), FileBlockStore.open(image)];
+  try {
+    for (const { offset, length } of ranges.flatMap((range) => [...piecesOf(range)])) {
+      const contents = Buffer.allocUnsafe(length);
+      await changes.read(offset, contents);
+      for (const { from, to, isZero } of zeroParts(contents)) {
+        if (isZero) await target.writeZeroes(offset + from, to - from, { mayUnmap: true });
+        else await target.write(offset + from, contents.subarray(from, to));
+      }
+    }
+    await target.flush();
+  } finally {
+    await Promise.all([changes.close(), target.close()]);
+  }
+}
+
+function* piecesOf({ offset, length }: Range): Generator<Range> {
+  for (let at = 0; at < length; at += PIECE_BYTES)
+    yield { offset: offset + at, length: Math.min(PIECE_BYTES, length - at) };
+}

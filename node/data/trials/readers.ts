@@ -1,0 +1,28 @@
+/** Joins the two kinds of readers of points for the data process: backups and trials. */
+
+import { Backups, type BackupsParts } from "./backups.ts";
+import { Trials, type TrialsParts } from "./trials.ts";
+
+export class Readers {
+  readonly #backups: Backups;
+  readonly #trials: Trials;
+
+  constructor(parts: BackupsParts & TrialsParts) {
+    this.#backups = new Backups(parts);
+    this.#trials = new Trials(parts);
+  }
+
+  /** The parts of `DataSide` that they implement. */
+  get served(): { backups: Backups; trials: Trials } {
+    return { backups: this.#backups, trials: this.#trials };
+  }
+
+  async start(): Promise<void> {
+    await this.#backups.start();
+    await this.#trials.start();
+  }
+
+  async stop(): Promise<void> {
+    await Promise.all([this.#backups.stop(), this.#trials.stop()]);
+  }
+}

@@ -1,0 +1,84 @@
+/** The life of one backup or trial: it takes some things, and gives all of them back once, whoever ends it and whenever. */
+
+import { NodeError } from "../../errors/errors.ts";
+
+export class Reading<Outcome> {
+  readonly #undo: (() => Promise<unknown>)[] = [];
+  readonly #opened = Promise.withResolvers<void>();
+  readonly #ended = Promise.withResolvers<Outcome>();
+  /** Resolves when all is given back. */
+  readonly outcome: Promise<Outcome>;
+  #isEnding = false;
+
+  constructor() {
+    this.outcome = this.#giveBack();
+  }
+
+  get isEnding(): boolean {
+    return this.#isEnding;
+  }
+
+  /** Takes all that the reading needs. If `work` fails, gives back what it has taken. */
+  async open<T>(work: () => Promise<T>): Promise<T> {
+    try {
+      return await work();
+    } catch (error) {
+      await this.#undoAll();
+      throw error;
+    } finally {
+      this.#opened.resolve();
+    }
+  }
+
+  /** Has `undo` called at the end, before those that were added earlier. Only within `open`. */
+  defer(undo: () => Promise<unknown>): void {
+    this.#undo.push(undo);
+  }
+
+  /** The first outcome counts. Resolves when all is given back. */
+  async end(outcome: Outcome): Promise<void> {
+    this.#isEnding = true;
+    this.#ended.resolve(outcome);
+    await this.outcome;
+  }
+
+  async #giveBack(): Promise<Outcome> {
+    const [outcome] = await Promise.all([this.#ended.promise, this.#opened.promise]);
+    await this.#undoAll();
+    return outcome;
+  }
+
+  async #undoAll(): Promise<void> {
+    // Ignore errors: the other things have to be given back nevertheless, and the next daemon removes what is left.
+    for (const undo of this.#undo.splice(0).reverse()) await undo().catch(() => undefined);
+  }
+}
+
+/** The backups or trials of a host, by the ids that their callers have chosen. */
+export class Readings<R extends Pick<Reading<unknown>, "open">> {
+  readonly #all = new Map<string, R>();
+
+  /** Opens the reading. It is listed from the beginning, so that it can be ended meanwhile. */
+  async add<T>(id: string, reading: R, open: () => Promise<T>): Promise<T> {
+    if (this.#all.has(id)) throw new NodeError("USAGE", { reason: `the id ${id} is in use` });
+    this.#all.set(id, reading);
+    try {
+      return await reading.open(open);
+    } catch (error) {
+      this.#all.delete(id);
+      throw error;
+    }
+  }
+
+  get(id: string): R | undefined {
+    return this.#all.get(id);
+  }
+
+  delete(id: string): void {
+    this.#all.delete(id);
+  }
+
+  all(): R[] {
+    return [...this.#all.values()];
+  }
+}

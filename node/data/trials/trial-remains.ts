@@ -1,0 +1,76 @@
+/**
+ * Makes sure that nothing is left of a throw-away guest if the daemon is killed. Guests' processes outlive the daemon, so
+ * each trial has a small shell beside it that ends the guest when the daemon is gone. If that shell dies too, as in a loss of
+ * power, the next daemon finds the trial by a folder of its own.
+ */
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdir, readdir, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { begun } from "../../system/child-process.ts";
+import { DomainFolder, isAlive } from "../hypervisor/domain-folder.ts";
+
+const MARKER = /^try-([0-9a-f-]{36})$/;
+
+/**
+ * $1 is the guest's folder, $2 the marker, $3 the files of a guest of libvirt, which ends that guest itself. The shell moves the folder away first: a guest that has not written its process's id
+ * there yet then fails to start. The start time tells the guest from a later process with its id.
+ */
+const CLEAN_UP = String.raw`
+read -r _
+mv "$1" "$2/guest"
+pid=$(sed -n 's/.*"pid":\([0-9]*\).*/\1/p' "$2/guest/process.json")
+born=$(sed -n 's/.*"startTime":"\([0-9]*\)".*/\1/p' "$2/guest/process.json")
+[ -n "$born" ] && [ "$(sed 's/.*) //' "/proc/$pid/stat" | cut -d ' ' -f 20)" = "$born" ] && kill -KILL "$pid"
+rm -rf "$3" "$2"`;
+
+export type TrialPlaces = { runDir: string; imageFolder: string };
+
+/** Returns the folder for the files that libvirt has to open for the guest. */
+export function filesFolderOf({ imageFolder }: TrialPlaces, guest: string): string {
+  return join(imageFolder, `sojourn-trial-${guest}`);
+}
+
+/** Call this before the guest with this id is started. Returns the function to call when it has ended. */
+export async function watchOver(places: TrialPlaces, guest: string): Promise<() => Promise<void>> {
+  const { runDir } = places;
+  const marker = join(runDir, `try-${guest}`);
+  const { path } = new DomainFolder({ runDir, id: guest });
+  const shell = spawn("sh", ["-c", CLEAN_UP, "sojourn-try", path, marker, filesFolderOf(places, guest)], {
+    // In a session of its own, so that a signal for the daemon does not end it.
+    ...{ detached: true, cwd: "/", env: { PATH: process.env.PATH ?? "" } },
+    stdio: ["pipe", "ignore", "ignore"],
+  });
+  await begun(shell);
+  const exited = once(shell, "exit").catch(() => undefined);
+  const end = async (): Promise<void> => {
+    shell.stdin.destroy();
+    await exited;
+    await rm(marker, { recursive: true, force: true });
+  };
+  await mkdir(marker, { recursive: true }).catch(async (error: unknown) => {
+    await end();
+    throw error;
+  });
+  return end;
+}
+
+/** Ends and removes the throw-away guests of earlier daemons. */
+export async function removeRemains(places: TrialPlaces): Promise<void> {
+  const { runDir } = places;
+  for (const name of await readdir(runDir).catch(() => [])) {
+    const guest = MARKER.exec(name)?.[1];
+    if (guest === undefined) continue;
+    const folder = new DomainFolder({ runDir, id: guest });
+    const file = await folder.process();
+    try {
+      if (file !== undefined && isAlive(file)) process.kill(file.pid, "SIGKILL");
+    } catch {
+      // The process ended just before the kill.
+    }
+    await folder.remove();
+    await rm(filesFolderOf(places, guest), { recursive: true, force: true });
+    await rm(join(runDir, name), { recursive: true, force: true });
+  }
+}

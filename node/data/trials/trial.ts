@@ -1,0 +1,175 @@
+/**
+ * One throw-away guest, booted from a point of this host's copy.
+ *
+ *    guest ──NBD──▶ ScratchStore ──reads──▶ PointView ──▶ the copy and its undo logs, opened read-only
+ *                   its writes
+ *
+ * The guest has an id of its own, and no record names it. So it never counts as the domain, here or on another host.
+ */
+
+import { randomBytes, randomUUID } from "node:crypto";
+import { join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
+import { NbdServer } from "../../../storage/nbd/server.ts";
+import { ScratchStore } from "../../../storage/scratch-store.ts";
+import type { HostPaths } from "../../config/host-paths.ts";
+import type { BegunTrial, TrialOutcome, TrialWish } from "../../ipc/reader-side.ts";
+import type { Clock } from "../../system/clock.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { DomainFolder } from "../hypervisor/domain-folder.ts";
+import { isOff, type TrialGuest, type VbdAttachment } from "../hypervisor/hypervisor.ts";
+import type { LibvirtHostOptions } from "../hypervisor/libvirt/config.ts";
+import { LibvirtTrialGuest } from "../hypervisor/libvirt/trial-guest.ts";
+import { Virsh } from "../hypervisor/libvirt/virsh.ts";
+import type { ReceptionRoom } from "../migration/destination/reception-room.ts";
+import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
+import type { Instant } from "./instant.ts";
+import { Reading } from "./reading.ts";
+import { TrialConsole } from "./trial-console.ts";
+import { filesFolderOf, type TrialPlaces, watchOver } from "./trial-remains.ts";
+import { type TrialSettingsParts, trialSettings } from "./trial-settings.ts";
+
+export type TrialParts = CopyInstantParts &
+  TrialSettingsParts & {
+    domains: Pick<HostDomains, "hypervisorFor">;
+    exports: ExportRegistry;
+    room: Pick<ReceptionRoom, "refuseMemory" | "spareBytes">;
+    paths: HostPaths;
+    clock: Clock;
+    libvirt: LibvirtHostOptions;
+  };
+
+/** How often the guest's console, its state and the free disk space are looked at. */
+const LOOK_EVERY_MS = 500;
+
+export function placesOf({ paths, libvirt }: TrialParts): TrialPlaces {
+  return { runDir: paths.runDir, imageFolder: libvirt.imageFolder };
+}
+
+export class Trial extends Reading<TrialOutcome> {
+  readonly console: TrialConsole;
+  readonly #parts: TrialParts;
+  readonly #wish: TrialWish;
+  readonly #guest = randomUUID();
+  #beganMs: number;
+
+  constructor(parts: TrialParts, wish: TrialWish) {
+    super();
+    this.#parts = parts;
+    this.#wish = wish;
+    this.#beganMs = parts.clock.nowMs();
+    this.console = new TrialConsole(wish.expect);
+  }
+
+  /** Boots the guest; call this within `open`. If the hypervisor cannot start it, that is the trial's outcome. */
+  async boot(): Promise<BegunTrial> {
+    const { domains, room, clock } = this.#parts;
+    const { domain: id, point, bridge } = this.#wish;
+    const onEnd = (reason: string): Promise<void> => this.finish("cut-short", reason);
+    const instant = await copyInstant(this.#parts, id, { point, onEnd });
+    this.defer(() => instant.close());
+    const { name, memoryBytes } = instant.domain;
+    const config = trialSettings(this.#parts, instant.domain, bridge);
+    const adapter = domains.hypervisorFor({ ...instant.domain, config });
+    await room.refuseMemory(memoryBytes, adapter);
+    const hypervisor = adapter.kind === "libvirt" ? this.#libvirtGuest() : adapter;
+    const vbds = this.#export(instant);
+    this.defer(await watchOver(placesOf(this.#parts), this.#guest));
+    this.defer(() => hypervisor.destroy(this.#guest));
+    const begun = { domain: id, name, point: instant.name, atMs: instant.atMs };
+    try {
+      await hypervisor.start({ id: this.#guest, name: `${name}-trial`, memoryBytes, config, vbds });
+    } catch (error) {
+      void this.finish("failed", `the guest did not start: ${messageOf(error)}`);
+      return begun;
+    }
+    this.#beganMs = clock.nowMs();
+    void this.#watch(hypervisor).catch((error: unknown) => this.finish("cut-short", messageOf(error)));
+    const { consolePath } = await hypervisor.inspect(this.#guest).catch(() => ({ consolePath: undefined }));
+    return { ...begun, ...(typeof consolePath === "string" && { consoleSocket: consolePath }) };
+  }
+
+  /** Ends the guest and removes all of it. */
+  finish(verdict: TrialOutcome["verdict"], reason: string): Promise<void> {
+    return this.end({ verdict, reason, ms: Math.round(this.#parts.clock.nowMs() - this.#beganMs) });
+  }
+
+  /** The adapter for libvirt only starts domains that libvirt keeps a definition of. */
+  #libvirtGuest(): TrialGuest {
+    const { exports, paths, libvirt } = this.#parts;
+    const server = new NbdServer({ exports });
+    this.defer(() => server.stop());
+    return new LibvirtTrialGuest({
+      ...{ virsh: new Virsh(libvirt.virsh), runDir: paths.runDir, bridge: this.#wish.bridge },
+      filesFolder: filesFolderOf(placesOf(this.#parts), this.#guest),
+      serveExports: (unixPath) => server.listen({ unixPath }),
+    });
+  }
+
+  #export({ domain, vbds }: Instant): VbdAttachment[] {
+    const { exports, paths } = this.#parts;
+    return vbds.map(({ name, store: point }) => {
+      const store = new ScratchStore(point, join(paths.vbds, `${domain.id}.trial`));
+      this.defer(() => store.close());
+      // Every QEMU of this host can reach the socket, so the name is a secret.
+      const exportName = `${name}-trial-${randomBytes(16).toString("hex")}`;
+      const description = `vbd ${name} of a trial`;
+      exports.add({
+        name: exportName,
+        store,
+        description,
+        readOnly: false,
+        canMultiConn: true,
+        listed: false,
+      });
+      this.defer(() => exports.remove(exportName));
+      return { name, sizeBytes: store.sizeBytes, socketPath: paths.nbdSocket, exportName };
+    });
+  }
+
+  async #watch(hypervisor: TrialGuest): Promise<void> {
+    const { room, paths, clock } = this.#parts;
+    const { expect, forMs = Infinity } = this.#wish;
+    const { consoleLogPath } = new DomainFolder({ runDir: paths.runDir, id: this.#guest });
+    void this.#checkItself(hypervisor);
+    while (!this.isEnding) {
+      // Ask for the state first, so that the last words of a guest that has ended are in the log.
+      const { state, detail, isSilent } = await hypervisor.status(this.#guest);
+      await this.console.read(consoleLogPath);
+      if (this.console.isFound) return this.finish("booted", `its console showed "${expect}"`);
+      if (state === "crashed" && !isSilent)
+        return this.#fail(`the guest crashed${detail ? `: ${detail}` : ""}`);
+      if ((await room.spareBytes()) < 0) return this.finish("cut-short", "the host's disk is nearly full");
+      const isOver = isOff(state) && !isSilent;
+      if (isOver || clock.nowMs() - this.#beganMs >= forMs) {
+        if (expect === undefined)
+          return this.finish("ended", isOver ? "the guest powered off" : "its time was over");
+        return this.#fail(
+          `its console did not show "${expect}" ${isOver ? "before it powered off" : `within ${forMs / 1000} s`}`,
+        );
+      }
+      await pause(LOOK_EVERY_MS);
+    }
+  }
+
+  #fail(reason: string): Promise<void> {
+    const { lastLine } = this.console;
+    return this.finish(
+      "failed",
+      `${reason}; ${lastLine === undefined ? "it printed nothing" : `its last line: ${lastLine}`}`,
+    );
+  }
+
+  /** The embedded test guest has no console. The result of its self-check takes that place. */
+  async #checkItself(hypervisor: TrialGuest): Promise<void> {
+    // Ignore the error: the guest has ended, and `#watch` says how.
+    const result = await hypervisor.verify?.(this.#guest).catch(() => undefined);
+    if (result === undefined) return;
+    const { ok, blocksChecked, errors } = result;
+    this.console.add(
+      ok ? `self-check passed: ${blocksChecked} blocks\n` : `self-check failed: ${errors.join("; ")}\n`,
+    );
+  }
+}

@@ -1,0 +1,186 @@
+/** Boots throw-away guests from this host's copies, on request and by schedule, and stores whether they booted. */
+
+import { randomUUID } from "node:crypto";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Metadata } from "../../../storage/metadata.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
+import type { TrialRecord, TrialSchedule } from "../../../storage/trial-record.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { BegunTrial, TrialOutcome, TrialSide, TrialWish } from "../../ipc/reader-side.ts";
+import type { Log } from "../../system/log.ts";
+import { Turns } from "../../system/turns.ts";
+import { Readings } from "./reading.ts";
+import { placesOf, Trial, type TrialParts } from "./trial.ts";
+import { removeRemains } from "./trial-remains.ts";
+import { trialSettings } from "./trial-settings.ts";
+
+export type TrialsParts = TrialParts & { self: string; metadata: Metadata; log: Log };
+
+/** A trial that could not be made, or that failed, is repeated after its usual time, but no later than this. */
+const RETRY_MS = 60 * 60_000;
+/** A host that has just started has other work. And after a loss of power its guests need the memory first. */
+const AFTER_START_MS = 5 * 60_000;
+
+export class Trials implements TrialSide {
+  readonly #parts: TrialsParts;
+  readonly #open = new Readings<Trial>();
+  /** For each open trial: resolves when its outcome is stored. */
+  readonly #stored = new WeakMap<Trial, Promise<TrialOutcome>>();
+  readonly #records = new Turns();
+  /** Scheduled trials run one at a time, because each takes a guest's memory. */
+  readonly #scheduled = new Turns();
+  readonly #timers = new Map<string, NodeJS.Timeout>();
+  #isStopped = false;
+
+  constructor(parts: TrialsParts) {
+    this.#parts = parts;
+  }
+
+  /** Removes what a killed daemon has left, and goes on with the schedules. */
+  async start(): Promise<void> {
+    await removeRemains(placesOf(this.#parts));
+    for (const record of await this.#parts.metadata.trials.list())
+      this.#plan(record, Math.min(AFTER_START_MS, record.schedule?.everyMs ?? 0));
+  }
+
+  async stop(): Promise<void> {
+    this.#isStopped = true;
+    for (const timer of this.#timers.values()) clearTimeout(timer);
+    await Promise.all(this.#open.all().map((trial) => trial.finish("cut-short", "the daemon stops")));
+  }
+
+  async begin(wish: TrialWish): Promise<BegunTrial> {
+    const trial = new Trial(this.#parts, wish);
+    const begun = await this.#open.add(wish.id, trial, async () => {
+      await this.#copyOf(wish.domain);
+      return trial.boot();
+    });
+    this.#stored.set(trial, this.#note(wish, begun, trial.outcome));
+    return begun;
+  }
+
+  async news(id: string): Promise<{ text: string; outcome?: TrialOutcome }> {
+    const trial = this.#open.get(id);
+    if (trial === undefined) throw new NodeError("USAGE", { reason: `there is no trial ${id}` });
+    if (!trial.isEnding) await Promise.race([trial.console.hasText, trial.outcome]);
+    if (!trial.isEnding) return { text: trial.console.take() };
+    const outcome = await this.#stored.get(trial)!;
+    this.#open.delete(id);
+    return { text: trial.console.take(), outcome };
+  }
+
+  async end(id: string): Promise<void> {
+    await this.#open.get(id)?.finish("ended", "it was ended by hand");
+  }
+
+  async schedule(domain: string, schedule?: TrialSchedule): Promise<void> {
+    if (schedule !== undefined) trialSettings(this.#parts, await this.#copyOf(domain));
+    // Without a schedule, no later trial would correct a failure, and `status` would name it for ever.
+    const record = await this.#change(domain, ({ last }) => ({
+      ...(schedule && { schedule }),
+      ...(last && (last.hasBooted || schedule !== undefined) && { last }),
+    }));
+    clearTimeout(this.#timers.get(domain));
+    // The first trial comes at once, so that a mistyped text shows today.
+    if (schedule !== undefined) this.#plan({ ...record, problem: "it is new" }, 0);
+  }
+
+  /** Returns the record of another host's domain. */
+  async #copyOf(id: string): Promise<DomainRecord> {
+    const { metadata, self, hostName: host } = this.#parts;
+    const record = await metadata.domains.get(id);
+    if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
+    if (record.owner !== self) return record;
+    const remedy = `${toType`sojourn try ${record.name} --on HOST`} boots the copy on another host`;
+    throw new NodeError("TRIAL_REFUSED", {
+      domain: record.name,
+      host,
+      reason: "the domain itself is there",
+      remedy,
+    });
+  }
+
+  /** Stores the outcome if it says whether the copy boots as it is now. Never rejects. */
+  async #note(wish: TrialWish, { point }: BegunTrial, ended: Promise<TrialOutcome>): Promise<TrialOutcome> {
+    const { clock, log } = this.#parts;
+    const outcome = await ended;
+    const { verdict, reason } = outcome;
+    const { domain } = wish;
+    log.info("a trial is over", { domain, point, verdict, reason });
+    if (wish.point !== undefined || wish.expect === undefined) return outcome;
+    if (verdict !== "booted" && verdict !== "failed") return outcome;
+    const last = { atMs: clock.wallMs(), point, hasBooted: verdict === "booted", reason };
+    // With a schedule, only its own text decides: the user may have mistyped another one.
+    await this.#change(domain, ({ schedule, ...before }) =>
+      schedule === undefined
+        ? { last }
+        : { schedule, ...(schedule.expect === wish.expect ? { last } : before) },
+    ).catch((error: unknown) => log.warn("the outcome of a trial was not stored", { domain, error }));
+    return outcome;
+  }
+
+  /** Changes the domain's record. Stores nothing for a domain that was purged meanwhile. */
+  #change(
+    domain: string,
+    change: (record: TrialRecord) => Omit<TrialRecord, "domain">,
+  ): Promise<TrialRecord> {
+    const { metadata } = this.#parts;
+    return this.#records.run(async () => {
+      if ((await metadata.domains.get(domain)) === undefined) return { domain };
+      const record = { ...change((await metadata.trials.get(domain)) ?? { domain }), domain };
+      await metadata.journal.commit({ trial: record });
+      return record;
+    });
+  }
+
+  /** Waits until the domain's next trial is due, but at least `minMs`. */
+  #plan({ domain, schedule, last, problem }: TrialRecord, minMs: number): void {
+    clearTimeout(this.#timers.get(domain));
+    if (schedule === undefined || this.#isStopped) return;
+    const ageMs =
+      last && problem === undefined ? Math.max(0, this.#parts.clock.wallMs() - last.atMs) : Infinity;
+    const inMs = Math.max(
+      minMs,
+      (last?.hasBooted ? schedule.everyMs : Math.min(schedule.everyMs, RETRY_MS)) - ageMs,
+    );
+    // A timer cannot wait for more than 24 days.
+    const isFar = inMs >= 2 ** 31;
+    const due = (): void => void this.#scheduled.run(() => this.#due(domain, { isFar, timer }));
+    const timer: NodeJS.Timeout = setTimeout(due, Math.min(inMs, 2 ** 31 - 1)).unref();
+    this.#timers.set(domain, timer);
+  }
+
+  /** Makes the trial that the timer was set for, unless the schedule has changed since. Plans the next one. */
+  async #due(domain: string, { isFar, timer }: { isFar: boolean; timer: NodeJS.Timeout }): Promise<void> {
+    const { metadata, log } = this.#parts;
+    const isWanted = (): boolean => this.#timers.get(domain) === timer && !this.#isStopped;
+    try {
+      const before = await metadata.trials.get(domain);
+      if (before?.schedule === undefined || !isWanted()) return;
+      if (isFar) return this.#plan(before, 0);
+      const problem = await this.#try(domain, before.schedule).catch(messageOf);
+      if (this.#isStopped) return;
+      const record = await this.#change(domain, (now) => ({
+        ...now,
+        ...(problem !== undefined && now.schedule && { problem }),
+      }));
+      if (isWanted()) this.#plan(record, Math.min(before.schedule.everyMs, RETRY_MS));
+    } catch (error) {
+      log.warn("the schedule of a copy's trials has stopped until the daemon's next start", {
+        domain,
+        error,
+      });
+    }
+  }
+
+  /** Returns why the trial has no result; undefined if it has one. */
+  async #try(domain: string, { expect, forMs }: TrialSchedule): Promise<string | undefined> {
+    const id = randomUUID();
+    await this.begin({ id, domain, expect, forMs });
+    for (;;) {
+      const { outcome } = await this.news(id);
+      if (outcome !== undefined) return outcome.verdict === "cut-short" ? outcome.reason : undefined;
+    }
+  }
+}

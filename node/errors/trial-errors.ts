@@ -1,0 +1,44 @@
+/** Errors of backups and trials. Neither changes the domain or its copies. */
+
+import { toType } from "../../protocol/command-text.ts";
+import { entry } from "./error-entry.ts";
+
+export const TRIAL_ERRORS = {
+  BACKUP_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
+    1,
+    "The domain's disks cannot be read for a backup now.",
+    ({ domain, host, reason }) => `${domain} cannot be backed up on ${host}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  BACKUP_CUT_SHORT: entry<{ domain: string; reason: string }>(
+    1,
+    "A backup ended before it was complete.",
+    ({ domain, reason }) => `the backup of ${domain} was cut short: ${reason}; the domain is unharmed`,
+    () => "do not use what was read, and run the backup again",
+  ),
+  BACKUP_FOLDER: entry<{ folder: string; reason: string; remedy: string }>(
+    1,
+    "The backup cannot be written to this folder.",
+    ({ folder, reason }) => `the backup cannot go to ${folder}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  TRIAL_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
+    1,
+    "The host cannot boot a throw-away guest of the domain.",
+    ({ domain, host, reason }) => `${domain} cannot be tried on ${host}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  TRIAL_FAILED: entry<{ domain: string; host: string; point: string; reason: string }>(
+    1,
+    "A throw-away guest did not boot from the copy.",
+    ({ domain, host, point, reason }) => `point ${point} of ${domain} did not boot on ${host}: ${reason}`,
+    ({ domain, host }) =>
+      `the domain and the copy are unchanged; ${toType`sojourn try ${domain}`} on ${host} gives you the guest's console`,
+  ),
+  TRIAL_CUT_SHORT: entry<{ domain: string; host: string; reason: string }>(
+    1,
+    "The host had to end a throw-away guest.",
+    ({ domain, host, reason }) => `${host} has ended the trial of ${domain}: ${reason}`,
+    () => "this says nothing about the copy; try again",
+  ),
+} as const;

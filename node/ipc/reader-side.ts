@@ -1,0 +1,62 @@
+/** What the control process asks the data process about backups and trials. Both read a domain's disks as of one instant. */
+
+import type { TrialSchedule } from "../../storage/trial-record.ts";
+
+/** The instant that is read. `point` is its name, such as `7.412`. */
+export type ReadPoint = { domain: string; name: string; point: string; atMs: number };
+
+/** `id` is chosen by the caller. `domain` is a domain's id. */
+export type BackupWish = { id: string; domain: string; point?: string; since?: string };
+
+export type ServedPoint = ReadPoint & {
+  /** `copy`: this host's copy of another host's domain. `running`, `off`: this host's own domain. */
+  source: "copy" | "running" | "off";
+  /** Absent if the wish named none, or if it is not known what has changed since. Then every block counts as changed. */
+  since?: string;
+  settings: { hypervisor: string; memoryBytes: number; config: string };
+  socketPath: string;
+  vbds: readonly { name: string; sizeBytes: number; changedBytes: number }[];
+};
+
+export interface BackupSide {
+  /** Serves the disks over NBD. After this, call `outcome`. */
+  begin(wish: BackupWish): Promise<ServedPoint>;
+  /** Resolves when the backup is over: with undefined after `end`, or with the reason why it was cut short. */
+  outcome(id: string): Promise<string | undefined>;
+  /** Does nothing if there is no such backup. */
+  end(id: string): Promise<void>;
+}
+
+export type TrialWish = {
+  id: string;
+  domain: string;
+  point?: string;
+  /** The trial is over, and passed, when the guest's console shows this text. */
+  expect?: string;
+  forMs?: number;
+  /** The bridge that the guest's network cards join. */
+  bridge?: string;
+};
+
+export type BegunTrial = ReadPoint & { consoleSocket?: string };
+
+/**
+ * `booted`: the expected text came. `failed`: it did not, or the guest crashed. `ended`: the trial is over without an
+ * expected text. `cut-short`: this host had to end it, which says nothing about the copy.
+ */
+export type TrialOutcome = {
+  verdict: "booted" | "failed" | "ended" | "cut-short";
+  reason: string;
+  ms: number;
+};
+
+export interface TrialSide {
+  /** Boots a throw-away guest from this host's copy. After this, call `news` until it has the outcome. */
+  begin(wish: TrialWish): Promise<BegunTrial>;
+  /** Waits for new text on the guest's console. With `outcome`, the guest and its files are gone. */
+  news(id: string): Promise<{ text: string; outcome?: TrialOutcome }>;
+  /** Does nothing if there is no such trial. */
+  end(id: string): Promise<void>;
+  /** Tries this host's copy regularly from now on; without `schedule`, no longer. */
+  schedule(domain: string, schedule?: TrialSchedule): Promise<void>;
+}

@@ -1,0 +1,17 @@
+/** Says when this host's copies were last booted as a trial, with what result, and how often that is repeated. */
+import { z } from "zod";
+
+const Text = z.string().max(1 << 16);
+
+const TrialSchedule = z.object({ everyMs: z.int().min(1), expect: Text, forMs: z.int().min(1) });
+export type TrialSchedule = z.infer<typeof TrialSchedule>;
+
+export const TrialRecord = z.object({
+  domain: z.string().min(1).max(256),
+  schedule: z.exactOptional(TrialSchedule),
+  /** The last trial of the copy's newest point that looked for a text. */
+  last: z.exactOptional(z.object({ atMs: z.number(), point: Text, hasBooted: z.boolean(), reason: Text })),
+  /** Why the trial that was due could not be made. */
+  problem: z.exactOptional(Text),
+});
+export type TrialRecord = z.infer<typeof TrialRecord>;

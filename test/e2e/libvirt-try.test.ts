@@ -1,0 +1,75 @@
+/** Two hosts with a real libvirt each. One boots a throw-away guest from its copy of the other's running domain. */
+
+import { randomUUID } from "node:crypto";
+import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { expect, onTestFinished, test } from "vitest";
+import { Cluster } from "../../testnet/cluster.ts";
+import { commandLine } from "../../testnet/executable.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+import { until } from "../../testnet/waiting.ts";
+import { bootSector, HAS_ASSEMBLER } from "../node/data/hypervisor/qemu/sector-guest.ts";
+
+const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
+const IMAGES = "/var/lib/libvirt/images";
+const XML = `<domain type='qemu'>
+  <name>vm</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
+  <os><type arch='x86_64' machine='q35'>hvm</type></os><features><acpi/></features>
+  <devices>
+    <emulator>/usr/bin/qemu-system-x86_64</emulator>
+    <disk type='file' device='disk'>
+      <driver name='qemu' type='raw'/><source file='${IMAGES}/vm.img'/><target dev='vda' bus='virtio'/>
+    </disk>
+    <interface type='user'><model type='virtio'/></interface>
+    <serial type='pty'/><memballoon model='none'/>
+  </devices>
+</domain>`;
+
+test.skipIf(LACK !== undefined)(
+  `libvirt boots a copy as a transient domain, which ends with the daemon${LACK ? ` (this machine lacks ${LACK})` : ""}`,
+  async () => {
+    const folder = await mkdtemp(join(tmpdir(), "sojourn-libvirt-"));
+    onTestFinished(() => rm(folder, { recursive: true, force: true }));
+    const libvirt = await LibvirtHosts.start(["alpha", "beta"]);
+    onTestFinished(() => libvirt.stop());
+    const cluster = await Cluster.start({ names: ["alpha", "beta"], place: (name) => libvirt.place(name) });
+    onTestFinished(() => cluster.stop());
+    const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+    for (const { name, dataDir } of cluster.hosts) {
+      await libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
+      libvirt.reload(name);
+    }
+    const image = Buffer.alloc(4 << 20);
+    (await bootSector()).copy(image);
+    await writeFile(join(folder, "vm.img"), image);
+    await writeFile(join(folder, "vm.xml"), XML);
+    await libvirt.run("alpha", "cp", join(folder, "vm.img"), IMAGES);
+    await libvirt.virsh("alpha", "define", join(folder, "vm.xml"));
+    await libvirt.virsh("alpha", "start", "vm");
+    await libvirt.run(
+      "alpha",
+      ...commandLine(["create", "--from-libvirt", "vm", "--address", alpha.socketPath]),
+    );
+    await alpha.call("protect", { domain: "vm", host: "beta", everyMs: 3_600_000 });
+    await until("a point", async () => (await alpha.call("points", { domain: "vm" }))[0]?.point);
+    const left = async (): Promise<string> => {
+      const files = await libvirt.run("beta", "ls", IMAGES);
+      return `${await libvirt.virsh("beta", "list", "--all", "--name")}${/sojourn-trial.*/.exec(files) ?? ""}`.trim();
+    };
+
+    expect(await beta.call("try", { id: randomUUID(), domain: "vm", expect: "..." })).toMatchObject({
+      hasBooted: true,
+    });
+    expect(await left()).toBe("");
+
+    const running = Promise.withResolvers<unknown>();
+    const trial = beta.call("try", { id: randomUUID(), domain: "vm" }, { onEvent: running.resolve });
+    await Promise.race([running.promise, trial]);
+    expect(await left()).toMatch(/^vm-trial-[0-9a-f]{8}/);
+    await Promise.all([beta.kill9(), expect(trial).rejects.toThrow()]);
+    await until("libvirt has ended the guest", async () => ((await left()) === "" ? true : undefined));
+    expect(await libvirt.virsh("alpha", "domstate", "vm")).toContain("running");
+  },
+  600_000,
+);
