@@ -3,6 +3,9 @@
  * simulation finds them. `find` is the code that `replace` replaces; it occurs exactly once in `file`. `survives`
  * says why this simulation cannot find a mutant.
  */
+
+import { GUARD_MUTANTS } from "./guard/mutants.ts";
+
 export type Mutant = { name: string; file: string; find: string; replace: string; survives?: string };
 
 const source: readonly Mutant[] = [
@@ -393,4 +396,4 @@ const stores: readonly Mutant[] = [
   },
 ];
 
-export const MUTANTS: readonly Mutant[] = [...source, ...destination, ...stores];
+export const MUTANTS: readonly Mutant[] = [...source, ...destination, ...stores, ...GUARD_MUTANTS];

@@ -16,11 +16,14 @@ const COPIED = [
   "protocol",
   "storage",
   "node/data/migration/source/last-writes.ts",
+  "node/data/migration/source/carried-blocks.ts",
   "node/data/migration/block-runs.ts",
   "test/simulation",
   "package.json",
 ];
 const WORKERS = 2;
+/** The simulation of guards gets this many times the seeds, because its worlds are that much quicker. */
+const GUARD_SEEDS_FACTOR = 50;
 /**
  * A simulation that runs for longer than this is ended. A bug that makes it run for ever counts as found. All seeds
  * take less time, even on a busy machine.
@@ -76,7 +79,7 @@ async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
     path,
     text.replace(mutant.find, () => mutant.replace),
   );
-  const fate = await runUntilFailure(copy);
+  const fate = await runUntilFailure(copy, mutant.file.includes("/guard/"));
   rmSync(copy, { recursive: true, force: true });
   if (fate !== undefined) return { mutant, fate, isFine: mutant !== NOTHING };
   const { survives } = mutant;
@@ -87,12 +90,13 @@ async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
  * Runs the simulation on the changed copy of the code. Returns how the first failing seed failed; undefined if none
  * did.
  */
-function runUntilFailure(copy: string): Promise<string | undefined> {
-  const arguments_ = ["test/simulation/run.ts", "--worker", "--until-failure", "--from", "1"];
+function runUntilFailure(copy: string, isGuard: boolean): Promise<string | undefined> {
+  const seeds = String(Number(values.seeds) * (isGuard ? GUARD_SEEDS_FACTOR : 1));
+  const arguments_ = ["test/simulation/run.ts", ...(isGuard ? ["guard"] : []), "--worker", "--until-failure", "--from", "1"];
   return new Promise((resolve) => {
     execFile(
       process.execPath,
-      [...arguments_, "--seeds", values.seeds],
+      [...arguments_, "--seeds", seeds],
       { cwd: copy, timeout: HANG_MS, killSignal: "SIGKILL", maxBuffer: 64 << 20 },
       (error, stdout, stderr) => {
         const line = stdout.split("\n").find((text) => text.startsWith("{"));

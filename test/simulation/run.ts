@@ -5,6 +5,7 @@
  * - `npm run sim -- --seed N [--guest]` simulates one world and prints what happens in it; with `--guest`, the
  *   guest's requests too.
  * - `npm run sim -- membership [--hosts N]` simulates the membership of large clusters (`membership/run.ts`).
+ * - `npm run sim -- guard [--seeds N]` simulates the leases and elections of a guarded domain (`guard/run.ts`).
  * - `npm run sim -- churn [--days N]` shows what hosts still keep after a week in which hosts and domains come and go
  *   (`churn/run.ts`).
  *
@@ -25,7 +26,7 @@ type Report = { seeds: number; failures: Failure[]; outcome: Outcome };
 
 const USAGE = `usage: npm run sim -- [--seeds 2000] [--from SEED] [--until-failure] [--json]
        npm run sim -- --seed SEED [--guest]
-       npm run sim -- membership|churn [options]`;
+       npm run sim -- membership|churn|guard [options]`;
 
 /** Number of seeds after which a worker reports its progress. */
 const SEEDS_PER_REPORT = 100;
@@ -38,6 +39,14 @@ if (process.argv[2] === "membership") {
 if (process.argv[2] === "churn") {
   const { runChurnSimulation } = await import("./churn/run.ts");
   process.exit(runChurnSimulation(process.argv.slice(3)));
+}
+
+if (process.argv[2] === "guard") {
+  const { runGuardSimulation } = await import("./guard/run.ts");
+  const code = await runGuardSimulation();
+  // Let a long story reach its reader before the exit.
+  await new Promise((resolve) => process.stdout.write("", resolve));
+  process.exit(code);
 }
 
 const values = optionsOf(USAGE, {
