@@ -4,6 +4,7 @@ import { runClusterScenario } from "./cluster-scenario.ts";
 import { runDomainsScenario } from "./domains-scenario.ts";
 import { runPageScenario } from "./page-scenario.ts";
 import { runPartitionScenario } from "./partition-scenario.ts";
+import { RESTARTS_OPTIONS, runRestartsScenario } from "./restarts/scenario.ts";
 
 type Scenario = { options: string; run(args: readonly string[]): Promise<void> };
 
@@ -18,6 +19,7 @@ const SCENARIOS: Record<string, Scenario> = {
     options: "[--hosts 20] [--seconds 120] [--shape halves|three-way|one-way] [--json]",
     run: runPartitionScenario,
   },
+  restarts: { options: RESTARTS_OPTIONS, run: runRestartsScenario },
 };
 
 const [name = "", ...args] = process.argv.slice(2);

@@ -92,7 +92,14 @@ async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
  */
 function runUntilFailure(copy: string, isGuard: boolean): Promise<string | undefined> {
   const seeds = String(Number(values.seeds) * (isGuard ? GUARD_SEEDS_FACTOR : 1));
-  const arguments_ = ["test/simulation/run.ts", ...(isGuard ? ["guard"] : []), "--worker", "--until-failure", "--from", "1"];
+  const arguments_ = [
+    "test/simulation/run.ts",
+    ...(isGuard ? ["guard"] : []),
+    "--worker",
+    "--until-failure",
+    "--from",
+    "1",
+  ];
   return new Promise((resolve) => {
     execFile(
       process.execPath,

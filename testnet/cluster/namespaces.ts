@@ -19,11 +19,13 @@ const NOWHERE = "02:00:00:00:00:01";
 export type Cut = { from: string; to: string };
 
 export class Namespaces {
-  readonly #prefix = `sj${process.pid}`;
+  readonly #prefix: string;
   readonly #names: readonly string[];
   readonly #onExit = (): void => this.stop();
 
-  constructor(names: readonly string[]) {
+  /** `prefix` must differ for the clusters of one process. */
+  constructor(names: readonly string[], prefix = `sj${process.pid}`) {
+    this.#prefix = prefix;
     this.#names = names;
   }
 

@@ -131,9 +131,13 @@ export class Host {
   /** Does what `protect --restart` does, also to change the voters. */
   beginGuard(voters: readonly Host[]): void {
     const { state, journal } = this;
-    if (state === undefined || !this.isOwner || !voters.every((voter) => this.#world.connects(this, voter))) return;
+    if (state === undefined || !this.isOwner || !voters.every((voter) => this.#world.connects(this, voter)))
+      return;
     const isFirst = !isGuarded(state) || isOver(state, this);
-    if (isFirst ? this.isMarked || this.movingTo !== undefined : !mayChange(state, this) || !isConfirmed(state)) return;
+    if (
+      isFirst ? this.isMarked || this.movingTo !== undefined : !mayChange(state, this) || !isConfirmed(state)
+    )
+      return;
     const name = nextGuardOf(state, journal!.generation);
     for (const voter of voters) voter.invited = name;
     this.#world.say(this.name, `begins a guard with ${voters.map((voter) => voter.name).join(", ")}`);
@@ -172,13 +176,22 @@ export class Host {
     if (process !== this.#process || this.state === undefined) return;
     const { clock, prng } = this.#world;
     if (clock.now >= this.pausedUntilMs) work();
-    else clock.after(this.pausedUntilMs - clock.now + prng.between(0, 20), () => this.#inProcess(process, work));
+    else
+      clock.after(this.pausedUntilMs - clock.now + prng.between(0, 20), () => this.#inProcess(process, work));
   }
 
   #facts(): Facts {
     const { journal, isStopped, movingTo, invited, disk } = this;
     this.#copies ??= this.#world.withDisks.filter((host) => host !== this).map(({ name }) => name);
-    return { journal, isStopped, movingTo, invited, isFit: true, copy: disk?.generation, copies: this.#copies };
+    return {
+      journal,
+      isStopped,
+      movingTo,
+      invited,
+      isFit: true,
+      copy: disk?.generation,
+      copies: this.#copies,
+    };
   }
 
   #send({ to, request }: Send): void {

@@ -78,7 +78,10 @@ export class Incidents {
   #spoilWeather(ms: number): void {
     const world = this.#world;
     const before = { lossPercent: 0, lateMsMax: 30 };
-    world.weather = { lossPercent: world.prng.pick([0, 20, 50]), lateMsMax: world.prng.pick([2_000, 8_000, 20_000]) };
+    world.weather = {
+      lossPercent: world.prng.pick([0, 20, 50]),
+      lateMsMax: world.prng.pick([2_000, 8_000, 20_000]),
+    };
     world.clock.after(ms, () => {
       world.weather = before;
     });
@@ -130,7 +133,10 @@ export class Incidents {
       const isHeir = state !== undefined && isGuarded(state) && state.record.claim.heir === target.name;
       const hasLease = isHeir && isConfirmed(state) && target.isMarked && target.mayRun(TIMES.suspendMs / 2);
       if (hasLease && world.connects(source, target))
-        source.later(world.prng.pick([10, 10, 3_000]), () => this.#handOver(source, target, generation) || giveUp());
+        source.later(
+          world.prng.pick([10, 10, 3_000]),
+          () => this.#handOver(source, target, generation) || giveUp(),
+        );
       else if (triesLeft > 0) source.later(1_000, () => look(triesLeft - 1));
       else giveUp();
     };
@@ -142,7 +148,8 @@ export class Incidents {
     const world = this.#world;
     const isStill = source.guest === "running" && source.journal?.generation === generation;
     const isFree = !target.isOwner && (target.journal?.generation ?? 0) <= generation;
-    if (!isStill || !isFree || source.movingTo !== target.name || !world.connects(source, target)) return false;
+    if (!isStill || !isFree || source.movingTo !== target.name || !world.connects(source, target))
+      return false;
     world.say(source.name, `hands the domain over to ${target.name}`);
     world.counts.handovers++;
     const [disk, journal] = [{ ...source.disk! }, { owner: target.name, generation: generation + 1 }];
@@ -173,10 +180,16 @@ export class Incidents {
       if (owner === undefined || host === owner || owner.movingTo === host.name) continue;
       const { generation } = owner.journal!;
       const known = host.journal?.generation ?? 0;
-      const isNews = known < generation || host.disk?.generation !== generation || host.movingTo !== undefined;
+      const isNews =
+        known < generation || host.disk?.generation !== generation || host.movingTo !== undefined;
       if (!isNews || known > generation || !world.connects(owner, host) || world.prng.chance(50)) continue;
       world.say(host.name, `gets a point of ${owner.name}`);
-      Object.assign(host, { journal: owner.journal, disk: { ...owner.disk }, guest: "none", movingTo: undefined });
+      Object.assign(host, {
+        journal: owner.journal,
+        disk: { ...owner.disk },
+        guest: "none",
+        movingTo: undefined,
+      });
       host.act({ type: "tick" });
     }
     world.clock.after(world.prng.between(2_000, 12_000), () => this.#spreadNews());

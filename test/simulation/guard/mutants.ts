@@ -9,9 +9,14 @@ const inFile =
     ...(survives && { survives }),
   });
 
-const [claim, election, guard, owner, state, voter] = ["claim", "election", "guard", "owner", "state", "voter"].map(
-  (name) => inFile(`protocol/guard/${name}.ts`),
-) as [Make, Make, Make, Make, Make, Make];
+const [claim, election, guard, owner, state, voter] = [
+  "claim",
+  "election",
+  "guard",
+  "owner",
+  "state",
+  "voter",
+].map((name) => inFile(`protocol/guard/${name}.ts`)) as [Make, Make, Make, Make, Make, Make];
 type Make = ReturnType<typeof inFile>;
 /** The simulated host stands for the driver, the data process and the fuse. Their own tests are in `test/node`. */
 const host = inFile("test/simulation/guard/host.ts");
@@ -26,7 +31,11 @@ export const GUARD_MUTANTS: readonly Mutant[] = [
     "this.record = event.type === 'asked' && event.request.type === 'stand' ? this.record : state.record;",
   ),
   claim("the margin leaves out the clocks' rates", "promiseMs: 25_000", "promiseMs: 23_000"),
-  claim("less than a majority is enough", "Math.floor(voters.length / 2) + 1", "Math.floor(voters.length / 2)"),
+  claim(
+    "less than a majority is enough",
+    "Math.floor(voters.length / 2) + 1",
+    "Math.floor(voters.length / 2)",
+  ),
   claim("a later term does not make a claim newer", "a.term - b.term || ", ""),
   owner(
     "a lease counts from the answer",
@@ -39,9 +48,17 @@ export const GUARD_MUTANTS: readonly Mutant[] = [
     "{ ...record, claim, ...(next && { next }) }",
     "{ ...record, claim, ...(next ? { next } : { isReleased: true }) }",
   ),
-  voter("a voter votes before its promise is over", "const isFree = nowMs >= boundUntilMs;", "const isFree = true;"),
+  voter(
+    "a voter votes before its promise is over",
+    "const isFree = nowMs >= boundUntilMs;",
+    "const isFree = true;",
+  ),
   voter("only the poll waits for the promise", "if (!goesOn && !isFree) return undefined;", ""),
-  voter("a voter grants an earlier term than it has voted in", "if (claim.term < record.promised) return undefined;", ""),
+  voter(
+    "a voter grants an earlier term than it has voted in",
+    "if (claim.term < record.promised) return undefined;",
+    "",
+  ),
   voter("a voter votes twice in a term", "request.term <= record.promised", "request.term < record.promised"),
   voter("a voter agrees to an old claim", "isOutdated || isBlank ?", "isBlank ?"),
   voter("a voter that has lost its journal grants leases", "isOutdated || isBlank ?", "isOutdated ?"),
@@ -51,7 +68,11 @@ export const GUARD_MUTANTS: readonly Mutant[] = [
     "boundUntilMs: 0",
   ),
   guard("a grant of another claim counts", "if (!isPresent(state, request)) return idle(state);", ""),
-  guard("a refused owner asks for no later term", "if (state.refusedFor > 0) return goOn(state, moment);", ""),
+  guard(
+    "a refused owner asks for no later term",
+    "if (state.refusedFor > 0) return goOn(state, moment);",
+    "",
+  ),
   state(
     "a voter that has lost its journal takes itself for a new one",
     "claim.guard.voters.includes(self) && !isInvited",

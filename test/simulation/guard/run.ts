@@ -11,13 +11,20 @@ import { tell } from "./story.ts";
 
 const USAGE = "usage: npm run sim -- guard [--seeds 100000] [--from 1] [--processes N] [--seed SEED]";
 
-export type Report = { failures: { seed: number; kind: string; summary: string }[]; counts: Record<string, number> };
+export type Report = {
+  failures: { seed: number; kind: string; summary: string }[];
+  counts: Record<string, number>;
+};
 
 export function runSeeds(from: number, seeds: number, { untilFailure = false } = {}): Report {
   const report: Report = { failures: [], counts: {} };
   for (let seed = from; seed < from + seeds; seed++) {
     const { failure, waitsForPerson, world } = tell(seed);
-    add(report.counts, { ...world.counts, waitsForPerson: Number(waitsForPerson), seconds: world.clock.now / 1000 });
+    add(report.counts, {
+      ...world.counts,
+      waitsForPerson: Number(waitsForPerson),
+      seconds: world.clock.now / 1000,
+    });
     if (failure === undefined) continue;
     report.failures.push({ seed, kind: "violation", summary: failure });
     if (untilFailure) break;
@@ -51,12 +58,22 @@ export async function runGuardSimulation(): Promise<number> {
   return 0;
 }
 
-async function runInProcesses({ from, seeds, processes }: Record<"from" | "seeds" | "processes", number>): Promise<number> {
+async function runInProcesses({
+  from,
+  seeds,
+  processes,
+}: Record<"from" | "seeds" | "processes", number>): Promise<number> {
   const share = Math.ceil(seeds / processes);
   const reports = await Promise.all(
     Array.from({ length: processes }, async (_, index) => {
       const count = Math.max(0, Math.min(share, seeds - index * share));
-      const words = [process.argv[1]!, "guard", "--worker", `--from=${from + index * share}`, `--seeds=${count}`];
+      const words = [
+        process.argv[1]!,
+        "guard",
+        "--worker",
+        `--from=${from + index * share}`,
+        `--seeds=${count}`,
+      ];
       const { stdout } = await promisify(execFile)(process.execPath, words, { maxBuffer: 256 << 20 });
       return JSON.parse(stdout) as Report;
     }),
@@ -65,7 +82,10 @@ async function runInProcesses({ from, seeds, processes }: Record<"from" | "seeds
   const counts = {};
   for (const report of reports) add(counts, report.counts);
   for (const { seed, summary } of failures.slice(0, 20)) console.log(`seed ${seed}: ${summary}`);
-  console.log(`${seeds} seeds from ${from}, ${failures.length} failed, in ${Math.round(process.uptime())} s`, counts);
+  console.log(
+    `${seeds} seeds from ${from}, ${failures.length} failed, in ${Math.round(process.uptime())} s`,
+    counts,
+  );
   if (failures.length > 0) console.log(`replay: npm run sim -- guard --seed ${failures[0]!.seed}`);
   return failures.length === 0 ? 0 : 1;
 }
