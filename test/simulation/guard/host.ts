@@ -227,7 +227,9 @@ export class Host {
     const isDown = this.guest === "none" && this.isOwner && !this.isStopped && (holds || isOver(state, this));
     if (!this.#isBooting && (isDown || (holds && electionDue(state, this))) && this.mayRun()) {
       this.#isBooting = true;
-      this.later(this.#world.prng.between(1, 2_000), () => this.#boot());
+      // Now and then a boot waits for longer than a lease lasts.
+      const { prng } = this.#world;
+      this.later(prng.between(1, prng.chance(15) ? 45_000 : 2_000), () => this.#boot());
     }
     if (!isActive(state)) return;
     // Leave out ticks in which the machine would do nothing.

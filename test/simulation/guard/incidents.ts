@@ -108,9 +108,11 @@ export class Incidents {
     const voters = [...hosts];
     const count = hosts.length >= 5 && prng.chance(50) ? 5 : 3;
     while (voters.length > count) voters.splice(prng.between(0, voters.length - 1), 1);
-    if (prng.chance(70) || !owner.isMarked) return owner.beginGuard(voters);
-    owner.act({ type: "end" });
-    owner.later(prng.between(100, 40_000), () => owner.beginGuard(voters));
+    if (prng.chance(70) || !owner.isMarked) owner.beginGuard(voters);
+    else {
+      owner.act({ type: "end" });
+      owner.later(prng.between(100, 40_000), () => owner.beginGuard(voters));
+    }
   }
 
   #migrate(): void {
@@ -162,7 +164,10 @@ export class Incidents {
     const deliver = (): void => {
       isSent ||= source.journal === journal && world.connects(source, target);
       if (target.disk !== disk || (!isSent && source.journal !== journal)) return;
-      if (!isSent || !target.isAwake) return world.clock.after(2_000, deliver);
+      if (!isSent || !target.isAwake) {
+        world.clock.after(2_000, deliver);
+        return;
+      }
       world.say(target.name, "gets the handover");
       Object.assign(target, { journal, disk: { ...disk, generation: generation + 1 }, isStopped: false });
       if (target.guest === "frozen") target.guest = "held";

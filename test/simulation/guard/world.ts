@@ -85,7 +85,10 @@ export class World {
   /** Sends a message. It may be lost, late or doubled, and overtake others. */
   post(from: Host, to: Host, arrives: () => void): void {
     const { prng, clock, weather } = this;
-    if (from === to) return clock.after(prng.between(0, 2), arrives);
+    if (from === to) {
+      clock.after(prng.between(0, 2), arrives);
+      return;
+    }
     if (this.#isCut(from, to) || (weather.lossPercent > 0 && prng.chance(weather.lossPercent))) return;
     clock.after(prng.between(1, weather.lateMsMax), arrives);
     if (weather.lateMsMax > 100 && prng.chance(5)) clock.after(prng.between(1, 4 * TIMES.promiseMs), arrives);
