@@ -10,7 +10,7 @@ const libc = koffi.load("libc.so.6");
 
 export const flock = libc.func("int flock(int fd, int operation)");
 export const ioctl = libc.func("int ioctl(int fd, unsigned long request, void *argument)");
-export const mlockall = libc.func("int mlockall(int flags)");
+export const mlock = libc.func("int mlock(uintptr_t address, size_t bytes)");
 export const setScheduler = libc.func("int sched_setscheduler(int pid, int policy, void *priority)");
 export const syscall = libc.func("long syscall(long number, long a, long b, long c, long d)");
 

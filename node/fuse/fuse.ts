@@ -6,12 +6,12 @@
  * The fuse writes no log and loads no code after its start, so neither a disk that hangs nor an update can stop it.
  */
 
-import { openSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { openSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { createServer, type Socket } from "node:net";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { uptimeMs } from "../system/uptime.ts";
-import { flock, mlockall, setScheduler } from "./calls.ts";
+import { flock, mlock, setScheduler } from "./calls.ts";
 import { type Guest, guestAt } from "./guests.ts";
 import { type Answer, type Order, readSaved, SAVED_NAME, SOCKET_NAME } from "./orders.ts";
 import { Watchdog } from "./watchdog.ts";
@@ -20,7 +20,6 @@ const TICK_MS = 100;
 /** A fuse with nothing to do waits this long for a data process. */
 const LINGER_MS = 10_000;
 const LOCK_EX_NB = 2 | 4;
-const MCL_CURRENT_FUTURE_ONFAULT = 1 | 2 | 4;
 const SCHED_FIFO_RESET_ON_FORK = 1 | 0x4000_0000;
 
 const folder = process.argv[2]!;
@@ -39,7 +38,7 @@ let isAskedToEnd = false;
 /** Returns what the system has denied. */
 function harden(): string[] {
   const denied: string[] = [];
-  if (mlockall(MCL_CURRENT_FUTURE_ONFAULT) !== 0) denied.push("locked memory");
+  if (!lockMemory()) denied.push("locked memory");
   if (setScheduler(0, SCHED_FIFO_RESET_ON_FORK, new Int32Array([50])) !== 0)
     denied.push("real-time priority");
   try {
@@ -48,6 +47,14 @@ function harden(): string[] {
     denied.push("protection from the OOM killer");
   }
   return denied;
+}
+
+/** Locks the program, its libraries and its stack. Not V8's heap: V8 aborts if it cannot give a page of that back. */
+function lockMemory(): boolean {
+  const areas = readFileSync("/proc/self/maps", "latin1").matchAll(/^(\w+)-(\w+) r.* (?:\/|\[stack\])/gm);
+  return [...areas].every(
+    ([, from, to]) => mlock(BigInt(`0x${from}`), BigInt(`0x${to}`) - BigInt(`0x${from}`)) === 0,
+  );
 }
 
 async function obey(order: Order): Promise<void> {

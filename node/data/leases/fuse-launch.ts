@@ -26,7 +26,8 @@ const UNIT_PROPERTIES = [
   "Before=sojourn.service",
   "TimeoutStopSec=180",
   "RefuseManualStop=yes",
-  "LimitMEMLOCK=infinity",
+  // The fuse cannot lock all of its memory itself.
+  "MemorySwapMax=0",
 ];
 
 /** Returns the folder of the fuse of the host with this data folder. It lies in memory: a renewal writes to no disk. */

@@ -53,8 +53,8 @@ async function kill(child: ChildProcess): Promise<void> {
   await ends(child);
 }
 
-async function startFuse(within: string[] = []): Promise<ChildProcess> {
-  const fuse = run(...within, process.execPath, FUSE, folder);
+async function startFuse(within: string[] = [], flags: string[] = []): Promise<ChildProcess> {
+  const fuse = run(...within, process.execPath, ...flags, FUSE, folder);
   socket = await until("the fuse's socket", () =>
     connectUnix(join(folder, SOCKET_NAME)).catch(() => undefined),
   );
@@ -107,7 +107,8 @@ it("ends a guest whose lease is over, also one that starts later, and no other p
   expect([leased!, still!, stranger].map(isAlive)).toEqual([true, true, true]);
 
   const status = readFileSync(`/proc/${fuse.pid}/status`, "utf8");
-  expect(/VmLck:\s+0 kB/.test(status)).toBe(lacks.includes("locked memory"));
+  const lockedKiB = Number(/VmLck:\s+(\d+)/.exec(status)![1]);
+  expect(lockedKiB > 50_000).toBe(!lacks.includes("locked memory"));
   const policy = readFileSync(`/proc/${fuse.pid}/stat`, "utf8").split(" ")[40];
   expect(policy).toBe(lacks.includes("real-time priority") ? "0" : "1");
 });
@@ -139,6 +140,17 @@ it("reads a waiting renewal before it acts, when it has been paused", async () =
   fuse.kill("SIGCONT");
   expect(await renewed).toMatchObject({ found: ["web"], endedAtMs: {} });
   expect(isAlive(guest)).toBe(true);
+});
+
+it("outlives the collection of garbage with which V8 shrinks an idle process", async () => {
+  const collect = 'process.on("SIGUSR2", () => gc({ type: "major", flavor: "last-resort" }))';
+  const fuse = await startFuse([], ["--expose-gc", `--import=data:text/javascript,${collect}`]);
+  const many = Array.from({ length: 2_000 }, (_, index) => [`web${index}`, wick("web", LONG_MS)]);
+  await order(Object.fromEntries(many));
+  await order({});
+  fuse.kill("SIGUSR2");
+  await Promise.race([order({}).then(() => order({})), ends(fuse)]);
+  expect(isAlive(fuse)).toBe(true);
 });
 
 it("finds a QEMU of libvirt by its UUID, whatever its file is called", async () => {
