@@ -8,7 +8,8 @@
  * its packets reach no host.
  */
 
-import { execFileSync } from "node:child_process";
+import { execFile, execFileSync } from "node:child_process";
+import { promisify } from "node:util";
 import type { Place } from "../cluster.ts";
 
 const SUBNET = "10.213.77";
@@ -81,6 +82,12 @@ export class Namespaces {
 
   heal(cuts: readonly Cut[]): void {
     this.#changeRoutes(cuts, (address) => `neigh del ${address} dev eth0`);
+  }
+
+  /** Turns the switch off for this long. One process does both, so that a busy machine does not lengthen the outage. */
+  async interrupt(ms: number): Promise<void> {
+    const lines = `echo link set bridge down; sleep ${ms / 1000}; echo link set bridge up`;
+    await promisify(execFile)("sh", ["-c", `(sleep 1; ${lines}) | ip -n ${this.#hub} -batch -`]);
   }
 
   stop(): void {

@@ -70,6 +70,8 @@ function pauses({ site, pick, host, seconds }: Drawn): Fault {
     isHarmless: seconds === 1 || host !== site.owner || parts.join() === "fuse" || parts.join() === "guest",
     happen: async () => {
       const pids = parts.flatMap((part) => site.pidsOf(host, part));
+      if (host === site.owner && pids.length !== parts.length)
+        throw new Error(`${pids.length} such processes`);
       signal(pids, "SIGSTOP");
       await pause(seconds * 1000);
       signal(pids, "SIGCONT");

@@ -118,9 +118,7 @@ async function switchRun(site: Site): Promise<void> {
   for (const seconds of [9, 9, 9, 20]) {
     options.say(`the switch is away for ${seconds} s`);
     const isSame = await survives(site, async () => {
-      namespaces.cut(site.allCuts);
-      await pause(seconds * 1000 * options.patience);
-      namespaces.heal(site.allCuts);
+      await namespaces.interrupt(seconds * 1000 * options.patience);
       // The last lease from before must be over.
       await pause(5_000 * options.patience);
     });

@@ -131,7 +131,7 @@ export class Site {
   /** Empty if the host has no such process now. */
   pidsOf(host: ClusterHost, part: Part): number[] {
     if (part === "fuse") return fusesOf(fuseFolder(host.dataDir));
-    if (part === "guest") return processesOf(join(host.runDir, this.id));
+    if (part === "guest") return processesOf(host.runDir);
     return part === "control" ? host.pids().slice(0, 1) : host.pids().slice(1);
   }
 
@@ -151,11 +151,8 @@ export class Site {
   }
 
   cutsAround({ name }: ClusterHost): Cut[] {
-    return this.allCuts.filter(({ from, to }) => from === name || to === name);
-  }
-
-  get allCuts(): Cut[] {
-    return NAMES.flatMap((from) => NAMES.filter((to) => to !== from).map((to) => ({ from, to })));
+    const others = NAMES.filter((other) => other !== name);
+    return [...others.map((to) => ({ from: name, to })), ...others.map((from) => ({ from, to: name }))];
   }
 
   /** Leaves the host's file system no space. Returns a function that gives it back. */

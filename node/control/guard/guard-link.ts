@@ -10,6 +10,7 @@ import type { Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
 import type { Links } from "../peers/links.ts";
 import { answerOn, askHost, DomainDescribed, IdText } from "../peers/question.ts";
+import { FreshLinks } from "./fresh-links.ts";
 
 /** So many requests and their answers fit into a frame. */
 const REQUESTS_MAX = 256;
@@ -97,12 +98,14 @@ type Letter = {
 
 export class GuardLink {
   readonly #links: Pick<Links, "connect">;
+  readonly #fresh: FreshLinks;
   readonly #log: Log;
   readonly #waiting = new Map<string, Letter[]>();
   readonly #unanswered = new Map<string, number>();
 
-  constructor({ links, log }: { links: Pick<Links, "connect">; log: Log }) {
+  constructor({ links, log }: { links: Pick<Links, "connect" | "revive" | "watch">; log: Log }) {
     this.#links = links;
+    this.#fresh = new FreshLinks(links);
     this.#log = log;
   }
 
@@ -150,7 +153,8 @@ export class GuardLink {
     try {
       if (this.#unanswered.get(host)! > UNANSWERED_MAX) return;
       const timeoutMs = Math.max(...letters.map((letter) => letter.timeoutMs));
-      answers = Answers.parse(await this.#ask(host, { ask: "requests", requests }, timeoutMs));
+      const ask = (): Promise<unknown> => this.#ask(host, { ask: "requests", requests }, timeoutMs);
+      answers = Answers.parse(await this.#fresh.ask(host, timeoutMs, ask));
     } catch (error) {
       this.#log.debug("a voter does not answer", { peer: host, reason: messageOf(error) });
     } finally {

@@ -13,7 +13,7 @@ import type { Links } from "../peers/links.ts";
 export type GuardParts = {
   self: string;
   metadata: Metadata;
-  links: Pick<Links, "connect">;
+  links: Pick<Links, "connect" | "revive" | "watch">;
   log: Log;
   sign: HostSigner;
   /** The clock of leases: the time since this host has booted. */

@@ -151,20 +151,45 @@ export class Links {
     if (existing !== undefined) return existing;
     // Do not dial for a caller that has gone.
     signal?.throwIfAborted();
-    const link = this.#linkOf(host);
-    link.dialling ??= this.#dial(host, link).finally(() => {
-      link.dialling = undefined;
-    });
-    return untilAborted(link.dialling, signal);
+    return untilAborted(this.#dialling(host), signal);
+  }
+
+  /** Returns a function that tells whether a connection with the host is one that has received nothing since this call. */
+  watch(host: string): (connection: Connection) => boolean {
+    const own = this.#network.connections().filter(({ peer }) => peer === host);
+    const received = new Map(own.map((connection) => [connection, connection.bytesReceived()]));
+    return (connection) => received.get(connection) === connection.bytesReceived();
+  }
+
+  /**
+   * Dials the host if it has no connection, or only stalled ones. If that works, cuts those that are still stalled. Returns
+   * whether the host has a connection that works.
+   */
+  async revive(host: string, isStalled: (connection: Connection) => boolean): Promise<boolean> {
+    const open = (): Connection[] =>
+      this.#network.connections().filter((each) => each.peer === host && !this.#dropped.has(each));
+    if (open().every(isStalled)) await this.#dialling(host).catch(() => undefined);
+    if (open().every(isStalled)) return false;
+    for (const connection of open().filter(isStalled)) this.#cut(connection);
+    return true;
   }
 
   /** Cuts the connections with a dead host. A connection that hangs would hide that the host is back. */
   drop(host: string): void {
-    for (const connection of this.#network.connections()) {
-      if (connection.peer !== host) continue;
-      this.#dropped.add(connection);
-      void connection.close().catch(() => undefined);
-    }
+    for (const connection of this.#network.connections()) if (connection.peer === host) this.#cut(connection);
+  }
+
+  #cut(connection: Connection): void {
+    this.#dropped.add(connection);
+    void connection.close().catch(() => undefined);
+  }
+
+  #dialling(host: string): Promise<Connection> {
+    const link = this.#linkOf(host);
+    link.dialling ??= this.#dial(host, link).finally(() => {
+      link.dialling = undefined;
+    });
+    return link.dialling;
   }
 
   async #dial(host: string, link: Link): Promise<Connection> {
