@@ -51,7 +51,7 @@ export type Times = {
 };
 
 export const TIMES: Times = {
-  renewMs: 3_000,
+  renewMs: 2_000,
   suspendMs: 12_000,
   endMs: 16_000,
   promiseMs: 25_000,

@@ -61,7 +61,7 @@ test("the domain of a lost host boots on the host with its copy, and the old own
     /restarts by itself: .* beta takes over/,
   );
   await untilShown(beta, runsOn(beta));
-  // The last grant was at most 3 s before the loss, and binds for 25 s.
+  // The last grant was at most 2 s before the loss, and binds for 25 s.
   expect(performance.now() - lostAtMs).toBeGreaterThan(21_000);
   await expectUnharmed(beta, "web");
   const { certificates, problems } = await sojournJson<CustodyReport>(beta, "history", "web", "--verify");

@@ -97,7 +97,7 @@ async function powerRun(site: Site, seed: number): Promise<number> {
   await site.start();
   await site.runEmbeddedGuest();
   // Cut at any time between two renewals.
-  await pause(picker(seed)([0, 500, 1_000, 1_500, 2_000, 2_500]));
+  await pause(picker(seed)([0, 400, 800, 1_200, 1_600]));
   const [alpha, cutAtMs] = [site.owner, performance.now()];
   await site.cutPower(alpha);
   const { atMs } = await site.sightings.next(

@@ -118,10 +118,13 @@ export class Site {
     const isReady = async (): Promise<true | undefined> => {
       await this.sightings.next("the guest works", timeoutMs);
       const shown = await this.owner.call("show", { domain: DOMAIN }).catch(() => undefined);
-      const { restart, state, hostName } = shown ?? {};
+      const { restart, state, hostName, migration } = shown ?? {};
       says = `${this.owner.name} says: ${state} on ${hostName}, ${restart?.says}`;
       const isWhole = restart?.state === "ready" && restart.voters.every(({ answers }) => answers);
-      return (isWhole && state === "running" && hostName === this.owner.name) || undefined;
+      return (
+        (isWhole && migration === undefined && state === "running" && hostName === this.owner.name) ||
+        undefined
+      );
     };
     await until("the domain is protected", isReady, { timeoutMs }).catch((error: Error) => {
       throw new Error(`${error.message}; ${says}`);

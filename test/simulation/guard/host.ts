@@ -203,6 +203,7 @@ export class Host {
         if (answer === undefined) return;
         if (world.transcript)
           world.say(to, `${answer.isYes ? "grants" : "refuses"} the ${request.type} of ${this.name}`);
+        if (answer.isYes && request.type === "stand" && peer !== this) world.onVote(peer, this);
         world.post(peer, this, () =>
           this.#inProcess(process, () => this.act({ type: "answered", from: to, request, answer })),
         );

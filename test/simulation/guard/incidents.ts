@@ -70,6 +70,23 @@ export class Incidents {
     }
   }
 
+  /** Lets faults hit in the middle of some elections, which chance alone hardly does: the old owner comes back just then. */
+  ambushElections(): void {
+    const world = this.#world;
+    const { prng, clock } = world;
+    let left = prng.chance(40) ? 2 : 0;
+    world.onVote = (voter, candidate) => {
+      if (left-- <= 0) return;
+      world.say(candidate.name, `! is paused after the vote of ${voter.name}, and all others are back`);
+      world.heal();
+      for (const host of world.hosts) host.pausedUntilMs = 0;
+      candidate.pausedUntilMs = clock.now + prng.between(2_000, 14_000);
+      if (prng.chance(50)) return;
+      voter.killDaemon();
+      clock.after(100, () => voter.startDaemon());
+    };
+  }
+
   drawFuses(): void {
     const { hosts, prng } = this.#world;
     for (const host of hosts) host.fuseLateMs = prng.pick([0, 100, FUSE_LATE_MS_MAX, FUSE_LATE_MS_MAX]);

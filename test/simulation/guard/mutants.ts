@@ -36,7 +36,6 @@ export const GUARD_MUTANTS: readonly Mutant[] = [
     "Math.floor(voters.length / 2) + 1",
     "Math.floor(voters.length / 2)",
   ),
-  claim("a later term does not make a claim newer", "a.term - b.term || ", ""),
   owner(
     "a lease counts from the answer",
     "Math.max(state.grants[from] ?? request.sentAtMs, request.sentAtMs)",

@@ -14,6 +14,7 @@ export function tell(seed: number, { isVerbose = false } = {}): Ending {
   const incidents = new Incidents(world);
   try {
     incidents.drawFuses();
+    incidents.ambushElections();
     world.run(prng.between(0, 4_000));
     for (let left = prng.between(2, 8); left > 0; left--) {
       incidents.draw();

@@ -24,6 +24,8 @@ export class World {
   readonly counts = { steps: 0, elections: 0, handovers: 0, suspensions: 0, fuses: 0, guards: 0 };
   /** How messages fare now. */
   weather = { lossPercent: 0, lateMsMax: 30 };
+  /** Called when a voter has voted for another host. */
+  onVote = (_voter: Host, _candidate: Host): void => {};
   /** Each takeover begins a new branch of the domain's history. Only the newest one may run. */
   branch = 0;
   /** For each direction between two hosts: until when it is cut. */
