@@ -84,8 +84,8 @@ async function survives(site: Site, happen: () => Promise<void>): Promise<boolea
   sightings.longestSilenceMs = 0;
   await happen();
   await site.ready();
-  const { ok, firstErrors } = await site.owner.call("verify", { domain: DOMAIN });
-  if (!ok) throw new Error(`the guest finds errors: ${firstErrors?.join("; ")}`);
+  const { ok, detail } = await site.owner.call("verify", { domain: DOMAIN });
+  if (!ok) throw new Error(`the guest finds errors: ${JSON.stringify(detail)}`);
   const { host, guest } = sightings.last!;
   const silence = `it was silent for ${(sightings.longestSilenceMs / 1000).toFixed(1)} s`;
   options.say(`${guest === before.guest ? "the same" : "another"} guest works on ${host}; ${silence}`);
