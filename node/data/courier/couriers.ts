@@ -1,5 +1,6 @@
 /** Runs this host's exports and imports: decides whether one may begin, and ends an export when its disks are needed. */
 
+import { stat, statfs } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
@@ -17,7 +18,7 @@ import type { Protections } from "../protection/protections.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { type ExportParts, ExportRun } from "./export-run.ts";
 import { Contents, Ending } from "./file/format.ts";
-import type { ExportTarget, ImportSource } from "./file-link.ts";
+import type { ExportTarget, ImportSource, Reserve } from "./file-link.ts";
 import { FileSocket } from "./file-socket.ts";
 import { importFile } from "./import-run.ts";
 
@@ -116,7 +117,7 @@ export class Couriers implements CourierSide {
       if (isRunning && attachment?.points === undefined)
         throw new Error("the daemon does not have its disks yet");
       const file = await link.file<ExportTarget>();
-      await file.begin(contents);
+      await file.begin(contents, await this.#reserves());
       const run = new ExportRun(this.#parts, { domain, file, signal: link.signal });
       const { atMs, notFrozen, ...instant } = await (isRunning
         ? run.ofRunning(attachment!, { quiesce })
@@ -130,6 +131,19 @@ export class Couriers implements CourierSide {
     } catch (error) {
       throw told(`export of ${name}`, error, link);
     }
+  }
+
+  /** A twentieth of each file system with a vbd or the journal, and 1 GiB at most. */
+  async #reserves(): Promise<Reserve[]> {
+    const { metadata, paths } = this.#parts;
+    const reserves = new Map<number, Reserve>();
+    for (const path of [paths.dataDir, ...(await metadata.vbds.list()).map((vbd) => vbd.path)]) {
+      const info = await stat(path).catch(() => undefined);
+      if (info === undefined || info.isBlockDevice() || reserves.has(info.dev)) continue;
+      const { blocks, bsize } = await statfs(path);
+      reserves.set(info.dev, { device: info.dev, freeBytesMin: Math.min(2 ** 30, (blocks * bsize) / 20) });
+    }
+    return [...reserves.values()];
   }
 
   import(socket: string, wish: ImportWish): Promise<Imported> {

@@ -9,10 +9,13 @@ import { deserialize, serialize } from "node:v8";
 import { Rpc, type RpcPort } from "../../system/rpc.ts";
 import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
 
+/** A file system that guests write to, by its device number. An export to it must leave so much free. */
+export type Reserve = { device: number; freeBytesMin: number };
+
 /** The command's methods for an export, in the order of their calls. All throw COURIER_FILE. */
 export type ExportTarget = {
   /** Creates the file, or checks that the file of an earlier attempt has the same disks. */
-  begin(contents: Contents): Promise<void>;
+  begin(contents: Contents, reserves?: readonly Reserve[]): Promise<void>;
   /** Returns the next pieces that an earlier attempt has written; undefined when there are no more. */
   kept(): Promise<readonly PieceHead[] | undefined>;
   /** Pieces are stored in the order of the calls. `leftBytes` is only shown. */

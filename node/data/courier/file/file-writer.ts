@@ -1,10 +1,10 @@
 /** The command's end of an export: writes a new file, or continues one whose export was interrupted. */
 
-import { rm } from "node:fs/promises";
+import { rm, stat, statfs } from "node:fs/promises";
 import { isDeepStrictEqual } from "node:util";
 import { errnoOf } from "../../../../storage/errors.ts";
 import { Turns } from "../../../system/turns.ts";
-import type { ExportTarget } from "../file-link.ts";
+import type { ExportTarget, Reserve } from "../file-link.ts";
 import { badFile, toldOfFile } from "./file-errors.ts";
 import {
   type Contents,
@@ -45,6 +45,7 @@ export class FileWriter implements ExportTarget {
   #chain = "";
   #waiting: PackedPiece[] = [];
   #unsyncedBytes = 0;
+  #reserves: readonly Reserve[] = [];
   #failure: unknown;
   /** How much of the file an earlier attempt has written. */
   keptBytes = 0;
@@ -109,7 +110,8 @@ export class FileWriter implements ExportTarget {
     this.#keptUntil = first.end;
   }
 
-  begin(contents: Contents): Promise<void> {
+  begin(contents: Contents, reserves: readonly Reserve[] = []): Promise<void> {
+    this.#reserves = reserves;
     return this.#run(async () => {
       if (this.#records === undefined) return this.#create(contents);
       const was = this.#records.contents;
@@ -206,12 +208,25 @@ export class FileWriter implements ExportTarget {
   }
 
   async #write({ octets, tag }: { octets: Buffer; tag: Buffer }): Promise<void> {
+    await this.#refuseReserve(octets.length);
     await this.#file!.append(octets);
     this.#chain = chained(this.#chain, tag);
     this.#unsyncedBytes += octets.length;
     if (this.#unsyncedBytes < SYNC_BYTES) return;
     await this.#file!.sync();
     this.#unsyncedBytes = 0;
+  }
+
+  /** The folder of a USB disk that is not mounted is often on the disk of the host's guests. */
+  async #refuseReserve(bytes: number): Promise<void> {
+    const { dev } = await stat(this.#path);
+    const reserve = this.#reserves.find(({ device }) => device === dev);
+    if (reserve === undefined) return;
+    const { bavail, bsize } = await statfs(this.#path);
+    if (bavail * bsize - bytes >= reserve.freeBytesMin) return;
+    const remedy =
+      "check that the disk is mounted; move the file there, and run the same command again: it continues";
+    throw badFile(this.#path, "it would fill the file system that this host's guests write to", remedy);
   }
 
   /** Runs one step after the other. After a failure none runs: it would leave a gap in the file. */

@@ -205,6 +205,18 @@ test("a new part begins where the file system takes no larger file", () => {
   expect(readdirSync(folder).map((name) => statSync(join(folder, name)).size)).toEqual([10240, 10240, 4520]);
 });
 
+test("an export leaves room on a file system that guests write to, and only there", async () => {
+  const { dev } = statSync(folder);
+  const begin = async (device: number): Promise<void> => {
+    const writer = await FileWriter.open(path, { isEncrypted: false, passphrase: async () => "" });
+    await writer.begin(contents, [{ device, freeBytesMin: 2 ** 60 }]).finally(() => writer.close());
+  };
+  await expect(begin(dev)).rejects.toThrow(/would fill the file system/);
+  expect(readdirSync(folder)).toEqual([]);
+  await begin(dev + 1);
+  expect(readdirSync(folder)).toEqual(["web"]);
+});
+
 test("a file of a later version, a folder, a device and a missing folder are refused with their cause", async () => {
   await write();
   const later = readFileSync(path);
