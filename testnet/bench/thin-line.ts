@@ -14,6 +14,7 @@ import type { Protection } from "../../node/contract/api.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";
+import { FaultLog } from "../faults/stage.ts";
 import { guestFigures, guestIsFilled } from "../guest.ts";
 import { StatusLine } from "../status-line.ts";
 import { check } from "../tour-checks.ts";
@@ -40,6 +41,8 @@ const SPEED_MIN = 0.9;
 /** A point may begin this much later than it is due. */
 const LATE_SHARE_MAX = 1.1;
 const HEAVY_EVERY_MS = 10_000;
+const WHOLE = "destination-point-whole";
+const POINT_MS_MAX = 300_000;
 const POLL_MS = 250;
 
 /** These write about 5 and 60 Mbit/s. */
@@ -99,30 +102,29 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
   const domain = "light";
   say("the first copy of a guest that writes 5 Mbit/s");
   await create(owner, domain, LIGHT);
+  const hold = async (): Promise<FaultLog> => {
+    const log = new FaultLog(keeper);
+    await keeper.call("arm-fault", { point: WHOLE, action: "stall:600000" });
+    return log;
+  };
+  let held = await hold();
   await owner.call("protect", { domain, host: keeper.name, everyMs: every });
-  const next = async (after?: string) => {
-    const { name, at } = await untilShown(
-      owner,
-      domain,
-      ({ point }) => (point?.name === after ? undefined : point),
-      every,
-    );
+  // The copy's host waits at each whole point while its file is read, so that no later point changes it.
+  const next = async () => {
+    await held.fired(WHOLE, every + POINT_MS_MAX);
     const [wholeMs, sentBytes, guest] = [Date.now(), await sentBy(link), await guestFigures(owner, domain)];
-    // The copy stays as it is until the next point is due.
+    const copies = await keeper.call("points", { domain });
+    const { name, at } = copies.find(({ host }) => host === keeper.hostId)!.point!;
     const { vbdFiles = [] } = await keeper.call("show", { domain });
-    return {
-      name,
-      atMs: Date.parse(at),
-      wholeMs,
-      sentBytes,
-      guest,
-      sums: await readBlockSums(vbdFiles[0]!.path),
-    };
+    const sums = await readBlockSums(vbdFiles[0]!.path);
+    held = await hold();
+    await keeper.call("arm-fault", { point: WHOLE, action: "release" });
+    return { name, atMs: Date.parse(at), wholeMs, sentBytes, guest, sums };
   };
   const rows: Row[] = [];
   for (let last = await next(); rows.length < points; ) {
     say(`point ${rows.length + 1} of ${points}`);
-    const now = await next(last.name);
+    const now = await next();
     rows.push({
       ...{ name: now.name, afterMs: now.atMs - last.atMs, tookMs: now.wholeMs - now.atMs },
       changedBytes: countDiffering(last.sums, now.sums) * BLOCK_SIZE_BYTES,
@@ -132,6 +134,9 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     last = now;
   }
   await owner.call("unprotect", { domain });
+  // This replaces the last hold, which would stop the next guest's first point.
+  await keeper.call("arm-fault", { point: WHOLE, action: "stall:1" });
+  await keeper.call("arm-fault", { point: WHOLE, action: "release" });
   await owner.call("destroy", { domain });
   return rows;
 }
@@ -150,9 +155,9 @@ async function heavyGuest({
   await pause(HEAVY_EVERY_MS);
   const second = await guestFigures(owner, domain);
   await owner.call("protect", { domain, host: keeper.name, everyMs: HEAVY_EVERY_MS });
-  await untilShown(owner, domain, ({ point }) => point, 0);
+  await untilShown(owner, domain, ({ point }) => point);
   await pause(HEAVY_EVERY_MS * LATE_SHARE_MAX);
-  const { late } = await untilShown(owner, domain, (copy) => copy, 0);
+  const { late } = await untilShown(owner, domain, (copy) => copy);
   const third = await guestFigures(owner, domain);
   const bitsPerOperation =
     (8 * (third.bytesWritten - first.bytesWritten)) / (operationsOf(third) - operationsOf(first));
@@ -185,13 +190,12 @@ function untilShown<T>(
   host: ClusterHost,
   domain: string,
   look: (copy: Protection) => T | undefined,
-  dueMs: number,
 ): Promise<T> {
   const shown = async (): Promise<T | undefined> => {
     const [copy] = (await host.call("show", { domain })).protection ?? [];
     return (copy && look(copy)) ?? pause(POLL_MS).then(() => undefined);
   };
-  return until(`a point of ${domain}`, shown, { timeoutMs: dueMs + 300_000 });
+  return until(`a point of ${domain}`, shown, { timeoutMs: POINT_MS_MAX });
 }
 
 async function sentBy(link: FarLink): Promise<number> {

@@ -217,16 +217,18 @@ export class FaultLog {
     this.#from = statSync(logPath).size;
   }
 
-  fired(point: FaultPoint): Promise<true> {
-    return this.#holds(`fault point ${point} is reached`, `"point":"${point}"`);
+  fired(point: FaultPoint, timeoutMs?: number): Promise<true> {
+    return this.#holds(`fault point ${point} is reached`, `"point":"${point}"`, timeoutMs);
   }
 
   cancelAsked(): Promise<true> {
     return this.#holds("the migration has heard of the cancel", `"message":"cancel asked for"`);
   }
 
-  #holds(what: string, text: string): Promise<true> {
-    return until(what, () => (this.#text().includes(text) ? true : undefined));
+  #holds(what: string, text: string, timeoutMs?: number): Promise<true> {
+    return until(what, () => (this.#text().includes(text) ? true : undefined), {
+      ...(timeoutMs && { timeoutMs }),
+    });
   }
 
   #text(): string {

@@ -10,11 +10,11 @@ import { sojournJson } from "../executable.ts";
 import { FaultLog, gone } from "../faults/stage.ts";
 import { killQuietly, processesOf } from "../processes.ts";
 import { until } from "../waiting.ts";
-import { DOMAIN, type Writer, type WriterState } from "./writer.ts";
+import { DOMAIN, type Writer } from "./writer.ts";
 
 /** `afterwards`: the domain's host goes on, or is lost, so that the last whole point has to boot. */
 export type Break = { step: FaultPoint; how: "kill" | "cut"; afterwards: "goes-on" | "lost" };
-export type Tally = { points: number; clean: number; breaks: number; boots: number };
+export type Tally = { points: number; frozen: number; breaks: number; boots: number };
 
 const WHOLE = "destination-point-whole";
 const HOLD = "stall:600000";
@@ -38,7 +38,7 @@ export function nameOf({ step, how, afterwards }: Break): string {
 }
 
 export class PointRun {
-  readonly tally: Tally = { points: 0, clean: 0, breaks: 0, boots: 0 };
+  readonly tally: Tally = { points: 0, frozen: 0, breaks: 0, boots: 0 };
   readonly #writer: Writer;
   readonly #quiesce: readonly string[];
   #owner: ClusterHost;
@@ -59,11 +59,9 @@ export class PointRun {
     await this.#writer.create(this.#owner);
     await this.#writer.booted(this.#owner);
     const file = join(this.#writer.cluster.folder, "first.sojourn");
-    const { isFrozen } = await this.#type(this.#owner, "export", DOMAIN, file, ...this.#quiesce);
+    await this.#type(this.#owner, "export", DOMAIN, file, ...this.#quiesce);
     await this.#type(this.#keeper, "import", file);
-    const { isClean } = await this.#checkCopy(async () => undefined);
-    if (isFrozen === true && isClean !== true)
-      throw new Error("the export counts as frozen, but needs a recovery");
+    await this.#checkCopy(async () => undefined);
     await this.#protect();
   }
 
@@ -142,7 +140,9 @@ export class PointRun {
     return log;
   }
 
-  async #checkCopy(release: () => Promise<unknown>): Promise<WriterState> {
+  async #checkCopy(release: () => Promise<unknown>): Promise<void> {
+    const copies = await this.#keeper.call("points", { domain: DOMAIN });
+    const isFrozen = copies.find(({ host }) => host === this.#keeper.hostId)?.kept?.[0]?.isFrozen === true;
     const { vbdFiles = [] } = await this.#keeper.call("show", { domain: DOMAIN });
     const folder = await mkdtemp(join(this.#writer.cluster.folder, "point-"));
     await promisify(execFile)("cp", [...vbdFiles.map(({ path }) => path), folder]);
@@ -152,11 +152,11 @@ export class PointRun {
       throw new Error(
         `the guest does not write on: this point has step ${state.steps}, the last one ${this.#steps}`,
       );
+    if (isFrozen && state.isClean !== true) throw new Error("a point counts as frozen, but needs a recovery");
     this.#steps = state.steps;
     this.tally.points += 1;
-    if (state.isClean === true) this.tally.clean += 1;
+    if (isFrozen) this.tally.frozen += 1;
     await rm(folder, { recursive: true });
-    return state;
   }
 
   #type(host: ClusterHost, ...words: string[]): Promise<Record<string, unknown>> {

@@ -56,7 +56,7 @@ try {
     say(`point ${run.tally.points + 1} of ${options.points}`);
     await run.point();
   }
-  if (quiesce && run.tally.clean === 0) throw new Error("no point had frozen file systems");
+  if (quiesce && run.tally.frozen === 0) throw new Error("no point had frozen file systems");
 } catch (error) {
   failure = `${doing}: ${messageOf(error)}`;
   await complain(writer.cluster);
@@ -66,8 +66,8 @@ try {
   await writer.cluster.stop();
 }
 const elapsedMs = Math.round(performance.now() - startedAtMs);
-const { points, clean, breaks: broken, boots } = run.tally;
-const verdict = `${points} points were one instant${quiesce ? `, ${clean} of them frozen` : ""}; ${broken} breaks, ${boots} boots from the last whole point; ${formatDuration(elapsedMs)}`;
+const { points, frozen, breaks: broken, boots } = run.tally;
+const verdict = `${points} points were one instant${quiesce ? `, ${frozen} of them frozen` : ""}; ${broken} breaks, ${boots} boots from the last whole point; ${formatDuration(elapsedMs)}`;
 const result = { ok: failure === undefined, guest, ...run.tally, elapsedMs, failure };
 process.stdout.write(`${options.json ? JSON.stringify(result) : verdict}\n`);
 if (failure !== undefined) process.stderr.write(`FAILED ${failure}\n`);
