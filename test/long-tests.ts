@@ -6,6 +6,7 @@ export const LONG_TESTS = [
   "test/e2e/*.test.ts",
   "test/fuzz/*.test.ts",
   "test/interop/*.test.ts",
+  "test/model/guard/*.test.ts",
   "test/testnet/**/*.test.ts",
   "test/node/data/attachment/qmp/*.test.ts",
   "test/node/data/hypervisor/qemu/*.test.ts",

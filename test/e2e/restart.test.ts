@@ -75,8 +75,11 @@ test("the domain of a lost host boots on the host with its copy, and the old own
   await alpha.start();
   await untilShown(alpha, runsOn(beta));
   await refusal(alpha, ["recover", "web", "--adopt", "--reason", "I want it back"], "DOMAIN_GUARDED");
-  await untilShown(beta, ({ restart }) => restart?.voters.every(({ answers }) => answers) === true);
+  expect((await untilShown(beta, isReady)).restart?.takesOver).toBe("alpha");
   await expectUnharmed(beta, "web");
+  await sojournJson(beta, "destroy", "web");
+  await sojournJson(beta, "destroy", "web", "--purge", "--only-copy");
+  await untilShown(alpha, ({ restart }) => restart === undefined);
 }, 240_000);
 
 test("a guarded domain migrates, stops, crashes, and runs on an operator's word when its voters are lost", async () => {
@@ -127,6 +130,7 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
     wants: expect.arrayContaining([expect.objectContaining({ code: "RESTART_STUCK" })]),
   });
   await refusal(gamma, ["protect", "web", "--no-restart"], "DOMAIN_GUARDED");
+  await refusal(gamma, ["revoke", "beta"], "DOMAIN_GUARDED");
   await sojournJson(gamma, "recover", "web", "--adopt", "--reason", "the others burnt down");
   expect((await untilShown(gamma, runsOn(gamma))).restart).toBeUndefined();
   await expectUnharmed(gamma, "web");

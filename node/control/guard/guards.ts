@@ -9,6 +9,7 @@ import { mayTakeOver } from "../../../protocol/guard/election.ts";
 import { isGuarded, start } from "../../../protocol/guard/guard.ts";
 import { isConfirmed } from "../../../protocol/guard/owner.ts";
 import { type GuardRecord, timesIn } from "../../../protocol/guard/state.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { GuardName } from "../../../storage/guard-repository.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -30,9 +31,11 @@ import { GuardUpkeep } from "./guard-upkeep.ts";
 import { GuardedDomain } from "./guarded-domain.ts";
 import { LeaseFeed } from "./lease-feed.ts";
 import { adopterOf, OwnCopies } from "./own-copies.ts";
-import { Restarts } from "./restarts.ts";
+import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
 
 const TICK_MS = 500;
+/** How long a command waits for the voters. */
+const ANSWER_WITHIN_MS = 8_000;
 const OUTLOOK_WITHIN_MS = 3_000;
 /** Other members can make this host store records of at most so many domains. */
 const DOMAINS_MAX = 50_000;
@@ -133,12 +136,25 @@ export class Guards {
     );
   }
 
-  /** Waits a moment for a lease, before an operator starts the domain. The start itself checks that there is one. */
+  /**
+   * Waits a moment for a lease, before an operator starts the domain. Without one it throws DOMAIN_GUARDED, and the domain
+   * boots with the next lease: after a shutdown of all hosts, `undrain` runs before the other voters are up.
+   */
   async beforeStart(id: string): Promise<void> {
     const { feed, restarts } = this.#parts;
     const domain = this.#domains.get(id);
-    if (domain?.isHolder) await domain.until(() => feed.hasLease(id, TIMES.renewMs), 2 * TIMES.renewMs);
-    restarts.reset(id);
+    if (!domain?.isHolder) return;
+    const hasLease = await domain.until(() => feed.hasLease(id, LEASE_LEFT_MS), ANSWER_WITHIN_MS);
+    const record = domain.read?.record;
+    restarts.reset(id, { isOwed: !hasLease && record !== undefined && isOffState(record.state) });
+    if (hasLease) return;
+    throw new NodeError("DOMAIN_GUARDED", {
+      ...{
+        domain: record?.name ?? id,
+        reason: "this host has no lease for it now; it starts as soon as a majority of its voters answers",
+      },
+      remedy: `${toType`sojourn show ${record?.name ?? id}`} names the voters that are silent`,
+    });
   }
 
   /** Tells the voters that an operator has started or stopped the domain. Returns false if no majority has heard that. */
@@ -147,7 +163,7 @@ export class Guards {
     if (!domain?.isHolder) return true;
     this.#parts.restarts.reset(id);
     await domain.act();
-    return domain.until(() => isGuarded(domain.state) && isConfirmed(domain.state), 2 * TIMES.renewMs);
+    return domain.until(() => isGuarded(domain.state) && isConfirmed(domain.state), ANSWER_WITHIN_MS);
   }
 
   /** Resolves when the destination of the domain's migration has a lease of its own. */
@@ -300,7 +316,8 @@ export class Guards {
       partiesOf(claim).includes(adopter.host)
     )
       return;
-    if (!isMajority(claim.guard, state.round.heard)) return;
+    const { heard, request } = state.round;
+    if (!isMajority(claim.guard, heard) || this.#parts.nowMs() - request.sentAtMs > TIMES.renewMs) return;
     domain
       .act({ type: "overrule", owner: adopter.host, generation: read.journal.generation })
       .catch(() => undefined);

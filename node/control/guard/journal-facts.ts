@@ -28,19 +28,35 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
   const sources = entries.flatMap(({ role, record: entry }) =>
     role === "destination" && entry.phase === "owner" ? [entry.source] : [],
   );
-  const copies = [...new Set([...sources, ...freshestFirst(protections)])].filter((host) => host !== self);
+  const { schedules = [] } = (protections.length > 1 ? await metadata.terms.get(domain) : undefined) ?? {};
+  const archives = schedules.filter(({ keep = 1 }) => keep > 1).map(({ host }) => host);
+  const copies = [...new Set([...sources, ...bestFirst(protections, archives)])].filter(
+    (host) => host !== self,
+  );
   return {
     ...{ record, leavingFor, copies: copies.slice(0, COPIES_MAX), isStopped: record?.state === "stopped" },
     journal: record && { owner: record.owner, generation: record.generation },
   };
 }
 
-/** The order does not follow each point, because every change of it is a synced write on all voters. */
-function freshestFirst(protections: readonly ProtectionRecord[]): string[] {
+/**
+ * `archives` keep older points, which a takeover may destroy. The order does not follow each point, because every change of it
+ * is a synced write on all voters.
+ */
+export function bestFirst(protections: readonly ProtectionRecord[], archives: readonly string[]): string[] {
   const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));
   const ranked = protections.flatMap(({ host, everyMs, point }) => {
     if (everyMs === undefined) return [];
-    return [{ host, everyMs, late: newestMs - (point?.atMs ?? 0) > MISSED_MAX * everyMs ? 1 : 0 }];
+    return [
+      {
+        host,
+        everyMs,
+        keeps: Number(archives.includes(host)),
+        late: newestMs - (point?.atMs ?? 0) > MISSED_MAX * everyMs ? 1 : 0,
+      },
+    ];
   });
-  return ranked.toSorted((a, b) => a.late - b.late || a.everyMs - b.everyMs).map(({ host }) => host);
+  return ranked
+    .toSorted((a, b) => a.late - b.late || a.keeps - b.keeps || a.everyMs - b.everyMs)
+    .map(({ host }) => host);
 }

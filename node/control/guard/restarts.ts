@@ -12,13 +12,13 @@ export const BOOTS_MAX = 3;
 export const BOOTS_WITHIN_MS = 10 * 60_000;
 const RETRY_MS = 5_000;
 /** A boot begins only with so much of a lease left. */
-const LEASE_LEFT_MS = 3_000;
+export const LEASE_LEFT_MS = 3_000;
 
 type Attempts = {
   isBusy: boolean;
   notBeforeMs: number;
   bootsAtMs: number[];
-  /** The adoption is durable, and its boot has failed. */
+  /** The domain has to boot, although its record does not say `crashed`. */
   isOwed: boolean;
   problem: string | undefined;
 };
@@ -44,15 +44,9 @@ export class Restarts {
   tend(domain: GuardedDomain): void {
     const { nowMs, log } = this.#parts;
     const { id } = domain;
-    const attempts = this.#attempts.get(id) ?? {
-      isBusy: false,
-      notBeforeMs: 0,
-      bootsAtMs: [],
-      isOwed: false,
-      problem: undefined,
-    };
-    if (attempts.isBusy || nowMs() < attempts.notBeforeMs || this.#due(domain) === undefined) return;
-    this.#attempts.set(id, attempts);
+    if (this.#due(domain) === undefined) return;
+    const attempts = this.#of(id);
+    if (attempts.isBusy || nowMs() < attempts.notBeforeMs) return;
     attempts.isBusy = true;
     void this.#turns.run(async () => {
       try {
@@ -73,9 +67,14 @@ export class Restarts {
   }
 
   /** An operator has started or stopped the domain, so earlier boots count no more. */
-  reset(domain: string): void {
-    const attempts = this.#attempts.get(domain);
-    if (attempts !== undefined) Object.assign(attempts, { bootsAtMs: [], isOwed: false, problem: undefined });
+  reset(domain: string, { isOwed = false } = {}): void {
+    Object.assign(this.#of(domain), { bootsAtMs: [], isOwed, problem: undefined });
+  }
+
+  #of(domain: string): Attempts {
+    const fresh = { isBusy: false, notBeforeMs: 0, bootsAtMs: [], isOwed: false, problem: undefined };
+    if (!this.#attempts.has(domain)) this.#attempts.set(domain, fresh);
+    return this.#attempts.get(domain)!;
   }
 
   #due({ id, state, read, isHolder }: GuardedDomain): Election | "boot" | undefined {

@@ -15,7 +15,11 @@ export type Explored = {
 export function explore(machine: Machine, scenario: Scenario, statesMax: number): Explored {
   const context = { hosts: new Hosts(machine), scenario };
   const keyOf = ({ values }: World): string => String.fromCharCode(...values);
-  const worldOf = (key: string): World => new World(context, Array.from(key, (_, at) => key.charCodeAt(at)));
+  const worldOf = (key: string): World =>
+    new World(
+      context,
+      Array.from(key, (_, at) => key.charCodeAt(at)),
+    );
   const keys = [keyOf(firstWorld(context))];
   const seen = new Set(keys);
   const parents = [-1];
@@ -32,23 +36,32 @@ export function explore(machine: Machine, scenario: Scenario, statesMax: number)
   const traceTo = (index: number): string[] => {
     if (index === 0) return [];
     const labels: string[] = [];
-    successors(keys[parents[index]!]!, (next, label) => void (keyOf(next) === keys[index] && labels.push(label())));
+    successors(
+      keys[parents[index]!]!,
+      (next, label) => void (keyOf(next) === keys[index] && labels.push(label())),
+    );
     return [...traceTo(parents[index]!), labels[0]!];
   };
   let violation: Explored["violation"];
   let at = 0;
   for (; at < keys.length && keys.length < statesMax && violation === undefined; at++) {
     successors(keys[at]!, (next, label) => {
-      if (next.violation !== undefined) violation ??= { rule: next.violation, trace: [...traceTo(at), label()] };
+      if (next.violation !== undefined)
+        violation ??= { rule: next.violation, trace: [...traceTo(at), label()] };
       const key = keyOf(next);
       if (seen.has(key) || !isWithinBounds(next)) return;
-      if (next.values.some((value) => value > 0xffff)) throw new Error("the model has too many states of one host");
+      if (next.values.some((value) => value > 0xffff))
+        throw new Error("the model has too many states of one host");
       seen.add(key);
       keys.push(key);
       parents.push(at);
       generations.add(next.values[TOP]!);
     });
   }
-  const found = { states: keys.length, isComplete: at === keys.length, generations: [...generations].sort((a, b) => a - b) };
+  const found = {
+    states: keys.length,
+    isComplete: at === keys.length,
+    generations: [...generations].sort((a, b) => a - b),
+  };
   return violation === undefined ? found : { ...found, violation };
 }

@@ -98,18 +98,28 @@ export class Hosts {
         return [[voter, ms > leaseFromMs && older(ms) > NOW - MODEL_TIMES.suspendMs ? older(ms) : LONG_AGO]];
       });
       return this.states.of({
-        ...{ ...state, quietUntilMs: NOW, askedAtMs: NOW, reachedSinceMs: undefined, grants: Object.fromEntries(grants) },
+        ...{
+          ...state,
+          quietUntilMs: NOW,
+          askedAtMs: NOW,
+          reachedSinceMs: undefined,
+          grants: Object.fromEntries(grants),
+        },
         startedAtMs: record === undefined || record.isBlank ? older(state.startedAtMs) : LONG_AGO,
         boundUntilMs: older(state.boundUntilMs, NOW),
         leaseFromMs: isLeased ? older(leaseFromMs) : undefined,
-        round: isOpen ? { ...round, request: { ...round.request, sentAtMs: older(round.request.sentAtMs) } } : undefined,
+        round: isOpen
+          ? { ...round, request: { ...round.request, sentAtMs: older(round.request.sentAtMs) } }
+          : undefined,
       });
     });
   }
 
   /** Returns the state in which the next ask is due. */
   due(number: number): number {
-    return remembered(this.#due, number, () => this.states.of({ ...this.states.get(number), askedAtMs: undefined }));
+    return remembered(this.#due, number, () =>
+      this.states.of({ ...this.states.get(number), askedAtMs: undefined }),
+    );
   }
 
   olderRequest(number: number): number {

@@ -5,7 +5,25 @@ import { isConfirmed } from "../../../protocol/guard/owner.ts";
 import type { GuardRecord } from "../../../protocol/guard/state.ts";
 import { MODEL_TIMES, NOW } from "./hosts.ts";
 import {
-  BUDGETS, type Context, COPY, FUSE, GENERATION, IN_LINE, INVITED, LATE_ANSWER, LATE_FROM, LATE_REQUEST, LATE_TO, LEFT, MOVE, NAMES, NOBODY, OWNER, REQUEST, STATE, World,
+  BUDGETS,
+  COPY,
+  type Context,
+  FUSE,
+  GENERATION,
+  IN_LINE,
+  INVITED,
+  LATE_ANSWER,
+  LATE_FROM,
+  LATE_REQUEST,
+  LATE_TO,
+  LEFT,
+  MOVE,
+  NAMES,
+  NOBODY,
+  OWNER,
+  REQUEST,
+  STATE,
+  World,
 } from "./world.ts";
 
 /** Offers a move. `change` gets a copy of the world. */
@@ -50,13 +68,18 @@ export function moves(world: World, offer: Offer): void {
     orders(world, host, offer);
   }
   handover(world, offer);
-  const [from, to, request, answer] = [LATE_FROM, LATE_TO, LATE_REQUEST, LATE_ANSWER].map((at) => world.values[at]!) as [number, number, number, number];
+  const [from, to, request, answer] = [LATE_FROM, LATE_TO, LATE_REQUEST, LATE_ANSWER].map(
+    (at) => world.values[at]!,
+  ) as [number, number, number, number];
   if (request === 0) return;
-  offer(() => `the late ${answer === 0 ? "request" : "answer"} between ${NAMES[from]} and ${NAMES[to]} arrives`, (next) => {
-    setLate(next, [0, 0, 0, 0]);
-    if (answer === 0) next.ask(from, to, request);
-    else next.answer(from, { from: to, request, answer });
-  });
+  offer(
+    () => `the late ${answer === 0 ? "request" : "answer"} between ${NAMES[from]} and ${NAMES[to]} arrives`,
+    (next) => {
+      setLate(next, [0, 0, 0, 0]);
+      if (answer === 0) next.ask(from, to, request);
+      else next.answer(from, { from: to, request, answer });
+    },
+  );
 }
 
 function all(world: World): number[] {
@@ -80,44 +103,66 @@ function setLate(world: World, late: readonly number[]): void {
 /** A poll promises nothing, so its answers come at once or never. What follows from it may be as late as any request. */
 function requests(world: World, host: number, offer: Offer): void {
   const { scenario, hosts } = world.context;
-  const groups = (scenario.together ?? all(world).map((other) => [other])).filter((group) => group.some((other) => other !== host));
-  const names = (group: readonly number[]): string => group.map((other) => NAMES[other]).join(" and ") || "nobody";
+  const groups = (scenario.together ?? all(world).map((other) => [other])).filter((group) =>
+    group.some((other) => other !== host),
+  );
+  const names = (group: readonly number[]): string =>
+    group.map((other) => NAMES[other]).join(" and ") || "nobody";
   const isBlank = world.state(host).record?.isBlank === true;
   for (const group of scenario.holders.includes(host) || isBlank ? [...groups, all(world)] : []) {
-    offer(() => `${NAMES[host]} acts; a poll reaches ${names(group)}`, (next) => {
-      const { request } = next.take(host, "tick", () => ({ type: "tick" }));
-      if (request === 0 || hosts.requests.get(request).type !== "poll") return;
-      for (const other of group) next.exchange(host, other, request);
-    });
+    offer(
+      () => `${NAMES[host]} acts; a poll reaches ${names(group)}`,
+      (next) => {
+        const { request } = next.take(host, "tick", () => ({ type: "tick" }));
+        if (request === 0 || hosts.requests.get(request).type !== "poll") return;
+        for (const other of group) next.exchange(host, other, request);
+      },
+    );
   }
   if (world.state(host).record?.claim.owner === NAMES[host]) {
-    offer(() => `${NAMES[host]} asks`, (next) => {
-      next.set(host, STATE, hosts.due(next.get(host, STATE)));
-      next.take(host, "tick", () => ({ type: "tick" }));
-    });
+    offer(
+      () => `${NAMES[host]} asks`,
+      (next) => {
+        next.set(host, STATE, hosts.due(next.get(host, STATE)));
+        next.take(host, "tick", () => ({ type: "tick" }));
+      },
+    );
   }
   const request = world.get(host, REQUEST);
   for (const group of request === 0 ? [] : groups) {
     const sent = (): string => `the ${hosts.requests.get(request).type} of ${NAMES[host]} to ${names(group)}`;
-    offer(() => `${sent()} is answered`, (next) => {
-      for (const other of group) next.exchange(host, other, request);
-    });
-    offer(() => `${sent()} arrives, and its answer is lost`, (next) => {
-      for (const other of group) next.ask(host, other, request);
-    });
+    offer(
+      () => `${sent()} is answered`,
+      (next) => {
+        for (const other of group) next.exchange(host, other, request);
+      },
+    );
+    offer(
+      () => `${sent()} arrives, and its answer is lost`,
+      (next) => {
+        for (const other of group) next.ask(host, other, request);
+      },
+    );
     const [to] = group as [number];
     for (const isAnswered of world.has("delays") ? [false, true] : []) {
-      offer(() => `${sent()} ${isAnswered ? "arrives, and its answer " : ""}is delayed`, (next) => {
-        next.spend("delays");
-        setLate(next, [host, to, request, isAnswered ? next.ask(host, to, request) : 0]);
-      });
+      offer(
+        () => `${sent()} ${isAnswered ? "arrives, and its answer " : ""}is delayed`,
+        (next) => {
+          next.spend("delays");
+          setLate(next, [host, to, request, isAnswered ? next.ask(host, to, request) : 0]);
+        },
+      );
     }
   }
 }
 
 function startDaemon(world: World, host: number, record: GuardRecord | undefined): void {
   const { hosts } = world.context;
-  world.set(host, STATE, hosts.states.of(hosts.machine.start(NAMES[host]!, record, { nowMs: NOW, times: MODEL_TIMES })));
+  world.set(
+    host,
+    STATE,
+    hosts.states.of(hosts.machine.start(NAMES[host]!, record, { nowMs: NOW, times: MODEL_TIMES })),
+  );
   // An answer reaches only the process that has asked. The fuse burns on.
   world.set(host, REQUEST, 0);
   if (world.values[LATE_FROM] === host && world.values[LATE_ANSWER] !== 0) setLate(world, [0, 0, 0, 0]);
@@ -127,19 +172,33 @@ function faults(world: World, host: number, offer: Offer): void {
   const { record } = world.state(host);
   if (record === undefined) return;
   if (world.has("restarts")) {
-    offer(() => `the daemon of ${NAMES[host]} is restarted`, (next) => {
-      next.spend("restarts");
-      startDaemon(next, host, next.context.scenario.isUnsynced ? firstWorld(next.context).state(host).record : record);
-    });
+    offer(
+      () => `the daemon of ${NAMES[host]} is restarted`,
+      (next) => {
+        next.spend("restarts");
+        startDaemon(
+          next,
+          host,
+          next.context.scenario.isUnsynced ? firstWorld(next.context).state(host).record : record,
+        );
+      },
+    );
   }
   for (const isRepaired of world.has("losses") ? [false, true] : []) {
-    offer(() => `the journal of ${NAMES[host]} is ${isRepaired ? "repaired, and as old as can be" : "lost"}`, (next) => {
-      next.spend("losses");
-      const old = firstWorld(next.context).state(host).record;
-      startDaemon(next, host, isRepaired && old ? next.context.hosts.machine.repaired(old, NAMES[host]!) : undefined);
-      next.set(host, OWNER, NOBODY);
-      for (const field of [GENERATION, COPY, IN_LINE, INVITED]) next.set(host, field, 0);
-    });
+    offer(
+      () => `the journal of ${NAMES[host]} is ${isRepaired ? "repaired, and as old as can be" : "lost"}`,
+      (next) => {
+        next.spend("losses");
+        const old = firstWorld(next.context).state(host).record;
+        startDaemon(
+          next,
+          host,
+          isRepaired && old ? next.context.hosts.machine.repaired(old, NAMES[host]!) : undefined,
+        );
+        next.set(host, OWNER, NOBODY);
+        for (const field of [GENERATION, COPY, IN_LINE, INVITED]) next.set(host, field, 0);
+      },
+    );
   }
 }
 
@@ -153,24 +212,40 @@ function adopt(world: World, host: number, generation: number): void {
   setJournal(world, host, host, generation);
   world.set(host, COPY, generation);
   for (const other of all(world)) if (other !== host) world.set(other, IN_LINE, 0);
-  if (host === ALPHA || host === BETA) world.values[MOVE] = host === ALPHA && world.values[MOVE] === 2 ? 3 : 0;
+  if (host === ALPHA || host === BETA)
+    world.values[MOVE] = host === ALPHA && world.values[MOVE] === 2 ? 3 : 0;
 }
 
 function journal(world: World, host: number, offer: Offer): void {
   const { scenario, hosts } = world.context;
   const state = world.state(host);
-  const election = hosts.machine.isGuarded(state) && state.record.election && hosts.machine.electionDue(state, world.facts(host));
-  if (election && world.get(host, FUSE) > 1) offer(() => `${NAMES[host]} adopts the domain`, (next) => adopt(next, host, election.generation));
+  const election =
+    hosts.machine.isGuarded(state) &&
+    state.record.election &&
+    hosts.machine.electionDue(state, world.facts(host));
+  if (election && world.get(host, FUSE) > 1)
+    offer(
+      () => `${NAMES[host]} adopts the domain`,
+      (next) => adopt(next, host, election.generation),
+    );
   const generation = world.get(host, GENERATION);
   for (const other of world.owns(host) && world.has("points") ? scenario.holders : []) {
     const known = world.get(other, GENERATION);
-    if (other === host || known > generation || (known === generation && world.get(other, COPY) === generation)) continue;
-    offer(() => `${NAMES[other]} hears that ${NAMES[host]} has the domain, and gets a point`, (next) => {
-      next.spend("points");
-      setJournal(next, other, host, generation);
-      next.set(other, COPY, generation);
-      next.set(other, IN_LINE, next.get(host, IN_LINE));
-    });
+    if (
+      other === host ||
+      known > generation ||
+      (known === generation && world.get(other, COPY) === generation)
+    )
+      continue;
+    offer(
+      () => `${NAMES[other]} hears that ${NAMES[host]} has the domain, and gets a point`,
+      (next) => {
+        next.spend("points");
+        setJournal(next, other, host, generation);
+        next.set(other, COPY, generation);
+        next.set(other, IN_LINE, next.get(host, IN_LINE));
+      },
+    );
   }
 }
 
@@ -187,28 +262,48 @@ function orders(world: World, host: number, offer: Offer): void {
   const state = world.state(host);
   if (!hosts.machine.isGuarded(state)) return;
   if (world.has("changes") && world.runs(host) && isConfirmed(state)) {
-    offer(() => `${NAMES[host]} changes the voters`, (next) => {
-      next.spend("changes");
-      begin(next, host, scenario.nextVoters!);
-    });
+    offer(
+      () => `${NAMES[host]} changes the voters`,
+      (next) => {
+        next.spend("changes");
+        begin(next, host, scenario.nextVoters!);
+      },
+    );
   }
   if (world.has("ends") && world.owns(host)) {
-    offer(() => `${NAMES[host]} ends the guard`, (next) => {
-      next.spend("ends");
-      next.take(host, "end", () => ({ type: "end" }));
-    });
+    offer(
+      () => `${NAMES[host]} ends the guard`,
+      (next) => {
+        next.spend("ends");
+        next.take(host, "end", () => ({ type: "end" }));
+      },
+    );
   }
   // The operator's word is true: no other host has a lease, and one more voter hears of the adoption before it gives one.
   const isAlone = all(world).every((other) => other === host || world.get(other, FUSE) === 0);
-  for (const voter of world.has("adoptions") && isAlone ? scenario.voters.filter((other) => other !== host) : []) {
-    offer(() => `an operator adopts the domain on ${NAMES[host]}, and ${NAMES[voter]} hears of it`, (next) => {
-      next.spend("adoptions");
-      const generation = 1 + Math.max(state.record.claim.generation + 3, ...all(next).map((other) => next.get(other, GENERATION)));
-      adopt(next, host, generation);
-      next.set(host, IN_LINE, 1);
-      const { request } = next.take(host, `overrule ${generation}`, () => ({ type: "overrule", owner: NAMES[host]!, generation }));
-      if (request !== 0) next.ask(host, voter, request);
-    });
+  for (const voter of world.has("adoptions") && isAlone
+    ? scenario.voters.filter((other) => other !== host)
+    : []) {
+    offer(
+      () => `an operator adopts the domain on ${NAMES[host]}, and ${NAMES[voter]} hears of it`,
+      (next) => {
+        next.spend("adoptions");
+        const generation =
+          1 +
+          Math.max(
+            state.record.claim.generation + 3,
+            ...all(next).map((other) => next.get(other, GENERATION)),
+          );
+        adopt(next, host, generation);
+        next.set(host, IN_LINE, 1);
+        const { request } = next.take(host, `overrule ${generation}`, () => ({
+          type: "overrule",
+          owner: NAMES[host]!,
+          generation,
+        }));
+        if (request !== 0) next.ask(host, voter, request);
+      },
+    );
   }
 }
 
@@ -217,28 +312,49 @@ function handover(world: World, offer: Offer): void {
   const move = world.values[MOVE];
   const isFirst = world.owns(ALPHA) && world.get(ALPHA, GENERATION) === 1;
   if (move === 0 && isFirst && world.has("handovers")) {
-    offer(() => "a migration to beta is about to freeze the guest", (next) => {
-      next.spend("handovers");
-      next.values[MOVE] = 1;
-    });
+    offer(
+      () => "a migration to beta is about to freeze the guest",
+      (next) => {
+        next.spend("handovers");
+        next.values[MOVE] = 1;
+      },
+    );
   }
-  if (move === 1) offer(() => "the migration is given up", (next) => void (next.values[MOVE] = 0));
-  if (move === 1 && isFirst && world.get(BETA, GENERATION) === 1 && world.state(ALPHA).record?.claim.heir !== undefined) {
-    offer(() => "alpha hands the domain over", (next) => {
-      next.values[MOVE] = 2;
-      setJournal(next, ALPHA, BETA, 2);
-    });
+  if (move === 1)
+    offer(
+      () => "the migration is given up",
+      (next) => void (next.values[MOVE] = 0),
+    );
+  if (
+    move === 1 &&
+    isFirst &&
+    world.get(BETA, GENERATION) === 1 &&
+    world.state(ALPHA).record?.claim.heir !== undefined
+  ) {
+    offer(
+      () => "alpha hands the domain over",
+      (next) => {
+        next.values[MOVE] = 2;
+        setJournal(next, ALPHA, BETA, 2);
+      },
+    );
   }
   if ((move !== 2 && move !== 3) || world.get(BETA, GENERATION) !== 1) return;
-  offer(() => "the handover reaches beta", (next) => {
-    next.values[MOVE] = 0;
-    setJournal(next, BETA, BETA, 2);
-    next.set(BETA, COPY, 2);
-  });
+  offer(
+    () => "the handover reaches beta",
+    (next) => {
+      next.values[MOVE] = 0;
+      setJournal(next, BETA, BETA, 2);
+      next.set(BETA, COPY, 2);
+    },
+  );
   if (move !== 2 || world.get(ALPHA, GENERATION) !== 2) return;
-  offer(() => "beta renounces, and alpha takes the domain back", (next) => {
-    next.values[MOVE] = 0;
-    for (const host of [ALPHA, BETA]) setJournal(next, host, ALPHA, 3);
-    next.set(ALPHA, COPY, 3);
-  });
+  offer(
+    () => "beta renounces, and alpha takes the domain back",
+    (next) => {
+      next.values[MOVE] = 0;
+      for (const host of [ALPHA, BETA]) setJournal(next, host, ALPHA, 3);
+      next.set(ALPHA, COPY, 3);
+    },
+  );
 }

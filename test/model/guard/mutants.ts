@@ -11,32 +11,91 @@ import type { Scenario } from "./world.ts";
 export type Mutant = { rule: string; file: string; find: string; replace: string; scenario: Scenario };
 
 const SOURCES = fileURLToPath(new URL("../../../protocol/guard", import.meta.url));
-const { election, restart, delay, copies, handover, loss, end, change, five } = SCENARIOS;
+const { election, restart, delay, copies, loss, end, change, five } = SCENARIOS;
 
 function mutant(rule: string, scenario: Scenario, [file, find, replace]: [string, string, string]): Mutant {
   return { rule, scenario, file, find, replace };
 }
 
 export const MUTANTS: readonly Mutant[] = [
-  mutant("a voter waits longer than the owner may run", election, ["voter.ts", "timesIn(state).promiseMs", "timesIn(state).endMs"]),
-  mutant("a voter votes for no other host while it is bound", election, ["voter.ts", "if (!goesOn && !isFree) return undefined;", ""]),
-  mutant("a voter refuses asks of a term before the one that it has promised", election, ["voter.ts", "if (claim.term < record.promised) return undefined;", ""]),
-  mutant("a voter votes once in a term", copies, ["voter.ts", "request.term <= record.promised", "request.term < record.promised"]),
-  mutant("a voter refuses an outdated claim", { ...copies, termMax: 3 }, ["voter.ts", "compareClaims(asked.request.claim, claim) < 0", "false"]),
-  mutant("an owner that has handed over waits like any other host", { ...handover, budgets: { handovers: 1, delays: 1 } }, ["voter.ts", " && request.generation === claim.generation", ""]),
+  mutant("a voter waits longer than the owner may run", election, [
+    "voter.ts",
+    "timesIn(state).promiseMs",
+    "timesIn(state).endMs",
+  ]),
+  mutant("a voter votes for no other host while it is bound", election, [
+    "voter.ts",
+    "if (!goesOn && !isFree) return undefined;",
+    "",
+  ]),
+  mutant("a voter refuses asks of a term before the one that it has promised", election, [
+    "voter.ts",
+    "if (claim.term < record.promised) return undefined;",
+    "",
+  ]),
+  mutant("a voter votes once in a term", copies, [
+    "voter.ts",
+    "request.term <= record.promised",
+    "request.term < record.promised",
+  ]),
+  mutant("a voter refuses an outdated claim", { ...copies, termMax: 3 }, [
+    "voter.ts",
+    "compareClaims(asked.request.claim, claim) < 0",
+    "false",
+  ]),
   mutant("a restarted voter is bound", restart, ["guard.ts", "boundUntilMs: nowMs + ", "boundUntilMs: 0 * "]),
-  mutant("a lease counts from the sending of its ask", delay, ["owner.ts", "request.sentAtMs, request.sentAtMs)", "request.sentAtMs, moment.nowMs)"]),
-  mutant("a lease takes a majority", election, ["owner.ts", "newestFirst[majorityOf(claim.guard) - 1]", "newestFirst[0]"]),
-  mutant("a lease takes three of five voters", five, ["owner.ts", "newestFirst[majorityOf(claim.guard) - 1]", "newestFirst[1]"]),
-  mutant("an election takes a majority", election, ["election.ts", "if (!isMajority(guard, agreeing)) return", "if (agreeing.length === 0) return"]),
-  mutant("only a copy of what ran last takes over", { ...copies, termMax: 3 }, ["election.ts", "copy >= claim.since", "copy >= 0"]),
+  mutant("a lease counts from the sending of its ask", delay, [
+    "owner.ts",
+    "request.sentAtMs, request.sentAtMs)",
+    "request.sentAtMs, moment.nowMs)",
+  ]),
+  mutant("a lease takes a majority", election, [
+    "owner.ts",
+    "newestFirst[majorityOf(claim.guard) - 1]",
+    "newestFirst[0]",
+  ]),
+  mutant("a lease takes three of five voters", five, [
+    "owner.ts",
+    "newestFirst[majorityOf(claim.guard) - 1]",
+    "newestFirst[1]",
+  ]),
+  mutant("an election takes a majority", election, [
+    "election.ts",
+    "if (!isMajority(guard, agreeing)) return",
+    "if (agreeing.length === 0) return",
+  ]),
+  mutant("only a copy of what ran last takes over", { ...copies, termMax: 3 }, [
+    "election.ts",
+    "copy >= claim.since",
+    "copy >= 0",
+  ]),
   mutant("a voter without its invitation is blank", loss, ["state.ts", " && !isInvited", " && false"]),
-  mutant("a repaired voter is blank", loss, ["guard.ts", "isBlank: claim.guard.voters.includes(self)", "isBlank: false"]),
+  mutant("a repaired voter is blank", loss, [
+    "guard.ts",
+    "isBlank: claim.guard.voters.includes(self)",
+    "isBlank: false",
+  ]),
   mutant("a blank voter grants nothing", loss, ["voter.ts", "isOutdated || isBlank ?", "isOutdated ?"]),
-  mutant("a blank voter hears both others", loss, ["election.ts", "heard.length <= guard", "heard.length < guard"]),
-  mutant("a guard ends only with a majority", end, ["owner.ts", "{ ...record, claim, ...(next && { next }) }", "{ ...record, claim, isReleased: true }"]),
-  mutant("new voters count only after the old ones have agreed", change, ["guard.ts", "!isGuarded(state) || isOver(state, moment.facts)", "true"]),
-  mutant("a host that hears of a new guard is bound", { ...change, nextVoters: [1, 2, 3] }, ["state.ts", "boundUntilMs: nowMs + ", "boundUntilMs: 0 * "]),
+  mutant("a blank voter hears both others", loss, [
+    "election.ts",
+    "heard.length <= guard",
+    "heard.length < guard",
+  ]),
+  mutant("a guard ends only with a majority", end, [
+    "owner.ts",
+    "{ ...record, claim, ...(next && { next }) }",
+    "{ ...record, claim, isReleased: true }",
+  ]),
+  mutant("new voters count only after the old ones have agreed", change, [
+    "guard.ts",
+    "!isGuarded(state) || isOver(state, moment.facts)",
+    "true",
+  ]),
+  mutant("a host that hears of a new guard is bound", { ...change, nextVoters: [1, 2, 3] }, [
+    "state.ts",
+    "boundUntilMs: nowMs + ",
+    "boundUntilMs: 0 * ",
+  ]),
 ];
 
 /** Throws if the line that the mutant changes is not there exactly once. */

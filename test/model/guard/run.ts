@@ -20,13 +20,20 @@ const { only, large, mutants, states } = optionsOf(USAGE, {
 });
 
 function print(name: string, { states: count, isComplete, violation }: Explored, isExpected: boolean): void {
-  const found = violation ? `${violation.rule}, after ${violation.trace.length} steps` : isComplete ? "no violation" : "GIVEN UP";
+  const found = violation
+    ? `${violation.rule}, after ${violation.trace.length} steps`
+    : isComplete
+      ? "no violation"
+      : "GIVEN UP";
   process.stdout.write(`${name.padEnd(70)}${String(count).padStart(9)} states  ${found}\n`);
-  if (violation && (only !== undefined || !isExpected)) process.stdout.write(violation.trace.map((step) => `    ${step}\n`).join(""));
+  if (violation && (only !== undefined || !isExpected))
+    process.stdout.write(violation.trace.map((step) => `    ${step}\n`).join(""));
   if ((violation !== undefined) !== isExpected || (!isExpected && !isComplete)) process.exitCode = 1;
 }
 
 for (const scenario of mutants ? [] : [...Object.values(SCENARIOS), ...(large ? LARGE : [])])
-  if (scenario.name.includes(only ?? "")) print(scenario.name, explore(machine, scenario, Number(states)), false);
+  if (scenario.name.includes(only ?? ""))
+    print(scenario.name, explore(machine, scenario, Number(states)), false);
 for (const mutant of MUTANTS)
-  if (mutant.rule.includes(only ?? "")) print(`without: ${mutant.rule}`, explore(await load(mutant), mutant.scenario, Number(states)), true);
+  if (mutant.rule.includes(only ?? ""))
+    print(`without: ${mutant.rule}`, explore(await load(mutant), mutant.scenario, Number(states)), true);

@@ -16,13 +16,27 @@ export const SCENARIOS = {
   adoption: { ...three, name: "--adopt", budgets: { adoptions: 1 } },
   change: { ...three, name: "a change of voters", hosts: 4, nextVoters: [0, 1, 3], budgets: { changes: 1 } },
   outsider: { ...three, name: "an owner that does not vote", hosts: 4, voters: [1, 2, 3] },
-  five: { ...three, name: "five voters", hosts: 5, voters: [0, 1, 2, 3, 4], together: [[0], [1], [2, 3], [4]] },
+  five: {
+    ...three,
+    name: "five voters",
+    hosts: 5,
+    voters: [0, 1, 2, 3, 4],
+    together: [[0], [1], [2, 3], [4]],
+  },
 } satisfies Record<string, Scenario>;
 
 /** These take minutes. */
 export const LARGE: readonly Scenario[] = [
-  { ...three, name: "two faults: a migration and a restarted daemon", budgets: { handovers: 1, restarts: 1 } },
+  {
+    ...three,
+    name: "two faults: a migration and a restarted daemon",
+    budgets: { handovers: 1, restarts: 1 },
+  },
   { ...three, name: "two faults: a migration and a lost journal", budgets: { handovers: 1, losses: 1 } },
   { ...three, name: "two faults: a lost journal and a late message", budgets: { losses: 1, delays: 1 } },
-  { ...SCENARIOS.change, name: "two faults: a change of voters and a lost journal", budgets: { changes: 1, losses: 1 } },
+  {
+    ...SCENARIOS.change,
+    name: "two faults: a change of voters and a lost journal",
+    budgets: { changes: 1, losses: 1 },
+  },
 ];

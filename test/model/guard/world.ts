@@ -12,9 +12,20 @@ export const NAMES = ["alpha", "beta", "gamma", "delta", "epsilon"] as const;
 export const NOBODY = 9;
 
 /** A host's fields. `REQUEST` is its last ask or call for votes, which may reach any host within this tick, any number of times. */
-export const [STATE, REQUEST, OWNER, GENERATION, COPY, IN_LINE, FUSE, INVITED, HOST_SIZE] = [0, 1, 2, 3, 4, 5, 6, 7, 8];
+export const [STATE, REQUEST, OWNER, GENERATION, COPY, IN_LINE, FUSE, INVITED, HOST_SIZE] = [
+  0, 1, 2, 3, 4, 5, 6, 7, 8,
+];
 /** What may still go wrong, or be ordered. */
-export const BUDGETS = ["restarts", "losses", "delays", "handovers", "changes", "ends", "adoptions", "points"] as const;
+export const BUDGETS = [
+  "restarts",
+  "losses",
+  "delays",
+  "handovers",
+  "changes",
+  "ends",
+  "adoptions",
+  "points",
+] as const;
 export type Budget = (typeof BUDGETS)[number];
 /**
  * `TOP`: the highest generation that has run. `MOVE`: 0, or 1 while beta is to get the domain, 2 once it is handed over,
@@ -86,11 +97,19 @@ export class World {
     if (this.get(host, FUSE) > 0) return true;
     const { machine } = this.context.hosts;
     const state = this.state(host);
-    return machine.isGuarded(state) && state.record.claim.wish === "ended" && machine.isOver(state, this.facts(host));
+    return (
+      machine.isGuarded(state) &&
+      state.record.claim.wish === "ended" &&
+      machine.isOver(state, this.facts(host))
+    );
   }
 
   facts(host: number): Facts {
-    const [generation, copy, invited] = [this.get(host, GENERATION), this.get(host, COPY), this.get(host, INVITED)];
+    const [generation, copy, invited] = [
+      this.get(host, GENERATION),
+      this.get(host, COPY),
+      this.get(host, INVITED),
+    ];
     return {
       journal: generation === 0 ? undefined : { owner: NAMES[this.get(host, OWNER)] ?? "nobody", generation },
       copies: this.context.scenario.holders.filter((other) => other !== host).map((other) => NAMES[other]!),
@@ -104,9 +123,15 @@ export class World {
   /** Gives the host's machine an event, and its fuse the lease. Returns the request and the answer that leave the host. */
   take(host: number, key: string, event: () => GuardEvent): { request: number; answer: number } {
     const { hosts } = this.context;
-    const facts = ((this.get(host, OWNER) * 32 + this.get(host, GENERATION)) * 32 + this.get(host, COPY)) * 512 + this.get(host, INVITED);
+    const facts =
+      ((this.get(host, OWNER) * 32 + this.get(host, GENERATION)) * 32 + this.get(host, COPY)) * 512 +
+      this.get(host, INVITED);
     const input = () => ({ event: event(), facts: this.facts(host) });
-    const { state, request, answer } = hosts.step(this.get(host, STATE), `${key} ${facts} ${this.isLeaving(host)}`, input);
+    const { state, request, answer } = hosts.step(
+      this.get(host, STATE),
+      `${key} ${facts} ${this.isLeaving(host)}`,
+      input,
+    );
     this.set(host, STATE, state);
     if (request !== 0 && hosts.requests.get(request).type !== "poll") this.set(host, REQUEST, request);
     const lease = hosts.machine.leaseOf(this.state(host));
@@ -119,7 +144,8 @@ export class World {
     const request = this.context.hosts.requests.get(number);
     const meant = request.type === "stand" ? request.claim.guard.voters : partiesOf(request.claim);
     if (from === to || !meant.includes(NAMES[to]!)) return 0;
-    return this.take(to, `asked ${from} ${number}`, () => ({ type: "asked", from: NAMES[from]!, request })).answer;
+    return this.take(to, `asked ${from} ${number}`, () => ({ type: "asked", from: NAMES[from]!, request }))
+      .answer;
   }
 
   answer(to: number, { from, request, answer }: { from: number; request: number; answer: number }): void {
@@ -138,7 +164,8 @@ export class World {
   /** Ends a move, and checks the rules. */
   settle(): void {
     const { hosts, scenario } = this.context;
-    for (let host = 0; host < scenario.hosts; host++) this.set(host, STATE, hosts.settled(this.get(host, STATE), 0));
+    for (let host = 0; host < scenario.hosts; host++)
+      this.set(host, STATE, hosts.settled(this.get(host, STATE), 0));
     const running = scenario.holders.filter((host) => this.runs(host));
     if (running.length > 1) this.violation ??= "the domain runs twice";
     for (const host of running) {

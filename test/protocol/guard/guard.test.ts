@@ -2,7 +2,15 @@
 
 import { describe, expect, it } from "vitest";
 import { type Claim, type Guard, TIMES } from "../../../protocol/guard/claim.ts";
-import { electionDue, type GuardEvent, isActive, isGuarded, leaseOf, start, step } from "../../../protocol/guard/guard.ts";
+import {
+  electionDue,
+  type GuardEvent,
+  isActive,
+  isGuarded,
+  leaseOf,
+  start,
+  step,
+} from "../../../protocol/guard/guard.ts";
 import type { Answer, Facts, Guarded, GuardState, Request } from "../../../protocol/guard/state.ts";
 
 const HOSTS = ["alpha", "beta", "gamma"] as const;
@@ -14,27 +22,52 @@ class Hosts {
   nowMs = 0;
   writes = 0;
   readonly cutOff = new Set<string>();
-  readonly states = new Map<string, GuardState>(HOSTS.map((host) => [host, start(host, undefined, { nowMs: 0 })]));
-  readonly facts: Record<string, Partial<Facts>> = { alpha: { copies: ["beta"] }, beta: { copy: 1 }, gamma: {} };
+  readonly states = new Map<string, GuardState>(
+    HOSTS.map((host) => [host, start(host, undefined, { nowMs: 0 })]),
+  );
+  readonly facts: Record<string, Partial<Facts>> = {
+    alpha: { copies: ["beta"] },
+    beta: { copy: 1 },
+    gamma: {},
+  };
 
-  constructor({ patience = 1, facts = {} }: { patience?: number; facts?: Record<string, Partial<Facts>> } = {}) {
+  constructor({
+    patience = 1,
+    facts = {},
+  }: { patience?: number; facts?: Record<string, Partial<Facts>> } = {}) {
     Object.assign(this.facts, facts);
     this.take("alpha", { type: "begin", guard: { ...GUARD, patience } });
   }
 
   factsOf(host: string): Facts {
-    const usual = { isStopped: false, copies: [], movingTo: undefined, isFit: true, copy: undefined, invited: GUARD };
+    const usual = {
+      isStopped: false,
+      copies: [],
+      movingTo: undefined,
+      isFit: true,
+      copy: undefined,
+      invited: GUARD,
+    };
     return { ...usual, journal: { owner: "alpha", generation: 1 }, ...this.facts[host] };
   }
 
   take(host: string, event: GuardEvent): Answer | undefined {
     const before = this.states.get(host)!;
-    const { state, sends, answer } = step(before, event, { nowMs: this.nowMs, chance: 0.5, facts: this.factsOf(host) });
+    const { state, sends, answer } = step(before, event, {
+      nowMs: this.nowMs,
+      chance: 0.5,
+      facts: this.factsOf(host),
+    });
     this.states.set(host, state);
     if (state.record !== before.record) this.writes++;
     for (const { to, request } of sends) {
       if (to !== host && (this.cutOff.has(to) || this.cutOff.has(host))) continue;
-      this.take(host, { type: "answered", from: to, request, answer: this.take(to, { type: "asked", from: host, request })! });
+      this.take(host, {
+        type: "answered",
+        from: to,
+        request,
+        answer: this.take(to, { type: "asked", from: host, request })!,
+      });
     }
     return answer;
   }
@@ -80,6 +113,16 @@ describe("while all is well", () => {
     expect(hosts.take("gamma", { type: "asked", from: "beta", request })?.isYes).toBe(false);
   });
 
+  it("the owner gets a vote at once to go on, and none for a new generation, because its heir may run", () => {
+    const hosts = new Hosts({ facts: { alpha: { movingTo: "beta" } } });
+    const { claim } = hosts.of("alpha").record;
+    const votes = [4, 1].map((generation) => {
+      const request: Request = { type: "stand", claim, term: 2, generation, sentAtMs: 0 };
+      return hosts.take("gamma", { type: "asked", from: "alpha", request })?.isYes;
+    });
+    expect(votes).toEqual([false, true]);
+  });
+
   it("after the guard's end no host has anything to do", () => {
     const hosts = new Hosts();
     hosts.cutOff.add("beta");
@@ -91,14 +134,17 @@ describe("while all is well", () => {
 });
 
 describe("when the owner is lost", () => {
-  it.each([1, 3])("the host with the copy is elected after 25 to 27 s, times a patience of %i", (patience) => {
-    const hosts = new Hosts({ patience });
-    hosts.cutOff.add("alpha");
-    const ms = hosts.pass(200_000, () => hosts.isElected("beta"))! / patience;
-    expect(ms).toBeGreaterThanOrEqual(25_000);
-    expect(ms).toBeLessThanOrEqual(27_000);
-    expect(hosts.of("beta").record.election).toMatchObject({ term: 2, generation: 3, from: "alpha" });
-  });
+  it.each([1, 3])(
+    "the host with the copy is elected after 25 to 27 s, times a patience of %i",
+    (patience) => {
+      const hosts = new Hosts({ patience });
+      hosts.cutOff.add("alpha");
+      const ms = hosts.pass(200_000, () => hosts.isElected("beta"))! / patience;
+      expect(ms).toBeGreaterThanOrEqual(25_000);
+      expect(ms).toBeLessThanOrEqual(27_000);
+      expect(hosts.of("beta").record.election).toMatchObject({ term: 2, generation: 3, from: "alpha" });
+    },
+  );
 
   it("the first host of the claim's copies wins", () => {
     const hosts = new Hosts({ facts: { alpha: { copies: ["gamma", "beta"] }, gamma: { copy: 1 } } });
@@ -153,7 +199,8 @@ describe("after a fault", () => {
     hosts.cutOff.add("alpha");
     hosts.pass(30_000);
     const request: Request = { type: "stand", claim, term: 5, generation: 3, sentAtMs: hosts.nowMs };
-    for (const host of ["beta", "gamma"]) expect(hosts.take(host, { type: "asked", from: "beta", request })?.isYes).toBe(true);
+    for (const host of ["beta", "gamma"])
+      expect(hosts.take(host, { type: "asked", from: "beta", request })?.isYes).toBe(true);
     return { hosts, claim };
   }
 
@@ -169,7 +216,9 @@ describe("after a fault", () => {
     hosts.states.set("gamma", start("gamma", { claim, promised: 1, isBlank: true }, { nowMs: hosts.nowMs }));
     hosts.facts.alpha = { copies: ["beta"], isFit: false };
     hosts.cutOff.clear();
-    expect(hosts.pass(60_000, () => !hosts.of("gamma").record.isBlank)).toBeGreaterThanOrEqual(TIMES.promiseMs);
+    expect(hosts.pass(60_000, () => !hosts.of("gamma").record.isBlank)).toBeGreaterThanOrEqual(
+      TIMES.promiseMs,
+    );
     expect(hosts.of("gamma").record.promised).toBe(5);
   });
 
@@ -179,8 +228,14 @@ describe("after a fault", () => {
     const request: Request = { type: "stand", claim, term: 2, generation: 3, sentAtMs: 0 };
     const round = { request, yes: [{ host: "beta", signature: "" }], heard: ["beta"], promised: 2 };
     const termAfter = (nowMs: number): number | undefined => {
-      const event = { type: "answered", from: "gamma", request, answer: { isYes: true, promised: 2, isBlank: false } } as const;
-      return step({ ...hosts.of("beta"), round }, event, { nowMs, chance: 0, facts: hosts.factsOf("beta") }).state.record?.claim.term;
+      const event = {
+        type: "answered",
+        from: "gamma",
+        request,
+        answer: { isYes: true, promised: 2, isBlank: false },
+      } as const;
+      return step({ ...hosts.of("beta"), round }, event, { nowMs, chance: 0, facts: hosts.factsOf("beta") })
+        .state.record?.claim.term;
     };
     expect([termAfter(TIMES.suspendMs), termAfter(TIMES.suspendMs + 1)]).toEqual([2, 1]);
   });

@@ -1,0 +1,114 @@
+/** Tests what the guard stores and signs, and how it orders copies and replaces voters. */
+
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, it } from "vitest";
+import { keyFile } from "../../../../node/config/data-folder.ts";
+import { hostPaths } from "../../../../node/config/host-paths.ts";
+import { withoutLost } from "../../../../node/control/guard/guard-upkeep.ts";
+import { bestFirst } from "../../../../node/control/guard/journal-facts.ts";
+import { signVote } from "../../../../node/control/guard/votes.ts";
+import { reportOf } from "../../../../node/control/recovery/chain-report.ts";
+import { repairHost } from "../../../../node/control/recovery/repair.ts";
+import { certify, custodyCrypto } from "../../../../node/network/certificates.ts";
+import { hostSigner } from "../../../../node/network/host-signer.ts";
+import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
+import type { Claim } from "../../../../protocol/guard/claim.ts";
+import { LevelMetadata } from "../../../../storage/metadata.ts";
+
+let folder: string;
+beforeEach(() => {
+  folder = mkdtempSync(join(tmpdir(), "sojourn-guard-"));
+});
+afterEach(() => rmSync(folder, { recursive: true }));
+
+it("after a repair a voter is blank, and has neither an invitation nor an election", async () => {
+  const { hostId: self } = await loadOrCreateIdentity(keyFile(folder));
+  const guard = { born: 1, number: 1, voters: ["alpha", self, "gamma"], patience: 1 };
+  const claim: Claim = {
+    guard,
+    term: 2,
+    generation: 3,
+    serial: 1,
+    owner: self,
+    copies: [],
+    since: 3,
+    wish: "on",
+  };
+  const open = (): Promise<LevelMetadata> => LevelMetadata.open({ folder: hostPaths(folder).metadata });
+  const before = await open();
+  const election = { term: 2, generation: 3, from: "alpha", votes: [] };
+  await before.guards.put({ domain: "web", claim, promised: 2, isBlank: false, election });
+  await before.guards.invite({ domain: "web", guard: { born: 1, number: 1 }, by: "alpha" });
+  await before.close();
+  await repairHost(folder);
+  const after = await open();
+  const found = [await after.guards.list(), await after.guards.invitations()];
+  await after.close();
+  expect(found).toEqual([[{ domain: "web", claim, promised: 2, isBlank: true }], []]);
+});
+
+it("a chain of custody names who voted, and a vote for another host makes it unsound", async () => {
+  const [beta, gamma] = await Promise.all(
+    ["beta", "gamma"].map((name) => loadOrCreateIdentity(join(folder, name))),
+  );
+  const self = beta!.hostId;
+  const facts = { domain: "web", term: 2, generation: 3, from: "alpha" };
+  const reportWith = (to: string) => {
+    const votes = [
+      { host: self, signature: signVote({ ...facts, to: self }, hostSigner(beta!.privateKey)) },
+      { host: gamma!.hostId, signature: signVote({ ...facts, to }, hostSigner(gamma!.privateKey)) },
+    ];
+    const word = JSON.stringify({ election: { ...facts, votes } });
+    const adopted = {
+      ...facts,
+      kind: "adopted",
+      to: self,
+      timeMs: 1,
+      word,
+      before: undefined,
+      written: undefined,
+    } as const;
+    const chain = [certify(adopted, { self, sign: hostSigner(beta!.privateKey) })];
+    return reportOf(chain, { nameOf: (host) => (host === self ? "beta" : "gamma"), crypto: custodyCrypto });
+  };
+  expect(reportWith(self)).toMatchObject({ certificates: [{ votedBy: ["beta", "gamma"] }], problems: [] });
+  expect(reportWith("delta")).toMatchObject({
+    certificates: [{ votedBy: ["beta"] }],
+    problems: ["generation 3: the vote is not gamma's"],
+  });
+});
+
+it("the copy with the shortest interval takes over first; an archive comes later, and a late copy last", () => {
+  const copy = (host: string, everyMs: number, ageMs: number) => ({
+    domain: "web",
+    host,
+    everyMs,
+    point: { generation: 1, number: 1, atMs: 1e9 - ageMs },
+  });
+  const copies = [
+    copy("late", 10_000, 60_000),
+    copy("archive", 10_000, 0),
+    copy("hourly", 3_600_000, 600_000),
+    copy("fresh", 60_000, 30_000),
+  ];
+  expect(bestFirst([...copies, { domain: "web", host: "ended" }], ["archive"])).toEqual([
+    "fresh",
+    "hourly",
+    "archive",
+    "late",
+  ]);
+});
+
+it("a lost voter is replaced only if another host can vote", () => {
+  const guard = { voters: ["alpha", "beta", "gamma"] };
+  const isLost = (host: string): boolean => host === "gamma";
+  expect(withoutLost(guard, { isLost, spare: ["alpha", "gamma", "delta", "epsilon"] })).toEqual([
+    "alpha",
+    "beta",
+    "delta",
+  ]);
+  expect(withoutLost(guard, { isLost, spare: ["alpha", "gamma"] })).toBeUndefined();
+  expect(withoutLost(guard, { isLost: () => false, spare: ["delta"] })).toBeUndefined();
+});
