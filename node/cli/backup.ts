@@ -23,7 +23,10 @@ export function addBackup(program: Command): void {
   })
     .argument("<domain>", "name or id")
     .option("--to <folder>", "keep an image of each disk there; the next time, only what has changed is read")
-    .option("--run <command>", "run this with bash for each disk, with $URI, $VBD, $SIZE and $POINT set")
+    .option(
+      "--run <command>",
+      "run this with bash for each disk, with $URI, $VBD, $FORMAT, $SIZE and $POINT set",
+    )
     .option("--point <point>", "an older point of this host's copy (default: the newest)")
     .option(
       "--since <point>",
@@ -106,8 +109,15 @@ async function toFolder(
 
 function forEachDisk(command: string): (backup: Backup, signal: AbortSignal) => Promise<void> {
   return async ({ name: domain, point, vbds }) => {
-    for (const { name, uri, sizeBytes } of vbds) {
-      const env = { ...process.env, URI: uri, VBD: name, SIZE: String(sizeBytes), POINT: point };
+    for (const { name, format, uri, sizeBytes } of vbds) {
+      const env = {
+        ...process.env,
+        URI: uri,
+        VBD: name,
+        FORMAT: format,
+        SIZE: String(sizeBytes),
+        POINT: point,
+      };
       // With `pipefail`, a reader that fails is noticed although the program behind it does not fail.
       const child = spawn("bash", ["-e", "-o", "pipefail", "-c", command], { stdio: "inherit", env });
       const [code, signal] = (await once(child, "exit")) as [number | null, string | null];

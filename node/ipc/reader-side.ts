@@ -15,7 +15,7 @@ export type ServedPoint = ReadPoint & {
   since?: string;
   settings: { hypervisor: string; memoryBytes: number; config: string };
   socketPath: string;
-  vbds: readonly { name: string; sizeBytes: number; changedBytes: number }[];
+  vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; changedBytes: number }[];
 };
 
 export interface BackupSide {

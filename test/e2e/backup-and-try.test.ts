@@ -3,7 +3,7 @@
 import { execFileSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { existsSync, mkdirSync, readdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
@@ -14,11 +14,7 @@ import { isInstalled } from "../../testnet/is-installed.ts";
 import { isRunning, killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";
-import {
-  bootSector,
-  QEMU_EXECUTABLE,
-  SECTOR_GUEST_MEMORY_BYTES,
-} from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/data/hypervisor/qemu/sector-guest.ts";
 import {
   createDomain,
   expectUnharmed,
@@ -29,6 +25,7 @@ import {
   VBD_BYTES,
   vbdPath,
 } from "./hosts.ts";
+import { DISK_BYTES, makeImage, qemuImg } from "./qcow2-images.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 
 type Written = { point: string; since?: string; readBytes: number };
@@ -85,7 +82,7 @@ async function begin(host: ClusterHost, args: string[], awaited: RegExp) {
 }
 
 function hashOfExport({ vbds }: Backup): string {
-  execFileSync("nbdcopy", [vbds[0]!.uri, inFolder("read.raw")]);
+  execFileSync("nbdcopy", [vbds[0]!.uri, inFolder("read.raw")], { stdio: "pipe" });
   return sha256(inFolder("read.raw"));
 }
 
@@ -251,18 +248,21 @@ describe("try", () => {
     }
   }, 180_000);
 
-  test.skipIf(!CAN_RUN_QEMU)(
-    "QEMU boots a copy, and that guest ends when the domain moves there",
+  test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
+    "a qcow2 image is backed up, QEMU boots its copy, and that guest ends when the domain moves there",
     async () => {
       await cluster.formed();
-      const image = Buffer.alloc(4 << 20);
-      (await bootSector()).copy(image);
-      mkdirSync(inFolder("images"));
-      writeFileSync(inFolder("images", "sector"), image);
+      await makeImage(inFolder("pc.qcow2"));
       await alpha.call("create", {
         ...{ name: "pc", hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}" },
-        vbds: [{ name: "root", image: inFolder("images", "sector") }],
+        vbds: [{ name: "root", path: inFolder("pc.qcow2") }],
       });
+      const folder = inFolder("of-qcow2");
+      await sojournJson(alpha, "backup", "pc", "--to", folder);
+      expect(await sojournJson<Written>(alpha, "backup", "pc", "--to", folder)).toHaveProperty("since");
+      const read = await qemuImg("info", "--output=json", join(folder, "root.qcow2"));
+      expect(JSON.parse(read)).toMatchObject({ format: "qcow2", "virtual-size": DISK_BYTES });
+      expect(statSync(join(folder, "root.qcow2")).size).toBeLessThan(DISK_BYTES);
       await alpha.call("protect", { domain: "pc", host: "beta", everyMs: 10_000 });
       await untilPoint(0, "pc");
       const { code, stdout, stderr } = await sojourn(beta, "try", "pc", "--expect", "...", "--json");

@@ -9,7 +9,8 @@ import { Cluster } from "../../testnet/cluster.ts";
 import { commandLine } from "../../testnet/executable.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../testnet/waiting.ts";
-import { bootSector, HAS_ASSEMBLER } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { HAS_ASSEMBLER } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { makeImage } from "./qcow2-images.ts";
 
 const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
 const IMAGES = "/var/lib/libvirt/images";
@@ -19,7 +20,7 @@ const XML = `<domain type='qemu'>
   <devices>
     <emulator>/usr/bin/qemu-system-x86_64</emulator>
     <disk type='file' device='disk'>
-      <driver name='qemu' type='raw'/><source file='${IMAGES}/vm.img'/><target dev='vda' bus='virtio'/>
+      <driver name='qemu' type='qcow2'/><source file='${IMAGES}/vm.img'/><target dev='vda' bus='virtio'/>
     </disk>
     <interface type='user'><model type='virtio'/></interface>
     <serial type='pty'/><memballoon model='none'/>
@@ -40,9 +41,7 @@ test.skipIf(LACK !== undefined)(
       await libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
       libvirt.reload(name);
     }
-    const image = Buffer.alloc(4 << 20);
-    (await bootSector()).copy(image);
-    await writeFile(join(folder, "vm.img"), image);
+    await makeImage(join(folder, "vm.img"));
     await writeFile(join(folder, "vm.xml"), XML);
     await libvirt.run("alpha", "cp", join(folder, "vm.img"), IMAGES);
     await libvirt.virsh("alpha", "define", join(folder, "vm.xml"));

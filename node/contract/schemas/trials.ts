@@ -17,7 +17,15 @@ export const Backup = z.strictObject({
   settings: z.strictObject({ hypervisor: z.string(), memoryBytes: Count, config: z.string() }),
   socketPath: z.string(),
   vbds: z
-    .array(z.strictObject({ name: z.string(), sizeBytes: Count, changedBytes: Count, uri: z.string() }))
+    .array(
+      z.strictObject({
+        name: z.string(),
+        format: z.enum(["raw", "qcow2"]),
+        sizeBytes: Count,
+        changedBytes: Count,
+        uri: z.string(),
+      }),
+    )
     .readonly(),
 });
 export type Backup = z.infer<typeof Backup>;

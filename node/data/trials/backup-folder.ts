@@ -1,5 +1,5 @@
 /**
- * Keeps a backup of a domain in a folder: one raw image for each vbd, and `backup.json`, which names their point. This runs in
+ * Keeps a backup of a domain in a folder: one image for each vbd, and `backup.json`, which names their point. This runs in
  * the command's process, which reads the disks as any NBD client does.
  *
  * All that is read goes to files beside the images first. So the last backup stays whole if the domain's host is lost in the
@@ -18,6 +18,7 @@ import { FileBlockStore } from "../../../storage/file-block-store.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
 import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import { shorten } from "../../../storage/qcow2-layout.ts";
 import { zeroParts } from "../../../storage/zero-parts.ts";
 import type { Backup } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -33,7 +34,9 @@ const List = z.looseObject({
   domain: z.string(),
   name: z.string(),
   point: z.string().optional(),
-  vbds: z.array(z.looseObject({ name: z.string(), asWritten: z.string().optional() })),
+  vbds: z.array(
+    z.looseObject({ file: z.string().regex(/^[\w.-]+\.(?:raw|qcow2)$/), asWritten: z.string().optional() }),
+  ),
 });
 type List = z.infer<typeof List>;
 
@@ -42,7 +45,7 @@ type Range = { offset: number; length: number };
 export class BackupFolder {
   readonly path: string;
   #list: List | undefined;
-  /** For each vbd that was read: the ranges that its new file has, if that has only the changes. */
+  /** For each image that was read, by its file's name: the ranges that its new file has, if that has only the changes. */
   readonly #read = new Map<string, readonly Range[] | "whole">();
 
   private constructor(path: string, list: List | undefined) {
@@ -71,7 +74,7 @@ export class BackupFolder {
   /** The point of the images; undefined if there are none, or they are not as they were written. */
   get point(): string | undefined {
     const isIntact = this.#list?.vbds.every(
-      ({ name, asWritten }) => asWritten === stampOf(this.#image(name)),
+      ({ file, asWritten }) => asWritten === stampOf(this.#image(file)),
     );
     return isIntact ? this.#list?.point : undefined;
   }
@@ -80,7 +83,7 @@ export class BackupFolder {
   async read(backup: Backup): Promise<number> {
     await this.#claim(backup);
     let bytes = 0;
-    for (const { name, sizeBytes } of backup.vbds) {
+    for (const { name: exportName, file: name, sizeBytes } of imagesOf(backup)) {
       const image = statSync(this.#image(name), { throwIfNoEntry: false });
       const isWhole = backup.since === undefined || image === undefined || image.size > sizeBytes;
       const path = this.#newFile(name);
@@ -88,7 +91,7 @@ export class BackupFolder {
       this.#read.set(name, "whole");
       const file = FileBlockStore.create(path, { sizeBytes });
       const contexts = [BASE_ALLOCATION, CHANGED_CONTEXT];
-      const disk = await NbdClient.connect({ unixPath: backup.socketPath }, { exportName: name, contexts });
+      const disk = await NbdClient.connect({ unixPath: backup.socketPath }, { exportName, contexts });
       try {
         const ranges = isWhole
           ? [{ offset: 0, length: sizeBytes }]
@@ -105,19 +108,22 @@ export class BackupFolder {
   }
 
   /** Makes the images those of the backup. Call this when the daemon has confirmed what `read` has read. */
-  async commit({ domain, name, point, takenAt, settings, vbds }: Backup): Promise<void> {
+  async commit(backup: Backup): Promise<void> {
+    const { domain, name, point, takenAt, settings } = backup;
+    const vbds = imagesOf(backup);
     const former = this.#list!.vbds;
-    await this.#write({ domain, name, vbds: former.map((vbd) => ({ name: vbd.name })) });
-    for (const { name: vbd, sizeBytes } of vbds) {
+    await this.#write({ domain, name, vbds: former.map(({ file }) => ({ file })) });
+    for (const { file: vbd, format, sizeBytes } of vbds) {
       const ranges = this.#read.get(vbd)!;
       if (ranges === "whole") await rename(this.#newFile(vbd), this.#image(vbd));
       else await applyChanges(this.#newFile(vbd), { image: this.#image(vbd), sizeBytes, ranges });
+      if (format === "qcow2") shorten(this.#image(vbd), sizeBytes);
     }
-    for (const vbd of former) if (!this.#read.has(vbd.name)) await rm(this.#image(vbd.name), { force: true });
+    for (const vbd of former) if (!this.#read.has(vbd.file)) await rm(this.#image(vbd.file), { force: true });
     const images = vbds.map((vbd) => ({
       name: vbd.name,
-      sizeBytes: vbd.sizeBytes,
-      asWritten: stampOf(this.#image(vbd.name)),
+      file: vbd.file,
+      asWritten: stampOf(this.#image(vbd.file)),
     }));
     await this.#write({ domain, name, point, takenAt, ...settings, vbds: images });
   }
@@ -135,16 +141,17 @@ export class BackupFolder {
   }
 
   /** Lists the backup's vbds as this folder's. Throws if that would overwrite a file that no backup of the domain has written. */
-  async #claim({ domain, name, vbds }: Backup): Promise<void> {
+  async #claim(backup: Backup): Promise<void> {
+    const { domain, name } = backup;
     const list = this.#list ?? { domain, name, vbds: [] };
     if (list.domain !== domain)
       refuse(this.path, `it has the backup of another domain, ${list.name} (${list.domain})`);
-    const added = vbds.filter((vbd) => !list.vbds.some((known) => known.name === vbd.name));
-    for (const path of added.flatMap((vbd) => [this.#image(vbd.name), this.#newFile(vbd.name)]))
+    const added = imagesOf(backup).filter(({ file }) => !list.vbds.some((known) => known.file === file));
+    for (const path of added.flatMap((vbd) => [this.#image(vbd.file), this.#newFile(vbd.file)]))
       if (lstatSync(path, { throwIfNoEntry: false }))
         refuse(this.path, `${path} is there already, and is no backup`);
     if (this.#list === undefined || added.length > 0)
-      await this.#write({ ...list, vbds: [...list.vbds, ...added.map((vbd) => ({ name: vbd.name }))] });
+      await this.#write({ ...list, vbds: [...list.vbds, ...added.map(({ file }) => ({ file }))] });
   }
 
   async #write(list: List): Promise<void> {
@@ -152,13 +159,17 @@ export class BackupFolder {
     this.#list = list;
   }
 
-  #image(vbd: string): string {
-    return join(this.path, `${vbd}.raw`);
+  #image(file: string): string {
+    return join(this.path, file);
   }
 
-  #newFile(vbd: string): string {
-    return join(this.path, `${vbd}.raw.new`);
+  #newFile(file: string): string {
+    return join(this.path, `${file}.new`);
   }
+}
+
+function imagesOf({ vbds }: Backup): (Backup["vbds"][number] & { file: string })[] {
+  return vbds.map((vbd) => ({ ...vbd, file: `${vbd.name}.${vbd.format}` }));
 }
 
 function refuse(

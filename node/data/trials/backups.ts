@@ -19,6 +19,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { BackupSide, BackupWish, ServedPoint } from "../../ipc/reader-side.ts";
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
 import { isOff } from "../hypervisor/hypervisor.ts";
 import type { BackupMarks } from "./backup-marks.ts";
 import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
@@ -72,13 +73,16 @@ export class Backups implements BackupSide {
         ...{ domain, name, point: instant.name, atMs: instant.atMs, source, socketPath },
         ...(instant.changed && { since: wish.since! }),
         settings: { hypervisor, memoryBytes, config },
-        vbds: instant.vbds.map(({ name, store: { sizeBytes } }, vbd) => {
-          return {
-            name,
-            sizeBytes,
-            changedBytes: Math.min(sizeBytes, changed[vbd]!.population * BLOCK_SIZE_BYTES),
-          };
-        }),
+        vbds: withFormats(instant.domain, instant.vbds).map(
+          ({ name, isQcow2, store: { sizeBytes } }, vbd) => {
+            return {
+              name,
+              format: isQcow2 ? "qcow2" : "raw",
+              sizeBytes,
+              changedBytes: Math.min(sizeBytes, changed[vbd]!.population * BLOCK_SIZE_BYTES),
+            };
+          },
+        ),
       };
     });
   }

@@ -4,6 +4,7 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { changedBlocks, PointView } from "../../../storage/point-view.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
 import type { IncomingPoints } from "../protection/incoming-points.ts";
 import type { PinnedPoint } from "../protection/point-pins.ts";
 import type { BackupMarks } from "./backup-marks.ts";
@@ -27,7 +28,7 @@ export async function copyInstant(
     await pinned.release();
   };
   try {
-    for (const vbd of pinned.vbds) {
+    for (const vbd of withFormats(pinned.domain, pinned.vbds)) {
       const way = { segments: () => vbd.segments(), rollBacks: () => pinned.rollBacks };
       vbds.push({ name: vbd.name, store: new PointView(openCopy(vbd, { readOnly: true }), way) });
     }

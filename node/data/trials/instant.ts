@@ -8,7 +8,7 @@ export type Instant = {
   name: string;
   atMs: number;
   domain: DomainRecord;
-  /** The stores can only be read. */
+  /** The stores can only be read. That of a qcow2 image has the bytes of its file, and then zeroes. */
   vbds: readonly { name: string; store: BlockStore }[];
   /** Per vbd: at least the blocks that differ from the instant that the wish's `since` names. Absent if that is not known. */
   changed?: readonly BlockBitmap[];

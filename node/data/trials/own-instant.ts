@@ -23,7 +23,7 @@ import { MARKS_MAX } from "./backup-marks.ts";
 import type { Instant, InstantWish } from "./instant.ts";
 
 export type OwnInstantParts = {
-  domains: Pick<HostDomains, "vbdsOf">;
+  domains: Pick<HostDomains, "filesOf">;
   protections: Pick<Protections, "lend">;
   room: Pick<ReceptionRoom, "spareBytes">;
   paths: HostPaths;
@@ -99,7 +99,7 @@ export async function restingInstant(parts: OwnInstantParts, domain: DomainRecor
   const vbds: Instant["vbds"][number][] = [];
   const close = async (): Promise<void> => void (await Promise.all(vbds.map(({ store }) => store.close())));
   try {
-    for (const vbd of await parts.domains.vbdsOf(domain)) {
+    for (const vbd of await parts.domains.filesOf(domain)) {
       const asOpened = await lastChangeOf(vbd.path);
       vbds.push({
         name: vbd.name,

@@ -13,11 +13,14 @@ import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../storage/nbd/server.ts";
+import { HEAD_BYTES, otherFileIn } from "../../../storage/qcow2-layout.ts";
 import { ScratchStore } from "../../../storage/scratch-store.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
+import { NodeError } from "../../errors/errors.ts";
 import type { BegunTrial, TrialOutcome, TrialWish } from "../../ipc/reader-side.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
 import { DomainFolder } from "../hypervisor/domain-folder.ts";
 import { isOff, type TrialGuest, type VbdAttachment } from "../hypervisor/hypervisor.ts";
 import type { LibvirtHostOptions } from "../hypervisor/libvirt/config.ts";
@@ -74,7 +77,8 @@ export class Trial extends Reading<TrialOutcome> {
     const config = trialSettings(this.#parts, instant.domain, bridge);
     const adapter = domains.hypervisorFor({ ...instant.domain, config });
     await room.refuseMemory(memoryBytes, adapter);
-    const hypervisor = adapter.kind === "libvirt" ? this.#libvirtGuest() : adapter;
+    const diskBytes = await diskSizesOf(instant, this.#parts.hostName);
+    const hypervisor = adapter.kind === "libvirt" ? this.#libvirtGuest(diskBytes) : adapter;
     const vbds = this.#export(instant);
     this.defer(await watchOver(placesOf(this.#parts), this.#guest));
     this.defer(() => hypervisor.destroy(this.#guest));
@@ -97,12 +101,12 @@ export class Trial extends Reading<TrialOutcome> {
   }
 
   /** The adapter for libvirt only starts domains that libvirt keeps a definition of. */
-  #libvirtGuest(): TrialGuest {
+  #libvirtGuest(diskBytes: readonly number[]): TrialGuest {
     const { exports, paths, libvirt } = this.#parts;
     const server = new NbdServer({ exports });
     this.defer(() => server.stop());
     return new LibvirtTrialGuest({
-      ...{ virsh: new Virsh(libvirt.virsh), runDir: paths.runDir, bridge: this.#wish.bridge },
+      ...{ virsh: new Virsh(libvirt.virsh), runDir: paths.runDir, bridge: this.#wish.bridge, diskBytes },
       filesFolder: filesFolderOf(placesOf(this.#parts), this.#guest),
       serveExports: (unixPath) => server.listen({ unixPath }),
     });
@@ -110,7 +114,7 @@ export class Trial extends Reading<TrialOutcome> {
 
   #export({ domain, vbds }: Instant): VbdAttachment[] {
     const { exports, paths } = this.#parts;
-    return vbds.map(({ name, store: point }) => {
+    return withFormats(domain, vbds).map(({ name, isQcow2, store: point }) => {
       const store = new ScratchStore(point, join(paths.vbds, `${domain.id}.trial`));
       this.defer(() => store.close());
       // Every QEMU of this host can reach the socket, so the name is a secret.
@@ -125,7 +129,13 @@ export class Trial extends Reading<TrialOutcome> {
         listed: false,
       });
       this.defer(() => exports.remove(exportName));
-      return { name, sizeBytes: store.sizeBytes, socketPath: paths.nbdSocket, exportName };
+      return {
+        name,
+        sizeBytes: store.sizeBytes,
+        socketPath: paths.nbdSocket,
+        exportName,
+        ...(isQcow2 && { isQcow2 }),
+      };
     });
   }
 
@@ -172,4 +182,29 @@ export class Trial extends Reading<TrialOutcome> {
       ok ? `self-check passed: ${blocksChecked} blocks\n` : `self-check failed: ${errors.join("; ")}\n`,
     );
   }
+}
+
+/**
+ * Returns the size of each disk as the guest sees it. Throws TRIAL_REFUSED if a qcow2 image names another file: the image
+ * comes from another host, and QEMU would open that file on this one.
+ */
+export async function diskSizesOf(
+  { domain, vbds }: Pick<Instant, "domain" | "vbds">,
+  host: string,
+): Promise<number[]> {
+  const sizes = withFormats(domain, vbds).map(async ({ name, isQcow2, store }) => {
+    if (!isQcow2) return store.sizeBytes;
+    const head = Buffer.alloc(HEAD_BYTES);
+    await store.read(0, head.subarray(0, store.sizeBytes));
+    const other = otherFileIn(head);
+    if (other === undefined) return Number(head.readBigUInt64BE(24));
+    const reason = `the qcow2 image of ${name} names a ${other}`;
+    throw new NodeError("TRIAL_REFUSED", {
+      domain: domain.name,
+      host,
+      reason,
+      remedy: "make it one file on the domain's host",
+    });
+  });
+  return Promise.all(sizes);
 }

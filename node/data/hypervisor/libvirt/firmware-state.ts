@@ -128,7 +128,8 @@ export function checkState({ nvram, tpm1, tpm2 }: FirmwareState): void {
   for (const packed of [nvram, tpm1, tpm2]) if (packed !== undefined) unpacked(packed);
 }
 
-function unpacked(packed: string): Buffer {
+/** Returns the contents of one of the files. Throws HYPERVISOR_BAD_SPEC. */
+export function unpacked(packed: string): Buffer {
   let bytes: Buffer;
   try {
     bytes = gunzipSync(Buffer.from(packed, "base64"), { maxOutputLength: FILE_BYTES_MAX });

@@ -18,6 +18,7 @@ import { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
+import { unpacked } from "./firmware-state.ts";
 import { statusOf } from "./libvirt-hypervisor.ts";
 import { LibvirtSockets } from "./sockets.ts";
 import { trialXml } from "./trial-xml.ts";
@@ -29,6 +30,8 @@ export type LibvirtTrialParts = {
   /** A folder for the empty files, below one in which libvirt's guests can open files. It is created, and removed at the end. */
   filesFolder: string;
   bridge: string | undefined;
+  /** Per vbd: the size of the disk that the guest sees. */
+  diskBytes: readonly number[];
   /** Lets QEMU reach the guest's exports on a socket with this path. */
   serveExports(unixPath: string): Promise<unknown>;
 };
@@ -45,30 +48,33 @@ export class LibvirtTrialGuest implements TrialGuest {
   }
 
   async start(spec: DomainSpec): Promise<void> {
-    const { virsh, filesFolder, bridge, serveExports } = this.#parts;
+    const { virsh, filesFolder, bridge, diskBytes, serveExports } = this.#parts;
     const { id: uuid, name, vbds } = spec;
     const folder = this.#folder(uuid);
     await folder.create(uuid, { mode: "boot", spec });
     await mkdir(filesFolder, { recursive: true, mode: 0o711 });
     const files = new Map(vbds.map((vbd) => [vbd.name, join(filesFolder, `${vbd.name}.img`)]));
-    for (const vbd of vbds) {
+    for (const [index, vbd] of vbds.entries()) {
       await writeFile(files.get(vbd.name)!, "", { mode: 0o600 });
-      await truncate(files.get(vbd.name)!, vbd.sizeBytes);
+      await truncate(files.get(vbd.name)!, diskBytes[index]);
     }
-    const { definition, xml } = parseLibvirtConfig(spec.config);
+    const { definition, xml, state } = parseLibvirtConfig(spec.config);
+    const nvram = join(filesFolder, "VARS.fd");
+    if (state?.nvram !== undefined) await writeFile(nvram, unpacked(state.nvram), { mode: 0o600 });
     const [xmlPath, serialPath] = [join(folder.path, "domain.xml"), folder.streamPath("serial")];
-    const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, serialPath, bridge };
+    const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, nvram, serialPath, bridge };
     await writeFile(xmlPath, trialXml(definition || xml, machine));
     await this.#create(xmlPath);
     const { exports: socketPath } = await new LibvirtSockets(virsh, serveExports).of(uuid);
     const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];
-    for (const [index, { name: vbd, exportName }] of vbds.entries()) {
+    for (const [index, { name: vbd, exportName, isQcow2 }] of vbds.entries()) {
       const device = devices.find(({ inserted }) => inserted?.image.filename === files.get(vbd))?.qdev;
       // The domain no longer has this disk at its next start.
       if (device === undefined) continue;
+      const format = isQcow2 ? { driver: "qcow2", backing: null } : { driver: "raw" };
       const node = `trial${index}`;
       const file = exportOptions(`${node}-export`, { socketPath, exportName });
-      await this.#execute(uuid, "blockdev-add", { driver: "raw", "node-name": node, discard: "unmap", file });
+      await this.#execute(uuid, "blockdev-add", { ...format, "node-name": node, discard: "unmap", file });
       await this.#execute(uuid, "qom-set", {
         path: device.replace(/\/virtio-backend$/, ""),
         property: "drive",

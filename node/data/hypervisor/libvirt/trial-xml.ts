@@ -4,6 +4,7 @@
  */
 
 import { disksOf } from "./disks.ts";
+import { withNvram } from "./firmware.ts";
 import { attributeAt, elementsAt, escaped, parseXml, replaced, type XmlElement } from "./xml.ts";
 
 export type TrialMachine = {
@@ -11,6 +12,8 @@ export type TrialMachine = {
   name: string;
   /** The raw file in place of each disk, by the disk's name. */
   files: ReadonlyMap<string, string>;
+  /** The file for the UEFI variables. If it is missing, libvirt makes it from the firmware's template. */
+  nvram: string;
   /** The socket on which QEMU offers the first serial port. */
   serialPath: string;
   bridge?: string | undefined;
@@ -20,26 +23,23 @@ const KEPT = new Set(
   "memory currentMemory vcpu vcpus iothreads iothreadids os features cpu clock on_reboot pm".split(" "),
 );
 const KEPT_DEVICES = new Set("emulator controller input video rng watchdog memballoon panic hub".split(" "));
-/** The children of `os` that name no file. */
-const PLAIN_OS = new Set(["type", "boot", "bootmenu", "bios", "smbios"]);
 
 /** Returns why no second guest can boot from this XML; undefined if one can. */
 export function trialObstacle(xml: string, bridge: string | undefined): string | undefined {
   const domain = parseXml(xml);
   const cards = elementsAt(domain, "devices", "interface");
-  const hasFirmware = elementsAt(domain, "os").some(
-    ({ attributes, children }) =>
-      attributes.firmware !== undefined || children.some(({ name }) => !PLAIN_OS.has(name)),
-  );
-  if (hasFirmware || elementsAt(domain, "devices", "tpm").length > 0)
-    return "it has UEFI or a TPM, whose state a throw-away guest does not get";
   if (bridge !== undefined && cards.length === 0) return "it has no network card for the bridge";
   if (cards.some((card) => attributeAt(card, "bridge", "source") === bridge))
     return `the domain itself is on ${bridge}, and a second guest with its addresses would take its traffic`;
   return undefined;
 }
 
-export function trialXml(xml: string, { uuid, name, files, serialPath, bridge }: TrialMachine): string {
+/** `original` must have passed `readDomain`, which refuses firmware and kernels that are files of a host. */
+export function trialXml(
+  original: string,
+  { uuid, name, files, nvram, serialPath, bridge }: TrialMachine,
+): string {
+  const xml = withNvram(original, nvram);
   const domain = parseXml(xml);
   const textOf = ({ start, end }: XmlElement): string => xml.slice(start, end);
   const partsOf = (element: XmlElement, ...names: string[]): string =>
@@ -58,10 +58,13 @@ export function trialXml(xml: string, { uuid, name, files, serialPath, bridge }:
   });
   const devices = [
     ...elementsAt(domain, "devices").flatMap(({ children }) =>
-      children.filter((child) => KEPT_DEVICES.has(child.name)).map(textOf),
+      children
+        .filter((child) => KEPT_DEVICES.has(child.name) && elementsAt(child, "source").length === 0)
+        .map(textOf),
     ),
     ...disks,
     ...cards,
+    ...elementsAt(domain, "devices", "tpm").map(emptyTpm),
     `<serial type='unix'><source mode='bind' path='${escaped(serialPath)}'/></serial>`,
   ];
   const kept = domain.children.flatMap((child) => {
@@ -75,4 +78,13 @@ export function trialXml(xml: string, { uuid, name, files, serialPath, bridge }:
   });
   const head = `<domain type='${escaped(domain.attributes.type ?? "")}'><name>${escaped(name)}</name><uuid>${uuid}</uuid>`;
   return [head, ...kept, "<devices>", ...devices, "</devices></domain>\n"].join("\n");
+}
+
+/** libvirt creates the state of this TPM, and deletes it with the transient domain. */
+function emptyTpm(tpm: XmlElement): string {
+  const [model, version] = [
+    tpm.attributes.model ?? "tpm-tis",
+    attributeAt(tpm, "version", "backend") || "2.0",
+  ];
+  return `<tpm model='${escaped(model)}'><backend type='emulator' version='${escaped(version)}'/></tpm>`;
 }

@@ -6,12 +6,15 @@ import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { trialObstacle, trialXml } from "../../../../node/data/hypervisor/libvirt/trial-xml.ts";
 import { attributeAt, parseXml } from "../../../../node/data/hypervisor/libvirt/xml.ts";
 import { BackupMarks } from "../../../../node/data/trials/backup-marks.ts";
+import { diskSizesOf } from "../../../../node/data/trials/trial.ts";
 import { TrialConsole } from "../../../../node/data/trials/trial-console.ts";
 import { trialSettings } from "../../../../node/data/trials/trial-settings.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
+import type { DomainRecord } from "../../../../storage/records.ts";
+import { MemoryBlockStore } from "../../../storage/memory-block-store.ts";
 import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
 
 const folder = mkdtempSync(join(tmpdir(), "sojourn-trials-"));
@@ -51,16 +54,23 @@ describe("the settings of a throw-away guest", () => {
 
   const xml = `<domain type='kvm' id='3'><name>web</name><uuid>old-uuid</uuid><memory>1024</memory>
     <sysinfo type='smbios'><system><entry name='uuid'>old-uuid</entry></system></sysinfo>
-    <os><type>hvm</type><smbios mode='sysinfo'/></os><on_poweroff>restart</on_poweroff><devices>
+    <os firmware='efi'><type>hvm</type><nvram>/srv/vars</nvram><smbios mode='sysinfo'/></os><on_poweroff>restart</on_poweroff><devices>
     <disk type='file' device='disk'><source file='/srv/web.img'/><target dev='vda' bus='sata'/></disk>
     <interface type='bridge'><mac address='${mac}'/><source bridge='br0'/><target dev='vnet3'/></interface>
     <channel type='unix'><source mode='bind' path='/srv/agent'/></channel><graphics type='vnc' port='5901'/>
+    <tpm model='tpm-crb'><backend type='emulator' persistent_state='yes'/></tpm>
     </devices><seclabel type='none'/></domain>`;
 
   test("for libvirt keep the machine, and name nothing that the domain uses", () => {
     const files = new Map([["vda", "/images/it's.img"]]);
-    const made = trialXml(xml, { uuid: "new-uuid", name: "web-trial", files, serialPath: "/run/serial" });
-    expect(made).not.toMatch(/old-uuid|\/srv|br0|vnet3|5901|seclabel|smbios|restart|>web</);
+    const made = trialXml(xml, {
+      uuid: "new-uuid",
+      name: "web-trial",
+      files,
+      nvram: "/images/vars",
+      serialPath: "/run/serial",
+    });
+    expect(made).not.toMatch(/old-uuid|\/srv|br0|vnet3|5901|seclabel|smbios|restart|persistent|>web</);
     const domain = parseXml(made);
     expect(attributeAt(domain, "file", "devices", "disk", "source")).toBe("/images/it's.img");
     expect(attributeAt(domain, "bus", "devices", "disk", "target")).toBe("sata");
@@ -68,10 +78,19 @@ describe("the settings of a throw-away guest", () => {
     expect(attributeAt(domain, "state", "devices", "interface", "link")).toBe("down");
     expect(trialObstacle(xml, undefined)).toBeUndefined();
     expect(trialObstacle(xml, "br0")).toContain("its traffic");
-    expect(trialObstacle(xml.replace("<smbios", "<nvram>/srv/vars</nvram><smbios"), undefined)).toContain(
-      "UEFI",
-    );
+    expect(made).toContain("<nvram>/images/vars</nvram>");
   });
+});
+
+test("a qcow2 image that names another file is not booted; a raw disk may begin with anything", async () => {
+  const store = new MemoryBlockStore({ sizeBytes: 1 << 20 });
+  const sizesAs = (config: string) =>
+    diskSizesOf({ domain: { name: "web", config } as DomainRecord, vbds: [{ name: "root", store }] }, "beta");
+  await store.write(28, Buffer.from([0x40]));
+  expect(await sizesAs('{"qcow2":["root"]}')).toEqual([2 ** 30]);
+  await store.write(15, Buffer.from([200]));
+  await expect(sizesAs('{"qcow2":["root"]}')).rejects.toThrow("names a backing file");
+  expect(await sizesAs("{}")).toEqual([1 << 20]);
 });
 
 test("the expected text is found across reads, colours, a split character and an emptied log", async () => {
