@@ -9,11 +9,12 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
+import { QmpConnections } from "../../node/data/qmp/qmp-connections.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
-import { QEMU_EXECUTABLE, saidBy } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { QEMU_EXECUTABLE, saidBy, tellToPowerOff } from "../node/data/hypervisor/qemu/sector-guest.ts";
 import { refusal, sojournJson } from "./hosts.ts";
 import { DISK_BYTES, expectClean, makeImage, qemuImg, roundsIn } from "./qcow2-images.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
@@ -86,7 +87,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     ({ domain: id } = await sojournJson<{ domain: string }>(alpha, ...create("vm", image)));
     await worksNatively(alpha);
     const { vbdFiles } = await alpha.call("show", { domain: "vm" });
-    expect(vbdFiles?.map(({ qcow2Bytes }) => qcow2Bytes)).toEqual([DISK_BYTES, undefined]);
+    expect(vbdFiles?.map(({ qcow2Bytes }) => qcow2Bytes)).toEqual([undefined, DISK_BYTES]);
     expect(await migrate(alpha, beta)).toMatchObject({ rung: "allocated" });
     const leftBytes = await expectClean(image);
     await worksNatively(beta);
@@ -126,19 +127,32 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     truncateSync(fileOn(beta), statSync(fileOn(beta)).size + (128 << 20));
     await beta.call("plan", { domain: "vm" });
     expect(await roomOf()).toBeGreaterThanOrEqual(roomBefore + (128 << 20));
-    await beta.kill9();
-    await beta.start();
-    await cluster.formed();
     await worksNatively(beta);
     const [plan] = await beta.call("plan", { domain: "vm" });
     expect(plan?.vbds[0]).toMatchObject({ rung: "bitmaps" });
     expect(plan?.vbds[0]?.bytes).toBeLessThan(statSync(fileOn(beta)).size - bytesBefore + (4 << 20));
+  });
+
+  test("keeps track of its writes over a kill of the daemon, and moves while it is paused", async () => {
+    await beta.kill9();
+    const { client, release } = await new QmpConnections().acquire(join(beta.runDir, id, "control"));
+    await client.execute("stop");
+    release();
+    await beta.start();
+    await cluster.formed();
     expect(await migrate(beta, alpha)).toMatchObject({ rung: "bitmaps" });
+    expect(await alpha.call("show", { domain: "vm" })).toMatchObject({ state: "suspended" });
+    await expectClean(image);
+    await qemuImg("compare", "-U", image, fileOn(beta));
+    await alpha.call("start", { domain: "vm" });
     await worksNatively(alpha);
   });
 
-  test("moves while it is off, with every write and its snapshot", async () => {
-    await alpha.call("stop", { domain: "vm" });
+  test("moves after its guest has powered off, with every write and its snapshot", async () => {
+    await tellToPowerOff(join(alpha.runDir, id, "serial"));
+    await until("the guest is off", async () =>
+      (await alpha.call("show", { domain: "vm" })).state === "shutoff" ? true : undefined,
+    );
     await expectClean(image);
     expect(await migrate(alpha, beta)).toMatchObject({ rung: "bitmaps" });
     expect(statSync(fileOn(beta)).size).toBe(await expectClean(fileOn(beta)));

@@ -4,7 +4,7 @@
  *
  *     device ── (vbd0, raw) ── format node ──▶ storage node (the file), or our NBD export
  *
- * The storage node stays too, also while nothing uses it, because it has the dirty bitmaps.
+ * The storage node has the dirty bitmaps, so it stays at least until they have been read.
  */
 
 import type { BlockdevOptions } from "./commands.ts";
@@ -16,7 +16,8 @@ export type Qcow2Nodes = { format: string; storage: string; options: Readonly<Re
 /** The nodes in a QEMU that Sojourn has started. */
 export function ownQcow2Nodes(index: number): Qcow2Nodes {
   const node = vbdNode(index);
-  const options = { discard: "unmap", cache: { direct: false, "no-flush": false } };
+  // With lazy refcounts, an image has errors until QEMU has closed it. But QEMU is killed after its guest has powered off.
+  const options = { discard: "unmap", "lazy-refcounts": false, cache: { direct: false, "no-flush": false } };
   return { format: `${node}-qcow2`, storage: `${node}-file`, options };
 }
 

@@ -165,7 +165,7 @@ export class QmpHolder implements VbdHolder {
     return id;
   }
 
-  /** The qcow2 images whose files QEMU has never used directly. */
+  /** The qcow2 images whose files QEMU does not have open. */
   async #lackingStorage(): Promise<{ vbd: number; storage: string }[]> {
     const wanted = this.#qcow2.flatMap((nodes, vbd) => (nodes ? [{ vbd, storage: nodes.storage }] : []));
     if (wanted.length === 0) return [];
@@ -186,8 +186,16 @@ export class QmpHolder implements VbdHolder {
     return { written: withinVbds(written, this.#options.vbds), forget };
   }
 
-  forget(tracker: string): Promise<void> {
-    return this.#tracker(tracker).drop(this.#qmp);
+  /** Also closes the files of qcow2 images: the QEMU of a guest that has ended must not keep the next one from them. */
+  async forget(tracker: string): Promise<void> {
+    await this.#tracker(tracker).drop(this.#qmp);
+    const names = this.#qcow2.flatMap((nodes) => nodes?.storage ?? []);
+    if (names.length === 0) return;
+    for (const { "node-name": name = "", "dirty-bitmaps": bitmaps = [] } of await nodesOf(this.#qmp, names)) {
+      // Ignore the error: the guest uses this node.
+      if (bitmaps.length === 0)
+        await this.#qmp.execute("blockdev-del", { "node-name": name }).catch(() => undefined);
+    }
   }
 
   async isSmaller(): Promise<boolean> {

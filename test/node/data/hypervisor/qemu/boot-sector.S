@@ -1,7 +1,7 @@
 # A guest in one sector, for tests that cannot wait for a Linux to boot. In rounds it reads 64 sectors and 64 pages,
 # each of which must carry the number of the round before, and writes them with the number of this one. Over the
 # serial port it says `B` when it boots, `.` after each round, `E` where something was not as written. It powers off
-# when asked to, and resets its machine when it is told `R`. If it has a virtio network card, it is a driver that can
+# when asked to or told `O`, and resets its machine when it is told `R`. If it has a virtio network card, it is a driver that can
 # announce itself; told `U`, it resets the card, as a driver does that lets go of it. With GROWS, each round also
 # writes its number to the next 64 KiB of the disk's first GiB, and checks that of the round before.
 
@@ -69,6 +69,8 @@ sector:	movw $PM1_STATUS, %dx
 	inb %dx, %al
 	cmpb $'U', %al
 	je unplug
+	cmpb $'O', %al
+	je off
 	cmpb $'R', %al
 	jne work
 	movb $RESET, %al

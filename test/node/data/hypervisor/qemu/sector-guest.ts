@@ -63,6 +63,11 @@ export function tellToReset(serialPath: string): Promise<void> {
   return tell(serialPath, "R");
 }
 
+/** Tells the guest to power off by itself. */
+export function tellToPowerOff(serialPath: string): Promise<void> {
+  return tell(serialPath, "O");
+}
+
 /** Tells the guest to let go of its network card. */
 export function tellToUnplug(serialPath: string): Promise<void> {
   return tell(serialPath, "U");
