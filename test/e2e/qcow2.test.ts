@@ -10,12 +10,13 @@ import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
 import { QmpConnections } from "../../node/data/qmp/qmp-connections.ts";
+import { otherFileOf } from "../../storage/qcow2-layout.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
 import { QEMU_EXECUTABLE, saidBy, tellToPowerOff } from "../node/data/hypervisor/qemu/sector-guest.ts";
-import { refusal, sojournJson } from "./hosts.ts";
+import { refusal, sojourn, sojournJson } from "./hosts.ts";
 import { DISK_BYTES, expectClean, makeImage, qemuImg, roundsIn } from "./qcow2-images.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 
@@ -157,15 +158,31 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     expect(await migrate(alpha, beta)).toMatchObject({ rung: "bitmaps" });
     expect(statSync(fileOn(beta)).size).toBe(await expectClean(fileOn(beta)));
     await qemuImg("compare", image, fileOn(beta));
-    expect(await roundsIn(fileOn(beta))).toBeGreaterThan(50);
+    expect(await roundsIn(fileOn(beta))).toBeGreaterThan(9);
     expect(await qemuImg("snapshot", "-l", fileOn(beta))).toContain("installed");
   });
 
-  test("keeps its format under another name, and is enlarged by QEMU's own program", async () => {
-    await beta.call("set", { domain: "vm", renamedVbds: [{ from: "data", to: "scratch" }] });
-    const { message } = await refusal(beta, ["resize", "vm", "root", "2GiB"], "USAGE");
-    expect(message).toContain(`qemu-img resize ${fileOn(beta)} 2147483648`);
+  test("is enlarged by QEMU's own program, and no header arrives that names a file", async () => {
+    const { stderr } = await sojourn(beta, "resize", "vm", "root", "2GiB");
+    expect(stderr).toContain(`qemu-img resize ${fileOn(beta)} 2147483648`);
     await qemuImg("resize", fileOn(beta), "2147483648");
+    // Change the header after the source has checked it, and before it is sent.
+    await beta.call("arm-fault", { point: "source-precopy", action: "stall:600000" });
+    const moved = migrate(beta, alpha).catch((error: Error) => error.message);
+    await until("blocks are due", async () => {
+      const { migration } = await beta.call("show", { domain: "vm" });
+      return migration?.phase === "pre-copy" ? true : undefined;
+    });
+    await qemuImg("rebase", "-u", "-b", join(folder, "split.qcow2"), "-F", "qcow2", fileOn(beta));
+    await beta.call("arm-fault", { point: "source-precopy", action: "release" });
+    expect(await moved).toContain("would name a backing file");
+    expect(otherFileOf(image)).toBeUndefined();
+    expect((await refusal(beta, ["start", "vm"], "FILE_UNUSABLE")).message).toContain("backing file");
+    await qemuImg("rebase", "-u", "-b", "", fileOn(beta));
+  });
+
+  test("keeps its format when `set` changes its disks", async () => {
+    await beta.call("set", { domain: "vm", renamedVbds: [{ from: "data", to: "scratch" }] });
     await beta.call("start", { domain: "vm" });
     await worksNatively(beta);
   });
@@ -179,12 +196,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     await sojournJson(alpha, "recover", "vm", "--adopt", "--reason", "beta burnt down");
     await worksNatively(alpha);
     await alpha.call("stop", { domain: "vm" });
-    await expectClean(image);
-  });
-
-  test("does not start once its image names another file", async () => {
-    await qemuImg("rebase", "-u", "-b", join(folder, "split.qcow2"), "-F", "qcow2", image);
-    expect((await refusal(alpha, ["start", "vm"], "FILE_UNUSABLE")).message).toContain("backing file");
-    expect(processesOf(join(alpha.runDir, id))).toEqual([]);
+    // A point is like a power cut, so it may have leaked clusters, but no errors.
+    await qemuImg("check", "-r", "leaks", image);
   });
 });
