@@ -19,12 +19,12 @@ import { DomainFolder } from "./hypervisor/domain-folder.ts";
 import type { Hypervisor, HypervisorKind } from "./hypervisor/hypervisor.ts";
 import { parseLibvirtConfig } from "./hypervisor/libvirt/config.ts";
 import { formatOptionsIn } from "./hypervisor/libvirt/disks.ts";
+import { LibvirtConnections } from "./hypervisor/libvirt/connections.ts";
 import { Elsewhere, hasLibvirt } from "./hypervisor/libvirt/elsewhere.ts";
 import { FirmwareStates } from "./hypervisor/libvirt/firmware-state.ts";
 import { LibvirtHypervisor } from "./hypervisor/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "./hypervisor/libvirt/sockets.ts";
 import { Virsh } from "./hypervisor/libvirt/virsh.ts";
-import { VirshMonitor } from "./hypervisor/libvirt/virsh-monitor.ts";
 import { theirNodes } from "./hypervisor/qemu/config.ts";
 import { QemuHypervisor } from "./hypervisor/qemu/qemu-hypervisor.ts";
 import { WasmHypervisor } from "./hypervisor/wasm/wasm-hypervisor.ts";
@@ -34,8 +34,6 @@ import { XenHypervisor } from "./hypervisor/xen/xen-hypervisor.ts";
 import { qdisksOf } from "./hypervisor/xen/xen-qdisks.ts";
 import { QmpError } from "./qmp/errors.ts";
 import { QmpConnections, type QmpLease } from "./qmp/qmp-connections.ts";
-
-const LIBVIRT_GREETING_MS = 60_000;
 
 type Attach = HostVbdsParts["attach"];
 
@@ -125,24 +123,9 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
   const arriving = new Map<string, Promise<unknown>>();
   const elsewhere = new Elsewhere(paths.dataDir);
   const sockets = new LibvirtSockets(virsh, serveExports);
-  const expected = new Map<string, VirshMonitor>();
-  const expect = (uuid: string, ready: Promise<unknown>): void => {
-    expected.get(uuid)?.destroy();
-    const monitor = new VirshMonitor(uuid, { virsh, ready });
-    // Ignore the error: the next connection is a new one.
-    monitor.once("error", () => undefined);
-    expected.set(uuid, monitor);
-  };
-  const qmp = new QmpConnections({
-    greetingTimeoutMs: LIBVIRT_GREETING_MS,
-    open: (uuid) => {
-      const monitor = expected.get(uuid);
-      expected.delete(uuid);
-      return monitor === undefined || monitor.destroyed ? new VirshMonitor(uuid, { virsh }) : monitor;
-    },
-  });
+  const qmp = new LibvirtConnections(virsh);
   const states = new FirmwareStates(paths.dataDir);
-  const shared = { virsh, qmp, sockets, elsewhere, states, arriving, expect, endWindow: parts.window.end };
+  const shared = { virsh, qmp, sockets, elsewhere, states, arriving, endWindow: parts.window.end };
   const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd });
   return {
     isAvailable: () => hasLibvirt(),
@@ -172,7 +155,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
 
 /** Connects to the QEMU of a domain of libvirt. While the domain arrives, it counts as absent: libvirt takes no commands. */
 async function acquireHere(
-  qmp: QmpConnections,
+  qmp: LibvirtConnections,
   path: string,
   arriving: ReadonlyMap<string, unknown>,
 ): Promise<QmpLease> {

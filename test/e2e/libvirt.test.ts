@@ -3,11 +3,12 @@
  * all the time.
  */
 
-import { type ChildProcess, spawn } from "node:child_process";
+import { type ChildProcess, execFileSync, spawn } from "node:child_process";
+import { existsSync } from "node:fs";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, afterEach, beforeAll, describe, expect, it } from "vitest";
+import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { commandLine } from "../../testnet/executable.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
@@ -191,6 +192,23 @@ describe.skipIf(LACK !== undefined)(
       await beta.call("release", { domain: "vm" });
       await works(beta);
       expect(await whereIsIt()).toEqual({ running: ["beta"], defined: ["beta"] });
+    }, 600_000);
+
+    it.skipIf(!existsSync("/dev/loop-control"))("moves from a block device into a file, and back", async () => {
+      await libvirt.virsh("beta", "destroy vm; undefine vm");
+      const device = execFileSync("losetup", ["--find", "--show", join(folder, "vm.img")]).toString().trim();
+      onTestFinished(() => void execFileSync("losetup", ["--detach", device]));
+      const xml = XML.replace("c001", "c002").replace("type='file'", "type='block'");
+      await writeFile(join(folder, "device.xml"), xml.replace(`file='${DISK}'`, `dev='${device}'`));
+      await libvirt.virsh("alpha", `define ${join(folder, "device.xml")}; start vm`);
+      await sojourn(alpha, "create", "on-device", "--from-libvirt", "vm", "--address", alpha.socketPath);
+      await alpha.call("migrate", { domain: "on-device", to: "beta" });
+      await works(beta);
+      expect(await libvirt.virsh("beta", "domblklist", "vm", "--details")).toMatch(/^file +disk +vda +\/var/);
+      await beta.call("migrate", { domain: "on-device", to: "alpha" });
+      await works(alpha);
+      const disks = await libvirt.virsh("alpha", "domblklist", "vm", "--details", "--inactive");
+      expect(disks.split(/ +/)).toEqual(["block", "disk", "vda", device]);
     }, 600_000);
   },
 );

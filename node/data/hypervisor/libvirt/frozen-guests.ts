@@ -1,6 +1,6 @@
 /**
- * Watches guests that must not run, because another host may run their domain: one that has been received and waits for the
- * handover, and those that an earlier process of this daemon has left frozen. libvirt has no hook for `virsh resume`, so such
+ * Watches guests that must not run, because another host may run their domain: a migration has frozen them at its source,
+ * or they have been received and wait for the handover. libvirt has no hook for `virsh resume`, so such
  * a guest is ended as soon as its QEMU says that it runs.
  */
 
@@ -36,7 +36,6 @@ export class FrozenGuests {
 
   /** `lost` is called if the guest ends, or is ended here, before `release`. Never rejects. */
   async watch(uuid: string, lost = (): void => undefined): Promise<void> {
-    const { virsh, qmp, elsewhere, log } = this.#parts;
     this.release(uuid);
     const watch = new AbortController();
     this.#watches.set(uuid, watch);
@@ -44,20 +43,37 @@ export class FrozenGuests {
       if (!watch.signal.aborted) lost();
       watch.abort();
     };
+    await this.#listen(uuid, { signal: watch.signal, end, isAgain: false });
+  }
+
+  /** `isAgain`: `virsh` or libvirtd has ended, and the guest may have been resumed unheard. */
+  async #listen(uuid: string, watch: { signal: AbortSignal; end(): void; isAgain: boolean }): Promise<void> {
+    const { virsh, qmp, elsewhere, log } = this.#parts;
+    const { signal, end, isAgain } = watch;
     const lease = await qmp.acquire(uuid).catch(end);
-    if (lease === undefined || watch.signal.aborted) return lease?.release();
-    lease.client.onLoss(end);
-    const stopListening = lease.client.onEvent(({ event }) => {
-      if (event !== "RESUME" || !elsewhere.mayBeElsewhere(uuid)) return;
+    if (lease === undefined || signal.aborted) return lease?.release();
+    const { client } = lease;
+    const runs = (): void => {
+      if (signal.aborted || !elsewhere.mayBeElsewhere(uuid)) return;
       log?.warn("somebody has resumed a guest that another host may run: it is ended", { uuid });
       // Ignore the error: the guest has ended already.
       virsh.run("destroy", uuid).catch(() => undefined);
       end();
+    };
+    const stops = [
+      client.onEvent(({ event }) => event === "RESUME" && runs()),
+      client.onLoss(() => {
+        lease.release();
+        // Wait until the lost connection is forgotten.
+        setImmediate(() => signal.aborted || void this.#listen(uuid, { ...watch, isAgain: true }));
+      }),
+      lease.release,
+    ];
+    signal.addEventListener("abort", () => {
+      for (const stop of stops) stop();
     });
-    watch.signal.addEventListener("abort", () => {
-      stopListening();
-      lease.release();
-    });
+    if (isAgain && (await client.execute("query-status").catch(() => undefined))?.status === "running")
+      runs();
   }
 
   /** The guest may run, or Sojourn ends it. */

@@ -10,7 +10,7 @@ import { messageOf } from "../../../../protocol/errors.ts";
 import type { HostDifference } from "../../../ipc/data-side.ts";
 import { connectVbds, removeTrackers } from "../../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
-import type { QmpConnections, QmpLease } from "../../qmp/qmp-connections.ts";
+import type { QmpLease } from "../../qmp/qmp-connections.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import { FramedIncomingMemory } from "../framed-memory.ts";
@@ -30,6 +30,7 @@ import { endEarlier, goOn, QemuOutgoingMemory } from "../qemu/outgoing-memory.ts
 import { refuseOldQemu } from "../qemu/version.ts";
 import { Arrivals, pathsOf } from "./arrivals.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
+import type { LibvirtConnections } from "./connections.ts";
 import { Definitions } from "./definitions.ts";
 import { formatOptionsIn } from "./disks.ts";
 import { readDomain } from "./domain-xml.ts";
@@ -54,15 +55,12 @@ export type LibvirtHypervisorOptions = {
   runDir: string;
   host: LibvirtHostOptions;
   virsh: Virsh;
-  /** Connections to QEMUs by the domains' UUIDs: see virsh-monitor.ts. */
-  qmp: Pick<QmpConnections, "acquire">;
+  qmp: LibvirtConnections;
   sockets: LibvirtSockets;
   elsewhere: Elsewhere;
   states: FirmwareStates;
   /** The domains that this process receives now. libvirt takes no commands for them before it has restored them. */
   arriving: Map<string, Promise<unknown>>;
-  /** Prepares a connection to a QEMU that can be asked when `restored` resolves. */
-  expect(uuid: string, restored: Promise<unknown>): void;
   /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
   endWindow(domain: string): Promise<void>;
   log?: Log;
@@ -353,7 +351,7 @@ export class LibvirtHypervisor implements Hypervisor {
       const openStream = (): ReturnType<LibvirtSockets["openStream"]> => sockets.openStream(uuid);
       const options = { isRunning, openStream, unaskedStopMs: UNASKED_STOP_MS };
       const memory = await QemuOutgoingMemory.begin(client, options);
-      return new LibvirtOutgoingMemory(memory, { client, leaves, stays, end: () => this.#end(uuid) });
+      return new LibvirtOutgoingMemory(memory, { uuid, leaves, stays, frozen: this.#frozen });
     } catch (error) {
       await stays();
       throw error;
@@ -378,7 +376,7 @@ export class LibvirtHypervisor implements Hypervisor {
         arriving.set(uuid, restored);
         this.#ready.delete(spec.id);
         this.#release(spec.id);
-        this.#parts.expect(uuid, restored);
+        this.#parts.qmp.expect(uuid, restored);
       },
       started: (restored) => this.#openSockets(uuid, restored),
       discarded: () => this.#staysAway(spec),

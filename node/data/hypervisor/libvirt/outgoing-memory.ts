@@ -3,33 +3,27 @@
  * added: libvirt must not let the domain run here once another host may have it.
  */
 
-import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { OutgoingMemory } from "../hypervisor.ts";
 import type { QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
+import type { FrozenGuests } from "./frozen-guests.ts";
 
 export type LeavingParts = {
-  client: QmpClient;
+  uuid: string;
   /** Makes durable that the domain may be on another host. */
   leaves(): Promise<void>;
   /** Called when the domain stays here. */
   stays(): Promise<void>;
-  /** Ends the frozen guest at once. */
-  end(): Promise<void>;
+  frozen: Pick<FrozenGuests, "watch" | "release">;
 };
 
 export class LibvirtOutgoingMemory implements OutgoingMemory {
   readonly #memory: QemuOutgoingMemory;
   readonly #parts: LeavingParts;
   #isFrozen = false;
-  readonly #stopListening: () => void;
 
   constructor(memory: QemuOutgoingMemory, parts: LeavingParts) {
     this.#memory = memory;
     this.#parts = parts;
-    this.#stopListening = parts.client.onEvent(({ event }) => {
-      // Somebody has typed `virsh resume`, for which libvirt has no hook. The other host may run the domain already.
-      if (event === "RESUME" && this.#isFrozen) void parts.end();
-    });
   }
 
   get stream(): AsyncIterable<Uint8Array> {
@@ -49,6 +43,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     await this.#parts.leaves();
     await this.#memory.freeze();
     this.#isFrozen = true;
+    void this.#parts.frozen.watch(this.#parts.uuid);
   }
 
   isStopped(): boolean {
@@ -65,6 +60,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   async thaw(): Promise<void> {
     this.#isFrozen = false;
+    this.#parts.frozen.release(this.#parts.uuid);
     await this.#memory.thaw();
   }
 
@@ -72,8 +68,11 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     // A frozen guest that may not run on is about to end: the domain is on the other host.
     const stays = !this.#isFrozen || options.mayRun;
     // QEMU itself may resume the guest for a moment when its migration is cancelled.
-    this.#stopListening();
-    await this.#memory.cancel(options);
-    if (stays) await this.#parts.stays();
+    this.#parts.frozen.release(this.#parts.uuid);
+    try {
+      await this.#memory.cancel(options);
+    } finally {
+      if (stays) await this.#parts.stays();
+    }
   }
 }

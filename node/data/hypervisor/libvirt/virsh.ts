@@ -2,15 +2,21 @@
 
 import { execFile, spawn } from "node:child_process";
 import type { Readable, Writable } from "node:stream";
+import { setTimeout as pause } from "node:timers/promises";
 import { promisify } from "node:util";
 import { HypervisorError } from "../errors.ts";
 
 /** The domains of the whole host. Those of single users (`qemu:///session`) are not supported. */
 const CONNECTION = ["--quiet", "--connect", "qemu:///system"];
 const OUTPUT_BYTES_MAX = 16 << 20;
+/** A libvirt that has answered before gets this long to restart, for example in an upgrade. Its guests run on meanwhile. */
+const RESTART_MS = 30_000;
+const AGAIN_MS = 500;
 
 export class Virsh {
   readonly #executable: string;
+  /** Commands wait for libvirt until then. Undefined while libvirt answers. */
+  #patientUntilMs: number | undefined = 0;
 
   constructor(executable = "virsh") {
     this.#executable = executable;
@@ -18,6 +24,21 @@ export class Virsh {
 
   /** Runs one command and returns what it prints. Throws VirshError with libvirt's own text. */
   async run(...words: readonly string[]): Promise<string> {
+    for (; ; await pause(AGAIN_MS)) {
+      try {
+        const output = await this.#runOnce(words);
+        this.#patientUntilMs = undefined;
+        return output;
+      } catch (error) {
+        // Only a command that has not reached libvirt may be given again.
+        if (!(error as VirshError).text.includes("failed to connect to the hypervisor")) throw error;
+        this.#patientUntilMs ??= performance.now() + RESTART_MS;
+        if (performance.now() > this.#patientUntilMs) throw error;
+      }
+    }
+  }
+
+  async #runOnce(words: readonly string[]): Promise<string> {
     try {
       const options = { env: environment(), maxBuffer: OUTPUT_BYTES_MAX };
       const { stdout } = await promisify(execFile)(this.#executable, [...CONNECTION, ...words], options);

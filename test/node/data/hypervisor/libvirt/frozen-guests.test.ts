@@ -1,6 +1,6 @@
 /** Tests that a guest which another host may run ends when somebody types `virsh resume`. */
 
-import { appendFileSync, mkdtempSync, rmSync } from "node:fs";
+import { appendFileSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
@@ -41,6 +41,7 @@ describe("a frozen guest of libvirt", () => {
   });
 
   afterEach(() => {
+    frozen.release("vm");
     lease.client.close();
     rmSync(folder, { recursive: true });
   });
@@ -60,8 +61,25 @@ describe("a frozen guest of libvirt", () => {
   it("counts as lost when its QEMU ends", async () => {
     const lost = Promise.withResolvers<string>();
     await frozen.watch("vm", () => lost.resolve("lost"));
-    appendFileSync(join(folder, "events"), "error: Disconnected from qemu:///system due to end of file\n");
+    writeFileSync(join(folder, "query-version.json"), "error: failed to get domain 'vm'\n");
+    lease.client.close();
     expect(await lost.promise).toBe("lost");
+  });
+
+  it("ends if it was resumed while libvirtd restarted", async () => {
+    await frozen.watch("vm");
+    writeFileSync(join(folder, "query-status.json"), '{"return":{"status":"running"}}\n');
+    lease.client.close();
+    await vi.waitFor(() => expect(host.answer("asked")).toContain("destroy vm"), 20_000);
+  });
+
+  it("is not given up while a libvirt that has answered restarts", async () => {
+    await host.virsh.run("list");
+    host.fail("list", "error: failed to connect to the hypervisor");
+    const listed = host.virsh.run("list", "again");
+    await vi.waitFor(() => expect(host.answer("asked")).toContain("list again\nlist again"), 20_000);
+    host.remove("answers/list.fails");
+    expect(await listed).toBe("vm");
   });
 
   it("runs on once Sojourn has let it, or its domain is here again", async () => {

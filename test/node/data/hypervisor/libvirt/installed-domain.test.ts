@@ -213,7 +213,7 @@ describe("a domain that runs here before its last blocks have arrived", () => {
     const folderOf = (id: string): DomainFolder => new DomainFolder({ runDir: there.root, id });
     const arrivals = new Arrivals({ elsewhere, definitions: definitionsOf(there), folderOf });
     const arrived = { ...spec, config: await survey() };
-    there.fail("define", "error: failed to connect to the hypervisor");
+    there.fail("define", "error: End of file while reading data: Input/output error");
     await arrivals.owns(arrived);
     await arrivals.isWhole(arrived);
     expect(elsewhere.isLacking(uuid)).toBe(true);
