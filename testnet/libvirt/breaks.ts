@@ -41,8 +41,7 @@ const FAULTS = {
     at: ["destination-receiving", "destination-prepared", "destination-postcopy"],
     async happen({ stage, host, goOn }) {
       const filler = `${IMAGES}/filler`;
-      const fill = `fallocate -l "$(df -B1 --output=avail ${IMAGES} | sed 1d | tr -d ' ')" ${filler}`;
-      await stage.libvirt.run(host.name, "sh", "-c", fill);
+      await stage.libvirt.run(host.name, "sh", "-c", `cat /dev/zero >${filler} || true`);
       await goOn();
       await pause(2 * OUTAGE_MS);
       await rm(stage.libvirt.path(host.name, filler));

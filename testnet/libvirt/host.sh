@@ -19,7 +19,7 @@ mount -t tmpfs run "$root/run"
 mkdir -p "$root"/run/{lock,libvirt} "$root"/var/lib/libvirt/{images,swtpm,qemu/nvram} "$root/etc/libvirt/hooks/qemu.d"
 # `virsh migrate` on another host reaches this host's libvirt there.
 mount --bind "$folder/run" "$root/run/libvirt"
-mount -t tmpfs -o size=1g,mode=711 images "$root/var/lib/libvirt/images"
+mount -t tmpfs -o size=512m,mode=711 images "$root/var/lib/libvirt/images"
 
 # What the packages' install scripts would do.
 cp "$root/usr/share/base-passwd/passwd.master" "$root/etc/passwd"

@@ -92,9 +92,7 @@ export async function afterLoss(stage: LibvirtStage, say: Say): Promise<void> {
   const [lost, heir, domain] = [stage.at, stage.other, stage.name];
   const firmware = await stage.firmware();
   await stage.sojourn(lost, "protect", domain, "--on", heir.name, "--every", "1m");
-  await until("the copy is whole", async () =>
-    (await stage.sojourn(lost, "points", domain)).includes(" ago") ? true : undefined,
-  );
+  await until("the copy is whole", async () => (await lost.call("points", { domain }))[0]?.point);
   await stage.verify();
   await lost.kill9();
   await stage.virsh(lost, "destroy");
