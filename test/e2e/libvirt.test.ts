@@ -194,21 +194,29 @@ describe.skipIf(LACK !== undefined)(
       expect(await whereIsIt()).toEqual({ running: ["beta"], defined: ["beta"] });
     }, 600_000);
 
-    it.skipIf(!existsSync("/dev/loop-control"))("moves from a block device into a file, and back", async () => {
-      await libvirt.virsh("beta", "destroy vm; undefine vm");
-      const device = execFileSync("losetup", ["--find", "--show", join(folder, "vm.img")]).toString().trim();
-      onTestFinished(() => void execFileSync("losetup", ["--detach", device]));
-      const xml = XML.replace("c001", "c002").replace("type='file'", "type='block'");
-      await writeFile(join(folder, "device.xml"), xml.replace(`file='${DISK}'`, `dev='${device}'`));
-      await libvirt.virsh("alpha", `define ${join(folder, "device.xml")}; start vm`);
-      await sojourn(alpha, "create", "on-device", "--from-libvirt", "vm", "--address", alpha.socketPath);
-      await alpha.call("migrate", { domain: "on-device", to: "beta" });
-      await works(beta);
-      expect(await libvirt.virsh("beta", "domblklist", "vm", "--details")).toMatch(/^file +disk +vda +\/var/);
-      await beta.call("migrate", { domain: "on-device", to: "alpha" });
-      await works(alpha);
-      const disks = await libvirt.virsh("alpha", "domblklist", "vm", "--details", "--inactive");
-      expect(disks.split(/ +/)).toEqual(["block", "disk", "vda", device]);
-    }, 600_000);
+    it.skipIf(!existsSync("/dev/loop-control"))(
+      "moves from a block device into a file, and back",
+      async () => {
+        await libvirt.virsh("beta", "destroy vm; undefine vm");
+        const device = execFileSync("losetup", ["--find", "--show", join(folder, "vm.img")])
+          .toString()
+          .trim();
+        onTestFinished(() => void execFileSync("losetup", ["--detach", device]));
+        const xml = XML.replace("c001", "c002").replace("type='file'", "type='block'");
+        await writeFile(join(folder, "device.xml"), xml.replace(`file='${DISK}'`, `dev='${device}'`));
+        await libvirt.virsh("alpha", `define ${join(folder, "device.xml")}; start vm`);
+        await sojourn(alpha, "create", "on-device", "--from-libvirt", "vm", "--address", alpha.socketPath);
+        await alpha.call("migrate", { domain: "on-device", to: "beta" });
+        await works(beta);
+        expect(await libvirt.virsh("beta", "domblklist", "vm", "--details")).toMatch(
+          /^file +disk +vda +\/var/,
+        );
+        await beta.call("migrate", { domain: "on-device", to: "alpha" });
+        await works(alpha);
+        const disks = await libvirt.virsh("alpha", "domblklist", "vm", "--details", "--inactive");
+        expect(disks.split(/ +/)).toEqual(["block", "disk", "vda", device]);
+      },
+      600_000,
+    );
   },
 );

@@ -45,7 +45,11 @@ function parseOptions(): Options {
       ).choices([...FAULT_NAMES, "all"]),
     )
     .addOption(new Option("--at <step...>", "with --break: only at these steps").choices(STEPS))
-    .option("--windows <n>", "then take its disks to our exports and back so often", integer({ min: 1, max: 10_000 }))
+    .option(
+      "--windows <n>",
+      "then take its disks to our exports and back so often",
+      integer({ min: 1, max: 10_000 }),
+    )
     .option("--off", "then move it there and back while it is off")
     .option("--protect", "at last protect it, lose its host, and start the copy")
     .parse()

@@ -29,7 +29,10 @@ export class LibvirtSockets {
 
   /** Returns the sockets of a running domain. Throws if the domain is off. */
   async of(uuid: string): Promise<GuestSockets> {
-    const known = await this.#known.get(uuid)?.catch(() => undefined);
+    const opening = this.#known.get(uuid);
+    const known = await opening?.catch(() => undefined);
+    // Another caller has begun to open them meanwhile.
+    if (this.#known.get(uuid) !== opening) return this.of(uuid);
     // libvirt deletes the folder when the domain ends.
     if (known !== undefined && existsSync(known.exports)) return known;
     const opened = this.#open(uuid);
