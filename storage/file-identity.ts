@@ -72,7 +72,13 @@ export async function fingerprint(
     const isDevice = info.isBlockDevice();
     const sizeBytes = options.sizeBytes ?? (isDevice ? deviceSizeOf(file.fd) : Number(info.size));
     const spotHashes: string[] = [];
-    for (const block of spotsOf(sizeBytes, options.seed)) {
+    const spots = spotsOf(sizeBytes, options.seed);
+    for (const [index, block] of spots.entries()) {
+      const first = spots.indexOf(block);
+      if (first < index) {
+        spotHashes.push(spotHashes[first]!);
+        continue;
+      }
       const position = block * BLOCK_SIZE_BYTES;
       const length = Math.min(BLOCK_SIZE_BYTES, sizeBytes - position);
       const { buffer, bytesRead } = await file.read({ buffer: new Uint8Array(length), position });

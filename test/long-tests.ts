@@ -3,6 +3,7 @@
  * clusters, for minutes. `npm run test:all` runs them, and so does CI.
  */
 export const LONG_TESTS = [
+  "test/simulation/points/points.test.ts",
   "test/e2e/*.test.ts",
   "test/fuzz/*.test.ts",
   "test/interop/*.test.ts",

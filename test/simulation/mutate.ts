@@ -1,15 +1,16 @@
 /**
- * `mutate.ts [--seeds N] [--only TEXT]`: breaks one line at a time in a copy of the code, and runs the simulation on
+ * `mutate.ts [--points] [--seeds N] [--only TEXT]`: breaks one line at a time in a copy of the code, and runs the simulation on
  * it until a seed fails. Such a change is called a mutant. Exit code 1 if the simulation does not find a mutant and
  * no reason for that is stated, or if the line to change no longer exists.
  */
 import { execFile } from "node:child_process";
-import { cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { cpSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { optionsOf } from "./command-line.ts";
 import { MUTANTS, type Mutant } from "./mutants.ts";
+import { POINT_MUTANTS } from "./points/mutants.ts";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 const COPIED = [
@@ -21,6 +22,8 @@ const COPIED = [
   "test/simulation",
   "package.json",
 ];
+/** The simulation of points runs the daemon's own parts, which need npm packages. */
+const COPIED_FOR_POINTS = [...COPIED, "node", "test/storage/memory-metadata.ts"];
 const WORKERS = 2;
 /** The simulation of guards gets this many times the seeds, because its worlds are that much quicker. */
 const GUARD_SEEDS_FACTOR = 50;
@@ -41,15 +44,18 @@ const NOTHING: Mutant = {
 
 type Verdict = { mutant: Mutant; fate: string; isFine: boolean };
 
-const values = optionsOf("usage: npm run mutate -- [--seeds 2000] [--only TEXT]", {
-  seeds: { type: "string", default: "2000" },
+const values = optionsOf("usage: npm run mutate -- [--points] [--seeds 2000] [--only TEXT]", {
+  points: { type: "boolean", default: false },
+  seeds: { type: "string" },
   only: { type: "string", default: "" },
 });
 const folder = mkdtempSync(join(tmpdir(), "sojourn-mutants-"));
 try {
   const unbroken = await tryMutant(NOTHING, join(folder, "unbroken"));
   if (!unbroken.isFine) throw new Error(`the unbroken code fails: ${unbroken.fate}`);
-  const wanted = MUTANTS.filter(({ name, file }) => `${file} ${name}`.includes(values.only));
+  const wanted = (values.points ? POINT_MUTANTS : MUTANTS).filter(({ name, file }) =>
+    `${file} ${name}`.includes(values.only),
+  );
   const queue = wanted.entries();
   const verdicts: Verdict[] = [];
   await Promise.all(
@@ -69,7 +75,9 @@ try {
 }
 
 async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
-  for (const path of COPIED) cpSync(join(ROOT, path), join(copy, path), { recursive: true });
+  for (const path of values.points ? COPIED_FOR_POINTS : COPIED)
+    cpSync(join(ROOT, path), join(copy, path), { recursive: true });
+  if (values.points) symlinkSync(join(ROOT, "node_modules"), join(copy, "node_modules"));
   const path = join(copy, mutant.file);
   const text = readFileSync(path, "utf8");
   if (text.split(mutant.find).length !== 2) {
@@ -91,9 +99,11 @@ async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
  * did.
  */
 function runUntilFailure(copy: string, isGuard: boolean): Promise<string | undefined> {
-  const seeds = String(Number(values.seeds) * (isGuard ? GUARD_SEEDS_FACTOR : 1));
+  const seeds = String(
+    Number(values.seeds ?? (values.points ? 200 : 2000)) * (isGuard ? GUARD_SEEDS_FACTOR : 1),
+  );
   const arguments_ = [
-    "test/simulation/run.ts",
+    `test/simulation/${values.points ? "points/" : ""}run.ts`,
     ...(isGuard ? ["guard"] : []),
     "--worker",
     "--until-failure",

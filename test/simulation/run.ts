@@ -8,6 +8,7 @@
  * - `npm run sim -- guard [--seeds N]` simulates the leases and elections of a guarded domain (`guard/run.ts`).
  * - `npm run sim -- churn [--days N]` shows what hosts still keep after a week in which hosts and domains come and go
  *   (`churn/run.ts`).
+ * - `npm run sim -- points [--seeds N]` simulates protected domains, their points and adoptions (`points/run.ts`).
  *
  * The exit code is 0 if all is well, or depends on how the first failing seed failed (`verdict.ts`). It is 2 for
  * invalid options.
@@ -26,7 +27,7 @@ type Report = { seeds: number; failures: Failure[]; outcome: Outcome };
 
 const USAGE = `usage: npm run sim -- [--seeds 2000] [--from SEED] [--until-failure] [--json]
        npm run sim -- --seed SEED [--guest]
-       npm run sim -- membership|churn|guard [options]`;
+       npm run sim -- membership|churn|guard|points [options]`;
 
 /** Number of seeds after which a worker reports its progress. */
 const SEEDS_PER_REPORT = 100;
@@ -47,6 +48,12 @@ if (process.argv[2] === "guard") {
   // Let a long story reach its reader before the exit.
   await new Promise((resolve) => process.stdout.write("", resolve));
   process.exit(code);
+}
+
+if (process.argv[2] === "points") {
+  process.argv.splice(2, 1);
+  await import("./points/run.ts");
+  process.exit();
 }
 
 const values = optionsOf(USAGE, {

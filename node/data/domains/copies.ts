@@ -216,7 +216,7 @@ async function examineCopy(
 }
 
 /**
- * Throws VBD_SIZE_MISMATCH if the copy's size does not fit. A smaller file is fine if it has its recorded size, or is a qcow2 image: it is
+ * Throws VBD_SIZE_MISMATCH if the copy's size does not fit. A smaller file is fine if it has at least its recorded size, or is a qcow2 image: it is
  * enlarged when it is opened. A device must be enlarged by the operator.
  */
 function refuseOtherSize(
@@ -230,7 +230,7 @@ function refuseOtherSize(
 ): void {
   const foundBytes = sizeOfPath(path);
   const isDevice = statSync(path).isBlockDevice();
-  const mayBeShort = foundBytes === knownBytes || qcow2Names(domain).includes(name);
+  const mayBeShort = foundBytes >= (knownBytes ?? Infinity) || qcow2Names(domain).includes(name);
   const grows = !isDevice && mayBeShort && foundBytes < sizeBytes;
   if (foundBytes === sizeBytes || grows) return;
   const vbd = `${domain.name}/${name} (${path} on ${hostName})`;

@@ -205,7 +205,9 @@ export class IncomingPoints {
       for await (const message of messages) await reception.received(message);
       await channel.close();
     } catch (error) {
-      this.#parts.log.info("a point was cut short", { domain: domain.id, reason: messageOf(error) });
+      // The other host may close the connection as soon as it has its answer.
+      if (!reception.isWhole)
+        this.#parts.log.info("a point was cut short", { domain: domain.id, reason: messageOf(error) });
       channel.abort(error instanceof Error ? error : new Error(messageOf(error)));
     } finally {
       await reception

@@ -68,6 +68,7 @@ async function stopWrites(
   }
   const attachment = await domains.open(record);
   await attachment.beginWindow();
+  attachment.startRounds();
   const { written, durable } = await attachment.fence();
   await durable;
   return attachment.untrusted().every((doubt) => doubt === undefined) ? written : undefined;

@@ -3,8 +3,7 @@
  * an undo log, so that the copy can always go back to its last whole state (`copy-state.ts`).
  */
 
-import { randomBytes, randomUUID } from "node:crypto";
-import { existsSync } from "node:fs";
+import { randomUUID } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -19,13 +18,10 @@ import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/
 import type { BlockStore } from "../../../storage/block-store.ts";
 import { digestsOf } from "../../../storage/digests.ts";
 import { StorageError } from "../../../storage/errors.ts";
-import { FileBlockStore } from "../../../storage/file-block-store.ts";
-import { sizeOfPath } from "../../../storage/path-size.ts";
 import type { KeptPointsRecord } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/records.ts";
 import type { UndoStore } from "../../../storage/undo-store.ts";
-import { makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
@@ -33,8 +29,8 @@ import type { FaultPoints } from "../../system/fault-points.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { type CopiesParts, examineCopies } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { enlarge } from "../domains/resize-vbd.ts";
 import type { ReceptionRoom } from "../migration/destination/reception-room.ts";
+import { prepareFiles } from "./copy-files.ts";
 import {
   type CopyStateParts,
   isUntouched,
@@ -78,6 +74,7 @@ const UNWRITTEN_BYTES_MAX = 32 << 20;
 export class PointReception {
   /** After `open`: what this host wrote as the domain's former owner, if it can tell. */
   ownBlocks: OwnBlocks | undefined;
+  isWhole = false;
   readonly #parts: ReceptionParts;
   readonly #channel: Channel;
   readonly #begin: Begin;
@@ -121,8 +118,10 @@ export class PointReception {
     // A file changes the copy without the source, which must not go on from what it knows.
     this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : randomUUID();
     const held = await kept.held(domain.id);
-    const { vbds, created } = await this.#files();
     const undo = record?.arriving?.undo ?? randomUUID();
+    const { vbds, created } = await prepareFiles(this.#parts, domain, () =>
+      this.#markGrowing(whole, undo, held),
+    );
     for (const vbd of vbds) this.#vbds.push({ file: openCopy(vbd), undo: undefined });
     const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
     // With a damaged log the copy cannot go back any more, so it is like a first copy.
@@ -275,27 +274,20 @@ export class PointReception {
     return copies;
   }
 
-  /** Creates the files that are missing, and enlarges those that are too small. */
-  async #files(): Promise<{ vbds: VbdRecord[]; created: string[] }> {
-    const { metadata, paths } = this.#parts;
-    const { domain } = this.#begin;
-    makeDomainFolder(paths, domain.id);
-    const vbds: VbdRecord[] = [];
-    const created: string[] = [];
-    for (const { name, sizeBytes } of domain.vbds) {
-      const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
-      // Without its identity, a half-written file is not taken for a replica.
-      const { identity: _identity, ...known } = found ?? {
-        ...{ domain: domain.id, name, sizeBytes, path: paths.vbdFile(domain.id, name) },
-        ...{ exportToken: randomBytes(16).toString("hex"), identity: undefined },
-      };
-      if (!existsSync(known.path)) {
-        await FileBlockStore.create(known.path, { sizeBytes }).close();
-        created.push(name);
-      } else if (sizeOfPath(known.path) < sizeBytes) enlarge(known.path, sizeBytes);
-      vbds.push({ ...known, sizeBytes });
-    }
-    return { vbds, created };
+  /** Says that the copy is not at rest. Else, after a crash, its larger file would look as if another program had changed it. */
+  async #markGrowing(
+    whole: WholeState | undefined,
+    undo: string,
+    held: KeptPointsRecord | undefined,
+  ): Promise<void> {
+    if (whole === undefined || held === undefined) return;
+    const { id: domain } = this.#begin.domain;
+    const arriving = { bootId: this.#parts.domains.bootId, undo };
+    const record = { domain, source: this.#channel.peer, state: randomUUID(), whole, arriving };
+    await this.#parts.kept.commit(domain, {
+      ...receivingCommit(this.#parts, record),
+      keptPoints: withoutLogsOf([], held),
+    });
   }
 
   /** Stores that the copy is being written, before anything is. */
@@ -409,6 +401,7 @@ export class PointReception {
       ...{ undo: arriving.undo, logs, keep: this.#keep },
     });
     this.#arriving = undefined;
+    this.isWhole = true;
     await faults.point("destination-point-whole");
     await say(this.#channel, { type: "whole" });
     // If this fails, for example on a full disk, the points stay until the next one is whole.

@@ -1,0 +1,58 @@
+/** Creates and enlarges the files of a copy that gets points. */
+
+import { randomBytes } from "node:crypto";
+import { existsSync } from "node:fs";
+import type { DomainDescription } from "../../../protocol/messages.ts";
+import { FileBlockStore } from "../../../storage/file-block-store.ts";
+import type { Metadata } from "../../../storage/metadata.ts";
+import { sizeOfPath } from "../../../storage/path-size.ts";
+import type { VbdRecord } from "../../../storage/records.ts";
+import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
+import { newFileOf } from "../domains/copies.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { enlarge } from "../domains/resize-vbd.ts";
+
+type Parts = {
+  metadata: Pick<Metadata, "vbds">;
+  paths: HostPaths;
+  domains: Pick<HostDomains, "hypervisorFor">;
+};
+
+/**
+ * Returns the records of the copy's vbds, and the names of those whose files were created now. `beforeGrowth` is awaited before
+ * a file is enlarged.
+ */
+export async function prepareFiles(
+  { metadata, paths, domains }: Parts,
+  domain: DomainDescription,
+  beforeGrowth: () => Promise<void>,
+): Promise<{ vbds: VbdRecord[]; created: string[] }> {
+  makeDomainFolder(paths, domain.id);
+  const vbds: VbdRecord[] = [];
+  const created: string[] = [];
+  for (const { name, sizeBytes } of domain.vbds) {
+    const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
+    // Without its identity, a half-written file is not taken for a replica.
+    const { identity: _identity, ...known } = found ?? {
+      ...{
+        domain: domain.id,
+        name,
+        sizeBytes,
+        exportToken: randomBytes(16).toString("hex"),
+        identity: undefined,
+      },
+      path: newFileOf({ hypervisor: domains.hypervisorFor(domain), paths }, domain, name),
+    };
+    if (!existsSync(known.path)) {
+      // The record comes first: a file without one would be in the way of the next attempt.
+      if (found === undefined) await metadata.vbds.put(known, { sync: true });
+      await FileBlockStore.create(known.path, { sizeBytes }).close();
+      created.push(name);
+    } else if (sizeOfPath(known.path) < sizeBytes) {
+      await beforeGrowth();
+      enlarge(known.path, sizeBytes);
+    }
+    vbds.push({ ...known, sizeBytes });
+  }
+  return { vbds, created };
+}

@@ -1,0 +1,204 @@
+/** One host of the simulation of points: the daemon's real parts for points and recovery, on a simulated machine. */
+
+import { mkdirSync, readFileSync } from "node:fs";
+import { type HostPaths, hostPaths } from "../../../node/config/host-paths.ts";
+import { NbdAttachment } from "../../../node/data/attachment/nbd-attachment.ts";
+import { HostDomains } from "../../../node/data/domains/host-domains.ts";
+import type { DomainState, Hypervisor } from "../../../node/data/hypervisor/hypervisor.ts";
+import { ReceptionRoom } from "../../../node/data/migration/destination/reception-room.ts";
+import type { Migrations } from "../../../node/data/migration/migrations.ts";
+import { IncomingPoints } from "../../../node/data/protection/incoming-points.ts";
+import { Protections } from "../../../node/data/protection/protections.ts";
+import { DomainRecovery } from "../../../node/data/recovery/domain-recovery.ts";
+import type { MemoryConnection, MemoryHub, MemoryNetwork } from "../../../node/network/memory-network.ts";
+import type { ChannelHandler } from "../../../node/network/network.ts";
+import type { Clock } from "../../../node/system/clock.ts";
+import { type FaultPoint, FaultPoints } from "../../../node/system/fault-points.ts";
+import { type Log, NO_LOG } from "../../../node/system/log.ts";
+import { SpareCores } from "../../../node/system/spare-cores.ts";
+import { POINTS_PROTOCOL } from "../../../protocol/limits.ts";
+import type { Durability, Scan, WriteOperation } from "../../../storage/key-value-store.ts";
+import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
+import { MemoryMetadata, MemoryStore } from "../../storage/memory-metadata.ts";
+import type { Prng } from "../prng.ts";
+import { Machine } from "./machine.ts";
+
+export const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
+export const VBDS = ["root", "data"];
+
+export type Surroundings = {
+  folder: string;
+  hub: MemoryHub;
+  clock: Clock;
+  note(text: string): void;
+  /** Called whenever the host is about to read blocks for a point. */
+  sending(host: Host): Promise<void>;
+};
+
+class MortalStore extends MemoryStore {
+  readonly #machine: Machine;
+
+  constructor(machine: Machine, contents: ReturnType<MemoryStore["durable"]>) {
+    super(contents);
+    this.#machine = machine;
+  }
+
+  override async get(key: string): Promise<Uint8Array | undefined> {
+    this.#machine.refuseDead();
+    return super.get(key);
+  }
+
+  override async keys(scan: Scan): Promise<string[]> {
+    this.#machine.refuseDead();
+    return super.keys(scan);
+  }
+
+  override async write(operations: readonly WriteOperation[], durability: Durability): Promise<void> {
+    this.#machine.step();
+    await super.write(operations, durability);
+  }
+}
+
+class SendingPoints extends FaultPoints {
+  onSending: () => Promise<void> = async () => undefined;
+
+  override point(name: FaultPoint): Promise<void> | undefined {
+    return name === "source-point-sending" ? this.onSending() : undefined;
+  }
+}
+
+export class Host {
+  readonly name: string;
+  readonly machine: Machine;
+  readonly paths: HostPaths;
+  guest: DomainState = "shutoff";
+  metadata!: MemoryMetadata;
+  domains!: HostDomains;
+  points!: IncomingPoints;
+  protections!: Protections;
+  recovery!: DomainRecovery;
+  readonly #world: Surroundings;
+  readonly #network: MemoryNetwork;
+  #store = new MemoryStore();
+  #handler!: ChannelHandler;
+  #boots = 0;
+  readonly #told: Promise<unknown>[] = [];
+
+  constructor(name: string, world: Surroundings) {
+    this.name = name;
+    this.#world = world;
+    this.machine = new Machine(`${world.folder}/${name}`);
+    this.paths = hostPaths(this.machine.folder);
+    mkdirSync(this.paths.vbds, { recursive: true });
+    this.#network = world.hub.join(name);
+    void this.#network.handle(POINTS_PROTOCOL, (...session) => this.#handler(...session));
+    void this.#network.start();
+  }
+
+  async start(): Promise<void> {
+    const { name, paths, machine } = this;
+    const { clock } = this.#world;
+    Object.assign(machine, { isDead: false, stepsLeft: Number.POSITIVE_INFINITY });
+    this.#store = new MortalStore(machine, this.#store.durable());
+    this.metadata = new MemoryMetadata(this.#store);
+    const faults = new SendingPoints({ enabled: true });
+    faults.onSending = () => this.#world.sending(this);
+    const say = (text: string, facts?: object): void =>
+      this.#world.note(`  ${name}: ${text} ${JSON.stringify(facts)}`);
+    const log: Log = { ...NO_LOG, info: say, warn: say, error: say };
+    const changed = (id: string): void =>
+      void this.#told.push(this.protections.changed(id), this.points.changed(id));
+    const basics = {
+      self: name,
+      hostName: name,
+      paths,
+      metadata: this.metadata,
+      clock,
+      log,
+      changed,
+      isMoving: () => false,
+    };
+    this.domains = new HostDomains({
+      ...{ ...basics, exports: new ExportRegistry(), refuseBusy: () => undefined },
+      hypervisors: new Map([["wasm", this.#hypervisor()]]),
+      attach: (_domain, options) => NbdAttachment.open(options),
+    });
+    Object.assign(this.domains, { bootId: `00000000-0000-4000-8000-${`${this.#boots}`.padStart(12, "0")}` });
+    const parts = {
+      ...{ ...basics, domains: this.domains, faults, network: this.#network, cores: new SpareCores(clock) },
+      room: new ReceptionRoom({ hostName: name, paths, limits: { freeBytesMin: 1, checkMemory: false } }),
+      control: { doubtOfArrival: async () => undefined },
+      freezer: { refuseWithout: async () => undefined, around: () => Promise.reject(new Error("no agent")) },
+      link: { stallTimeoutMs: 3_600_000 },
+      addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
+      nameOf: async (host: string) => host,
+    };
+    const [points, protections] = [new IncomingPoints(parts), new Protections(parts)];
+    // No migration runs in this world.
+    const migrations = {
+      forsake: async () => undefined,
+      takeUp: async () => undefined,
+    } as unknown as Migrations;
+    const recovery = new DomainRecovery({
+      ...parts,
+      points,
+      protections,
+      migrations,
+      sign: () => new Uint8Array(64),
+    });
+    Object.assign(this, { points, protections, recovery });
+    await points.serve({ handle: async (_protocol, handler) => void (this.#handler = handler) });
+    await this.domains.openOwned();
+    await protections.start();
+  }
+
+  /** Ends the daemon without letting it write anything more. */
+  async kill(): Promise<void> {
+    this.machine.isDead = true;
+    this.cutLinks();
+    await this.protections.stop();
+    await this.points.without(ID, async () => undefined);
+    await this.domains.stopAll().catch(() => undefined);
+    await this.rested();
+    this.machine.isDead = false;
+    this.machine.stepsLeft = Number.POSITIVE_INFINITY;
+  }
+
+  /** Call this after `kill`, if the machine has kept its power. */
+  async keepUnsynced(): Promise<void> {
+    await this.#store.write([], { sync: true });
+  }
+
+  /** Call this after `kill`. Returns how many files were torn. */
+  losePower(random: Prng): number {
+    this.#boots += 1;
+    this.guest = "shutoff";
+    return this.machine.losePower(random, this.paths.domainFolder(ID));
+  }
+
+  cutLinks(): void {
+    for (const connection of this.#network.connections()) (connection as MemoryConnection).cut();
+  }
+
+  /** Resolves when the daemon has done all that it was told. */
+  async rested(): Promise<void> {
+    while (this.#told.length > 0) await Promise.all(this.#told.splice(0));
+  }
+
+  disks(): Buffer[] {
+    return VBDS.map((name) => readFileSync(this.paths.vbdFile(ID, name)));
+  }
+
+  /** A guest that only has a state. The world writes in its place. */
+  #hypervisor(): Hypervisor {
+    const becomes = (state: DomainState) => async (): Promise<void> => {
+      this.machine.step();
+      this.guest = state;
+    };
+    return {
+      status: async () => ({ state: this.guest }),
+      ...{ start: becomes("running"), resume: becomes("running"), suspend: becomes("suspended") },
+      ...{ shutdown: becomes("shutoff"), destroy: becomes("shutoff"), resizeVbds: async () => undefined },
+    } as unknown as Hypervisor;
+  }
+}

@@ -1,0 +1,86 @@
+/** Bugs that `npm run mutate -- --points` puts into the code for points, one at a time. See `../mutants.ts`. */
+
+import type { Mutant } from "../mutants.ts";
+
+const FOLDER = "node/data/protection";
+
+export const POINT_MUTANTS: readonly Mutant[] = [
+  {
+    name: "a block is overwritten before its undo record is synced",
+    file: "storage/undo-log.ts",
+    find: "contentsCrc32 }));\n      await this.#sync();",
+    replace: "contentsCrc32 }));",
+  },
+  {
+    name: "a point is whole before its blocks are synced",
+    file: `${FOLDER}/point-reception.ts`,
+    find: "await Promise.all(this.#vbds.map(({ file }) => file.flush()));",
+    replace: "",
+  },
+  {
+    name: "a cut point is not undone",
+    file: `${FOLDER}/kept-points.ts`,
+    find: "(undo) => undo.rollBack(store, tellReaders)",
+    replace: "async () => undefined",
+  },
+  {
+    name: "a dropped point's log is not absorbed by the older one",
+    file: `${FOLDER}/kept-points.ts`,
+    find: "await to.absorb(from);",
+    replace: "",
+  },
+  {
+    name: "the logs of older points are deleted",
+    file: `${FOLDER}/kept-points.ts`,
+    find: "const needed = (held?.older ?? []).map(({ undo }) => undo);",
+    replace: "const needed: string[] = [];",
+  },
+  {
+    name: "an adoption stops one point short",
+    file: `${FOLDER}/kept-points.ts`,
+    find: "held.older.indexOf(state as OlderState) + 1)",
+    replace: "Math.max(0, held.older.indexOf(state as OlderState)))",
+  },
+  {
+    name: "a reader does not see the log of an arriving point",
+    file: `${FOLDER}/point-pins.ts`,
+    find: "...(arriving === undefined ? [] : [arriving])",
+    replace: "",
+  },
+  {
+    name: "a former owner's own end is dropped like any point",
+    file: "protocol/points/kept.ts",
+    find: "nowMs < ownEndUntilMs",
+    replace: "left-- > 0",
+  },
+  {
+    name: "a former owner does not get what the new one has written",
+    file: `${FOLDER}/outgoing-point.ts`,
+    find: "either.union(written[vbd]!);",
+    replace: "",
+  },
+  {
+    name: "a former owner's blocks are believed whichever point was adopted",
+    file: `${FOLDER}/outgoing-point.ts`,
+    find: "isOfBoth && isSamePoint(origin.point, ownBlocks?.since) ? ownBlocks : undefined",
+    replace: "ownBlocks",
+  },
+  {
+    name: "the former owner does not take the new one's place",
+    file: `${FOLDER}/terms.ts`,
+    find: "[...others, { ...own, host: terms.owner }]",
+    replace: "others",
+  },
+  {
+    name: "a migration does not get the writes since the last cut",
+    file: `${FOLDER}/lacking-copies.ts`,
+    find: "blocks.union(uncollected[vbd]!);",
+    replace: "",
+  },
+  {
+    name: "a domain that is off counts as unchanged although it ran again",
+    file: `${FOLDER}/point-sources.ts`,
+    find: "return (await this.#areUnchanged(record, rest.identities)) ? rest : undefined;",
+    replace: "return rest;",
+  },
+];

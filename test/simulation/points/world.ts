@@ -1,0 +1,381 @@
+/**
+ * Three hosts protect one domain. Its guest writes, also while points are sent; disks grow; links are cut; daemons are killed
+ * and machines lose power at any write; hosts adopt the domain from any point, while its former owner runs on or comes back.
+ *
+ * After each step: every point that a host lists has the disks of its instant; no point that was promised is gone; and a
+ * migration that relied on a point would send all that differs. At the end the protection goes on, and all copies are fresh.
+ */
+
+import { statSync } from "node:fs";
+import { makeDomainFolder } from "../../../node/config/host-paths.ts";
+import { resizeVbd } from "../../../node/data/domains/resize-vbd.ts";
+import { identified } from "../../../node/data/domains/vbd-identity.ts";
+import type { PinnedPoint } from "../../../node/data/protection/point-pins.ts";
+import type { HeldPoint } from "../../../node/ipc/held-points.ts";
+import { MemoryHub } from "../../../node/network/memory-network.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import { FileBlockStore } from "../../../storage/file-block-store.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
+import { Prng } from "../prng.ts";
+import { Host, ID, VBDS } from "./host.ts";
+import { demand, differing, disksOf, Truth, Violation } from "./truth.ts";
+
+const EVERY_MS = 60_000;
+const STEPS = 14;
+
+export type Counts = Record<
+  | "points"
+  | "kills"
+  | "powerLosses"
+  | "tornFiles"
+  | "cutLinks"
+  | "adoptions"
+  | "olderAdoptions"
+  | "returns"
+  | "bases",
+  number
+>;
+
+export class World {
+  readonly lines: string[] = [];
+  readonly counts: Counts = {
+    ...{ points: 0, kills: 0, powerLosses: 0, tornFiles: 0, cutLinks: 0 },
+    ...{ adoptions: 0, olderAdoptions: 0, returns: 0, bases: 0 },
+  };
+  readonly #random: Prng;
+  readonly #hosts: Host[];
+  readonly #truth = new Truth();
+  readonly #keep: number;
+  /** What each host listed at the last check. */
+  readonly #listed = new Map<Host, readonly HeldPoint[]>();
+  /** For each host: the time of the last point that it has confirmed. */
+  readonly #promised = new Map<Host, number>();
+  readonly #pins = new Map<Host, PinnedPoint>();
+  /** The host with the highest generation. */
+  #owner: Host;
+  #generation: number;
+  #nowMs = 1e12;
+  #isCalm = false;
+  #violation: unknown;
+
+  constructor(seed: number, folder: string) {
+    this.#random = new Prng(seed);
+    this.#keep = this.#random.pick([1, 2, 4]);
+    this.#generation = this.#random.between(1, 3);
+    const world = {
+      ...{ folder, hub: new MemoryHub(), note: (text: string) => void this.lines.push(text) },
+      clock: { nowMs: () => this.#nowMs, wallMs: () => this.#nowMs },
+      sending: (host: Host) => this.#whileSending(host),
+    };
+    this.#hosts = ["alpha", "beta", "gamma"].map((name) => new Host(name, world));
+    this.#owner = this.#hosts[0]!;
+  }
+
+  /** Throws Violation. */
+  async run(): Promise<void> {
+    try {
+      await this.#begin();
+      for (let step = 0; step < STEPS; step++) {
+        await this.#step();
+        await this.#check();
+      }
+      await this.#end();
+    } finally {
+      for (const host of this.#hosts) await host.kill();
+      for (const { machine } of this.#hosts) machine.remove();
+    }
+  }
+
+  async #begin(): Promise<void> {
+    for (const host of this.#hosts) {
+      await host.start();
+      host.machine.onStep = () => this.#readPin(host);
+    }
+    const { domains, metadata, paths, protections } = this.#owner;
+    makeDomainFolder(paths, ID);
+    const vbds = [];
+    for (const name of VBDS) {
+      const [path, sizeBytes] = [paths.vbdFile(ID, name), this.#random.between(16, 64) * 512];
+      await FileBlockStore.create(path, { sizeBytes }).close();
+      vbds.push(await identified({ domain: ID, name, path, sizeBytes, exportToken: name }));
+    }
+    const record: DomainRecord = {
+      ...{ id: ID, name: "web", hypervisor: "wasm", memoryBytes: 0, config: "{}", createdAt: 0 },
+      ...{ generation: this.#generation, owner: "alpha", state: "stopped" },
+      vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })),
+    };
+    await metadata.journal.commit({ domain: record, vbds });
+    await domains.startGeneration(record, vbds);
+    await domains.start(ID);
+    await this.#noteDisks(this.#owner);
+    for (const { name } of this.#hosts.slice(1))
+      await protections.protect(ID, {
+        host: name,
+        name,
+        everyMs: EVERY_MS,
+        keep: this.#keep,
+        isUnasked: true,
+      });
+  }
+
+  async #step(): Promise<void> {
+    const random = this.#random;
+    const host = random.pick(this.#hosts);
+    for (const each of this.#hosts)
+      for (let left = random.between(0, 3); left > 0; left--) await this.#write(each);
+    const choice = random.between(0, 99);
+    if (choice < 52 || this.counts.points < 2)
+      return this.#mortally(random.pick(this.#hosts), () => this.#sendPoints());
+    if (choice < 66) return this.#adopt(random.pick(this.#hosts.filter((each) => each !== this.#owner)));
+    if (choice < 80) return this.#fenceAll();
+    if (choice < 84) return this.#crash(host);
+    if (choice < 90) return this.#stopOrStart();
+    if (choice < 93) return this.#grow();
+    if (choice < 96) return this.#mortally(host, () => host.points.settle(ID));
+    return this.#pin(host);
+  }
+
+  /** Runs `work`. The host's daemon may die at any step of it; it is started again afterwards. */
+  async #mortally(host: Host, work: () => Promise<unknown>): Promise<void> {
+    if (this.#random.chance(45)) host.machine.stepsLeft = this.#random.between(0, this.#random.pick([8, 40]));
+    await work().catch((error: unknown) => {
+      if (!host.machine.isDead || error instanceof Violation) throw error;
+    });
+    await host.rested();
+    host.machine.stepsLeft = Number.POSITIVE_INFINITY;
+    if (host.machine.isDead) await this.#crash(host);
+  }
+
+  async #crash(host: Host): Promise<void> {
+    const isPower = this.#random.chance(55);
+    this.lines.push(`${host.name} ${isPower ? "loses power" : "is killed"}`);
+    await host.kill();
+    this.counts[isPower ? "powerLosses" : "kills"] += 1;
+    if (isPower) this.counts.tornFiles += host.losePower(this.#random);
+    else await host.keepUnsynced();
+    await host.start();
+    await host.rested();
+    if (await this.#owned(host)) await this.#noteDisks(host);
+  }
+
+  async #sendPoints(): Promise<void> {
+    this.lines.push("points are due");
+    this.#nowMs += EVERY_MS;
+    for (const host of this.#hosts) {
+      const before = host.protections.look(ID);
+      await host.protections.catchUp(ID);
+      // A session whose link was cut ends a moment later on the other host.
+      for (const other of this.#hosts) await other.points.stop();
+      for (const { host: name, point } of host.protections.look(ID)) {
+        const keeper = this.#hosts.find((each) => each.name === name)!;
+        if (point === undefined || before.find((each) => each.host === name)?.point === point) continue;
+        this.counts.points += 1;
+        this.#promised.set(keeper, point.atMs);
+      }
+    }
+  }
+
+  async #whileSending(host: Host): Promise<void> {
+    if (this.#isCalm) return;
+    if (this.#random.chance(40)) await this.#write(host);
+    if (!this.#random.chance(7)) return;
+    this.lines.push(`${host.name}'s links are cut`);
+    this.counts.cutLinks += 1;
+    // Lets what was sent arrive.
+    for (let turns = this.#random.pick([0, 30]); turns > 0; turns--) await new Promise(setImmediate);
+    host.cutLinks();
+  }
+
+  /** Writes in place of the host's guest, if one runs. Daemons do not die within that. */
+  async #write(host: Host): Promise<void> {
+    const { machine, domains, guest } = host;
+    const attachment = domains.attachment(ID);
+    if (guest !== "running" || attachment === undefined || machine.isDead) return;
+    const random = this.#random;
+    const { stepsLeft } = machine;
+    machine.stepsLeft = Number.POSITIVE_INFINITY;
+    const store = attachment.store(random.between(0, 1));
+    const offset = random.between(0, store.sizeBytes / 512 - 1) * 512;
+    const length = Math.min(
+      store.sizeBytes - offset,
+      random.pick([512, BLOCK_SIZE_BYTES, 2 * BLOCK_SIZE_BYTES]),
+    );
+    if (random.chance(15)) await store.writeZeroes(offset, length, { mayUnmap: true });
+    else await store.write(offset, Buffer.alloc(length, `${random.u32()}`));
+    if (random.chance(30)) await store.flush();
+    machine.stepsLeft = stepsLeft;
+    this.#truth.note(attachment.generation, ++this.#nowMs, host.disks());
+  }
+
+  async #adopt(host: Host): Promise<void> {
+    const held = await host.points.list(ID);
+    if (held.length === 0) return;
+    const point = held.length === 1 || this.#random.chance(55) ? held[0]! : this.#random.pick(held.slice(1));
+    // Names repeat if a host has lost its count. The newest point of that name is meant.
+    const meant = held.find(({ name }) => name === point.name)!;
+    this.lines.push(`${host.name} adopts ${point.name}`);
+    const word = { reason: "lost", user: "sim", heard: this.#generation, rival: undefined };
+    const noteStart = host.machine.onStep;
+    let disks = host.disks();
+    // A loss of power after the adoption must not hide that it began from wrong disks.
+    host.machine.onStep = () => void (disks = host.disks());
+    await this.#mortally(host, () =>
+      host.recovery.adopt(ID, { ...word, ...(meant !== held[0] && { point: meant.name }) }),
+    );
+    host.machine.onStep = noteStart;
+    const record = await this.#owned(host);
+    this.#listed.set(host, record ? [] : held.slice(held.indexOf(meant)));
+    this.#promised.delete(host);
+    if (record === undefined) return;
+    for (const found of [disks, host.disks()]) this.#truth.check(host.name, meant, found);
+    this.counts[meant === held[0] ? "adoptions" : "olderAdoptions"] += 1;
+    [this.#owner, this.#generation] = [host, record.generation];
+    await this.#noteDisks(host);
+  }
+
+  async #fenceAll(): Promise<void> {
+    for (const host of this.#hosts) await this.#fence(host);
+  }
+
+  /** A former owner hears of the adoption. */
+  async #fence(host: Host): Promise<void> {
+    if (host === this.#owner || !(await this.#owned(host))) return;
+    this.lines.push(`${host.name} gives the domain up`);
+    this.#nowMs += 1;
+    const heard = { asked: await host.recovery.testify(ID), theirs: await this.#owner.recovery.testify(ID) };
+    const fence = () => host.recovery.carryOut(ID, { ...heard, description: undefined });
+    await (this.#isCalm ? fence() : this.#mortally(host, fence));
+    if (await this.#owned(host)) return;
+    this.counts.returns += 1;
+    // The daemon may have died before it ended the suspended guest.
+    demand(host.guest !== "running", `${host.name} has given the domain up, and runs it`);
+    host.guest = "shutoff";
+    const [end] = await host.points.list(ID);
+    demand(end?.ownEndUntilMs !== undefined, `${host.name} has not kept its own end`);
+  }
+
+  async #stopOrStart(): Promise<void> {
+    const host = this.#owner;
+    const isOn = host.guest === "running";
+    this.lines.push(`the domain ${isOn ? "stops" : "starts"} on ${host.name}`);
+    await host.protections.without(ID, () => (isOn ? host.domains.stop(ID) : host.domains.start(ID)));
+    await host.rested();
+  }
+
+  async #grow(): Promise<void> {
+    const { name: vbd, sizeBytes } = this.#random.pick((await this.#owner.domains.mine(ID)).vbds);
+    await this.#resize({
+      vbd,
+      sizeBytes: (blockCountOf(sizeBytes) + this.#random.between(1, 2)) * BLOCK_SIZE_BYTES,
+    });
+  }
+
+  async #resize(wish: { vbd: string; sizeBytes: number }): Promise<void> {
+    const host = this.#owner;
+    this.lines.push(`${wish.vbd} grows`);
+    await host.protections.without(ID, async () => resizeVbd(host, await host.domains.mine(ID), wish));
+    await host.rested();
+    await this.#noteDisks(host);
+  }
+
+  /** A reader keeps a point, and reads it at each later step of that host's daemon. */
+  async #pin(host: Host): Promise<void> {
+    await this.#pins.get(host)?.release();
+    this.#pins.delete(host);
+    const held = await host.points.list(ID);
+    if (held.length === 0) return;
+    const onEnd = async (): Promise<void> => void this.#pins.delete(host);
+    this.#pins.set(host, await host.points.pin(ID, { point: this.#random.pick(held).name, onEnd }));
+    this.lines.push(`${host.name} pins ${this.#pins.get(host)!.name}`);
+  }
+
+  #readPin(host: Host): void {
+    const pin = this.#pins.get(host);
+    try {
+      if (pin !== undefined) this.#truth.check(`a reader on ${host.name}`, pin, disksOf(pin));
+    } catch (error) {
+      this.#violation ??= error;
+    }
+  }
+
+  async #check(): Promise<void> {
+    if (this.#violation !== undefined) throw this.#violation;
+    for (const host of this.#hosts) {
+      const { points: held, exact } = await host.points.held(ID);
+      this.lines.push(`  ${host.name} has ${held.map(({ name }) => name).join(" ") || "no point"}`);
+      for (const name of new Set(held.map((point) => point.name))) {
+        const pin = await host.points.pin(ID, { point: name, onEnd: async () => undefined });
+        const disks = disksOf(pin);
+        await pin.release();
+        this.#truth.check(host.name, pin, disks);
+        if (exact?.atMs === pin.atMs && name === held[0]!.name) await this.#checkBase(host, exact, disks);
+      }
+      this.#checkKept(host, held);
+    }
+  }
+
+  /** A migration to the host would send only what was written since its point. */
+  async #checkBase(
+    host: Host,
+    point: { generation: number; number: number; atMs: number },
+    disks: Buffer[],
+  ): Promise<void> {
+    const owner = this.#owner;
+    const since = await owner.protections.since(await owner.domains.mine(ID), host.name, point);
+    if (since === undefined) return;
+    this.counts.bases += 1;
+    for (const [vbd, disk] of owner.disks().entries())
+      for (const block of differing(disk, disks[vbd]!))
+        demand(since[vbd]!.has(block), `a migration to ${host.name} would not send block ${vbd}:${block}`);
+  }
+
+  #checkKept(host: Host, held: readonly HeldPoint[]): void {
+    const before = this.#listed.get(host) ?? [];
+    this.#listed.set(host, held);
+    const isOwnEnd = ({ ownEndUntilMs }: HeldPoint): boolean => ownEndUntilMs !== undefined;
+    const has = ({ name, atMs }: HeldPoint): boolean =>
+      held.some((each) => each.name === name && each.atMs === atMs);
+    demand(before.filter(isOwnEnd).every(has), `${host.name} has lost its own end`);
+    demand(held.length >= Math.min(this.#keep, before.length), `${host.name} has lost points`);
+    const promisedMs = this.#promised.get(host) ?? 0;
+    demand((held[0]?.atMs ?? 0) >= promisedMs, `${host.name} has lost a point that it has confirmed`);
+  }
+
+  /** All troubles end. */
+  async #end(): Promise<void> {
+    this.#isCalm = true;
+    for (const pin of this.#pins.values()) await pin.release();
+    this.#pins.clear();
+    await this.#fenceAll();
+    // A former owner may have enlarged a disk. Copies never shrink, so the operator does what the refusal says.
+    for (const [index, { name: vbd, sizeBytes }] of (await this.#owner.domains.mine(ID)).vbds.entries()) {
+      const files = this.#hosts.map(({ paths }) =>
+        statSync(paths.vbdFile(ID, VBDS[index]!), { throwIfNoEntry: false }),
+      );
+      const largest = Math.max(...files.map((file) => file?.size ?? 0));
+      if (largest > sizeBytes) await this.#resize({ vbd, sizeBytes: largest });
+    }
+    await this.#write(this.#owner);
+    await this.#sendPoints();
+    await this.#check();
+    for (const host of this.#hosts.filter((each) => each !== this.#owner)) {
+      const problem = this.#owner.protections.look(ID).find((copy) => copy.host === host.name)?.problem;
+      demand(problem === undefined, `${host.name} gets no points: ${problem}`);
+      const [newest] = await host.points.list(ID);
+      demand(
+        Number.parseInt(newest?.name ?? "0", 10) === this.#generation,
+        `${host.name} has no point of the owner`,
+      );
+      this.#truth.check(host.name, newest!, this.#owner.disks());
+    }
+  }
+
+  async #owned({ metadata, name }: Host): Promise<DomainRecord | undefined> {
+    const record = await metadata.domains.get(ID);
+    return record?.owner === name ? record : undefined;
+  }
+
+  async #noteDisks(host: Host): Promise<void> {
+    this.#truth.note((await this.#owned(host))!.generation, ++this.#nowMs, host.disks());
+  }
+}
