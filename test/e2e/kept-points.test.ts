@@ -3,9 +3,9 @@
 import { afterEach, expect, test } from "vitest";
 import type { Protection, RecoverReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
-import { createDomain, expectUnharmed, refusal, sojournJson } from "./hosts.ts";
+import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
+import { releasedProgram, whyMissing } from "./released-program.ts";
 
 let cluster: Cluster;
 afterEach(() => cluster?.stop());
@@ -23,7 +23,7 @@ function untilKept(
   });
 }
 
-test("a new domain is protected by default, goes on from an older point, and the third host follows its new owner", async () => {
+test("a new domain is protected by default, goes on from an older point, and the other hosts follow its new owner", async () => {
   const protect = { on: ["alpha", "beta", "gamma"], everyMs: "10s", keep: 30 };
   cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"], config: { protect } });
   const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
@@ -42,14 +42,20 @@ test("a new domain is protected by default, goes on from an older point, and the
   });
   await refusal(alpha, ["protect", "web", "--on", "beta", "--quiesce"], "GUEST_AGENT");
 
+  // The guest lives on, as after a loss of the network.
   await alpha.kill9();
-  for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
   const adopt = ["recover", "web", "--adopt", "--reason", "alpha burnt down", "--point"];
   await refusal(beta, [...adopt, "1.999"], "POINT_UNKNOWN");
   const { did } = await sojournJson<RecoverReport>(beta, ...adopt, older!);
   expect(did.join()).toContain(`(point ${older})`);
   await expectUnharmed(beta, "web");
   expect(await untilKept(beta, "gamma", ([newest]) => newest?.startsWith("2.") === true)).toContain(onGamma);
+
+  await alpha.start();
+  await untilKept(beta, "alpha", (names) => names.length > 1);
+  const onAlpha = (await alpha.call("points", { domain: "web" }))[0]?.kept?.at(-1);
+  expect(onAlpha).toMatchObject({ name: expect.stringMatching(/^1\./), ownEndUntil: expect.any(String) });
+  expect((await alpha.call("show", { domain: "web" })).advice).toContain(`as point ${onAlpha?.name}`);
 
   const { message } = await refusal(beta, ["migrate", "web", "gamma"], "MIGRATION_REFUSED");
   expect(message).toContain("sojourn migrate web gamma --drop-points");
@@ -66,3 +72,24 @@ test("a new domain is protected by default, goes on from an older point, and the
     "beta 30",
   ]);
 }, 240_000);
+
+test.skipIf(whyMissing("de56945") !== undefined)(
+  "`plan` and `migrate` say that a released host does not go on with the protection",
+  async () => {
+    cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"] });
+    const [alpha, gamma] = [cluster.host("alpha"), cluster.host("gamma")];
+    gamma.install(await releasedProgram("de56945"));
+    await gamma.restart();
+    await cluster.formed();
+    await createDomain(alpha, "web", { fillBytes: 2 ** 20 });
+    await alpha.call("protect", { domain: "web", host: "beta", everyMs: 60_000 });
+    const why = "gamma runs an earlier version of Sojourn";
+    const { stdout: planned } = await sojourn(alpha, "plan", "web");
+    expect(planned).toContain(`gamma: the protection would end: ${why}`);
+    expect(planned).not.toContain("beta: the protection would end");
+    // A released host skips what it does not know.
+    const { code, stdout } = await sojourn(alpha, "migrate", "web", "gamma", "--drop-points");
+    expect({ code, stdout }).toEqual({ code: 0, stdout: expect.stringContaining(`ended: ${why}`) });
+  },
+  240_000,
+);

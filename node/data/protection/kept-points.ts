@@ -15,6 +15,7 @@ import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/p
 import { presentPoint } from "../../../storage/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
 import {
   type CopyStateParts,
   exactPoint,
@@ -132,10 +133,11 @@ export class KeptPoints {
     // cut short, too, and then that host must not go on from the earlier one.
     const random = randomUUID();
     await metadata.journal.commit({ point: { ...record, state: random } });
-    for (const { name, path, sizeBytes } of await domains.vbdsOf(known)) {
+    for (const vbd of withFormats(known, await domains.vbdsOf(known))) {
+      const { name, sizeBytes } = vbd;
       const file = paths.undoLog(domain, name, arriving.undo);
       if (!existsSync(file)) continue;
-      const store = openCopy({ path, sizeBytes });
+      const store = openCopy(vbd);
       try {
         const tellReaders = (): void => {
           for (const pin of this.#pinsOf(domain)) pin.rollBacks += 1;

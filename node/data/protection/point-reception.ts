@@ -29,6 +29,7 @@ import type { FaultPoints } from "../../system/fault-points.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { type CopiesParts, examineCopies } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
 import type { ReceptionRoom } from "../migration/destination/reception-room.ts";
 import { prepareFiles } from "./copy-files.ts";
 import {
@@ -122,7 +123,7 @@ export class PointReception {
     const { vbds, created } = await prepareFiles(this.#parts, domain, () =>
       this.#markGrowing(whole, undo, held),
     );
-    for (const vbd of vbds) this.#vbds.push({ file: openCopy(vbd), undo: undefined });
+    for (const vbd of withFormats(domain, vbds)) this.#vbds.push({ file: openCopy(vbd), undo: undefined });
     const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
     // With a damaged log the copy cannot go back any more, so it is like a first copy.
     if (whole !== undefined && !(await this.#openLogs(logs))) whole = undefined;
