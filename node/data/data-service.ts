@@ -119,8 +119,10 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
   }
 
   async start(query: string): Promise<DomainRecord> {
-    const { id } = await this.#idle(query);
-    return this.#withoutPoints(id, () => this.#parts.domains.start(query));
+    const { id, state } = await this.#idle(query);
+    const start = (): Promise<DomainRecord> => this.#parts.domains.start(query);
+    // The domain's last point may be being sent.
+    return isOffState(state) ? this.#withoutPoints(id, start) : start();
   }
 
   async halt(query: string, options: { isDrain?: boolean } = {}): Promise<DomainRecord> {
@@ -150,7 +152,9 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
     const record = await metadata.domains.get(id);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const purge = async (): Promise<readonly string[]> => domains.purge(await this.#settled(id));
-    return this.#withoutPoints(id, () => points.without(id, () => domains.promptly(record, purge)));
+    return this.#withoutPoints(id, () =>
+      points.without(id, () => this.#parts.protections.removing(id, () => domains.promptly(record, purge))),
+    );
   }
 
   async release(id: string): Promise<ReleasedHere> {
@@ -160,7 +164,9 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
       await domains.mine(id);
       return releaseDomain(this.#parts, await this.#settled(id));
     };
-    return this.#withoutPoints(id, () => domains.promptly(record, release));
+    return this.#withoutPoints(id, () =>
+      this.#parts.protections.removing(id, () => domains.promptly(record, release)),
+    );
   }
 
   /**

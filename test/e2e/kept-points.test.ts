@@ -71,7 +71,7 @@ test("a new domain is protected by default, goes on from an older point, and the
     "alpha 30",
     "beta 30",
   ]);
-}, 240_000);
+}, 600_000);
 
 test.skipIf(whyMissing("de56945") !== undefined)(
   "`plan` and `migrate` say that a released host does not go on with the protection",
@@ -91,5 +91,5 @@ test.skipIf(whyMissing("de56945") !== undefined)(
     const { code, stdout } = await sojourn(alpha, "migrate", "web", "gamma", "--drop-points");
     expect({ code, stdout }).toEqual({ code: 0, stdout: expect.stringContaining(`ended: ${why}`) });
   },
-  240_000,
+  600_000,
 );

@@ -35,6 +35,7 @@ export class LackingCopies {
     this.points = points;
     this.#copies = before === undefined ? new Map() : before.#copies;
     this.#since = before === undefined ? new Map() : before.#since;
+    if (before !== undefined) this.#add(before.points.uncollected());
   }
 
   /** Returns what the host's copy lacks; undefined if that is not known of a copy in this state. */
@@ -81,7 +82,10 @@ export class LackingCopies {
    * copy. The guest's I/O must go through our exports.
    */
   collect(): boolean {
-    const written = this.points.writtenSince();
+    return this.#add(this.points.writtenSince());
+  }
+
+  #add(written: readonly BlockBitmap[] | undefined): boolean {
     if (written === undefined) {
       this.#copies.clear();
       this.#since.clear();

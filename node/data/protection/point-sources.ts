@@ -70,7 +70,7 @@ export class PointSources {
     try {
       const before = await this.#closed(record);
       const source = restingSource(attachment, record);
-      const copies = new LackingCopies(attachment, source, before?.collect() ? before : undefined);
+      const copies = new LackingCopies(attachment, source, before);
       const identities = (await domains.vbdsOf(record)).map(({ identity }) => identity ?? {});
       return { copies, rest: { identities, described: this.#described(record) } };
     } catch (error) {

@@ -203,6 +203,20 @@ export class Protections {
     }
   }
 
+  /** Runs `remove`, which purges or releases the domain. Then tells the hosts with copies that no more points come. */
+  async removing<T>(id: string, remove: () => Promise<T>): Promise<T> {
+    const record = await this.#parts.metadata.domains.get(id);
+    const hosts = record?.owner === this.#parts.self ? await schedulesOf(this.#parts, id) : [];
+    const result = await remove();
+    const told = {
+      domain: id,
+      generation: record?.generation ?? 1,
+      schedules: hosts.map(({ host }) => ({ host })),
+    };
+    for (const { host } of hosts) void tellSchedules(this.#parts, host, told);
+    return result;
+  }
+
   /** Returns the schedules that go with the domain to another host. */
   schedules(domain: string): Promise<ToldSchedule[]> {
     return schedulesOf(this.#parts, domain);

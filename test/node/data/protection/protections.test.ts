@@ -121,3 +121,19 @@ test("a domain that was purged gets no more points", async () => {
   await expect.poll(() => protections.look(ID)).toEqual([]);
   expect(await hosts.alpha.metadata.protections.list()).toEqual([]);
 });
+
+test.each(["--off", "a release"])(
+  "after %s, the copy's host offers its older points to `purge`",
+  async (how) => {
+    await protections.protect("web", { host: "beta", name: "beta", everyMs: 20, keep: 2 });
+    await expect.poll(() => look()?.point?.number).toBeGreaterThan(1);
+    expect(await hosts.points.leftOver()).toEqual([]);
+    const remove = () => hosts.alpha.metadata.domains.remove(ID, { sync: true });
+    if (how === "--off") await protections.unprotect("web", "beta");
+    else await protections.without(ID, () => protections.removing(ID, remove));
+    await expect.poll(() => hosts.points.leftOver()).toHaveLength(2);
+    await hosts.points.stop();
+    await hosts.points.removeLeftOver(ID);
+    expect(await hosts.points.list(ID)).toHaveLength(1);
+  },
+);
