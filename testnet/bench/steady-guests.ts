@@ -158,7 +158,10 @@ export class SteadyGuests {
     const isPlain = way === "plain" || way === "backup";
     const { console, qmp } = isPlain ? this.#plain! : this.#managed!;
     const copying = async (): Promise<{ copyMs?: number }> => {
-      await until("fio works", () => isBusy(qmp));
+      const { requests } = await requestsOf(qmp);
+      const hasBegun = async (): Promise<true | undefined> =>
+        (await requestsOf(qmp)).requests > requests + 100 ? true : undefined;
+      await until("fio works", hasBegun);
       await pause(RAMP_SECONDS * 1000);
       const begunMs = performance.now();
       await copy?.();
