@@ -117,8 +117,8 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     const { name, at } = copies.find(({ host }) => host === keeper.hostId)!.point!;
     const { vbdFiles = [] } = await keeper.call("show", { domain });
     const sums = await readBlockSums(vbdFiles[0]!.path);
-    held = await hold();
     await keeper.call("arm-fault", { point: WHOLE, action: "release" });
+    held = await hold();
     return { name, atMs: Date.parse(at), wholeMs, sentBytes, guest, sums };
   };
   const rows: Row[] = [];
@@ -134,8 +134,6 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     last = now;
   }
   await owner.call("unprotect", { domain });
-  // This replaces the last hold, which would stop the next guest's first point.
-  await keeper.call("arm-fault", { point: WHOLE, action: "stall:1" });
   await keeper.call("arm-fault", { point: WHOLE, action: "release" });
   await owner.call("destroy", { domain });
   return rows;
