@@ -86,6 +86,8 @@ class Tour {
       async () => (await source.call("points", { domain: DOMAIN }))[0]?.point,
     );
     this.#left.set(destination.name, await this.#vbdsOf(destination));
+    // The protection follows the domain. Its next point must not change the source's copy before that was read here.
+    await destination.call("arm-fault", { point: "source-point-sending", action: "stall:3600000" });
     return point.name;
   }
 
@@ -115,6 +117,8 @@ class Tour {
     const replica = this.#left.get(to);
     const figuresThen = this.#figuresAtLeaving.get(to);
     const left = await this.#vbdsOf(source);
+    if (isProtected)
+      await destination.call("arm-fault", { point: "source-point-sending", action: "release" });
     this.#left.set(from, left);
     this.#figuresAtLeaving.set(from, before);
     const evidence = {
