@@ -203,17 +203,26 @@ export function State({ row, silentSeconds, isLong }: StateProps) {
 /** The states of domains that do not run, and so cannot stop. */
 const OFF: ReadonlySet<string> = new Set(["shutoff", "crashed", "gone"]);
 
+function hasCopyBeside({ replicas, protection = [], restart }: DomainRow, hostName: string): boolean {
+  const isFresh = restart?.state === "ready" || protection.some(({ point }) => point !== undefined);
+  return isFresh || replicas.some((copy) => copy.hostName !== hostName);
+}
+
 /** Says how many domains would stop if the host died, and which of them have no other copy and would be lost. */
 function Death({ domains, hostName }: { domains: readonly DomainRow[]; hostName: string }) {
-  const lost = domains.filter(({ replicas }) => !replicas.some((copy) => copy.hostName !== hostName));
-  const stopped = domains.filter(({ state }) => !OFF.has(state)).length;
-  if (stopped + lost.length === 0) return <span class="quiet">nothing stops</span>;
+  const lost = domains.filter((row) => !hasCopyBeside(row, hostName));
+  const running = domains.filter(({ state }) => !OFF.has(state));
+  const restarted = running.filter(({ restart }) => restart?.state === "ready").length;
+  const stopped = running.length - restarted;
+  const restarts = restarted > 0 ? `${restarted} restart${restarted === 1 ? "s" : ""} elsewhere` : undefined;
+  if (stopped + lost.length === 0) return <span class="quiet">{restarts ?? "nothing stops"}</span>;
   const names = lost.length > 2 ? `${lost.length} are lost` : lost.map(({ name }) => name).join(" and ");
   const verb = lost.length > 2 ? "" : lost.length === 1 ? " is lost" : " are lost";
   return (
     <>
       <span class="long">
         {stopped === 0 ? "nothing stops" : `${stopped} stop${stopped === 1 ? "s" : ""}`}
+        {restarts && `, ${restarts}`}
         {lost.length > 0 && (
           <>
             , <b class="warn">{`${names}${verb}`}</b>

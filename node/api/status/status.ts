@@ -172,8 +172,9 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   ({ domains, members, isPutAway }) => {
     const lost = lostAmong(members);
     const alone = domains.filter(
-      ({ id, host, state, replicas, protection = [] }) =>
+      ({ id, host, state, replicas, protection = [], restart }) =>
         state !== "gone" &&
+        restart?.takesOver === undefined &&
         replicas.length === 0 &&
         protection.length === 0 &&
         !isPutAway(id) &&

@@ -54,8 +54,15 @@ const Fitness = z.object({
 });
 export type Fitness = z.infer<typeof Fitness>;
 
-/** `isBound`: the host has granted a lease lately. `mayTakeOver`: it will stand when the lease is over. */
-const Outlook = z.object({ isBound: z.boolean(), mayTakeOver: z.boolean() });
+/**
+ * `isBound`: the host has granted a lease lately. `mayTakeOver`: it will stand when the lease is over. `isLeaseless`: it has
+ * the domain, and would run it without a lease.
+ */
+const Outlook = z.object({
+  isBound: z.boolean(),
+  mayTakeOver: z.boolean(),
+  isLeaseless: z.exactOptional(z.boolean()),
+});
 export type Outlook = z.infer<typeof Outlook>;
 
 export type GuardAnswers = {

@@ -55,7 +55,7 @@ export class Guards {
     const feed = new LeaseFeed({ ...parts, domains: this.#domains });
     const shared = { ...parts, feed, link: new GuardLink(parts) };
     const upkeep = new GuardUpkeep({ ...shared, replace: (domain, wish) => this.begin(domain, wish) });
-    this.#parts = { ...shared, upkeep, copies: new OwnCopies(parts), restarts: new Restarts(shared) };
+    this.#parts = { ...shared, upkeep, copies: new OwnCopies(shared), restarts: new Restarts(shared) };
   }
 
   /** Reads the records, and answers other hosts. Call it before the network starts. */
@@ -352,11 +352,15 @@ export class Guards {
   }
 
   async #outlook(id: string): Promise<Outlook> {
-    const { nowMs, copies } = this.#parts;
+    const { nowMs, copies, feed, metadata, self } = this.#parts;
+    const isOwn = (await metadata.domains.get(id))?.owner === self;
+    const isLeaseless = isOwn && feed.look(id) === undefined;
     const state = this.#domains.get(id)?.state;
-    if (state === undefined || !isGuarded(state)) return { isBound: false, mayTakeOver: false };
-    const copy = await copies.now(id, state.record.claim);
+    if (state === undefined || !isGuarded(state)) return { isBound: false, mayTakeOver: false, isLeaseless };
+    // The domain's host does not wait for its data process, which may hang.
+    const copy = isOwn ? {} : await copies.now(id, state.record.claim);
     return {
+      isLeaseless,
       isBound: state.record.claim.wish !== "ended" && nowMs() < state.boundUntilMs,
       mayTakeOver: "generation" in copy && mayTakeOver(state, { copy: copy.generation }),
     };

@@ -5,22 +5,25 @@ import type { Claim } from "../../../protocol/guard/claim.ts";
 import { adoptionOf } from "../../../protocol/recovery.ts";
 import type { Guardable } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";
-import type { Fitness } from "./guard-link.ts";
+import type { Fitness, GuardLink } from "./guard-link.ts";
 import type { GuardParts } from "./guard-parts.ts";
 
 /** The generation of the state that this host would start, or why it would start none. */
 export type OwnCopy = { generation: number } | { obstacle: string };
 
+type OwnCopiesParts = GuardParts & { link: Pick<GuardLink, "outlook"> };
+
+const OWNER_WITHIN_MS = 1_500;
 const LOOK_EVERY_MS = 2_000;
 /** If the data process has not answered for this long, it could not start the domain either. */
 const VALID_MS = 10_000;
 
 export class OwnCopies {
-  readonly #parts: GuardParts;
+  readonly #parts: OwnCopiesParts;
   readonly #found = new Map<string, { copy: OwnCopy; atMs: number }>();
   readonly #looking = new Set<string>();
 
-  constructor(parts: GuardParts) {
+  constructor(parts: OwnCopiesParts) {
     this.#parts = parts;
   }
 
@@ -51,6 +54,16 @@ export class OwnCopies {
     return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };
   }
 
+  /** The silence of such an owner does not mean that its guest has ended. */
+  async #isLeaseless(domain: string, owner: string): Promise<boolean> {
+    const { link, living } = this.#parts;
+    if (!living().includes(owner)) return false;
+    return link.outlook(owner, domain, OWNER_WITHIN_MS).then(
+      ({ isLeaseless = false }) => isLeaseless,
+      (error: unknown) => (error as { code?: string }).code === "NETWORK_NO_PROTOCOL",
+    );
+  }
+
   async #look(domain: string, claim: Claim): Promise<OwnCopy> {
     const { data, nowMs, afterBootMs, nameOf } = this.#parts;
     const adopter = adopterOf(this.#parts, domain, claim);
@@ -63,6 +76,10 @@ export class OwnCopies {
       adoption.from === "replica" ? adoption.replica : (mine.outgoing ?? mine.incoming)?.generation;
     if (generation === undefined) return { obstacle: "it does not know what its copy contains" };
     if (generation < claim.since) return { obstacle: "its copy is not of what ran last" };
+    if (await this.#isLeaseless(domain, claim.owner)) {
+      const why = "it runs an earlier version of Sojourn, or its data folder came from a backup";
+      return { obstacle: `${nameOf(claim.owner)} is up, and may run the domain without a lease: ${why}` };
+    }
     // After a power cut of all hosts the owner may only be slower to boot, and it has the last minute's writes.
     if (nowMs() < afterBootMs)
       return {
