@@ -128,6 +128,6 @@ function atWatcher({ self, membership }: Parts, look: WatcherLook, { row, claim,
   return {
     state: "waits",
     says: `${silent}, and ${why}`,
-    remedy: `bring ${owner} up; if it is certainly off, ${adopt} on a host with a copy runs that copy`,
+    remedy: `${membership.statusOf(claim.owner) === "alive" ? `look at ${owner}` : `bring ${owner} up`}; if the domain is certainly off there, ${adopt} on a host with a copy runs that copy`,
   };
 }

@@ -18,7 +18,7 @@ export function stuckRestarts({ domains }: Facts): Want[] {
         isUrgent: true,
         domain: name,
         host: hostName,
-        says: `${name} does not run: ${says}`,
+        says: `${name} does not ${restart.state === "waits" ? "restart" : "run"}: ${says}`,
         ...(remedy && { remedy }),
       },
     ];

@@ -358,11 +358,12 @@ export class Guards {
     const state = this.#domains.get(id)?.state;
     if (state === undefined || !isGuarded(state)) return { isBound: false, mayTakeOver: false, isLeaseless };
     // The domain's host does not wait for its data process, which may hang.
-    const copy = isOwn ? {} : await copies.now(id, state.record.claim);
+    const copy = isOwn ? undefined : await copies.now(id, state.record.claim);
     return {
       isLeaseless,
       isBound: state.record.claim.wish !== "ended" && nowMs() < state.boundUntilMs,
-      mayTakeOver: "generation" in copy && mayTakeOver(state, { copy: copy.generation }),
+      mayTakeOver:
+        copy !== undefined && "generation" in copy && mayTakeOver(state, { copy: copy.generation }),
     };
   }
 }
