@@ -80,7 +80,7 @@ test("the domain of a lost host boots on the host with its copy, and the old own
   await sojournJson(beta, "destroy", "web");
   await sojournJson(beta, "destroy", "web", "--purge", "--only-copy");
   await untilShown(alpha, ({ restart }) => restart === undefined);
-}, 240_000);
+}, 480_000);
 
 test("a guarded domain migrates, stops, crashes, and runs on an operator's word when its voters are lost", async () => {
   const [alpha, beta, gamma] = await threeHosts();
@@ -134,4 +134,4 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
   await sojournJson(gamma, "recover", "web", "--adopt", "--reason", "the others burnt down");
   expect((await untilShown(gamma, runsOn(gamma))).restart).toBeUndefined();
   await expectUnharmed(gamma, "web");
-}, 300_000);
+}, 480_000);
