@@ -4,6 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
 import { occupiedBytes } from "../../../storage/path-size.ts";
 import type { ProtectionRecord } from "../../../storage/records.ts";
@@ -30,7 +31,7 @@ type Answer = {
 };
 
 /** How hosts of earlier versions refuse the setting that names a domain's qcow2 images. */
-const UNKNOWN_QCOW2 = /(?:unrecognized key|unknown)[^;]*"qcow2"/i;
+const UNKNOWN_QCOW2 = /unrecognized key[^;]*qcow2/i;
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
 
@@ -168,7 +169,13 @@ async function probeOf(
   const { domain } = candidate;
   const travelling = { ...domain, config: travellingConfig(state, domain.config) };
   const answer = await asker.probe({ ...candidate, domain: travelling }, AbortSignal.timeout(ASKED_MS));
-  if ("copies" in answer) return answer;
+  if ("copies" in answer) {
+    if (qcow2Names(domain).length === 0) return answer;
+    // The first version reads a domain's settings only when it starts it. So it also accepts settings that are wrong.
+    const wrong = { ...candidate, domain: { ...domain, config: '{"qcow2":false}' } };
+    const isBlind = "copies" in (await asker.probe(wrong, AbortSignal.timeout(ASKED_MS)));
+    return isBlind ? { refusal: TAKES_NO_QCOW2 } : answer;
+  }
   const ifItRan = isOffState(state) ? await asker.probe(candidate, AbortSignal.timeout(ASKED_MS)) : answer;
   if ("copies" in ifItRan) return { refusal: TAKES_NO_OFF_DOMAINS };
   return UNKNOWN_QCOW2.test(ifItRan.refusal) ? { refusal: TAKES_NO_QCOW2 } : ifItRan;
