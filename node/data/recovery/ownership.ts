@@ -16,6 +16,7 @@ import { certify } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { refuseOtherFile, withFormats } from "../domains/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/stored-log.ts";
 
 export type OwnershipParts = {
@@ -59,7 +60,10 @@ export async function own(
   const promised = mine.incoming === undefined ? generation : mine.incoming.generation + 1;
   const names = mine.claim?.owner === self ? mine.claim.generation : (mine.outgoing?.generation ?? promised);
   const next: DomainRecord = isFrozen ? { ...rest, guestGeneration: known ?? names } : rest;
-  await domains.startGeneration(next, await domains.vbdsOf(next));
+  const files = await domains.vbdsOf(next);
+  // Points come from another host, and QEMU would open any file that their images name.
+  for (const { path, isQcow2 } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path);
+  await domains.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(parts, next);
   const reason = "the domain runs on it";
   await metadata.journal.commit({
@@ -87,6 +91,7 @@ export async function own(
   if (isFrozen) return hypervisor.resume(id);
   await hypervisor.destroy(id);
   await hypervisor.start(domains.spec(fitting, await domains.vbdsOf(fitting)));
+  await domains.endWindow(id);
 }
 
 /**
