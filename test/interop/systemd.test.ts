@@ -221,3 +221,59 @@ test.skipIf(!canBoot)(
   },
   TIMEOUT_MS,
 );
+
+test.skipIf(!canBoot)(
+  "the fuse has a unit that outlives the daemon, is restarted, ends a guest without a lease, and goes with the last guard",
+  async () => {
+    const eventually = (what: string, holds: () => Promise<unknown>): Promise<unknown> =>
+      until(what, async () => (await holds().catch(() => false)) || undefined, { timeoutMs: TIMEOUT_MS / 3 });
+    const fuse = async (property = "MainPID"): Promise<string> =>
+      (await run("systemctl", "show", "-P", property, "sojourn-fuse")).stdout.trim();
+    const ports = (at: number): string[] => [
+      "--listen",
+      `127.0.0.1:${at}1`,
+      "--data-listen",
+      `127.0.0.1:${at}2`,
+    ];
+    await boot();
+    await run("sojourn", "setup", "--xen", "--yes");
+    await run("sojourn", "init", ...ports(470));
+    await run("systemctl", "start", "sojourn");
+    await eventually("the daemon answers", () => run("sojourn", "info"));
+    const { token } = JSON.parse((await run("sojourn", "invite", "--uses", "2", "--json")).stdout);
+    for (const [index, name] of ["beta", "gamma"].entries()) {
+      await run(
+        "sojourn",
+        "join",
+        token,
+        "--name",
+        name,
+        "--data-dir",
+        `/srv/${name}`,
+        ...ports(471 + index),
+      );
+      await run("systemd-run", "/usr/local/bin/sojourn", "up", "--data-dir", `/srv/${name}`);
+    }
+    await run("sojourn", "create", "web", "--memory", "16MiB", "--vbd", "root=16MiB", "--workload", "idle");
+    expect(await fuse("LoadState")).toBe("not-found");
+    await eventually("the guard begins", () => run("sojourn", "protect", "web", "--restart"));
+    const first = await fuse();
+    await expect(run("systemctl", "stop", "sojourn-fuse")).rejects.toThrow();
+
+    await run("systemctl", "stop", "sojourn");
+    expect(await fuse()).toBe(first);
+    await run("kill", "-9", first);
+    await eventually("the next fuse", async () => ![first, "0"].includes(await fuse()));
+    await eventually("the guest's end", () =>
+      run("pgrep", "-f", "guest-process /var/lib").then(
+        () => false,
+        () => true,
+      ),
+    );
+    await run("systemctl", "start", "sojourn");
+    await eventually("the domain runs again", async () => (await stateOf("web")) === "running");
+    await eventually("the guard ends", () => run("sojourn", "protect", "web", "--no-restart"));
+    await eventually("the unit is gone", async () => (await fuse("LoadState")) === "not-found");
+  },
+  TIMEOUT_MS,
+);

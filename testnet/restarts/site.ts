@@ -110,8 +110,13 @@ export class Site {
     await this.ready();
   }
 
-  /** Waits until the guest works, all voters answer, and another host would take over. */
+  /** Waits until all daemons and the guest work, all voters answer, and another host would take over. */
   async ready(): Promise<void> {
+    for (const host of this.hosts) {
+      const answers = (): Promise<unknown> =>
+        host.call("arm-fault", { point: "restoring", action: "release" });
+      await until(`the data process of ${host.name}`, () => answers().catch(() => undefined));
+    }
     const timeoutMs = READY_WITHIN_MS * this.options.patience;
     await this.sightings.next("the guest works", timeoutMs);
     let says = "";
