@@ -35,6 +35,7 @@ export class Site {
   readonly #folder = mkdtempSync(join(tmpdir(), "sj-"));
   readonly #mounts: string[] = [];
   readonly #onExit = (): void => this.#unmount();
+  readonly #remove = (): void => rmSync(this.#folder, { recursive: true, force: true });
   #cluster: Cluster | undefined;
   id = "";
 
@@ -72,6 +73,8 @@ export class Site {
       config: { ...config, restart: { afterBootMs: 0 } },
       env: { SOJOURN_LOG: process.env.SOJOURN_LOG ?? "info" },
     });
+    // After the cluster's own handler, which needs its folder.
+    process.once("exit", this.#remove);
   }
 
   /** Replaces all files of the program, as an update of the package does. Returns its executable. */
@@ -189,7 +192,8 @@ export class Site {
     this.#unmount();
     await this.#cluster?.stop();
     this.namespaces.stop();
-    rmSync(this.#folder, { recursive: true, force: true });
+    process.off("exit", this.#remove);
+    this.#remove();
   }
 
   #unmount(): void {
@@ -197,6 +201,5 @@ export class Site {
       removeDeadlines(dataDir);
       spawnSync("umount", ["--lazy", dataDir]);
     }
-    rmSync(join(this.#folder, "program"), { recursive: true, force: true });
   }
 }

@@ -22,7 +22,9 @@ export type GuardedGuestParts = {
   hypervisor: Pick<Hypervisor, "status" | "suspend" | "resume"> | undefined;
   fuse: FuseLink;
   log: Log;
-  /** True if the journal gives the domain to this host. Resolves only when a guest could reach its vbds. */
+  /** False until the daemon has opened its guests' vbds. */
+  isStarted(): boolean;
+  /** True if the journal gives the domain to this host. */
   isOurs(): Promise<boolean>;
   /** Cancels the domain's migration. Returns true if it is too late for that: the frozen guest then stays frozen. */
   cancelMigration(): boolean;
@@ -157,7 +159,7 @@ export class GuardedGuest {
 
   async #takeStep(): Promise<void> {
     if (this.#isReleased) return;
-    if (this.mayRun) return this.isHeld ? this.#goOn() : undefined;
+    if (this.mayRun) return this.isHeld && this.#parts.isStarted() ? this.#goOn() : undefined;
     const quiet = this.#quiet;
     if (quiet === undefined || (!quiet.isOff && uptimeMs() - quiet.atMs >= RECHECK_MS)) await this.#hold();
     const isOver = uptimeMs() >= this.#wick.suspendAtMs;

@@ -46,7 +46,7 @@ export class Leases implements LeaseSide {
   readonly #guarded = new Map<string, { guest: GuardedGuest; mark: Mark; isEndTold: boolean }>();
   /** Domains that get their first lease now. No other host can take them over yet, so their guests run on. */
   readonly #starting = new Set<string>();
-  readonly #started = Promise.withResolvers<void>();
+  #isStarted = false;
   #timer: NodeJS.Timeout | undefined;
   #changes: Promise<unknown> = Promise.resolve();
 
@@ -73,7 +73,7 @@ export class Leases implements LeaseSide {
 
   /** Call this when the daemon has opened its guests' vbds. No held guest goes on before. */
   vbdsAreOpen(): void {
-    this.#started.resolve();
+    this.#isStarted = true;
   }
 
   has(id: string): boolean {
@@ -130,7 +130,7 @@ export class Leases implements LeaseSide {
       const { hypervisors, ownGeneration, isMoving } = this.#parts;
       const known = this.#guarded.get(id);
       if (known === undefined) return true;
-      if (!(await within(this.#started.promise, 0)) || isMoving(id)) return false;
+      if (!this.#isStarted || isMoving(id)) return false;
       const status = await hypervisors.get(known.mark.hypervisor)?.status(id);
       if (status !== undefined && (!isOff(status.state) || status.isSilent)) return false;
       if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
@@ -172,7 +172,8 @@ export class Leases implements LeaseSide {
     const { hypervisors, log, ownGeneration, cancelMigration, changed } = this.#parts;
     const parts = {
       ...{ id, log, fuse: this.#fuse, hypervisor: hypervisors.get(mark.hypervisor) },
-      isOurs: () => this.#started.promise.then(async () => (await ownGeneration(id)) !== undefined),
+      isStarted: () => this.#isStarted,
+      isOurs: async () => (await ownGeneration(id)) !== undefined,
       cancelMigration: () => cancelMigration(id, "this host has no lease for the domain"),
       changed: () => changed(id),
     };

@@ -22,7 +22,7 @@ type Make = ReturnType<typeof inFile>;
 const host = inFile("test/simulation/guard/host.ts");
 
 export const GUARD_MUTANTS: readonly Mutant[] = [
-  host("there is no fuse", "} else if (endsInMs <= 0) {", "} else if (endsInMs <= -60_000) {"),
+  host("there is no fuse", "untilMs(endAtMs) + this.fuseLateMs", "Infinity"),
   host("a guest boots without a lease", "!isGuarded(state!) || !this.mayRun() ||", "!isGuarded(state!) ||"),
   host("a held guest goes on without a lease", "this.isOwner && this.mayRun())", "this.isOwner)"),
   host(
