@@ -237,8 +237,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
   const http = new HttpInterface(config.http);
   const parts: ApiParts = {
     ...names,
-    migrationsAtOnceMax: config.migration.atOnceMax,
-    protectByDefault: config.protect,
+    ...{ migrationsAtOnceMax: config.migration.atOnceMax, protectByDefault: config.protect },
     self: hostId,
     cluster: cluster.cluster,
     hostCluster: cluster,

@@ -2,7 +2,6 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import { KEEP_MAX } from "../../protocol/limits.ts";
 import type { BandwidthRule, Protected } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
@@ -44,7 +43,7 @@ export function addProtect(program: Command): void {
     .option(
       "--keep <n>",
       "how many points that host keeps, each ready to start (default: 1)",
-      integer({ min: 1, max: KEEP_MAX }),
+      integer({ min: 1 }),
     )
     .option("--quiesce", "freeze the guest's file systems for each point; needs its guest agent")
     .option("--bandwidth <size>", "most bytes per second for that, as for `migrate --bandwidth`", bandwidth)

@@ -65,7 +65,7 @@ const source: readonly Mutant[] = [
   {
     name: "blocks that are written again and again are not reported as missing at the freeze",
     file: "protocol/source-handover.ts",
-    find: `  trip.sender.add(trip.deferred);
+    find: `  sender.add(deferred);
 `,
     replace: "",
   },

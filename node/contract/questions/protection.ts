@@ -23,7 +23,7 @@ export const protectionQuestions = {
       keep: z
         .int()
         .min(1)
-        .max(KEEP_MAX)
+        .max(KEEP_MAX, `a host keeps at most ${KEEP_MAX} points`)
         .describe("how many points the host keeps; one by default")
         .exactOptional(),
       quiesce: z.boolean().describe("freeze the guest's file systems for each point").exactOptional(),
