@@ -35,7 +35,9 @@ function parseOptions(): Options {
     .description("takes a domain of libvirt to another host and back, while it works")
     .addOption(new Option("--debian <release>", "of the hosts").choices(Object.keys(RELEASES)).default("12"))
     .option("--hops <n>", "how often the running domain moves", integer({ min: 0, max: 10_000 }), 2)
-    .addOption(new Option("--format <format>", "of its second disk").choices(["raw", "qcow2"]).default("raw"))
+    .addOption(
+      new Option("--format <format>", "of its second disk").choices(["raw", "qcow2"]).default("qcow2"),
+    )
     .option("--iothread", "give its disks a thread of their own")
     .option("--beside-virsh", "first move it as often by `virsh migrate`, and compare the pauses")
     .addOption(
