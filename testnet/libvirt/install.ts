@@ -32,12 +32,12 @@ export async function furnish(hosts: LibvirtHosts, host: string): Promise<void> 
   // SPICE does not listen on a host whose only address is that of loopback.
   await hosts.runInNetwork(host, "ip", "address", "add", "192.168.122.1/24", "dev", "virbr0");
   const network = "<network><name>default</name><forward mode='bridge'/><bridge name='virbr0'/></network>";
-  await writeFile(hosts.path(host, "/root/network.xml"), network);
+  await writeFile(hosts.path(host, "/var/tmp/network.xml"), network);
   const cd = Buffer.alloc(1 << 20);
   cd.write("\x01CD001", 0x8000);
   await writeFile(hosts.path(host, CD), cd);
   const commands = [
-    ...["net-define /root/network.xml", "net-autostart default", "net-start default"],
+    ...["net-define /var/tmp/network.xml", "net-autostart default", "net-start default"],
     ...[`pool-define-as default dir --target ${IMAGES}`, "pool-autostart default", "pool-start default"],
   ];
   await hosts.virsh(host, commands.join("; "));
@@ -66,8 +66,8 @@ export async function install(hosts: LibvirtHosts, host: string, what: Installat
     ...[...disk(root, "format=raw"), ...disk(second, `format=${format}`)],
     ...[...disk(boot, "format=raw,boot.order=1"), "--disk", `${CD},device=cdrom`],
   );
-  await writeFile(hosts.path(host, "/root/domain.xml"), xml);
-  await hosts.virsh(host, "define /root/domain.xml; pool-refresh default");
+  await writeFile(hosts.path(host, "/var/tmp/domain.xml"), xml);
+  await hosts.virsh(host, "define /var/tmp/domain.xml; pool-refresh default");
 }
 
 async function makeBootDisk(
@@ -75,12 +75,12 @@ async function makeBootDisk(
   host: string,
   { path, image }: { path: string; image: GuestImage },
 ): Promise<void> {
-  await hosts.run(host, "mkdir", "-p", "/root/boot/EFI/BOOT", "/root/boot/loader/entries");
-  const file = (name: string): string => hosts.path(host, `/root/boot/${name}`);
+  await hosts.run(host, "mkdir", "-p", "/var/tmp/boot/EFI/BOOT", "/var/tmp/boot/loader/entries");
+  const file = (name: string): string => hosts.path(host, `/var/tmp/boot/${name}`);
   await copyFile(hosts.path(host, BOOT_LOADER), file("EFI/BOOT/BOOTX64.EFI"));
   await copyFile(image.kernel, file("linux"));
   await copyFile(image.initrd, file("initrd"));
   const entry = `linux /linux\ninitrd /initrd\noptions console=ttyS0 quiet panic=1 ${LOAD}\n`;
   await writeFile(file("loader/entries/linux.conf"), entry);
-  await hosts.run(host, "sh", "-c", 'mkfs.vfat -C "$0" 32768 && mcopy -s -i "$0" /root/boot/* ::', path);
+  await hosts.run(host, "sh", "-c", 'mkfs.vfat -C "$0" 32768 && mcopy -s -i "$0" /var/tmp/boot/* ::', path);
 }
