@@ -165,8 +165,9 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
   }, 120_000);
 
   test("a domain that is off is read until it starts; a failed backup changes no file of the user", async () => {
-    const [folder, disk] = [inFolder("of-own"), await vbdPath(alpha, "web")];
+    const [folder, disk] = [inFolder("of-off"), await vbdPath(alpha, "web")];
     await alpha.call("destroy", { domain: "web" });
+    expect((await sojourn(alpha, "backup", "web", "--to", folder)).code).toBe(0);
     const off = await sojourn(alpha, "backup", "web", "--to", folder);
     expect(off).toMatchObject({ code: 0, stderr: expect.stringContaining("every block counts as changed") });
     expect(sha256(join(folder, "root.raw"))).toBe(sha256(disk));
