@@ -23,8 +23,6 @@ export type HopEvidence = {
   report: HopReport;
   /** Whether the domain had been on the destination before, so that there was a copy. */
   isReturn: boolean;
-  /** Whether that copy was at a point of the running domain. */
-  hadPoint?: boolean;
   /** How many blocks of the disks that stayed at the source contain anything but zeroes. */
   allocatedBlocks: number;
   /**
@@ -51,8 +49,7 @@ export function checkHop(evidence: HopEvidence): Check[] {
     isReturn ? checkReturnBytes(evidence) : checkFirstBytes(evidence),
     check(
       "the rung",
-      report.rung === (isReturn ? "bitmaps" : "allocated") ||
-        (evidence.hadPoint === true && report.rung === "hashes"),
+      report.rung === (isReturn ? "bitmaps" : "allocated"),
       `${report.rung}: ${report.reason}`,
     ),
     check(

@@ -124,7 +124,6 @@ class Tour {
     const evidence = {
       report,
       isReturn: replica !== undefined,
-      hadPoint: point !== undefined,
       allocatedBlocks: left.reduce((sum, sums) => sum + countNonZero(sums), 0),
       differingBlocks: replica?.reduce((sum, sums, index) => sum + countDiffering(sums, left[index]!), 0),
       writtenBlocksMax: figuresThen === undefined ? undefined : blocksWritten(figuresThen, after),

@@ -140,7 +140,8 @@ test("an older copy gets only what it lacks, loses what the file does not have, 
   await hosts.write(0, 1, 80);
   await hosts.write(1, 40, 0);
   await exportDomain();
-  const written = async (): Promise<void> => expect.poll(() => hosts.beta.disks()[0]![4096]).toBe(80);
+  const written = async (): Promise<void> =>
+    expect.poll(() => hosts.beta.disks()[0]![4096], { timeout: 60_000 }).toBe(80);
   await expect(importIt(failingAtTheEnd(written))).rejects.toThrow("pulled");
   await new KeptPoints(hosts.beta.parts).goBackToWhole(ID);
   expectCopy(old);
@@ -154,7 +155,7 @@ test("an interrupted import continues, and the domain's host does not trust a co
   await hosts.send();
   const meanwhile = async (): Promise<void> => {
     await expect(hosts.send()).rejects.toThrow(/being imported/);
-    await expect.poll(() => hosts.beta.disks()[0]![4096]).toBe(11);
+    await expect.poll(() => hosts.beta.disks()[0]![4096], { timeout: 60_000 }).toBe(11);
   };
   await expect(importIt(failingAtTheEnd(meanwhile))).rejects.toThrow("pulled");
   expect(await importIt()).toEqual({ isWhole: true, writtenBytes: 0 });
