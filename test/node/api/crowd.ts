@@ -70,5 +70,5 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     narrowPaths: () => [],
     data: () => ({ problemOf: async () => undefined }),
   };
-  return apiHandlers(parts as unknown as ApiParts);
+  return apiHandlers({ ...parts, guards: { look: () => undefined } } as unknown as ApiParts);
 }

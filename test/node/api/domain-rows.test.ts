@@ -32,6 +32,7 @@ async function stage() {
       lookAtAll: async (asked: readonly unknown[]) =>
         asked.map(() => ({ hypervisorState: "shutoff", lacking: [] })),
     }),
+    guards: { look: () => undefined },
   } as unknown as ApiParts;
   const moving = async () =>
     (await domainRows(parts)).flatMap(({ name, migration }) => (migration === undefined ? [] : [name]));

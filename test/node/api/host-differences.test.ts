@@ -68,6 +68,7 @@ async function partsOf({
     migrations: { completed: () => undefined, failed: () => undefined },
     recovery: { knowCustody: async () => undefined },
     onProgress: () => () => undefined,
+    guards: { look: () => undefined },
   } as unknown as ApiParts;
 }
 

@@ -23,6 +23,7 @@ async function stage(record: DomainRecord, parts: Partial<PurgeParts>) {
     membership: { statusOf: () => "alive" },
     placements: { view: () => undefined },
     recovery: { unfenced: async () => undefined },
+    guards: { end: async () => undefined },
     data: () => ({
       purge: async (id: string) => {
         purged.push(id);

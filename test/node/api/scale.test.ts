@@ -75,6 +75,7 @@ test.each(["own", "away"])(
           peers: { nameOf: (host: string) => host },
           placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
         },
+        guards: { look: () => undefined },
       } as unknown as ApiParts;
       const rows = await domainRows(parts);
       expect(rows).toHaveLength(count);
@@ -133,6 +134,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
         plan: async (_: string, probes: readonly object[]) => probes.map(() => []),
         forecast: async (_: string, ways: readonly object[]) => ways.map(() => ({})),
       }),
+      guards: { look: () => undefined },
     } as unknown as ApiParts;
     await metadata.domains.put(domainRecord({ id: "web", name: "web", owner: "alpha" }), { sync: false });
     const rows = await plan(parts, "web", { nearest });
@@ -170,6 +172,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
         membership: { views: () => views },
         peers: { views: () => views },
       },
+      guards: { look: () => undefined },
     } as unknown as ApiParts;
     const first = await Promise.all(
       Array.from({ length: 200 }, async (_, number) => {
