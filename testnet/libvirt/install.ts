@@ -38,7 +38,11 @@ export async function furnish(hosts: LibvirtHosts, host: string): Promise<void> 
   await writeFile(hosts.path(host, CD), cd);
   const commands = [
     ...["net-define /var/tmp/network.xml", "net-autostart default", "net-start default"],
-    ...[`pool-define-as default dir --target ${IMAGES}`, "pool-autostart default", "pool-start default"],
+    ...[
+      `pool-define-as --name default --type dir --target ${IMAGES}`,
+      "pool-autostart default",
+      "pool-start default",
+    ],
   ];
   await hosts.virsh(host, commands.join("; "));
 }

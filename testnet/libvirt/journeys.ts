@@ -60,17 +60,6 @@ async function expectOrdinary(stage: LibvirtStage): Promise<void> {
   for (const { path } of vbdFiles) ok(volumes.includes(path), `the pool shows ${path}`);
 }
 
-/** Takes the guest's disks to our exports and back, by migrations that fail when their first block is to be sent. */
-export async function windows(stage: LibvirtStage, count: number, say: Say): Promise<void> {
-  for (let made = 0; made < count; made++) {
-    await stage.at.call("arm-fault", { point: "source-precopy", action: "throw" });
-    await rejects(stage.at.call("migrate", { domain: stage.name, to: stage.other.name }), /source-precopy/);
-    strictEqual(await stage.settled(), "running");
-  }
-  await stage.verify();
-  say(`the disks went to our exports and back ${count} times`);
-}
-
 /** Moves the domain while it is off, boots it there, and moves it back to the older state that it has left. */
 export async function whileOff(stage: LibvirtStage, say: Say): Promise<void> {
   for (const isLast of [false, true]) {

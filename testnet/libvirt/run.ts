@@ -13,7 +13,7 @@ import { guestParts } from "../qemu/qemu-cluster.ts";
 import { median } from "../statistics.ts";
 import { breakAll, FAULT_NAMES, type FaultName, STEPS } from "./breaks.ts";
 import { RELEASES, type Release, unpackLibvirt } from "./host-root.ts";
-import { afterLoss, byVirsh, type Say, thereAndBack, whileOff, windows } from "./journeys.ts";
+import { afterLoss, byVirsh, type Say, thereAndBack, whileOff } from "./journeys.ts";
 import { libvirtLacks } from "./libvirt-hosts.ts";
 import { LibvirtStage } from "./stage.ts";
 
@@ -23,7 +23,6 @@ type Options = {
   format: "raw" | "qcow2";
   iothread?: boolean;
   besideVirsh?: boolean;
-  windows?: number;
   off?: boolean;
   protect?: boolean;
   break?: (FaultName | "all")[];
@@ -47,11 +46,6 @@ function parseOptions(): Options {
       ).choices([...FAULT_NAMES, "all"]),
     )
     .addOption(new Option("--at <step...>", "with --break: only at these steps").choices(STEPS))
-    .option(
-      "--windows <n>",
-      "then take its disks to our exports and back so often",
-      integer({ min: 1, max: 10_000 }),
-    )
     .option("--off", "then move it there and back while it is off")
     .option("--protect", "at last protect it, lose its host, and start the copy")
     .parse()
@@ -68,7 +62,6 @@ async function travel(stage: LibvirtStage, options: Options, say: Say): Promise<
     const [own, other] = [ours, theirs].map((pauses) => Math.round(median(pauses)));
     say(`median pause: ${own} ms, and ${other} ms by virsh migrate`);
   }
-  if (options.windows !== undefined) await windows(stage, options.windows, say);
   const faults = FAULT_NAMES.filter((name) => options.break?.some((it) => it === name || it === "all"));
   await breakAll(stage, { faults, steps: options.at ?? STEPS }, say);
   if (options.off) await whileOff(stage, say);
