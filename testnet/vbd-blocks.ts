@@ -30,9 +30,12 @@ export async function readBlockSums(path: string): Promise<BlockSums> {
       if (hole) continue;
       // The data may begin inside one of our blocks, because the file system's blocks may be smaller. So start
       // reading at the beginning of that block.
-      const end = offset + length;
+      const end = Math.min(
+        Math.ceil((offset + length) / BLOCK_SIZE_BYTES) * BLOCK_SIZE_BYTES,
+        store.sizeBytes,
+      );
       for (let at = offset - (offset % BLOCK_SIZE_BYTES); at < end; at += READ_BYTES) {
-        const bytes = buffer.subarray(0, Math.min(READ_BYTES, store.sizeBytes - at));
+        const bytes = buffer.subarray(0, Math.min(READ_BYTES, end - at));
         await store.read(at, bytes);
         sumBlocks(bytes, sums.subarray(at / BLOCK_SIZE_BYTES));
         await setImmediate();
