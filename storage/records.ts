@@ -168,8 +168,8 @@ export const ReplicaRecord = z.strictObject({
   generation: Generation,
   updatedAt: TimeMs,
   /**
-   * Since when a migration has been writing to the copy. Until that ends, the copy may not be complete up to
-   * `generation`.
+   * Since when a migration has been writing to the copy. With the state `whole`, that migration was aborted: the
+   * copy lacks only what was written after `generation`, but has some of those newer blocks already.
    */
   dirtySince: z.exactOptional(TimeMs),
   state: z.exactOptional(z.enum(REPLICA_STATES)),

@@ -47,3 +47,8 @@ export class ReplicaRepository implements Replicas {
     return this.#records.invalid();
   }
 }
+
+/** Whether a guest may boot from this host's copy: it is the end of a generation, and no newer block is mixed in. */
+export function isBootable(label: ReplicaRecord | undefined): label is ReplicaRecord {
+  return label?.state === "whole" && label.generation > 0 && label.dirtySince === undefined;
+}

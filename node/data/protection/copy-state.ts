@@ -12,6 +12,7 @@ import type { Commit } from "../../../storage/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
 import type { DomainRecord, PointRecord, ReplicaRecord } from "../../../storage/records.ts";
+import { isBootable } from "../../../storage/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
@@ -77,7 +78,7 @@ export async function heldStates(
   const known = await metadata.domains.get(domain);
   if (known === undefined || known.owner === self) return undefined;
   const label = await metadata.replicas.get(domain, self);
-  const isReplica = label?.state === "whole" && label.generation > 0;
+  const isReplica = isBootable(label);
   const record = await presentPoint(metadata, { domain, self });
   const whole: WholeState | undefined = record?.whole ?? (isReplica ? wholeOf(label) : undefined);
   if (whole === undefined) return undefined;

@@ -21,6 +21,7 @@ import { StorageError } from "../../../storage/errors.ts";
 import type { KeptPointsRecord } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/records.ts";
+import { isBootable } from "../../../storage/replica-repository.ts";
 import type { UndoStore } from "../../../storage/undo-store.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
@@ -113,7 +114,8 @@ export class PointReception {
     // The copy has its space already. What it grows by must leave some free for this host's own guests.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
     const copies = isExpected ? copiesOf(record, domain) : await this.#examined();
-    let whole = record === undefined ? wholeOf(copies) : record.whole;
+    const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#parts.self));
+    let whole = record === undefined && isReplica ? wholeOf(copies) : record?.whole;
     // After a kill, another program may have written to the copy. The source then compares it.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
     // A file changes the copy without the source, which must not go on from what it knows.

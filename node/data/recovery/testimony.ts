@@ -11,6 +11,7 @@ import type { Metadata } from "../../../storage/metadata.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
 import { PresenceLog } from "../../../storage/presence-log.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
+import { isBootable } from "../../../storage/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
@@ -65,7 +66,7 @@ async function wholeGeneration(
 ): Promise<Generation | undefined> {
   if (record === undefined) return undefined;
   const replica = await metadata.replicas.get(record.id, self);
-  if (replica?.state === "whole" && replica.generation > 0) return replica.generation;
+  if (isBootable(replica)) return replica.generation;
   if (record.owner === self) return undefined;
   const whole = (await presentPoint(metadata, { domain: record.id, self }))?.whole;
   return whole?.point?.generation ?? whole?.generation;

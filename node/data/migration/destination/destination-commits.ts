@@ -18,7 +18,7 @@ export type DestinationFacts = {
   self: string;
   nowMs: number;
   /** This host's metadata about the domain from before the migration. */
-  before: { createdAt: number | undefined; replicaGeneration: Generation };
+  before: { createdAt: number | undefined; replicaGeneration: Generation; dirtySince?: number };
   prepared: PreparedState | undefined;
 };
 
@@ -30,7 +30,11 @@ export async function knownBefore(
     metadata.domains.get(domain),
     metadata.replicas.get(domain, self),
   ]);
-  return { createdAt: known?.createdAt, replicaGeneration: replica?.generation ?? 0 };
+  return {
+    createdAt: known?.createdAt,
+    replicaGeneration: replica?.generation ?? 0,
+    ...(replica?.dirtySince !== undefined && { dirtySince: replica.dirtySince }),
+  };
 }
 
 export function destinationCommit(
@@ -69,10 +73,8 @@ function noReplica(domain: string, { self, nowMs }: DestinationFacts): ReplicaRe
  */
 function beingWritten(domain: string, { self, nowMs, before }: DestinationFacts): ReplicaRecord[] {
   const reason = "a migration to this host was cut short";
-  const generation = before.replicaGeneration;
-  return [
-    { domain, host: self, generation, updatedAt: nowMs, dirtySince: nowMs, state: "receiving", reason },
-  ];
+  const { replicaGeneration: generation, dirtySince = nowMs } = before;
+  return [{ domain, host: self, generation, updatedAt: nowMs, dirtySince, state: "receiving", reason }];
 }
 
 /**

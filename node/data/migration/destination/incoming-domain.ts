@@ -78,6 +78,7 @@ export class DomainReception {
   readonly #incoming: IncomingDomain;
   #choices: readonly RungChoice[] = [];
   #copies: CopyAttachment | undefined;
+  #hasWritten = false;
   #generationStarted: Promise<void> | undefined;
   #staged: Attachment | undefined;
   /** Set while the hypervisor that receives this domain may connect to the domain's disk exports. */
@@ -154,7 +155,10 @@ export class DomainReception {
       vbds.map(({ path }) => path),
     );
     this.#copies = CopyAttachment.open(withFormats(domain, vbds), {
-      arriving: (bytes) => room.arrived(migration, bytes),
+      arriving: (bytes) => {
+        this.#hasWritten = true;
+        return room.arrived(migration, bytes);
+      },
     });
     return this.#copies;
   }
@@ -181,7 +185,8 @@ export class DomainReception {
   /**
    * Closes the copies after a migration that ended before the handover. This host may have had a replica, and the
    * source may have sent only the blocks that changed since (`bitmaps`). Then the copy still counts as that replica:
-   * a later migration sends those blocks again. Any other copy is marked as unknown.
+   * a later migration sends those blocks again. But no guest may boot from it (`isBootable`). Any other copy is marked
+   * as unknown.
    */
   async closeCopies(copies: Copies | undefined): Promise<void> {
     const { metadata, self, clock, domains } = this.#parts;
@@ -217,10 +222,12 @@ export class DomainReception {
       });
       return;
     }
-    const { dirtySince: _dirtySince, reason: _reason, ...label } = replica;
+    const { dirtySince = updatedAt, reason: _reason, ...label } = replica;
+    // An earlier attempt has left a time from before this one's label.
+    const isMixed = this.#hasWritten || dirtySince < replica.updatedAt;
     await metadata.journal.commit({
       vbds: await domains.identify(domain),
-      replicas: [{ ...label, updatedAt, state: "whole" }],
+      replicas: [{ ...label, updatedAt, state: "whole", ...(isMixed && { dirtySince }) }],
     });
   }
 
