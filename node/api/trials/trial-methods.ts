@@ -1,6 +1,6 @@
 /**
- * Boots throw-away guests from copies, on this host or on another one. Another host does it if this one may start domains
- * there (`sojourn allow`).
+ * Boots throw-away guests from copies, on this host or on another one. Another host does it if this one may start and
+ * migrate domains there (`sojourn allow`).
  */
 
 import { toType } from "../../../protocol/command-text.ts";

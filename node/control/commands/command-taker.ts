@@ -54,20 +54,20 @@ const TICKETS_MAX = 1000;
 const RECORDED_REFUSALS = { burst: 20, perSecond: 1 / 60 };
 
 /**
- * The right that a host needs for each method. `drained` lists the domains that `drain` has stopped, and `undrain`
- * asks for this list before it starts them. So `drained` needs the right to start domains. So do trials, which start
- * guests.
+ * The rights that a host needs for each method. `drained` lists the domains that `drain` has stopped, and `undrain`
+ * asks for this list before it starts them. A trial starts a guest and shows its console, so it is only for hosts that may
+ * also take a domain's data away.
  */
-const RIGHTS: Readonly<Record<TravellingMethod, HostCommand>> = {
-  start: "start",
-  stop: "stop",
-  migrate: "migrate",
-  cancel: "cancel",
-  bandwidth: "migrate",
-  drained: "start",
-  try: "start",
-  "end-try": "start",
-  "try-every": "start",
+const RIGHTS: Readonly<Record<TravellingMethod, readonly HostCommand[]>> = {
+  start: ["start"],
+  stop: ["stop"],
+  migrate: ["migrate"],
+  cancel: ["cancel"],
+  bandwidth: ["migrate"],
+  drained: ["start"],
+  try: ["start", "migrate"],
+  "end-try": ["start", "migrate"],
+  "try-every": ["start", "migrate"],
 };
 
 export class CommandTaker {
@@ -159,7 +159,8 @@ export class CommandTaker {
     const { allowed, dispatcher, nameOf, hostOf } = this.#parts;
     const { peer, listeners } = ticket;
     const from = nameOf(peer);
-    const refusal = allowed.allows(peer, RIGHTS[method]) ? undefined : this.#refusal(from, method);
+    const lacked = RIGHTS[method].find((right) => !allowed.allows(peer, right));
+    const refusal = lacked && this.#refusal(from, lacked);
     if (refusal !== undefined && !this.#refusals.take(peer)) return { say: "error", error: refusal.toBody() };
     const answer = await dispatcher.answer(
       { method, params },
@@ -182,8 +183,8 @@ export class CommandTaker {
     return { say: "error", error, ...(movedTo !== undefined && { movedTo }) };
   }
 
-  #refusal(from: string, method: TravellingMethod): NodeError {
-    return new NodeError("COMMANDS_NOT_TAKEN", { host: this.#parts.hostName, from, command: RIGHTS[method] });
+  #refusal(from: string, command: HostCommand): NodeError {
+    return new NodeError("COMMANDS_NOT_TAKEN", { host: this.#parts.hostName, from, command });
   }
 }
 

@@ -223,6 +223,18 @@ describe("when another host sends commands", () => {
     "try-every",
   ];
 
+  test.each(["try", "end-try", "try-every"])(
+    "a host that may only start domains cannot ask for %s",
+    async (method) => {
+      const { alpha, beta } = await stage({ isAllowed: false });
+      await beta.allow(alpha, ["start"]);
+      const command = { ask: "do", method, params: { domain: "web" }, by: "root" };
+      expect(await say(alpha, { ask: "ticket" }, command)).toMatchObject({
+        error: { code: "COMMANDS_NOT_TAKEN", detail: { command: "migrate" } },
+      });
+    },
+  );
+
   test.each(API_METHODS.filter((method) => !travelling.includes(method)))(
     "another host cannot ask for %s, whatever it is allowed to do",
     async (method) => {
