@@ -7,7 +7,7 @@ import type { DomainRow, MemberRow, Migration, Status, TriedCopy, Want } from ".
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { stuckRestarts, unreadyRestarts } from "../restarts/restart-wants.ts";
-import { untrustedCopies } from "../trials/tried-copies.ts";
+import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
 import { type ClockFacts, wrongClocks } from "./clock-wants.ts";
 import { lostAmong, lostHosts, NAMED_MAX } from "./lost-hosts.ts";
 import { named, roughly } from "./status-words.ts";
@@ -35,6 +35,8 @@ export type StatusFacts = {
   doubts?: readonly Doubt[];
   /** The copies that were booted as a trial. */
   tried?: readonly TriedCopy[];
+  /** The ids of this host's domains whose copies could be tried. */
+  triable?: ReadonlySet<string>;
 };
 
 /**
@@ -122,6 +124,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     }),
   wrongClocks,
   untrustedCopies,
+  untriedRestarts,
   // A host whose records are refused because of a clock is not silent.
   ({ members, clock, ...facts }) =>
     lostHosts({

@@ -1,7 +1,7 @@
 /** Says when copies were last booted as a trial, and names those that did not boot for `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { TriedCopy, Want } from "../../contract/api.ts";
+import type { DomainRow, TriedCopy, Want } from "../../contract/api.ts";
 import { isShort } from "../../control/peers/far-reading.ts";
 import type { ApiParts } from "../parts.ts";
 
@@ -100,5 +100,31 @@ export function untrustedCopies({ tried = [] }: { tried?: readonly TriedCopy[] }
         says: `${copy} could not be tried: ${problem}`,
       },
     ];
+  });
+}
+
+type GuardedFacts = {
+  domains: readonly DomainRow[];
+  tried?: readonly TriedCopy[];
+  triable?: ReadonlySet<string>;
+};
+
+/** Returns the ids of this host's domains whose copies can be tried: all but those of Xen. */
+export async function triableDomains({ metadata, self }: ApiParts): Promise<Set<string>> {
+  const records = await metadata.domains.list();
+  return new Set(
+    records.flatMap(({ id, owner, hypervisor }) => (owner === self && hypervisor !== "xen" ? [id] : [])),
+  );
+}
+
+/** This host's domains that would restart from a copy which was never tried. */
+export function untriedRestarts({ domains, tried = [], triable }: GuardedFacts): Want[] {
+  return domains.flatMap(({ id, name, restart }): Want[] => {
+    const host = restart?.state === "ready" ? restart.takesOver : undefined;
+    if (host === undefined || triable?.has(id) !== true) return [];
+    if (tried.some((copy) => copy.domain === id && copy.last !== undefined)) return [];
+    const says = `${name} would restart from its copy on ${host}, which was never tried`;
+    const remedy = `${toType`sojourn try ${name} --expect TEXT`} on ${host} boots it, and looks for TEXT on its console`;
+    return [{ code: "COPY_NOT_TRIED", isUrgent: false, domain: name, host, says, remedy }];
   });
 }

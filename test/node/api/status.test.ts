@@ -40,6 +40,17 @@ describe("when a user asks for the status", () => {
     expect(QUESTIONS.status.result.parse(status)).toEqual(status);
   });
 
+  test("the status names a domain that would restart from a copy which was never tried", () => {
+    const restart = { state: "ready", says: "", voters: [], takesOver: "beta" };
+    const facts = { ...fine, domains: [{ ...domainRow, restart } as unknown as DomainRow] };
+    const triable = new Set([domainRow.id]);
+    expect(statusOf({ ...facts, triable }).wants).toMatchObject([{ code: "COPY_NOT_TRIED", host: "beta" }]);
+    const last = { at: "2026-01-01T00:00:00Z", point: "1.1", hasBooted: true, reason: "" };
+    const tried = [{ domain: domainRow.id, name: "web", hostName: "beta", last }];
+    expect(statusOf({ ...facts, triable, tried }).wants).toEqual([]);
+    expect(statusOf(facts).wants).toEqual([]);
+  });
+
   const stuck = { ...migration, linkLostAt: "2026-01-02T03:02:05Z" };
   const failed: Migration = {
     ...{ ...migration, state: "failed", endedAt: "2026-01-02T03:00:00Z" },
