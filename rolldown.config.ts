@@ -13,6 +13,9 @@ const COMMON =
 const COMMANDS =
   /\/node\/cli\/(main|commands?|output|early-options|other-words|fitting-table|format|progress)\.ts$|\/node_modules\/commander\//;
 
+/** The tests build into a folder of their own. */
+const DIST = process.env.SOJOURN_DIST ?? "dist";
+
 export const program = defineConfig({
   plugins: [builtinModules],
   input: {
@@ -27,7 +30,7 @@ export const program = defineConfig({
   // Native code, which looks for its binaries beside itself.
   external: ["level", "koffi"],
   output: {
-    dir: "dist",
+    dir: DIST,
     cleanDir: true,
     format: "esm",
     entryFileNames: "node/[name].js",
@@ -46,4 +49,4 @@ export const program = defineConfig({
 });
 
 // The page comes second: the program's build cleans the folder of both.
-export default [program, pageBuild("dist/page")];
+export default [program, pageBuild(`${DIST}/page`)];

@@ -12,6 +12,7 @@ export default defineConfig({
   test: {
     // Most of the time goes by in waiting for daemons: two workers leave two cores idle for half of it.
     maxWorkers: Math.max(3, availableParallelism() - 1),
+    globalSetup: ["test/bundle.ts"],
     projects: Object.entries(PROJECTS).map(([name, files]) => ({
       test: {
         name,

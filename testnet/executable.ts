@@ -9,7 +9,8 @@ const ROOT = join(import.meta.dirname, "..");
 const NODE_MAJOR_MIN = 24;
 
 /**
- * Which version of the program to run. `sources`: this checkout's sources. `built`: the package that users install;
+ * Which version of the program to run. `sources`: this checkout's sources, or the bundle of them that
+ * `SOJOURN_BUNDLE` names. `built`: the package that users install;
  * run `npm run build` after each change. `executable`: any other version.
  */
 export type Build = "sources" | "built" | { readonly executable: string };
@@ -47,17 +48,18 @@ export function environmentOf(build: Build = "sources"): Record<string, string> 
   return { PATH: process.env.PATH ?? "", ...cache };
 }
 
-function executableOf(build: Build): string {
+export function executableOf(build: Build): string {
   if (typeof build === "object") return build.executable;
-  return build === "sources" ? join(ROOT, "node", "bin.ts") : join(ROOT, "dist", "node", "bin.js");
+  const bundle = build === "built" ? join(ROOT, "dist") : process.env.SOJOURN_BUNDLE;
+  return bundle === undefined ? join(ROOT, "node", "bin.ts") : join(bundle, "node", "bin.js");
 }
 
 /** Builds the package that users install. `root` is the checkout to build it from, by default this one. */
-export async function buildPackage(root = ROOT): Promise<void> {
+export async function buildPackage(root = ROOT, into = "dist"): Promise<void> {
   const rolldown = join(ROOT, "node_modules", ".bin", "rolldown");
   await promisify(execFile)(rolldown, ["-c"], {
     cwd: root,
-    env: { PATH: `${dirname(nodeExecutable())}:${process.env.PATH ?? ""}` },
+    env: { PATH: `${dirname(nodeExecutable())}:${process.env.PATH ?? ""}`, SOJOURN_DIST: into },
   });
 }
 

@@ -36,11 +36,12 @@ test.each([
   ["30 min", 1_800_000],
   ["1,5h", 5_400_000],
   ["2 days", 172_800_000],
+  ["1 week", 604_800_000],
 ])("the duration %s is read", (text, ms) => {
   expect(duration(text)).toBe(ms);
 });
 
-test.each(["", "7", "7 weeks", "h", "-1h", "1h30"])("%j is refused as a duration", (text) => {
+test.each(["", "7", "7 years", "h", "-1h", "1h30"])("%j is refused as a duration", (text) => {
   expect(() => duration(text)).toThrow("such as 90s, 30m, 24h or 7d");
 });
 

@@ -2,14 +2,13 @@
 
 import { type ChildProcessByStdio, spawn } from "node:child_process";
 import { once } from "node:events";
-import { join } from "node:path";
 import type { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
-import { environmentOf } from "../../../testnet/executable.ts";
+import { environmentOf, executableOf } from "../../../testnet/executable.ts";
 
 export type Outcome = { code: number | null; stdout: string; stderr: string };
 
-export const EXECUTABLE = join(import.meta.dirname, "..", "..", "..", "node", "bin.ts");
+export const EXECUTABLE = executableOf("sources");
 
 export type RunOptions = { socketPath?: string; env?: Record<string, string>; cwd?: string };
 

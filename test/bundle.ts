@@ -1,0 +1,18 @@
+/**
+ * Bundles the program once before the tests, and has them start that bundle. A daemon then needs a third of the processor
+ * time for its start, and it is the program that users install. The bundle is new in each run, so it is never outdated.
+ */
+
+import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { buildPackage } from "../testnet/executable.ts";
+
+const ROOT = join(import.meta.dirname, "..");
+
+export async function setup(): Promise<() => void> {
+  mkdirSync(join(ROOT, ".cache"), { recursive: true });
+  const folder = mkdtempSync(join(ROOT, ".cache", "bundle-"));
+  await buildPackage(ROOT, folder);
+  process.env.SOJOURN_BUNDLE = folder;
+  return () => rmSync(folder, { recursive: true, force: true });
+}
