@@ -63,8 +63,12 @@ test("a host that lost its domains to another one gives them up when it returns,
   await beta.start(clockOff(-3_600_000));
   // Start the domain at once, as `undrain --crashed` does when a host boots. Beta has not heard yet that alpha has
   // taken the domain over, and with its wrong clock it never will. So beta must ask before it starts the domain.
-  // Alpha has it, and takes no commands from beta.
-  await refusal(beta, ["start", "off"], "COMMANDS_NOT_TAKEN");
+  // If beta has given the domain up by then, it passes the command on, and alpha takes no commands from beta.
+  const refused = await sojourn(beta, "start", "off", "--json");
+  expect(refused).toMatchObject({
+    code: 1,
+    stderr: expect.stringMatching(/"(DOMAIN_ELSEWHERE|COMMANDS_NOT_TAKEN)"/),
+  });
   await untilShown("runs", ({ advice }) => advice.startsWith("FENCED"));
   await until("no guest on beta", async () => guestsOf(beta).length === 0 || undefined);
   for (const name of ["runs", "off"]) await expectUnharmed(alpha, name);
