@@ -10,7 +10,7 @@ export type Question = {
   params: z.ZodType;
   /** The answer. A command prints it unchanged for `--json`. */
   result: z.ZodType;
-  /** What the daemon sends before the answer, any number of times. */
+  /** The daemon sends any number of these before the answer. */
   event?: z.ZodType;
   /**
    * The parameters that the audit log records besides the domain and the reason. Never list one that holds a secret.

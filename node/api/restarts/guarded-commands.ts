@@ -1,4 +1,4 @@
-/** What other commands have to do, check or say for a domain that restarts by itself. */
+/** Extends other commands with the checks and steps for a domain that restarts by itself. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { majorityOf } from "../../../protocol/guard/claim.ts";

@@ -1,4 +1,4 @@
-/** What `status` reports about domains that restart by themselves. */
+/** Finds the problems of domains that restart by themselves, for `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";

@@ -1,4 +1,4 @@
-/** What an owner does now and then for its guarded domains: asks whether their copies could start, and replaces lost voters. */
+/** The owner regularly asks whether the copies of its guarded domains could start, and replaces lost voters. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Guard } from "../../../protocol/guard/claim.ts";
