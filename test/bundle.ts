@@ -3,7 +3,7 @@
  * time for its start, and it is the program that users install. The bundle is new in each run, so it is never outdated.
  */
 
-import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { chmodSync, mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { buildPackage } from "../testnet/executable.ts";
 
@@ -12,6 +12,8 @@ const ROOT = join(import.meta.dirname, "..");
 export async function setup(): Promise<() => void> {
   mkdirSync(join(ROOT, ".cache"), { recursive: true });
   const folder = mkdtempSync(join(ROOT, ".cache", "bundle-"));
+  // Some tests run the program as another user.
+  chmodSync(folder, 0o755);
   await buildPackage(ROOT, folder);
   process.env.SOJOURN_BUNDLE = folder;
   return () => rmSync(folder, { recursive: true, force: true });
