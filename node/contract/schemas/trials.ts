@@ -51,7 +51,7 @@ export const TrialReport = z.strictObject({
 });
 export type TrialReport = z.infer<typeof TrialReport>;
 
-/** What a host knows of the trials of its copy of a domain. */
+/** The schedule and the last result of the trials of one host's copy of a domain. */
 export const TriedCopy = z.strictObject({
   domain: z.string(),
   name: z.string(),

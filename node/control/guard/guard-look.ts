@@ -1,4 +1,4 @@
-/** What this host knows of a guarded domain now, for users. */
+/** Describes a guarded domain for users, as this host sees it now. */
 
 import type { Claim } from "../../../protocol/guard/claim.ts";
 import { isOwnerSilent } from "../../../protocol/guard/election.ts";

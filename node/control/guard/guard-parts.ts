@@ -1,4 +1,4 @@
-/** What the parts of the guard need of a running daemon. */
+/** The parts of a running daemon that the guard uses. */
 
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { DataSide } from "../../ipc/data-side.ts";

@@ -22,7 +22,7 @@ export class GuardUpkeep {
     this.#parts = parts;
   }
 
-  /** What the host with a copy said last. */
+  /** The last answer of the host with a copy. */
   fitness(domain: string, host: string): Fitness | undefined {
     return this.#kept.get(domain)?.fitness.get(host);
   }

@@ -58,7 +58,7 @@ export class GuardedDomain {
     return this.#state;
   }
 
-  /** What the journal said at the last step; undefined before the first one. */
+  /** The journal's facts at the last step; undefined before the first one. */
   get read(): JournalFacts | undefined {
     return this.#read;
   }

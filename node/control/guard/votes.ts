@@ -7,7 +7,7 @@ import { Ordinal, StoredVotes } from "../../../storage/guard-repository.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import { verifyByHost } from "../../network/signing.ts";
 
-/** What a voter signs. */
+/** A voter signs this. */
 export type Ballot = Pick<Election, "term" | "generation" | "from"> & { domain: string; to: string };
 
 const LABEL = "sojourn vote 1";

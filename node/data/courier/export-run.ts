@@ -184,7 +184,7 @@ export class ExportRun {
     });
   }
 
-  /** Of several pieces with the same block, the last one decides. */
+  /** If several pieces have the same block, the last one counts. */
   async #compare(
     { vbd, runs, zeroes, digests }: PieceHead,
     store: BlockStore,
