@@ -1,5 +1,5 @@
 /**
- * Decides after each pre-copy iteration whether to run another or to freeze the guest (PROTOCOL.md §9; the rules
+ * Decides after each pre-copy iteration whether to run another or to begin copying the memory (PROTOCOL.md §9; the rules
  * follow Xen, and the paper on live migration by Clark et al.). Blocks that are left at the freeze are sent
  * afterwards, in post-copy, so freezing is always safe. Another iteration costs bytes on the network; freezing
  * earlier means more blocks that the guest may have to wait for.

@@ -1,7 +1,7 @@
 /** Tells a migration of the hypervisor's passes over a domain's memory. */
 
-/** `round` counts the passes. `converged`: the rest is small enough to freeze the domain. */
-export type MemoryPass = { round: number; remainingBytes: number; converged: boolean };
+/** `number` counts the passes. `converged`: the rest is small enough to freeze the domain. */
+export type MemoryPass = { number: number; remainingBytes: number; converged: boolean };
 
 export class MemoryPasses {
   readonly #listeners: ((pass: MemoryPass) => void)[] = [];

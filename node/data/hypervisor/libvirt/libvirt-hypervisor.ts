@@ -8,6 +8,7 @@ import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
 import type { HostDifference } from "../../../ipc/data-side.ts";
+import type { Log } from "../../../system/log.ts";
 import { connectVbds, removeTrackers } from "../../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { QmpLease } from "../../qmp/qmp-connections.ts";
@@ -46,11 +47,6 @@ import type { LibvirtSockets } from "./sockets.ts";
 import { checkHere, surveyed } from "./survey.ts";
 import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
 
-type Log = {
-  info(message: string, fields?: Record<string, unknown>): void;
-  warn(message: string, fields?: Record<string, unknown>): void;
-};
-
 export type LibvirtHypervisorOptions = {
   runDir: string;
   host: LibvirtHostOptions;
@@ -63,7 +59,7 @@ export type LibvirtHypervisorOptions = {
   arriving: Map<string, Promise<unknown>>;
   /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
   endWindow(domain: string): Promise<void>;
-  log?: Log;
+  log?: Pick<Log, "info" | "warn">;
   onEnd?(domain: string): void;
 };
 

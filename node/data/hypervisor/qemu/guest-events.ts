@@ -3,12 +3,8 @@
  * number of these is logged.
  */
 
+import type { Log } from "../../../system/log.ts";
 import type { QmpEvent } from "../../qmp/qmp-client.ts";
-
-type Log = {
-  info(message: string, fields?: Record<string, unknown>): void;
-  warn(message: string, fields?: Record<string, unknown>): void;
-};
 
 const MESSAGE = "the guest's machine";
 /** Events of a migration, or of an operator's command. */
@@ -27,12 +23,12 @@ const LINES_MAX = 10;
 const PERIOD_MS = 60_000;
 
 export class GuestEvents {
-  readonly #log: Log;
+  readonly #log: Pick<Log, "info" | "warn">;
   readonly #periodMs: number;
   /** For each domain and kind of event: how often the event has occurred in the present period. */
   readonly #counts = new Map<string, number>();
 
-  constructor(log: Log, { periodMs = PERIOD_MS } = {}) {
+  constructor(log: Pick<Log, "info" | "warn">, { periodMs = PERIOD_MS } = {}) {
     this.#log = log;
     this.#periodMs = periodMs;
   }

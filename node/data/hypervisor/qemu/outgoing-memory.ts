@@ -359,7 +359,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     clearTimeout(this.#unasked);
     const { unaskedStopMs = UNASKED_STOP_MS } = this.#options;
     this.#unasked = setTimeout(() => this.#undoUnasked(), unaskedStopMs);
-    this.#passEnded({ round: (this.#passes.last?.round ?? 1) + 1, remainingBytes: 0, converged: true });
+    this.#passEnded({ number: (this.#passes.last?.number ?? 1) + 1, remainingBytes: 0, converged: true });
   }
 
   /**
@@ -442,7 +442,7 @@ function judge(
   // time than during a fast pass, so more memory may be left now.
   const factor = before?.converged === true ? 4 : 1;
   const converged = remaining <= factor * goal || isStuck || pass >= ROUNDS_MAX;
-  return { round: pass - 1, remainingBytes: remaining, converged };
+  return { number: pass - 1, remainingBytes: remaining, converged };
 }
 
 /** Cancels a migration that an earlier process of the daemon began: nothing reads its stream any more. */

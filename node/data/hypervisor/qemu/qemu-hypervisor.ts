@@ -5,6 +5,7 @@
 
 import { symlink } from "node:fs/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
+import type { Log } from "../../../system/log.ts";
 import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { QmpConnections, QmpLease } from "../../qmp/qmp-connections.ts";
 import { hasPlaceholders } from "../../qmp/vbd-nodes.ts";
@@ -43,12 +44,6 @@ import { surveyMachine } from "./survey.ts";
 import { Trials } from "./trial.ts";
 import { refuseOldQemu, textOf } from "./version.ts";
 
-type Log = {
-  debug(message: string, fields?: Record<string, unknown>): void;
-  info(message: string, fields?: Record<string, unknown>): void;
-  warn(message: string, fields?: Record<string, unknown>): void;
-};
-
 export type QemuHypervisorOptions = {
   /** The folder that holds one folder per domain. */
   runDir: string;
@@ -61,7 +56,7 @@ export type QemuHypervisorOptions = {
    * sandbox, as this process's user.
    */
   guestSockets?: string;
-  log?: Log;
+  log?: Pick<Log, "debug" | "info" | "warn">;
   /** Called when a guest has powered off or panicked, or when its QEMU cannot be reached. `status` then tells its state. */
   onEnd?(domain: string): void;
 };
@@ -82,7 +77,7 @@ export class QemuHypervisor implements Hypervisor {
   readonly #host: QemuHostOptions;
   readonly #qmp: QmpConnections;
   readonly #guestSockets: string | undefined;
-  readonly #log: Log | undefined;
+  readonly #log: Pick<Log, "debug" | "info" | "warn"> | undefined;
   readonly #events: GuestEvents | undefined;
   readonly #onEnd: (domain: string) => void;
   readonly #leases = new Map<string, Promise<QmpLease>>();

@@ -4,6 +4,7 @@ import type { Socket } from "node:net";
 import { connectUnix } from "../../../system/connect-unix.ts";
 import { HypervisorError } from "../errors.ts";
 import type { OutgoingMemory } from "../hypervisor.ts";
+import type { MemoryPass } from "../memory-passes.ts";
 import type { ControlConnection, Json } from "./control-socket.ts";
 import type { Round } from "./memory-outgoing.ts";
 import { WasmExtents } from "./stream-extents.ts";
@@ -13,8 +14,8 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   readonly extents = new WasmExtents();
   readonly #control: ControlConnection;
   readonly #socket: Socket;
-  readonly #listeners: ((round: Round) => void)[] = [];
-  #lastRound: Round | undefined;
+  readonly #listeners: ((pass: MemoryPass) => void)[] = [];
+  #lastPass: MemoryPass | undefined;
   #givenBytes = 0;
   #totalBytes: number | undefined;
   #ended = Promise.withResolvers<number>();
@@ -44,9 +45,9 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   }
 
   /** Calls `listener` after each pass over the memory, and at once if a pass has ended already. */
-  onPass(listener: (round: Round) => void): void {
+  onPass(listener: (pass: MemoryPass) => void): void {
     this.#listeners.push(listener);
-    if (this.#lastRound) listener(this.#lastRound);
+    if (this.#lastPass) listener(this.#lastPass);
   }
 
   async freeze(): Promise<void> {
@@ -87,8 +88,8 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   #event(event: Json): void {
     if (event.event === "round") {
       const { round, remainingBytes, converged } = event as Round & Json;
-      this.#lastRound = { round, remainingBytes, converged };
-      for (const listener of this.#listeners) listener(this.#lastRound);
+      this.#lastPass = { number: round, remainingBytes, converged };
+      for (const listener of this.#listeners) listener(this.#lastPass);
     } else if (event.event === "ended") {
       this.#totalBytes = Number(event.totalBytes);
       this.#checkEnded();

@@ -1,12 +1,10 @@
 /** The options of `XenHypervisor`, which the data process sets. */
 
+import type { Log as HostLog } from "../../../system/log.ts";
 import type { QmpConnections } from "../../qmp/qmp-connections.ts";
 import type { XenHostOptions } from "./config.ts";
 
-export type Log = {
-  info(message: string, fields?: Record<string, unknown>): void;
-  warn(message: string, fields?: Record<string, unknown>): void;
-};
+export type Log = Pick<HostLog, "info" | "warn">;
 
 export type XenHypervisorOptions = {
   /** The folder that holds one folder per domain. */

@@ -178,7 +178,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
         this.#state === "freezing" ? Math.round(performance.now() - this.#freezingSinceMs) : 0;
       this.#parts.whole({ passes: reader.progress.pass, bytes: this.#givenBytes, sinceFreezeMs });
       end.resolve(this.#givenBytes);
-      this.#passes.ended({ round: reader.progress.pass, remainingBytes: 0, converged: true });
+      this.#passes.ended({ number: reader.progress.pass, remainingBytes: 0, converged: true });
       yield whole;
     } else if (!this.#isCancelled()) {
       await migrate.abandon();
@@ -193,7 +193,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     if (progress.pass === 1 && progress.nextPage < pages - HELD_PAGES) return;
     if (progress.pass === 0 || this.#passes.last !== undefined) return;
     const remainingBytes = Math.max(0, pages - progress.nextPage) * PAGE_BYTES;
-    this.#passes.ended({ round: progress.pass, remainingBytes, converged: true });
+    this.#passes.ended({ number: progress.pass, remainingBytes, converged: true });
     await this.#released.promise;
   }
 

@@ -14,7 +14,7 @@ type Listener = Parameters<OutgoingMemory["onPass"]>[0];
 export class NoMemory implements OutgoingMemory {
   readonly stream: AsyncIterable<Uint8Array> = nothing();
   #tell: Listener = () => undefined;
-  #round = 0;
+  #passCount = 0;
   #passes: NodeJS.Timeout | undefined;
   #isFrozen = false;
   readonly #resting: Resting | undefined;
@@ -59,8 +59,8 @@ export class NoMemory implements OutgoingMemory {
   #go(): void {
     clearInterval(this.#passes);
     this.#passes = setInterval(() => {
-      this.#round += 1;
-      this.#tell({ round: this.#round, remainingBytes: 0, converged: true });
+      this.#passCount += 1;
+      this.#tell({ number: this.#passCount, remainingBytes: 0, converged: true });
     }, PASS_EVERY_MS);
     this.#passes.unref();
   }

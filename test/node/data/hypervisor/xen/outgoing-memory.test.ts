@@ -69,7 +69,7 @@ describe("when the memory of a Xen domain is sent", () => {
     }
   }
 
-  function converged(): Promise<{ round: number; remainingBytes: number }> {
+  function converged(): Promise<{ number: number; remainingBytes: number }> {
     return new Promise((resolve) => outgoing.onPass((round) => round.converged && resolve(round)));
   }
 
@@ -77,7 +77,7 @@ describe("when the memory of a Xen domain is sent", () => {
   const marks = (): string[] => taken.map(({ type }) => type).filter((type) => type !== "data");
 
   it("xl's memory stream is held back near the end of its first pass, while the guest runs", async () => {
-    const { round, remainingBytes } = await converged();
+    const { number: round, remainingBytes } = await converged();
     expect(round).toBe(1);
     expect(remainingBytes).toBeLessThanOrEqual(3 * RECORD_PAGES * 4096);
     expect(data().length).toBeLessThan(STREAM.length - RECORD_PAGES * 1024);
