@@ -1,8 +1,12 @@
 /** Tests domains that restart by themselves, with three daemons and the real times of a lease. */
 
+import { existsSync, rmSync, symlinkSync } from "node:fs";
+import { join } from "node:path";
 import { afterEach, expect, test } from "vitest";
+import { hostPaths } from "../../node/config/host-paths.ts";
 import type { CustodyReport, DomainDetail, RecoverReport, Restarting } from "../../node/contract/api.ts";
 import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { LevelMetadata } from "../../storage/metadata.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { removeFuse } from "../../testnet/restarts/fuses.ts";
@@ -12,12 +16,12 @@ import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./h
 let cluster: Cluster;
 afterEach(() => cluster?.stop());
 
-async function threeHosts(): Promise<[ClusterHost, ClusterHost, ClusterHost]> {
+async function threeHosts(domain = "web"): Promise<[ClusterHost, ClusterHost, ClusterHost]> {
   cluster = await Cluster.start({
     names: ["alpha", "beta", "gamma"],
     config: { restart: { afterBootMs: 0 } },
   });
-  await createDomain(cluster.host("alpha"), "web");
+  await createDomain(cluster.host("alpha"), domain);
   return [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
 }
 
@@ -135,3 +139,39 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
   expect((await untilShown(gamma, runsOn(gamma))).restart).toBeUndefined();
   await expectUnharmed(gamma, "web");
 }, 480_000);
+
+test("a renamed domain with a larger disk restarts on the next host if the elected one cannot boot it", async () => {
+  const [alpha, beta, gamma] = await threeHosts("shop");
+  await sojournJson(alpha, "protect", "shop", "--on", "beta", "--every", "10s", "--restart");
+  await sojournJson(alpha, "protect", "shop", "--on", "gamma", "--every", "15s");
+  await sojournJson(alpha, "set", "shop", "--name", "web");
+  await sojournJson(alpha, "resize", "web", "root", "40MiB");
+  const changedAtMs = Date.now();
+  const isFresh = ({ protection = [] }: DomainDetail): boolean =>
+    protection.filter(({ point }) => point !== undefined && Date.parse(point.at) > changedAtMs).length === 2;
+  await untilShown(alpha, (seen) => isReady(seen) && isFresh(seen));
+
+  // beta's folder for guests is a link to a disk that is gone, so no guest starts there.
+  rmSync(beta.runDir, { recursive: true });
+  symlinkSync(join(beta.dataDir, "gone", "run"), beta.runDir);
+  await losePower(alpha);
+  const failed = await untilShown(beta, ({ restart }) => restart?.says.includes("failed to boot") === true);
+  expect(failed).toMatchObject({ state: "crashed", restart: { state: "electing", takesOver: "gamma" } });
+  expect(await untilShown(gamma, runsOn(gamma))).toMatchObject({ vbds: [{ sizeBytes: 40 << 20 }] });
+  await expectUnharmed(gamma, "web");
+  await untilShown(beta, runsOn(gamma));
+}, 480_000);
+
+test("hosts without a guarded domain have no fuse, and store nothing of a guard", async () => {
+  const [alpha] = await threeHosts();
+  await sojournJson(alpha, "protect", "web", "--on", "beta");
+  await sojournJson(alpha, "migrate", "web", "gamma");
+  for (const host of cluster.hosts) {
+    expect([fuseFolder(host.dataDir), join(host.dataDir, "leases")].filter(existsSync)).toEqual([]);
+    await host.stop();
+    const metadata = await LevelMetadata.open({ folder: hostPaths(host.dataDir).metadata });
+    const stored = [...(await metadata.guards.list()), ...(await metadata.guards.invitations())];
+    await metadata.close();
+    expect(stored).toEqual([]);
+  }
+});

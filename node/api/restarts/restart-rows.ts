@@ -37,6 +37,11 @@ function atHolder(look: HolderLook, about: About): Told {
   if (look.isElected) return { ...known, state: "restarting", says: `${here} was elected, and boots it` };
   if (claim.wish === "off")
     return { ...known, state: "stopped", says: "it was shut down, and stays off if its host is lost" };
+  if (look.givesWayTo !== undefined) {
+    const takesOver = nameOf(look.givesWayTo);
+    const says = `${here} has failed to boot it ${BOOTS_MAX} times, and lets ${takesOver} take over`;
+    return { ...known, state: "electing", says, takesOver };
+  }
   if (look.isHeld || leaseMs === 0) {
     const why = silent.length > 0 ? `${here} gets no lease from ${named(silent)}` : `${here} has no lease`;
     const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;

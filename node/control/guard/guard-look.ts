@@ -4,6 +4,7 @@ import type { Claim } from "../../../protocol/guard/claim.ts";
 import { isOwnerSilent } from "../../../protocol/guard/election.ts";
 import { isGuarded } from "../../../protocol/guard/guard.ts";
 import { timesIn } from "../../../protocol/guard/state.ts";
+import { givesWayTo } from "./giving-way.ts";
 import type { Fitness } from "./guard-link.ts";
 import type { GuardUpkeep } from "./guard-upkeep.ts";
 import type { GuardedDomain } from "./guarded-domain.ts";
@@ -22,6 +23,8 @@ export type HolderLook = {
   isElected: boolean;
   /** The domain has been booted too often to be booted again now. */
   isExhausted: boolean;
+  /** This host cannot boot the domain, and lets that one take over. */
+  givesWayTo: string | undefined;
   problem: string | undefined;
   fitness: ReadonlyMap<string, Fitness | undefined>;
 };
@@ -70,6 +73,7 @@ export function lookAt(
   const { problem = fuse?.problem, isExhausted } = restarts.look(id);
   return {
     ...{ claim, role: "holder", problem, isExhausted, isHeld: fuse?.isHeld === true },
+    givesWayTo: givesWayTo({ restarts, upkeep }, domain),
     answering: claim.guard.voters.filter((host) => {
       const { ms, hasGranted } = domain.silenceOf(host);
       return hasGranted && ms < 3 * renewMs;

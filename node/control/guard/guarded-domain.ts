@@ -176,7 +176,7 @@ export class GuardedDomain {
       this.#read = await readFacts(this.#parts, this.id);
       this.#readAtMs = nowMs();
     }
-    const { record: _record, leavingFor, ...read } = this.#read;
+    const { record: _record, pointsOf: _pointsOf, leavingFor, ...read } = this.#read;
     const state = this.#state;
     const isNamed = leavingFor === this.lendingTo || leavingFor === state.record?.claim.heir;
     const isNeeded = isGuarded(state) && this.isActive && !this.isHolder && isOwnerSilent(state, nowMs());

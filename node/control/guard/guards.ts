@@ -15,6 +15,7 @@ import type { DomainRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../network/network.ts";
 import { Turns } from "../../system/turns.ts";
+import { givesWayTo } from "./giving-way.ts";
 import {
   beginGuard,
   type ChangeParts,
@@ -53,9 +54,9 @@ export class Guards {
 
   constructor(parts: GuardParts) {
     const feed = new LeaseFeed({ ...parts, domains: this.#domains });
-    const shared = { ...parts, feed, link: new GuardLink(parts) };
+    const shared = { ...parts, feed, link: new GuardLink(parts), restarts: new Restarts({ ...parts, feed }) };
     const upkeep = new GuardUpkeep({ ...shared, replace: (domain, wish) => this.begin(domain, wish) });
-    this.#parts = { ...shared, upkeep, copies: new OwnCopies(shared), restarts: new Restarts(shared) };
+    this.#parts = { ...shared, upkeep, copies: new OwnCopies(shared) };
   }
 
   /** Reads the records, and answers other hosts. Call it before the network starts. */
@@ -144,6 +145,8 @@ export class Guards {
     const { feed, restarts } = this.#parts;
     const domain = this.#domains.get(id);
     if (!domain?.isHolder) return;
+    // A host that gives way asks for no lease.
+    restarts.reset(id);
     const hasLease = await domain.until(() => feed.hasLease(id, LEASE_LEFT_MS), ANSWER_WITHIN_MS);
     const record = domain.read?.record;
     restarts.reset(id, { isOwed: !hasLease && record !== undefined && isOffState(record.state) });
@@ -268,7 +271,9 @@ export class Guards {
 
   #add(id: string, record: GuardRecord | undefined): GuardedDomain {
     const { self, feed } = this.#parts;
-    const parts = { ...this.#parts, isFit: feed.isFit.bind(feed), leased: () => void feed.feed() };
+    const isFit = (domain: GuardedDomain): boolean =>
+      feed.isFit(domain) && givesWayTo(this.#parts, domain) === undefined;
+    const parts = { ...this.#parts, isFit, leased: () => void feed.feed() };
     const domain = new GuardedDomain(parts, id, start(self, record, { nowMs: this.#startedAtMs }));
     this.#domains.set(id, domain);
     return domain;
@@ -348,7 +353,10 @@ export class Guards {
         feed.hasLease(id, timesIn(state).suspendMs / 2)
       );
     };
-    if (!(await domain.until(hasLease, TIMES.suspendMs))) throw new Error("it has no lease");
+    // The ask that names this host as the heir may still be on its way.
+    await domain.until(() => domain.isHeir, TIMES.suspendMs);
+    const { suspendMs } = isGuarded(domain.state) ? timesIn(domain.state) : TIMES;
+    if (!(await domain.until(hasLease, suspendMs))) throw new Error("it has no lease");
   }
 
   async #outlook(id: string): Promise<Outlook> {

@@ -9,6 +9,8 @@ export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
   record: DomainRecord | undefined;
   /** The destination of a migration from here that is not given up. */
   leavingFor: string | undefined;
+  /** For each host that gets points: the generation of its last whole one. */
+  pointsOf: ReadonlyMap<string, number | undefined>;
 };
 
 /** A copy that has missed this many points takes over after those that have not. */
@@ -35,6 +37,7 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
   );
   return {
     ...{ record, leavingFor, copies: copies.slice(0, COPIES_MAX), isStopped: record?.state === "stopped" },
+    pointsOf: new Map(protections.map(({ host, point }) => [host, point?.generation])),
     journal: record && { owner: record.owner, generation: record.generation },
   };
 }

@@ -7,11 +7,12 @@ import type { Guardable } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { Fitness, GuardLink } from "./guard-link.ts";
 import type { GuardParts } from "./guard-parts.ts";
+import { BOOTS_MAX, type Restarts } from "./restarts.ts";
 
 /** The generation of the state that this host would start, or why it would start none. */
 export type OwnCopy = { generation: number } | { obstacle: string };
 
-type OwnCopiesParts = GuardParts & { link: Pick<GuardLink, "outlook"> };
+type OwnCopiesParts = GuardParts & { link: Pick<GuardLink, "outlook">; restarts: Pick<Restarts, "look"> };
 
 const OWNER_WITHIN_MS = 1_500;
 const LOOK_EVERY_MS = 2_000;
@@ -47,7 +48,9 @@ export class OwnCopies {
   }
 
   async fitness(domain: Guardable): Promise<Fitness> {
-    const { leases, data } = this.#parts;
+    const { leases, data, restarts } = this.#parts;
+    if (restarts.look(domain.id).isUnable)
+      return { obstacle: `it has failed to boot the domain ${BOOTS_MAX} times` };
     const obstacle = await leases().obstacle(domain);
     if (obstacle !== undefined) return { obstacle };
     const freeMemoryBytes = await data().freeMemory(domain.hypervisor);

@@ -11,6 +11,8 @@ import type { LeaseFeed } from "./lease-feed.ts";
 export const BOOTS_MAX = 3;
 export const BOOTS_WITHIN_MS = 10 * 60_000;
 const RETRY_MS = 5_000;
+/** A host that could not boot a domain does not take it over for this long. Otherwise hosts would pass it round and round. */
+const UNABLE_FOR_MS = 60 * 60_000;
 /** A boot begins only with so much of a lease left. */
 export const LEASE_LEFT_MS = 3_000;
 
@@ -18,6 +20,8 @@ type Attempts = {
   isBusy: boolean;
   notBeforeMs: number;
   bootsAtMs: number[];
+  /** The last boots, if each of them has failed before the guest ran. */
+  failedAtMs: number[];
   /** The domain has to boot, although its record does not say `crashed`. */
   isOwed: boolean;
   problem: string | undefined;
@@ -33,17 +37,28 @@ export class Restarts {
     this.#parts = parts;
   }
 
-  /** Why the last attempt has failed, and whether the domain has been booted too often to try again now. */
-  look(domain: string): { problem: string | undefined; isExhausted: boolean } {
-    const { problem, bootsAtMs = [] } = this.#attempts.get(domain) ?? {};
-    const lately = bootsAtMs.filter((atMs) => this.#parts.nowMs() - atMs < BOOTS_WITHIN_MS);
-    return { problem, isExhausted: lately.length >= BOOTS_MAX };
+  /**
+   * `problem`: why the last attempt has failed. `isExhausted`: the domain has been booted too often to try again now.
+   * `isUnable`: its guest did not even start here, so another host may do better.
+   */
+  look(domain: string): { problem: string | undefined; isExhausted: boolean; isUnable: boolean } {
+    const { problem, bootsAtMs = [], failedAtMs = [] } = this.#attempts.get(domain) ?? {};
+    const allWithin = (times: readonly number[], ms: number): boolean =>
+      times.filter((atMs) => this.#parts.nowMs() - atMs < ms).length >= BOOTS_MAX;
+    return {
+      problem,
+      isExhausted: allWithin(bootsAtMs, BOOTS_WITHIN_MS),
+      isUnable: allWithin(failedAtMs, UNABLE_FOR_MS),
+    };
   }
 
   /** Begins what is due for the domain. */
   tend(domain: GuardedDomain): void {
     const { nowMs, log } = this.#parts;
     const { id } = domain;
+    // It runs here, for example because it has migrated to this host.
+    if (domain.isHolder && domain.read?.record?.state === "running")
+      this.#attempts.get(id)?.failedAtMs.splice(0);
     if (this.#due(domain) === undefined) return;
     const attempts = this.#of(id);
     if (attempts.isBusy || nowMs() < attempts.notBeforeMs) return;
@@ -68,11 +83,18 @@ export class Restarts {
 
   /** An operator has started or stopped the domain, so earlier boots count no more. */
   reset(domain: string, { isOwed = false } = {}): void {
-    Object.assign(this.#of(domain), { bootsAtMs: [], isOwed, problem: undefined });
+    Object.assign(this.#of(domain), { bootsAtMs: [], failedAtMs: [], isOwed, problem: undefined });
   }
 
   #of(domain: string): Attempts {
-    const fresh = { isBusy: false, notBeforeMs: 0, bootsAtMs: [], isOwed: false, problem: undefined };
+    const fresh = {
+      isBusy: false,
+      notBeforeMs: 0,
+      bootsAtMs: [],
+      failedAtMs: [],
+      isOwed: false,
+      problem: undefined,
+    };
     if (!this.#attempts.has(domain)) this.#attempts.set(domain, fresh);
     return this.#attempts.get(domain)!;
   }
@@ -101,8 +123,13 @@ export class Restarts {
     const { data, mayRun, nowMs, log } = this.#parts;
     await mayRun(id);
     attempts.bootsAtMs = [...attempts.bootsAtMs, nowMs()].slice(-BOOTS_MAX);
-    await data().start(id);
-    attempts.isOwed = false;
+    try {
+      await data().start(id);
+    } catch (error) {
+      attempts.failedAtMs = [...attempts.failedAtMs, nowMs()].slice(-BOOTS_MAX);
+      throw error;
+    }
+    Object.assign(attempts, { isOwed: false, failedAtMs: [] });
     log.warn("a guarded domain was booted again", { domain: id });
   }
 }

@@ -161,7 +161,9 @@ export class Leases implements LeaseSide {
   }
 
   async #arm({ name }: Guardable, guest: GuardedGuest, lease: Lease): Promise<void> {
-    if (await within(guest.take(lease), LAUNCH_MS)) return;
+    // A slow host has a longer lease (`--patience`), and its fuse may take most of that to start.
+    const waitMs = Math.max(LAUNCH_MS, 0.8 * (lease.suspendAtMs - uptimeMs()));
+    if (await within(guest.take(lease), waitMs)) return;
     throw new NodeError("FUSE_FAILED", {
       domain: name,
       reason: this.#fuse.problem ?? "the fuse does not answer",

@@ -18,6 +18,7 @@ import type { Clock } from "../../system/clock.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { refuseOtherFile, withFormats } from "../domains/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/stored-log.ts";
+import { isOff } from "../hypervisor/hypervisor.ts";
 
 export type OwnershipParts = {
   self: string;
@@ -26,6 +27,7 @@ export type OwnershipParts = {
   paths: HostPaths;
   clock: Clock;
   sign: HostSigner;
+  changed(domain: string): void;
 };
 
 export type Ownership = {
@@ -87,11 +89,32 @@ export async function own(
     await metadata.journal.commit({ vbds });
     return hypervisor.resting?.arrives(domains.spec(fitting, vbds));
   }
-  await domains.open(fitting);
-  if (isFrozen) return hypervisor.resume(id);
-  await hypervisor.destroy(id);
-  await hypervisor.start(domains.spec(fitting, await domains.vbdsOf(fitting)));
+  if (isFrozen) {
+    await domains.open(fitting);
+    return hypervisor.resume(id);
+  }
+  try {
+    await domains.open(fitting);
+    await hypervisor.destroy(id);
+    await hypervisor.start(domains.spec(fitting, await domains.vbdsOf(fitting)));
+  } catch (error) {
+    await noteFailedBoot(parts, fitting).catch(() => undefined);
+    throw error;
+  }
   await domains.endWindow(id);
+}
+
+/** Without this, the domain would count as running, or as shut down on purpose. */
+async function noteFailedBoot(
+  { domains, metadata, changed }: OwnershipParts,
+  record: DomainRecord,
+): Promise<void> {
+  const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(record.id);
+  if (isOff(state) && !isSilent) {
+    await metadata.journal.commit({ domain: { ...record, state: "crashed" } });
+    await domains.closeLeft(record).catch(() => undefined);
+  }
+  changed(record.id);
 }
 
 /**

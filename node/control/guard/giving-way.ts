@@ -1,0 +1,25 @@
+/** A host that cannot boot its guarded domain asks for no more leases, so that another host is elected. */
+
+import type { GuardUpkeep } from "./guard-upkeep.ts";
+import type { GuardedDomain } from "./guarded-domain.ts";
+import type { Restarts } from "./restarts.ts";
+
+/**
+ * Returns the host that should try instead; undefined if this host keeps its lease. If no host takes over, this one asks again when
+ * its next boots are due.
+ */
+export function givesWayTo(
+  { restarts, upkeep }: { restarts: Restarts; upkeep: GuardUpkeep },
+  { id, state, read, isHolder }: GuardedDomain,
+): string | undefined {
+  const claim = state.record?.claim;
+  if (!isHolder || claim?.wish !== "on" || read?.record?.state !== "crashed") return undefined;
+  const { isExhausted, isUnable } = restarts.look(id);
+  if (!isExhausted || !isUnable || read.leavingFor !== undefined) return undefined;
+  return claim.copies.find((host) => {
+    const fitness = upkeep.fitness(id, host);
+    return (
+      fitness !== undefined && fitness.obstacle === undefined && (read.pointsOf.get(host) ?? 0) >= claim.since
+    );
+  });
+}
