@@ -55,6 +55,12 @@ export class Beats {
     return { longestMs, begunAtMs, beats: beats.length, lost };
   }
 
+  /** Returns the times of the first and the last beat; undefined if there was none. */
+  span(): { firstMs: number; lastMs: number } | undefined {
+    const [first, last] = [this.#beats[0], this.#beats.at(-1)];
+    return first && last && { firstMs: first.atMs, lastMs: last.atMs };
+  }
+
   announcements(sinceMs: number): number {
     return this.#announcements.filter((atMs) => atMs >= sinceMs).length;
   }

@@ -3,14 +3,14 @@
 import { makeVolume } from "./debian-host.ts";
 import { untilItWorks, writeLines } from "./shell.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
-import type { GuestType, XenRunOptions } from "./xen-options.ts";
+import { type GuestType, isJourney, type XenRunOptions } from "./xen-options.ts";
 
 /** One of the domains that travel. */
 export type Guest = { name: string; type: GuestType; mac: string };
 
 const KERNEL_ARGUMENTS = [
   ...["console=hvc0", "quiet", "mitigations=off", "nokaslr", "random.trust_cpu=on", "panic=1"],
-  ...["work.beat_ms=50", "work.memory_mib=8", "work.files=16"],
+  ...["work.memory_mib=8", "work.files=16"],
 ];
 /** No name is the beginning of another one, so that each finds its own consoles. */
 const GUESTS: Readonly<Record<GuestType, Guest>> = {
@@ -220,9 +220,12 @@ function fileOf({ name }: Guest): string {
 }
 
 /** Returns the arguments of the guest's kernel, which tell its program what to do. */
-export function argumentsOf({ pagesPerSecond, blocksPerSecond, filesPerSecond }: XenRunOptions): string {
+export function argumentsOf(options: XenRunOptions): string {
+  const { pagesPerSecond, blocksPerSecond, filesPerSecond } = options;
   return [
     ...KERNEL_ARGUMENTS,
+    // Each frame takes an emulated host some milliseconds, and only a journey measures pauses.
+    `work.beat_ms=${isJourney(options) ? 50 : 500}`,
     ...[`work.pages_per_s=${pagesPerSecond}`, `work.blocks_per_s=${blocksPerSecond}`],
     `work.files_per_s=${filesPerSecond}`,
   ].join(" ");

@@ -44,6 +44,7 @@ async function main(): Promise<boolean> {
     ...{ images, firstImages, qemu: QEMU, say },
     guestMemoryMib: (options.memory >> 20) + GUEST_OVERHEAD_MIB,
     guestCount: options.type.length,
+    hasWitness: options.restart === true,
   });
   started = cluster;
   const runs = options.type.map((type) => new XenRun(cluster, { options, type, say }));

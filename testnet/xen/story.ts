@@ -4,13 +4,14 @@ import type { Check } from "../tour-checks.ts";
 import { hopsOf } from "../tour-options.ts";
 import { rebootHosts } from "./host-reboots.ts";
 import { migrateWithXl } from "./plain-xl.ts";
+import { restarts } from "./restarts.ts";
 import { upgradeHosts } from "./upgrade.ts";
 import type { XenCluster } from "./xen-cluster.ts";
-import type { XenRunOptions } from "./xen-options.ts";
+import { isJourney, type XenRunOptions } from "./xen-options.ts";
 import type { XenSummary } from "./xen-report.ts";
 import type { XenRun } from "./xen-run.ts";
 
-/** `--break`, `--reboot` and `--power-cut` are for the first domain only. */
+/** `--break`, `--reboot`, `--power-cut` and `--restart` are for the first domain only. */
 export async function tellStory(
   cluster: XenCluster,
   runs: readonly XenRun[],
@@ -22,20 +23,21 @@ export async function tellStory(
     await each.begin();
     begun.push(...(await each.snapshot()));
   }
-  const isJourney = options.fast === true || options.break.length === 0;
-  const travelled = isJourney ? await journey(runs, options) : { at: options.route[0]!, checks: [] };
+  const travelled = isJourney(options) ? await journey(runs, options) : { at: options.route[0]!, checks: [] };
   const broken = await breakAll(run, { steps: options.break, start: travelled.at });
   if (options.reboot && options.break.length > 0) broken.checks.push(...(await run.reboot(broken.at)));
   const cut = options.powerCut ? await powerCut(run, { options, from: broken.at }) : undefined;
   const domains = runs.map(({ guest }) => guest.name);
   const upgraded = options.upgrade ? await upgradeHosts(cluster, { domains, at: broken.at, say }) : undefined;
-  const last = cut?.at ?? upgraded?.at ?? broken.at;
+  const at = cut?.at ?? upgraded?.at ?? broken.at;
+  const restarted = options.restart ? await restarts(cluster, run, { at, say }) : undefined;
+  const last = restarted?.at ?? at;
   if (options.hostReboot) broken.checks.push(...(await rebootHosts(cluster, runs, { at: last, say })));
   const finished = await finish(runs, last);
   const to = cluster.hosts.find(({ name }) => name !== last)!.name;
   if (options.besideXl) say(`xl migrates a domain from ${last} to ${to}`);
   const plainXl = options.besideXl ? await migrateWithXl(cluster, { options, from: last, to }) : undefined;
-  const parts = [travelled, broken, cut, upgraded, finished];
+  const parts = [travelled, broken, cut, upgraded, restarted, finished];
   const checks = [...begun, ...parts.flatMap((part) => part?.checks ?? [])];
   return { fsck: finished.fsck, checks, plainXl };
 }

@@ -16,6 +16,7 @@ export class Switch {
   readonly #server: Server;
   readonly #ports = new Set<Socket>();
   #isCut = false;
+  #byPort = new Map<Socket, Beats>();
 
   private constructor() {
     this.#server = createServer((socket) => this.#join(socket));
@@ -28,6 +29,12 @@ export class Switch {
       it.#server.listen(path, resolve);
     });
     return it;
+  }
+
+  /** Begins to keep the beats of each port apart. A host that boots again gets a new port. */
+  listenToPorts(): ReadonlyMap<unknown, Beats> {
+    this.#byPort = new Map();
+    return this.#byPort;
   }
 
   /** Drops all frames from now on, like a pulled cable. */
@@ -60,6 +67,8 @@ export class Switch {
 
   #pass(from: Socket, frames: Buffer): void {
     this.heard.take(frames);
+    if (!this.#byPort.has(from)) this.#byPort.set(from, new Beats());
+    this.#byPort.get(from)!.take(frames);
     if (this.#isCut) return;
     for (const port of this.#ports) {
       if (port !== from && port.writableLength < QUEUE_BYTES_MAX) port.write(frames);

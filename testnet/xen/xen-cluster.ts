@@ -44,23 +44,32 @@ export type XenClusterParts = {
   guestMemoryMib?: number;
   guestCount?: number;
   countsInstructions?: boolean;
+  /** Adds a host without Xen that only votes, and gives the others a watchdog. */
+  hasWitness?: boolean;
 };
+
+export const WITNESS = "witness";
 
 export class XenCluster {
   readonly folder: string;
+  /** The hosts with Xen. */
   readonly hosts: readonly XenHost[];
+  /** These, and the witness if there is one. */
+  readonly members: readonly XenHost[];
   readonly network: Switch;
 
   constructor(folder: string, hosts: readonly XenHost[], network: Switch) {
     this.folder = folder;
-    this.hosts = hosts;
+    this.hosts = hosts.filter(({ name }) => name !== WITNESS);
+    this.members = hosts;
     this.network = network;
   }
 
   static async start(
-    names: readonly string[],
+    xenHosts: readonly string[],
     { qemu, say, countsInstructions = false, ...parts }: XenClusterParts,
   ): Promise<XenCluster> {
+    const names = parts.hasWitness ? [...xenHosts, WITNESS] : xenHosts;
     const folder = await mkdtemp(join(tmpdir(), "sojourn-xen-"));
     const socket = join(folder, "network");
     const network = await Switch.listen(socket);
@@ -75,6 +84,7 @@ export class XenCluster {
       const images = (index === 0 ? parts.firstImages : undefined) ?? parts.images;
       return new XenHost({
         ...{ name, number: index + 1, folder, images, qemu, network: socket, countsInstructions },
+        isPlain: name === WITNESS,
         ...{ controlPort: ports[2 * index]!, apiPort: ports[2 * index + 1]! },
         ...{ ...memory[images.dom0], diskBytes: DISK_BYTES[images.dom0] },
       });
@@ -105,7 +115,7 @@ export class XenCluster {
   }
 
   async stop(): Promise<void> {
-    await Promise.all(this.hosts.map((host) => host.end()));
+    await Promise.all(this.members.map((host) => host.end()));
     await this.network.stop();
     await rm(this.folder, { recursive: true, force: true });
   }
@@ -114,22 +124,22 @@ export class XenCluster {
    * Forms the cluster with `init`, `invite` and `join`. Resolves when every host believes that all others are alive.
    */
   async form(): Promise<void> {
-    const [first, ...others] = this.hosts as [XenHost, ...XenHost[]];
-    await Promise.all(this.hosts.map(configure));
+    const [first, ...others] = this.members as [XenHost, ...XenHost[]];
+    await Promise.all(this.members.map((host) => configure(host, this.members.length > this.hosts.length)));
     // systemd starts the daemon only on a host that is set up. One without other members can still join another cluster.
     for (const host of [first, ...others.filter(({ isDebian }) => isDebian)])
       await host.must(`sojourn init --data-dir ${DATA_DIR} --json`);
-    await Promise.all(this.hosts.map((host) => this.up(host)));
+    await Promise.all(this.members.map((host) => this.up(host)));
     if (others.length === 0) return;
     // The token allows several attempts for each host: an emulated host may get its answer too late, and then joins
     // again.
     const { token } = await first.call("invite", { uses: others.length * JOIN_TRIES });
     await Promise.all(others.map((host) => enter(host, token)));
     const deadline = performance.now() + UP_TIMEOUT_MS;
-    for (const host of this.hosts) {
+    for (const host of this.members) {
       for (;;) {
         const rows = await host.call("members", {});
-        if (rows.filter(({ state }) => state === "alive").length >= this.hosts.length) break;
+        if (rows.filter(({ state }) => state === "alive").length >= this.members.length) break;
         if (performance.now() > deadline) throw new Error(`${host.name} does not find the others`);
         await pause(POLL_MS);
       }
@@ -165,10 +175,11 @@ export async function daemonLog(host: XenHost, lines: number): Promise<string> {
 }
 
 /** Writes the daemon's configuration file before `init` or the first start of the daemon. */
-async function configure(host: XenHost): Promise<void> {
+async function configure(host: XenHost, hasWatchdog: boolean): Promise<void> {
   const { name, address } = host;
   const places = { control: { listen: `${address}:4701` }, data: { listen: `${address}:4702` } };
-  const text = JSON.stringify({ name, ...places, ...SETTINGS });
+  const restart = { afterBootMs: 0, watchdog: hasWatchdog && name !== WITNESS };
+  const text = JSON.stringify({ name, ...places, ...SETTINGS, restart });
   await host.must(`umask 077; mkdir -p ${DATA_DIR} && echo '${text}' >${DATA_DIR}/config.json`);
 }
 

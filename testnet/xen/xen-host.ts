@@ -121,6 +121,19 @@ export class XenHost {
     await this.#boot();
   }
 
+  /** Runs a script that makes a watchdog reset the host. Resolves when it has, and boots the host again. */
+  async resetBy(script: string): Promise<{ resetMs: number }> {
+    const exited = once(this.#qemu!, "exit");
+    await this.must(script);
+    const sinceMs = performance.now();
+    await within(`the watchdog resets ${this.name}`, exited);
+    const resetMs = performance.now() - sinceMs;
+    await this.stop();
+    this.#disk!.cutPower(Math.random);
+    await this.#boot();
+    return { resetMs };
+  }
+
   /** Ends the host and does not start it again, as if its plug were pulled. */
   async end(): Promise<void> {
     await this.stop();

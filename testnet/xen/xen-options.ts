@@ -21,6 +21,7 @@ export type XenRunOptions = {
   fast?: boolean;
   reboot?: boolean;
   powerCut?: boolean;
+  restart?: boolean;
   hostReboot?: boolean;
   upgrade?: boolean;
   besideXl?: boolean;
@@ -86,6 +87,10 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
     )
     .option("--power-cut", "after the journey the last host loses its power while the guest writes")
     .option(
+      "--restart",
+      "the domain restarts by itself: its host loses power, then a watchdog resets the next one; with --fast after the journey",
+    )
+    .option(
       "--host-reboot",
       "after the journey systemd reboots the hosts, one after the other; with --dom0 debian or mixed",
     )
@@ -109,10 +114,15 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
   const options = command.opts<XenRunOptions>();
   const conflict = conflictIn(options);
   if (conflict !== undefined) command.error(`error: ${conflict}`);
-  const isShort = options.fast || options.break.length > 0;
+  const isShort = options.fast || options.break.length > 0 || options.restart;
   const chosen = isShort ? { ...options, route: FAST_ROUTE } : options;
   hopsOf(chosen);
   return chosen;
+}
+
+/** Whether the domain travels along its route before anything is broken. */
+export function isJourney(options: XenRunOptions): boolean {
+  return options.fast === true || (options.break.length === 0 && !options.restart);
 }
 
 /** Says which options exclude each other. Undefined if none do. */
@@ -124,12 +134,12 @@ function conflictIn({
   powerCut,
   ...options
 }: XenRunOptions): string | undefined {
-  const isBroken = options.break.length > 0 || powerCut;
+  const isBroken = options.break.length > 0 || powerCut || options.restart;
   if (dom0 === "minimal" && (hostReboot || upgrade))
     return "--host-reboot and --upgrade need --dom0 debian or mixed: they use systemd and dpkg";
   if (dom0 !== "minimal" && isBroken)
-    return "--break and --power-cut need --dom0 minimal: systemd starts a daemon by itself";
-  return type.length > 1 && isBroken ? "--break and --power-cut take one domain" : undefined;
+    return "--break, --power-cut and --restart need --dom0 minimal: systemd starts a daemon by itself";
+  return type.length > 1 && isBroken ? "--break, --power-cut and --restart take one domain" : undefined;
 }
 
 function breaks(text: string): readonly string[] {

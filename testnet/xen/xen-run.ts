@@ -35,7 +35,7 @@ const ASK_QEMU = [
   '{"execute":"query-named-block-nodes","arguments":{"flat":true}}',
 ].join("\\n");
 
-type GuestLine = { type: string; errors?: number };
+type GuestLine = { type: string; errors?: number; filesWritten?: number };
 
 export type XenRunParts = {
   options: XenRunOptions;
@@ -221,6 +221,12 @@ export class XenRun {
   /** Lets the guest read back everything that it wrote. Returns the number of errors. */
   async verify(host: XenHost): Promise<number> {
     return (await this.#asks(host, "verify", "verified")).errors ?? Number.NaN;
+  }
+
+  /** Returns how often the guest has written a file since its boot. `isLast`: it writes no more afterwards. */
+  async filesWritten(host: XenHost, { isLast = false } = {}): Promise<number> {
+    if (isLast) await this.#asks(host, "sums", "sums");
+    return (await this.#asks(host, "status", "status")).filesWritten ?? Number.NaN;
   }
 
   /** Disturbs one migration from the domain's present host, then lets the guest check itself. */
