@@ -6,6 +6,7 @@
 import { createSocket } from "node:dgram";
 import { createServer } from "node:net";
 import { networkInterfaces } from "node:os";
+import { resolve } from "node:path";
 import { type NodeConfig, parseConfig } from "../../config/config.ts";
 import { loadConfig } from "../../config/config-file.ts";
 import { configFile } from "../../config/data-folder.ts";
@@ -21,6 +22,7 @@ import { examineFarLinks } from "./far-links.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run, run } from "./finding.ts";
 import { examineHypervisors, SYSTEM_PATHS } from "./hypervisors.ts";
 import { examineKeptMemory, examineLeftOver } from "./left-over.ts";
+import { examineLibvirt } from "./libvirt.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
 
@@ -42,7 +44,10 @@ export async function examineHost(
   const isUp = await isDaemonUp(socketPath);
   const unit = { program: ["sojourn"], dataDir };
   const [hypervisors, dom0, storage, clock, control, data, mdns, far] = await Promise.all([
-    examineHypervisors(config, { run, paths: SYSTEM_PATHS }),
+    Promise.all([
+      examineHypervisors(config, { run, paths: SYSTEM_PATHS }),
+      examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir) }, { run }),
+    ]).then((findings) => findings.flat()),
     examineDom0({ xl: config.xen.xl, ...unit }, { run, root: "/" }),
     examineStorage({ dataDir, metadataFolder: paths.metadata }).then(async (found) => {
       const leftOver = await examineLeftOver(config.api.socketPath);

@@ -10,7 +10,6 @@ import { hasLibvirt } from "../../data/hypervisor/libvirt/elsewhere.ts";
 import { isOlder, QEMU_EMULATING_MIN, versionIn, whyTooOld } from "../../data/hypervisor/qemu/version.ts";
 import { XEN_CAPABILITIES, xenRole } from "../../data/hypervisor/xen/dom0.ts";
 import { type Finding, type Run, run } from "./finding.ts";
-import { examineLibvirt } from "./libvirt.ts";
 import { examineGuard } from "./qemu-guard.ts";
 import { howToInstallQemu } from "./qemu-package.ts";
 
@@ -34,7 +33,7 @@ export const SYSTEM_PATHS: SystemPaths = {
 type Parts = { run: Run; paths: SystemPaths };
 
 export async function examineHypervisors(
-  { qemu, xen, libvirt }: Pick<NodeConfig, "qemu" | "xen" | "libvirt">,
+  { qemu, xen }: Pick<NodeConfig, "qemu" | "xen">,
   parts: Parts,
 ): Promise<Finding[]> {
   const kvm = await examineKvm(parts);
@@ -45,7 +44,6 @@ export async function examineHypervisors(
     ...(ofQemu.state === "missing" ? [] : [await examineGuard(qemu)]),
     kvm,
     await examineQemuImg(parts),
-    ...(await examineLibvirt(libvirt.virsh, parts)),
     await examineXen(xen.xl, parts),
     ...(await examineXenQemu(parts)),
     ...(await Promise.all(

@@ -6,7 +6,7 @@
 import type { QmpClient, QmpVersion } from "../../qmp/qmp-client.ts";
 import { HypervisorError } from "../errors.ts";
 
-type Version = Pick<QmpVersion, "major" | "minor">;
+export type Version = Pick<QmpVersion, "major" | "minor">;
 
 /** The first version that has all QMP commands without which no domain can move. */
 export const QEMU_MIN: Version = { major: 6, minor: 2 };
