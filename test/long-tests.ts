@@ -11,6 +11,7 @@ export const LONG_TESTS = [
   "test/testnet/**/*.test.ts",
   "test/node/data/attachment/qmp/*.test.ts",
   "test/node/data/hypervisor/qemu/*.test.ts",
+  "test/node/data/hypervisor/libvirt/contract.test.ts",
   "test/node/data/leases/leases.test.ts",
   "test/node/fuse/fuse.test.ts",
   "test/node/data/hypervisor/recorded-streams.test.ts",

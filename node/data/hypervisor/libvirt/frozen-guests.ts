@@ -19,6 +19,8 @@ export class FrozenGuests {
   readonly #parts: FrozenParts;
   /** Aborted when the domain's watch ends, by the domains' UUIDs. */
   readonly #watches = new Map<string, AbortController>();
+  /** The domains that had left when this process started, until it has watched or released them. */
+  #left = new Set<string>();
 
   constructor(parts: FrozenParts) {
     this.#parts = parts;
@@ -27,10 +29,10 @@ export class FrozenGuests {
   /** Watches the guests that were frozen when this process started. Never rejects. */
   async watchLeft(): Promise<void> {
     const { virsh, elsewhere } = this.#parts;
-    const away = elsewhere.all();
-    if (away.length === 0) return;
+    this.#left = new Set(elsewhere.all());
+    if (this.#left.size === 0) return;
     const paused = await virsh.run("list", "--state-paused", "--uuid").catch(() => "");
-    const unwatched = away.filter((uuid) => paused.includes(uuid) && !this.#watches.has(uuid));
+    const unwatched = [...this.#left].filter((uuid) => paused.includes(uuid));
     await Promise.all(unwatched.map((uuid) => this.watch(uuid)));
   }
 
@@ -78,6 +80,7 @@ export class FrozenGuests {
 
   /** The guest may run, or Sojourn ends it. */
   release(uuid: string): void {
+    this.#left.delete(uuid);
     this.#watches.get(uuid)?.abort();
     this.#watches.delete(uuid);
   }

@@ -19,10 +19,12 @@ export type GuestSockets = { folder: string; exports: string };
 export class LibvirtSockets {
   readonly #virsh: Virsh;
   readonly #serveExports: (unixPath: string) => Promise<unknown>;
+  readonly #folders: string;
   readonly #known = new Map<string, Promise<GuestSockets>>();
 
-  /** `serveExports`: lets QEMUs reach our exports on a socket with this path. */
-  constructor(virsh: Virsh, serveExports: (unixPath: string) => Promise<unknown>) {
+  /** `serveExports`: lets QEMUs reach our exports on a socket with this path. `root`: the folder with the host's files. */
+  constructor(virsh: Virsh, serveExports: (unixPath: string) => Promise<unknown>, root = "/") {
+    this.#folders = join(root, FOLDERS);
     this.#virsh = virsh;
     this.#serveExports = serveExports;
   }
@@ -49,12 +51,12 @@ export class LibvirtSockets {
 
   async #open(uuid: string): Promise<GuestSockets> {
     const id = await this.#virsh.run("domid", uuid);
-    const name = (await readdir(FOLDERS)).find((each) => each.startsWith(`domain-${id}-`));
+    const name = (await readdir(this.#folders)).find((each) => each.startsWith(`domain-${id}-`));
     if (name === undefined) {
       const reason = `libvirt has no folder for the domain ${uuid} in ${FOLDERS}`;
       throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
     }
-    const folder = join(FOLDERS, name);
+    const folder = join(this.#folders, name);
     const exports = join(folder, "sojourn");
     await this.#serveExports(exports);
     // Other users cannot enter the folder.

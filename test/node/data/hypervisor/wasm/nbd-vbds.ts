@@ -101,6 +101,8 @@ export type NbdVbds = {
   guestSockets: string;
   vbds: VbdAttachment[];
   stores: CountingStore[];
+  /** Serves the disks on one more socket. */
+  listen(unixPath: string): Promise<unknown>;
   /** Makes every disk larger. */
   grow(bytes: number): void;
   /** Closes every connection and listens again, as when the daemon restarts. */
@@ -136,6 +138,7 @@ export async function serveVbds(sizes: readonly number[]): Promise<NbdVbds> {
     guestSockets,
     stores,
     vbds,
+    listen: (unixPath) => server.listen({ unixPath }),
     grow: (bytes) => {
       for (const [index, vbd] of vbds.entries()) stores[index]!.grow((vbd.sizeBytes += bytes));
     },
