@@ -1,12 +1,11 @@
 /**
- * Dials a host that has several addresses: one after the other, and last those at which no host answered lately.
- * Otherwise every connection would first wait for an address that cannot be reached from here, such as the one of a VPN
- * that is down.
+ * Dials the addresses of a host one after the other. Addresses that failed recently are tried last. Otherwise every
+ * connection would first wait for an unreachable address, such as that of a VPN that is down.
  */
 
 import { NetworkError } from "./errors.ts";
 
-/** How long a failed address stays behind the others. */
+/** How long an address is tried last after a dial to it has failed. */
 const BEHIND_MS = 5 * 60_000;
 const KEPT_MAX = 1000;
 
@@ -20,8 +19,8 @@ export class AddressMemory {
   }
 
   /**
-   * Calls `dial` with each address until one succeeds. Rejects with the failure that tells most: a refusal by the host,
-   * or the failure of the first address in `addresses`, which should be the best one.
+   * Calls `dial` with each address until one succeeds. If all fail, rejects with the host's refusal if there was one,
+   * or else with the error of the first address in `addresses`, which should be the best one.
    *
    * `timeoutMs`: how long one address may take to answer, if that is less than what `dial` allows.
    */

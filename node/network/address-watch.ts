@@ -11,7 +11,7 @@ const LOOK_EVERY_MS = 2_000;
 /** An address that is gone may come back at once, as when DHCP renews it. So look again after this time. */
 const LOOK_AGAIN_MS = 500;
 
-/** A connection, as far as this file needs it. */
+/** The part of a connection that this file uses. */
 type Endable = { readonly localIp: string | undefined; abort(error: Error): void };
 
 export type AddressWatchParts = {
@@ -28,7 +28,7 @@ export class AddressWatch {
   readonly #parts: AddressWatchParts;
   #told = "";
   #present: ReadonlySet<string> = new Set();
-  /** The addresses that were gone at the last look. */
+  /** The addresses that disappeared between the last two checks. */
   #gone: ReadonlySet<string> = new Set();
   #timer: NodeJS.Timeout | undefined;
   #again: NodeJS.Timeout | undefined;
@@ -48,7 +48,7 @@ export class AddressWatch {
     clearTimeout(this.#again);
   }
 
-  /** Compares the addresses with those of the last look. A connection ends when its address is missing twice. */
+  /** Compares the addresses with those of the last check. Aborts a connection if two checks in a row miss its address. */
   check(): void {
     const present = this.#look();
     const lost = [...this.#gone].filter((address) => !present.has(address));

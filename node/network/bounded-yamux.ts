@@ -7,10 +7,10 @@
  * Fewer window updates: yamux answers every data frame with a window update, even if little of the window was used.
  * Half of the traffic between idle hosts would be such updates.
  *
- * A larger window for much data that comes from far away. The window is how much the peer may send before it hears from
- * this host, so it limits what a link carries in one round trip.
+ * A larger window for bulk data from a distant host. The window is how much the peer may send without an
+ * acknowledgement, so it limits what a link carries in one round trip.
  *
- * Streams on which this host sends at once (`early-streams.ts`).
+ * Streams that send before the peer has agreed to their protocol (`early-streams.ts`).
  */
 
 import type { MessageStream, StreamMuxer, StreamMuxerFactory } from "@libp2p/interface";
@@ -24,7 +24,7 @@ const TYPE_DATA = 0;
 
 export type YamuxBounds = {
   frameSizeMax: number;
-  /** The window of a stream on which much arrives from far away. */
+  /** The receive window of a stream that brings bulk data from a distant host. */
   farWindowSize: number;
   isFar(connection: MessageStream): boolean;
 };
@@ -62,7 +62,7 @@ const ESTABLISHED = 3;
  * Makes yamux send fewer window updates, which tell the peer how much more it may send. An update is sent only when
  * a quarter of the window is used. That is early enough for the peer never to wait.
  *
- * `windowSizeMin` returns how large the window of a stream with much data should be at least.
+ * Once a stream has received a whole window of data, its window grows to at least `windowSizeMin()`.
  */
 function thrifty(muxer: StreamMuxer, windowSizeMin: () => number): StreamMuxer {
   const inside = muxer as unknown as YamuxInside;

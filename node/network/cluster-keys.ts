@@ -49,9 +49,7 @@ export class ClusterKeys implements KeyRing {
   #sources = new Set<string | undefined>();
   #revoked = new Map<string, string>();
   #secrets = new SecretSet();
-  /**
-   * Open invitations by key id. This is a map because any stranger may send ids, so looking one up must cost little.
-   */
+  /** Open invitations by key id. Any stranger may send ids, so the lookup must be cheap. */
   #invitations = new Map<string, Invitation>();
   /**
    * One object for each key in use. A key always keeps the same object, because each connection refers to the object

@@ -50,7 +50,7 @@ export class SecretSet {
     return this.#secrets;
   }
 
-  /** The secrets that open a connection at `nowMs`, the newest first. */
+  /** The secrets that are still accepted for new connections at `nowMs`, the newest first. */
   accepted(nowMs: number): readonly ClusterSecret[] {
     return this.#secrets.filter((_, index) =>
       this.#secrets.slice(0, index).every(({ othersEndAtMs }) => nowMs < othersEndAtMs),

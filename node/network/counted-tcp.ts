@@ -3,12 +3,12 @@
  *
  * - Each connection gives access to its socket, so that its bytes can be counted where they leave the host.
  * - One `send` makes one system call instead of one per buffer.
- * - Little data waits in the system, where a later message cannot overtake it.
+ * - The kernel buffers little unsent data, because an urgent message cannot overtake that data.
  * - A close delivers everything that was sent before it.
- * - A network for short messages can have them sent before other data.
+ * - Sockets can be marked as urgent, so that their packets are sent before other traffic.
  *
- * The types of tcp's connection do not show the socket, and the replaced methods are those that its base class leaves
- * open. Tests in `test/node/network` fail if a new version of @libp2p/tcp changes either.
+ * This file uses internals of @libp2p/tcp: it reads a connection's socket, and replaces some of its methods. Tests in
+ * `test/node/network` fail if a new version changes either.
  */
 
 import { once } from "node:events";
@@ -21,8 +21,8 @@ import { familyOf } from "./own-addresses.ts";
 import { openSmallSegments, setUnsentMax, setUrgent } from "./socket-options.ts";
 
 /**
- * On a slow link, the system would otherwise take megabytes from each connection, and a ping or a guest's read would wait
- * for seconds behind them.
+ * The kernel buffers at most this many unsent bytes for a socket. Without a limit it buffers megabytes, and on a slow
+ * link a ping or a guest's read would wait for seconds behind them.
  */
 const UNSENT_BYTES_MAX = 128 << 10;
 
@@ -46,12 +46,15 @@ export function socketOf(connection: { timeline: object }): Socket {
   return socket;
 }
 
-/** Returns undefined for a connection that has an object of its own, unless `shareSocket` was called for it. */
+/**
+ * Returns the connection's socket; undefined for an encrypted connection with its own `timeline`, unless `shareSocket`
+ * was called for it.
+ */
 export function knownSocketOf(connection: { timeline: object }): Socket | undefined {
   return sockets.get(connection.timeline);
 }
 
-/** Lets `knownSocketOf` find the socket for `connection`, which encrypts the data of the one `below`. */
+/** Records that the encrypted `connection` uses the socket of the TCP connection `below`, for `knownSocketOf`. */
 export function shareSocket(connection: { timeline: object }, below: { timeline: object }): void {
   sockets.set(connection.timeline, socketOf(below));
 }

@@ -43,8 +43,7 @@ export class DialBackNetwork implements Network {
   readonly #ask: DialBackParts["ask"];
   readonly #memory = new AddressMemory();
   /**
-   * The connections that this host has asked for and that have not arrived yet: the function to call when one
-   * arrives. The key consists of the peer and the nonce (the random text in the request).
+   * The dial-backs that this host waits for, by peer and nonce. Each value is the function to call with the connection.
    */
   readonly #expected = new Map<string, (connection: Connection) => void>();
 

@@ -63,7 +63,7 @@ export function dialFailure(error: unknown, address: string): NetworkError {
   return new NetworkError({ code, address, reason: lackOf(address) ?? messageOf(cause) }, { cause });
 }
 
-/** Returns the reason if this host has no address of the kind that it dialled: the system would only say "no route". */
+/** Explains a failed dial if this host has no address of that IP version. The kernel would only say "no route". */
 function lackOf(address: string): string | undefined {
   const family = familyOf(address);
   const here = familiesHere();

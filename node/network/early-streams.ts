@@ -12,13 +12,13 @@ import { Uint8ArrayList } from "uint8arraylist";
 /** The first line on each stream, which names multistream-select itself. */
 const SELECT_PROTOCOL = "/multistream/1.0.0";
 
-/** libp2p passes the options of `newStream` on to the muxer. This one asks for a stream on which to send at once. */
+/** `isEarly` asks for a stream that sends at once. libp2p passes this option from `newStream` on to the muxer. */
 export type EarlyOptions = { isEarly?: boolean };
 
-/** A method of libp2p's streams that their interface does not have: takes the data that has arrived. */
+/** An internal method of libp2p's streams, which the muxer calls with received data. */
 type StreamInside = { onData(data: Uint8Array | Uint8ArrayList): void };
 
-/** Adds such streams to a muxer, for those who ask for them with `isEarly`. */
+/** Makes the muxer support the option `isEarly`. */
 export function withEarlyStreams(muxer: StreamMuxer): StreamMuxer {
   const createStream = muxer.createStream.bind(muxer);
   muxer.createStream = async (options) => {

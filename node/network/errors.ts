@@ -50,7 +50,7 @@ function sentenceOf(detail: NetworkErrorDetail): string {
     case "NETWORK_LISTEN_FAILED":
       return `this host cannot listen on ${plainAddress(detail.addresses)}: ${plainReason(detail.reason)}`;
     case "NETWORK_UNREACHABLE":
-      // This host announces no address, so `detail.address` is only its id. The reason says that already.
+      // The other host announces no address, so `detail.address` is only its id. The reason says that already.
       if (detail.address.startsWith("/p2p/")) return detail.reason;
       return `no host answers at ${plainAddress(detail.address)}: ${plainReason(detail.reason)}`;
     case "NETWORK_REFUSED":

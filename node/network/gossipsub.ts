@@ -159,8 +159,8 @@ type OpenPubsub = {
 };
 
 /**
- * Internal fields of gossipsub: the function that sends a message (RPC) to a peer, and the small news that
- * wait to travel with the next one.
+ * Internal fields of gossipsub: `sendRpc` sends a message (RPC) to a peer, and `gossip` holds the offers (IHAVE) that
+ * wait to be added to the next one.
  */
 type SendingPubsub = {
   sendRpc(peer: string, rpc: RPC): boolean;
@@ -176,7 +176,7 @@ function sendInPieces(pubsub: GossipSub): void {
   inside.sendRpc = (peer, rpc) => {
     const ihave = inside.gossip.get(peer);
     if (ihave !== undefined) {
-      // Add the waiting news before the message is split. Otherwise gossipsub would add all of them to the
+      // Add the waiting offers (IHAVE) before the message is split. Otherwise gossipsub would add all of them to the
       // first piece, which could become too large.
       inside.piggybackGossip(peer, rpc, ihave);
       inside.gossip.delete(peer);

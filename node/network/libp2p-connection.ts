@@ -23,7 +23,7 @@ export const CHANNELS_MAX = 4096;
  */
 const PING_TIMEOUT_MS = 10_000;
 
-/** After so many timeouts of TCP in a row, which take at least 3 s, `close` does not wait for the peer. */
+/** After this many TCP retransmission timeouts in a row (at least 3 s), `close` does not wait for the peer. */
 const TIMEOUTS_MAX = 4;
 
 export type Libp2pConnectionOptions = {
@@ -99,10 +99,7 @@ export class Libp2pConnection implements Connection {
     return channel;
   }
 
-  /**
-   * Resolves when the peer has answered on this connection. Takes one round trip, and `ping` takes two, because it
-   * measures the second one.
-   */
+  /** Resolves when the peer has answered on this connection. This takes one round trip; `ping` takes two. */
   async answered(signal: AbortSignal): Promise<void> {
     const stream = await this.#newStream(PING_PROTOCOL, signal);
     stream.close({ signal }).catch((error: unknown) => stream.abort(toError(error)));
@@ -207,7 +204,7 @@ export class Libp2pConnection implements Connection {
   }
 }
 
-/** Without the prefix that an IPv4 address has on a socket for both families. */
+/** Removes the prefix `::ffff:` that an IPv4 address has on a dual-stack socket. */
 function plainIp(address: string | undefined): string | undefined {
   return address?.replace(/^::ffff:(?=\d+\.)/, "");
 }

@@ -42,8 +42,8 @@ import { tcpInfo } from "./socket-options.ts";
  */
 export const STREAM_WINDOW_SIZE = 4 << 20;
 /**
- * The receive window of a stream that has brought more than one window from far away: enough for 1 Gbit/s with a round
- * trip of 100 ms, if this host's system lets TCP receive as much at once (`net.ipv4.tcp_rmem`).
+ * The receive window of a stream from a distant host, once it has received `STREAM_WINDOW_SIZE` bytes. Enough for 1
+ * Gbit/s with a round trip of 100 ms, if `net.ipv4.tcp_rmem` allows as much.
  */
 const FAR_WINDOW_SIZE = 16 << 20;
 const READ_BUFFER_SIZE_MAX = 2 * FAR_WINDOW_SIZE;
@@ -77,13 +77,13 @@ export type Libp2pNetworkOptions = AdmissionOptions & {
   channel?: StreamChannelOptions;
   dialTimeoutMs?: number;
   closeTimeoutMs?: number;
-  /** Whether connections have segments of the usual size also where large packets get lost. */
+  /** If true, never use small TCP segments, not even on a path that loses large packets. The probe sets this. */
   hasLargeSegments?: boolean;
   /** The options of gossip. If absent, this network carries no gossip. */
   gossip?: GossipOptions;
 };
 
-/** More than fits into one packet. */
+/** Size of the ping that tests whether large packets get through. It is larger than one packet. */
 const LARGE_PROBE_BYTES = 4096;
 const SILENT_LOG: NetworkLog = { debug: () => {}, info: () => {}, warn: () => {} };
 
@@ -249,7 +249,7 @@ export class Libp2pNetwork implements KeyedNetwork {
       if (signal?.aborted) throw signal.reason;
       if (error instanceof NetworkError) throw error;
       if (timeout.aborted) {
-        // The host was there, but its answer did not arrive. Perhaps a small one does.
+        // The handshake stalled, perhaps because large packets get lost. Dial again with small segments.
         if (!wasNarrow && this.#paths.isNarrow(ip)) return this.#dialOnce(target, signal);
         const reason = `no answer within ${this.#dialTimeoutMs} ms`;
         throw new NetworkError({ code: "NETWORK_UNREACHABLE", address, reason }, { cause: error });
@@ -274,8 +274,8 @@ export class Libp2pNetwork implements KeyedNetwork {
   }
 
   /**
-   * Finds out whether a few kilobytes reach the host at `address` on a connection with segments of the usual size. This
-   * takes a network of its own, because libp2p would merge its dial with another one.
+   * Tests whether large packets reach the host at `address`, with a ping of a few kilobytes. Uses a separate network,
+   * because libp2p would merge this dial with another one.
    */
   async #carriesLarge(address: string): Promise<boolean> {
     const { role, keys, prologueBytes } = this.#options;
@@ -374,7 +374,7 @@ export class Libp2pNetwork implements KeyedNetwork {
         countedTcp({
           ...TCP,
           isUrgent: this.#options.role === "control",
-          // The few data of the control network never need large packets.
+          // The control network sends little data, so it always uses small segments.
           isNarrow: (address) =>
             this.#options.hasLargeSegments !== true &&
             (this.#options.role === "control" || this.#paths.isNarrow(ipOf(address))),

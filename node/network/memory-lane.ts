@@ -1,6 +1,6 @@
 /**
- * One direction of an in-memory channel. Keeps frames in order. The sender has to wait when the reader has too many
- * unread bytes (one window).
+ * A lane is one direction of an in-memory channel: a queue of frames. The sender waits while `windowSizeBytes` or more
+ * are unread.
  */
 
 import { untilAborted } from "../system/turns.ts";

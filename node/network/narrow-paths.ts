@@ -1,10 +1,10 @@
 /**
- * Finds paths on which large packets get lost without a word, and uses smaller ones there.
+ * Detects "narrow" paths, which silently drop large packets (MTU black holes), and uses smaller packets there.
  *
- * A router that cannot forward a large packet says so, but many firewalls drop that message. TCP then sends the same
- * packet again and again: a connection opens, and its first large message never arrives. To this host, the other one looks
- * dead. So the next connection to its address has small segments. If it works, another one shows whether large packets are
- * really lost, or the host was only silent for a while.
+ * A router reports a packet that is too large, but many firewalls drop that report. A connection then opens, but its
+ * first large message never arrives, and the other host looks dead. So after such a stall, the next connection to that
+ * address uses small segments. If it works, a probe with large packets tests whether the path is narrow, or the host
+ * was only silent for a while.
  */
 
 import type { NetworkLog } from "./network-log.ts";
@@ -18,7 +18,7 @@ export type LargeProbe = (address: string) => Promise<boolean>;
 export class NarrowPaths {
   readonly #log: NetworkLog;
   readonly #probe: LargeProbe;
-  /** The IP addresses that did not answer on an open connection. `atMs`: when the state began. */
+  /** The IP addresses to which a connection has stalled. `atMs`: when the state began. */
   readonly #paths = new Map<string, { state: "suspected" | "probed" | "narrow"; atMs: number }>();
   #onChange: (ips: readonly string[]) => void = () => {};
 
@@ -37,7 +37,7 @@ export class NarrowPaths {
     return ip !== undefined && this.#paths.has(ip);
   }
 
-  /** Call this when a connection to the IP address was open, and the host did not take or answer what was sent. */
+  /** Call this when an open connection to the IP address has stalled: the host did not acknowledge or answer. */
   stalled(ip: string | undefined): void {
     if (ip !== undefined && !this.#paths.has(ip)) this.#set(ip, "suspected");
   }

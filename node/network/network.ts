@@ -40,8 +40,8 @@ export type FrameSource =
   Iterable<Uint8Array | readonly Uint8Array[]> | AsyncIterable<Uint8Array | readonly Uint8Array[]>;
 
 /**
- * `isAssumed`: too little was sent to measure it. `isAtLeast`: the link may be faster, because it had to wait for data.
- * `isNear`: the other host is probably at the same site.
+ * The speed of a link. `isAssumed`: too little was sent to measure it, so it is a guess. `isAtLeast`: the link was not
+ * kept busy, and may be faster. `isNear`: the other host is probably at the same site.
  */
 export type Pace = { bytesPerSecond: number; isAssumed?: boolean; isAtLeast?: boolean; isNear?: boolean };
 
@@ -63,8 +63,8 @@ export interface Connection {
    */
   ping(signal?: AbortSignal): Promise<number>;
   /**
-   * Asks the transport to send without pauses, and to fill a long path. TCP may pause to measure the path, but a
-   * frozen guest waits for the data that is sent next. Does nothing if the system does not allow it.
+   * Tunes TCP for bulk data (`steady-sending.ts`): no pauses on a short path, because a frozen guest may wait for the
+   * data, and more data in flight on a long one. Does nothing if the system does not allow it.
    */
   sendSteadily(): void;
   /**

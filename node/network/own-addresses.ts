@@ -21,7 +21,7 @@ const UNUSABLE = 0x40 | 0x08;
 /** Flags of the kernel for an IPv6 address that will soon be replaced by another one. */
 const SHORT_LIVED = 0x20 | 0x01;
 
-/** How likely it is that other hosts reach an address on this network. */
+/** Ranks the kinds of network: the lower the number, the more likely other hosts can reach an address on it. */
 const WAY = { default: 0, other: 1, insideHost: 2, loopback: 3, none: 4 };
 
 export type Known = { address: string; interfaceName: string; isInternal: boolean; isFurther: boolean };
@@ -94,7 +94,7 @@ export function familyOf(address: string): Family | undefined {
   return address.startsWith("/ip6/") ? "IPv6" : undefined;
 }
 
-/** The kinds of addresses with which this host can reach others. */
+/** Returns the IP versions for which this host has an address that is neither loopback nor link-local. */
 export function familiesHere(): ReadonlySet<Family> {
   const usable = Object.values(networkInterfaces()).flatMap((list = []) =>
     list.filter(({ internal, address }) => !internal && !/^(?:fe80:|169\.254\.)/i.test(address)),
@@ -124,7 +124,7 @@ function ranksNow(): Ranks {
   return ranksOf(known, { root: "/" });
 }
 
-/** `root` is the folder in which `proc` is. */
+/** Ranks the addresses in `known`. Reads the routes and the IPv6 flags from `proc/net` under the folder `root`. */
 export function ranksOf(known: readonly Known[], { root }: { root: string }): Ranks {
   const metrics = defaultRoutes(root);
   const flags = flagsOfIPv6(root);
@@ -174,7 +174,7 @@ function flagsOfIPv6(root: string): ReadonlyMap<string, number> {
   );
 }
 
-/** Returns the words of each line; nothing if the file cannot be read, as without IPv6. */
+/** Reads a table in /proc/net as rows of words. Returns no rows if it cannot be read, for example without IPv6. */
 function rowsOf(root: string, name: string): string[][] {
   try {
     const text = readFileSync(join(root, "proc/net", name), "latin1");

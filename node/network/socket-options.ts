@@ -16,7 +16,7 @@ const TCP_INFO = 11;
 const TCP_CONGESTION = 13;
 const TCP_NOTSENT_LOWAT = 25;
 /**
- * The class CS3, in the upper six bits of the octet that IP has for it. Some switches send CS2 after data without a mark.
+ * The DSCP class CS3, in the upper six bits of the TOS octet. Not CS2, which some switches send after unmarked packets.
  */
 const CLASS_CS3 = 24 << 2;
 /** Linux's queue `pfifo_fast` sends this priority before all others. Higher ones are for root only. */
@@ -37,7 +37,7 @@ const NAME_BYTES = 16;
 const [AF_INET, AF_INET6] = [2, 10];
 /** SOCK_STREAM, SOCK_CLOEXEC and SOCK_NONBLOCK. */
 const STREAM = 1 | 0o2000000 | 0o4000;
-/** With this, no packet is larger than 1280 bytes, which every path for IPv6 has to carry. */
+/** This segment size keeps packets within 1280 bytes, which every IPv6 path must carry. */
 const SMALL_SEGMENT_BYTES = 1180;
 
 type SocketCalls = {
@@ -86,17 +86,14 @@ export function setCongestionControl(socket: Socket, name: string): boolean {
   return socketCalls()?.set(descriptorOf(socket), IPPROTO_TCP, TCP_CONGESTION, value, value.length) === 0;
 }
 
-/**
- * Lets the system take at most about this many bytes from the socket before it can send them. What waits in the system
- * cannot be overtaken any more.
- */
+/** Limits the unsent bytes that the kernel buffers for the socket. An urgent message cannot overtake them. */
 export function setUnsentMax(socket: Socket, bytes: number): void {
   setNumber(socket, { level: IPPROTO_TCP, name: TCP_NOTSENT_LOWAT, value: bytes });
 }
 
 /**
- * Lets the socket send this many bytes before the peer acknowledges the first of them, also where the system allows less.
- * Only root may do that; for others, this does nothing.
+ * Sets the socket's send buffer, which limits the unacknowledged bytes, even above the system's maximum. Does nothing
+ * unless this process runs as root.
  */
 export function setInFlightMax(socket: Socket, bytes: number): void {
   setNumber(socket, { level: SOL_SOCKET, name: SO_SNDBUFFORCE, value: bytes });
@@ -117,14 +114,14 @@ export function openSmallSegments(family: 4 | 6): number | undefined {
 }
 
 /**
- * Marks what the socket sends, so that it need not wait behind other data: with the class CS3 for routers that know such
- * marks, and with a priority for the queue of this host's own network card.
+ * Gives the socket's packets priority over other traffic: the DSCP class CS3 for routers, and a socket priority for
+ * this host's own network card.
  */
 export function setUrgent(socket: Socket): void {
   setNumber(socket, { level: IPPROTO_IP, name: IP_TOS, value: CLASS_CS3 });
   if (socket.remoteFamily === "IPv6")
     setNumber(socket, { level: IPPROTO_IPV6, name: IPV6_TCLASS, value: CLASS_CS3 });
-  // Set this last, because the system derives it from the class, too, and in another way.
+  // Set the priority last, because setting the class overwrites it.
   setNumber(socket, { level: SOL_SOCKET, name: SO_PRIORITY, value: PRIORITY_INTERACTIVE });
 }
 

@@ -1,17 +1,17 @@
 /**
  * Prepares a connection for bulk data.
  *
- * It chooses how TCP finds out how fast it may send: by CUBIC on a short path, by BBR on a long one.
+ * It chooses the congestion control of TCP: CUBIC on a short path, BBR on a long one.
  *
  * To measure the path, BBR sends almost nothing for 200 ms every ten seconds. Bulk data can wait, but the last memory
  * pages of a frozen guest cannot: on loopback, about one migration in thirty froze the guest for 100 ms longer. CUBIC
  * never pauses, and on a short path it is as fast. On a long path, lost packets slow CUBIC down much more than the
  * pauses slow BBR, and CUBIC fills the queues of the routers, behind which the hosts' other messages wait.
  *
- * Other algorithms are the administrator's choice, and stay.
+ * If the administrator has set another algorithm, it is not changed.
  *
- * On a long path, it also lets TCP have more data on its way at once than systems usually allow: with 4 MiB, a route of
- * 100 ms carries some 30 MB/s, however fast its links are.
+ * On a long path, it also enlarges the send buffer. With the usual 4 MiB, a route of 100 ms carries only some 30 MB/s,
+ * however fast its links are.
  */
 
 import type { Socket } from "node:net";
@@ -43,8 +43,8 @@ export function sendSteadily(socket: Socket): void {
 }
 
 /**
- * Returns how much may be on its way at once; undefined if the system should decide. Other algorithms than BBR would fill
- * the routers' queues with so much, and the hosts' other messages would wait behind it.
+ * Returns the size of the send buffer; undefined to keep the default. Only BBR gets a large one: other algorithms would
+ * fill the routers' queues with it, and delay the hosts' other messages.
  */
 export function inFlightMaxFor(control: string, minRttUs: number): number | undefined {
   return control.startsWith("bbr") && minRttUs > SHORT_WAY_US ? FAR_IN_FLIGHT_BYTES : undefined;

@@ -69,9 +69,9 @@ function asClient(socket: Socket, { credentials, muxers }: HandshakeOptions): Be
 }
 
 /**
- * Makes the server's side of the handshake. It uses a server that never listens: Node documents this way for
- * a socket that is already connected, and only here do errors after the handshake reach the socket. Each
- * server also has its own ticket keys, so no session is ever resumed.
+ * Makes the server's side of the handshake, by passing the socket to a TLS server that never listens. Node documents
+ * this way, and with any other, errors after the handshake do not reach the socket. Each server has its own ticket
+ * keys, so no session is ever resumed.
  */
 function asServer(socket: Socket, { credentials, muxers }: HandshakeOptions): Begun {
   const { promise, resolve, reject } = Promise.withResolvers<TLSSocket>();
