@@ -1,15 +1,18 @@
 /**
- * Finds out how fast this host's processor is. What a migration computes to send less, such as compression and hashes, pays
- * on a link that is slow beside the processor: on a small host, a link of the same speed may be fast.
+ * Measures how fast this host's processor is. Compression and hashing speed up a migration only if the link is slower
+ * than the processor, so the limits for a slow link depend on this.
  */
 
 import zlib from "node:zlib";
 
 const SAMPLE_BYTES = 64 << 10;
-/** How long the processor on which the limits for slow links were measured needs to compress the sample. */
+/** How long the reference processor takes to compress the sample. The limits for slow links were measured on it. */
 const REFERENCE_MS = 0.3;
 const TRIES = 5;
-/** Smaller differences come from other work on the host, and do not matter. */
+/**
+ * A processor counts as slow only if it takes this many times as long. Other work on the host causes smaller
+ * differences.
+ */
 const SLOWNESS_MIN = 3;
 
 let known: number | undefined;
@@ -25,7 +28,7 @@ export function slownessOf(tookMs: number): number {
   return slowness < SLOWNESS_MIN ? 1 : slowness;
 }
 
-/** The fastest of several tries is the one that no other work has interrupted. */
+/** Returns the shortest of several times to compress the sample: other work has disturbed that try least. */
 function fastestMs(): number {
   if (typeof zlib.zstdCompressSync !== "function") return 0;
   const sample = Buffer.alloc(SAMPLE_BYTES);

@@ -32,8 +32,8 @@ function outliveStrayErrors(log: Pick<Log, "error">): void {
 }
 
 /**
- * Whether the process may continue after an uncaught error. It may if the system has reported the error. Any other
- * exception has interrupted a function that did not expect it, and may have left wrong data.
+ * Whether the process may continue after an uncaught error. It may after a failed system call or an unhandled
+ * rejection, but never after a failed assertion. Any other exception may have left data half changed.
  */
 export function mayGoOn(error: unknown, origin: NodeJS.UncaughtExceptionOrigin): boolean {
   if (error instanceof AssertionFailure) return false;

@@ -24,12 +24,12 @@ export function readHandedText(path: string): string {
 /** Blanks, and the invisible characters that texts from web pages and chats contain. */
 const AROUND = /^[\s\u200B-\u200D\u2060]+|[\s\u200B-\u200D\u2060]+$/g;
 
-/** Removes what surrounds a text invisibly. A text of nothing else stays as it is. */
+/** Removes blanks and invisible characters from both ends. Returns the text unchanged if nothing would be left. */
 export function trimmed(text: string): string {
   return text.replace(AROUND, "") || text;
 }
 
-/** Returns the path that a user means: `~` is the home folder, and only a file's own name keeps blanks around it. */
+/** Cleans up a path that a user typed: expands `~`, and trims blanks unless a file has exactly that name. */
 export function pathMeant(text: string): string {
   const path = existsSync(text) ? text : trimmed(text);
   return path === "~" || path.startsWith("~/") ? join(homeFolder(), path.slice(2)) : path;

@@ -1,4 +1,4 @@
-/** Reads from the kernel's log how a process ended that is no child of ours. */
+/** Searches the kernel's log for the crash of a process. Only its parent would get the exit status. */
 
 import { closeSync, constants, openSync, readSync } from "node:fs";
 

@@ -1,11 +1,11 @@
-/** Addresses of network cards as users write them: with capitals, with dashes, with blanks around. */
+/** Normalises MAC addresses, which users may write with capitals, dashes or surrounding blanks. */
 
-/** Returns the one form that hypervisors, and hosts of earlier versions, know: `00:16:3e:12:34:56`. */
+/** Returns the form that hypervisors and earlier versions of Sojourn accept: `00:16:3e:12:34:56`. */
 export function plainMac(text: string): string {
   return text.trim().toLowerCase().replaceAll("-", ":");
 }
 
-/** Writes all such addresses in a domain's settings, which are JSON, in that form. */
+/** Applies `plainMac` to every `mac` field in a domain's JSON settings. */
 export function withPlainMacs(settings: string): string {
   return settings.replace(
     /("mac"\s*:\s*")([\s\da-f:-]*)"/gi,

@@ -37,12 +37,12 @@ export function writeMarked(path: string, { text, mode }: { text: string; mode: 
 /** The last line of a text that `withChecksum` returned. */
 const CHECKSUM_LINE = /(?<=\n)# Checksum of the lines above: ([0-9a-f]+)\n$/;
 
-/** Adds a line by which `hasOwnChecksum` finds out later whether somebody has changed the file. */
+/** Appends a checksum line, so that `hasOwnChecksum` can detect later edits. */
 export function withChecksum(text: string): string {
   return `${text}# Checksum of the lines above: ${checksumOf(text)}\n`;
 }
 
-/** Whether nobody has changed the text since `withChecksum` returned it. */
+/** Whether the text is unchanged since `withChecksum` returned it. */
 export function hasOwnChecksum(text: string): boolean {
   const line = CHECKSUM_LINE.exec(text);
   return line !== null && line[1] === checksumOf(text.slice(0, line.index));

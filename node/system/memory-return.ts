@@ -19,7 +19,7 @@ const M_MMAP_THRESHOLD = -3;
 
 /** How much free memory malloc may keep at the end of its area. A migration's buffers need about as much. */
 const KEPT_BYTES = 64 << 20;
-/** Larger buffers get memory of their own from the system, which malloc never keeps. It allows no higher limit. */
+/** malloc maps larger buffers separately, and returns them when they are freed. This is the highest limit it accepts. */
 const BUFFER_BYTES_MAX = 32 << 20;
 
 /** How often the process checks its own CPU time. */
@@ -51,7 +51,7 @@ export function returnMemoryAtRest(): void {
 export function keepFreedBuffers(): void {
   const calls = memoryCalls();
   calls?.option(M_TRIM_THRESHOLD, KEPT_BYTES);
-  // malloc adapts this limit to the program, but no longer when the other one was set.
+  // Setting the trim threshold stops malloc from raising this threshold by itself, so set it too.
   calls?.option(M_MMAP_THRESHOLD, BUFFER_BYTES_MAX);
 }
 

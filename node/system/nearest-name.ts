@@ -2,7 +2,7 @@
 
 /** At most this many letters may be wrong, missing, added or swapped with the next one. */
 const MISTAKES_MAX = 3;
-/** Part of a name that may be wrong. In a shorter name, fewer mistakes already make another name. */
+/** The mistakes must be fewer than this fraction of the name's length, so a short name allows fewer of them. */
 const SHARE_MAX = 0.6;
 
 /** Returns the name that differs least from what was typed; undefined if none of them is similar. */

@@ -1,4 +1,4 @@
-/** Tells about the user that runs this process. He may have only a number, as in a container or with a directory service. */
+/** Looks up the user that runs this process. The user may have no entry in /etc/passwd, for example in a container. */
 
 import { homedir, userInfo } from "node:os";
 
@@ -11,7 +11,7 @@ export function ownName(): string {
   }
 }
 
-/** Returns the user's home folder. Without one it is `/`, as for programs that log users in. */
+/** Returns the user's home folder, or `/` if there is none, as `login` does. */
 export function homeFolder(): string {
   try {
     return homedir();

@@ -39,7 +39,7 @@ export function parseSize(text: string): number | undefined {
   return Number.isSafeInteger(sizeBytes) ? sizeBytes : undefined;
 }
 
-/** Removes what people write behind a size that is a speed: 50MB/s, 50MBps. But 50Mbps counts bits, and stays. */
+/** Removes "per second" from a speed such as 50MB/s or 50MBps. Leaves 50Mbps unchanged, because it counts bits. */
 export function withoutPerSecond(text: string): string {
   return text.replace(/\s*(?:\/\s*s(?:ec(?:ond)?)?|(?<=B)ps)\s*$/, "");
 }

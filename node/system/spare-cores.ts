@@ -57,7 +57,7 @@ async function idleSecondsOfSystem(): Promise<number | undefined> {
   return idleSecondsIn(text);
 }
 
-/** `stat`: the text of /proc/stat. A core that only waits for a disk is idle, too, but the kernel counts that apart. */
+/** Returns the idle seconds in `stat`, the text of /proc/stat. Time spent waiting for a disk (iowait) counts as idle. */
 export function idleSecondsIn(stat: string): number | undefined {
   const [, idle, waiting] = /^cpu +(?:\d+ +){3}(\d+) +(\d+)/.exec(stat) ?? [];
   return idle === undefined ? undefined : (Number(idle) + Number(waiting)) / TICKS_PER_SECOND;

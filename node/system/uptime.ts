@@ -1,4 +1,4 @@
-/** The clock of leases. */
+/** The clock by which leases expire. */
 
 import { readFileSync } from "node:fs";
 
