@@ -77,7 +77,7 @@ export class BlockBitmap {
     return this.#population;
   }
 
-  /** Memory that the spans take, or the wire form while the set is packed (kept only in that form). */
+  /** Bytes of memory that the set takes: its spans, or only its wire form while it is packed. */
   get allocatedBytes(): number {
     if (this.#isPacked) return this.#encoded!.length;
     return this.#spans.reduce(

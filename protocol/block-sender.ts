@@ -110,7 +110,7 @@ export class BlockSender {
     return this.#sentTimes[0]!.reduce((sum, bitmap) => sum + bitmap.population, 0);
   }
 
-  /** How many blocks the destination has as they are now, or will have once those on their way have arrived. */
+  /** How many blocks are up to date at the destination, counting those that are on their way. */
   get upToDateBlocks(): number {
     return this.#upToDate.reduce((sum, bitmap) => sum + bitmap.population, 0);
   }
@@ -137,7 +137,7 @@ export class BlockSender {
     }
   }
 
-  /** Continues to send in the middle of the longest part of a vbd in which the guest has written nothing. */
+  /** Moves the sending position to the middle of the longest range of blocks that the guest has not written. */
   moveAwayFrom(written: readonly BlockBitmap[]): void {
     let longest = 0;
     for (const [vbd, bitmap] of written.entries()) {
@@ -223,9 +223,8 @@ export class BlockSender {
    * go first and may use twice that limit, so that they need not wait for acknowledgements of other blocks. A shipment
    * has at most `messageBlocksMax` blocks.
    *
-   * The other blocks wait until there is room for a whole message, or for a quarter of the limit. Otherwise the
-   * acknowledgement of each single block that a guest waited for would make room for one block, and after some time all
-   * messages would be small.
+   * The other blocks wait until there is room for a whole message, or for a quarter of the limit. Otherwise each small
+   * acknowledgement would release a small message, and soon all messages would be small.
    */
   take(inFlightBlocksMax: number, messageBlocksMax: number = BLOCKS_PER_MESSAGE_MAX): Shipment[] {
     const shipments: Shipment[] = [];
@@ -244,7 +243,7 @@ export class BlockSender {
     return shipments;
   }
 
-  /** Returns shipments with those of `blocks` that still have to be sent. Call this while no shipment is on its way. */
+  /** Returns shipments for the blocks that are both in `blocks` and in `toSend`. No shipment may be on its way. */
   takeAmong(blocks: readonly BlockBitmap[]): Shipment[] {
     const shipments: Shipment[] = [];
     for (const [vbd, among] of blocks.entries()) {
@@ -346,7 +345,7 @@ export class BlockSender {
     return shipment;
   }
 
-  /** Counts one more time for each block of the run: the blocks of each layer move on to the next one. */
+  /** Adds one to the count of sends (`#sentTimes`) of each block in the run. */
   #countSend(vbd: VbdIndex, run: BlockRun): void {
     for (let times = this.#sentTimes.length - 1; times > 0; times--) {
       const layer = this.#sentTimes[times]![vbd]!;

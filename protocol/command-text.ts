@@ -1,15 +1,15 @@
 /**
- * Command lines in texts for users. A text may contain names and paths that another host, or a user, has chosen, and
- * users paste such a line into a shell. So each value in it is quoted here, and nowhere else: a test finds a command
- * line that is put together without these functions.
+ * Builds the command lines that messages tell users to type. Users paste them into a shell, and they may contain names
+ * and paths that another host has chosen, so every value is quoted. A test finds command lines that are built without
+ * these functions.
  */
 
 /** The characters of a word that every shell takes as it is. */
 const PLAIN = /^(?!=)[\p{L}\p{M}\p{N}_./:@%+,=-]+$/u;
 
 /**
- * Characters that a text cannot show as they are, because they are invisible, control a terminal or look like a space.
- * A backtick would end the command within the text. Marks that some scripts need inside a word stay.
+ * Characters that must be escaped: invisible ones, terminal controls, lookalikes of a space, and the backtick, which
+ * would end the command in the message. Joiners that some scripts need inside a word are not escaped.
  */
 const HIDDEN =
   /[[`\p{C}\p{Z}\p{Default_Ignorable_Code_Point}\u2800]--[ \u3000\u200c\u200d\p{Variation_Selector}]]/gv;
@@ -21,7 +21,7 @@ export function shellWord(text: string): string {
   const isHiding = text.search(HIDDEN) >= 0;
   if (PLAIN.test(text) && !isHiding) return text;
   if (!isHiding) return `'${text.replaceAll("'", String.raw`'\''`)}'`;
-  // Only this form of quotes can name a character by its number. Shells from bash to busybox know it.
+  // Only $'…' quoting can escape a character by its number. Shells from bash to busybox know it.
   const escaped = text.replace(/[\\']/g, String.raw`\$&`).replace(HIDDEN, octal);
   return `$'${escaped}'`;
 }

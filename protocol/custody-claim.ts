@@ -53,8 +53,8 @@ export function doubtOf(
   const ours = new Set(known.map(({ certificate }) => certificateId(certificate, crypto)));
   const fork = chain.findLastIndex((certificate) => ours.has(certificateId(certificate, crypto)));
   const before = chain.slice(0, fork + 1);
-  // The certificates (one for each handover) that are new to this host. If this host knows none of the chain's
-  // certificates, these are the ones that are later than this host's record of the domain.
+  // The certificates that are new to this host: those after the last one that it knows, or, if it knows none, those
+  // with a higher generation than `held`.
   const after = fork < 0 ? chain.filter(({ generation }) => generation > held) : chain.slice(fork + 1);
   if (fork < 0 && after.length === 0) return `it shows no certificate of a generation after ${held}`;
   const other = owner === self ? undefined : chain.find(({ generation }) => generation === held);
@@ -92,7 +92,9 @@ export function doubtOf(
 }
 
 export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known"> & {
-  /** Hosts that got points of the domain, as its owner has told this host. They may have adopted it. */
+  /**
+   * Hosts that keep a copy of the domain (`sojourn protect`), according to its owner. They may have adopted the domain.
+   */
   readonly keepers?: readonly HostId[];
   /** The source of a migration to this host, and the domain's generation (number of its stay) there. */
   readonly source: ClaimFacts["claim"];

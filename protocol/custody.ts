@@ -39,8 +39,8 @@ export type Certificate = {
    */
   readonly previous: string;
   /**
-   * A digest (see `bitmapsDigest`) of which blocks were written in the generation (stay of the domain on one host)
-   * that ends with this certificate; "unknown" if that is not known.
+   * A digest (`bitmapsDigest`) of the set of blocks written in the generation that ends here; "unknown" if that set is
+   * not known.
    */
   readonly digest: string;
   readonly timeMs: number;
@@ -68,10 +68,7 @@ export type CustodyCrypto = {
 export type ChainFindings = {
   /** Errors in the chain, as texts; empty if it is valid. */
   readonly problems: readonly string[];
-  /**
-   * Generations (stays of the domain on one host) whose certificate is not signed by both hosts yet: the one that
-   * the domain left, and the one that it moved to.
-   */
+  /** The generations whose certificate still lacks the signature of one of its two hosts. */
   readonly incomplete: readonly Generation[];
   /**
    * Generations (stays of the domain on one host) whose certificate does not name the previous certificate. So
@@ -86,8 +83,8 @@ export type ChainFindings = {
 };
 
 /**
- * At most this many certificates (one for each handover) are kept per domain. Older ones are dropped. If another host
- * still has a dropped certificate, the hashes in the newer ones show whether it is genuine.
+ * At most this many certificates are kept per domain; older ones are dropped. The hashes in the newer ones can still
+ * verify a dropped certificate that another host shows.
  */
 export const CERTIFICATES_MAX = 1024;
 

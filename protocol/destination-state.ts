@@ -134,8 +134,8 @@ export type Reception = {
   readonly answersOpen: number;
   readonly copies: readonly CopyAtDestination[];
   /**
-   * True once the source has said how it finds the blocks to send. From then on the files of the copies are open, and
-   * the journal records that they are being written.
+   * True once the message `ladder` has arrived. From then on the files of the copies are open, and the journal records
+   * that they are being written.
    */
   readonly isOpen: boolean;
   readonly memory: IncomingStream | undefined;
@@ -215,9 +215,8 @@ export type DestinationEffect =
   /** Wait until the hypervisor has taken `memoryBytes` of the stream and holds the whole state. */
   | { type: "load"; attempt: number; memoryBytes: number }
   /**
-   * Flush the vbds, including the blocks that are still being stored. Then write to disk which blocks are missing,
-   * and which blocks were written in which generation (stay of the domain on one host): `log` has the earlier
-   * generations, and `written` the blocks of `generation`.
+   * Flush the vbds, including the blocks that are still being stored. Then write three things to disk: the `missing`
+   * blocks, the blocks `written` in `generation`, and the `log` of the blocks written in earlier generations.
    */
   | {
       type: "make-durable";

@@ -228,8 +228,7 @@ function receiving(
     case "blocks-stored":
       return answered(reception, [send({ type: "stored", ticket: event.ticket })], context);
     case "durable":
-      // Everything received is on disk, as the source had asked with `prepare`. But it asked in an earlier session,
-      // so there is no answer to send in this one.
+      // This is the late result of a `prepare` from an earlier session, so send no answer.
       return answered(reception, [], context);
     case "memory-ready": {
       const { attempt } = event;
@@ -250,9 +249,8 @@ function receiving(
 }
 
 /**
- * Notes that this host has finished one piece of work for the source. `effects` send the answer, but only if the
- * source asked for the work in the present session. After the last work for an earlier session, this host accepts the
- * new session.
+ * Counts one request of the source as finished. `effects` send the answer, unless the request came in an earlier
+ * session. When the last such old request has finished, this host accepts the new session.
  */
 function answered(
   reception: Reception,
@@ -279,8 +277,8 @@ function order(
   switch (message.type) {
     case "ladder": {
       if (message.choices.length !== begun.domain.vbds.length) return unexpected(state, message);
-      // After a lost link, the source may say a second time how it finds the blocks to send. The files of the copies
-      // are open already, so there is nothing to do.
+      // The source repeats `ladder` after a lost link. If the files of the copies are open already, there is nothing to
+      // do.
       if (isOpen) return [state, []];
       const { source } = context;
       return [

@@ -97,10 +97,7 @@ export class GenerationLog {
     return new GenerationLog(this.blockCounts, [...this.entries, entry], entry.last);
   }
 
-  /**
-   * Adapts the log to vbds that have grown. The new blocks count as not written in all generations (stays of the
-   * domain on one host) of the log.
-   */
+  /** Adapts the log to vbds that have grown. No entry counts the new blocks as written. */
   grow(blockCounts: readonly number[]): GenerationLog {
     const entries = this.entries.map((entry) => {
       const written = entry.written.map((bitmap, vbd) => {
@@ -126,9 +123,9 @@ export class GenerationLog {
   }
 
   /**
-   * Makes the log shorter. `replicas` are the generations (stays of the domain on one host) up to which other hosts
-   * have complete copies of the domain; for these, `since` returns the same as before. Drops the entries that every
-   * replica already contains, and joins adjacent entries if no replica was made between them.
+   * Shortens the log without changing what `since` returns for the generations in `replicas`, of which other hosts have
+   * copies. Drops the entries that every replica contains, and joins adjacent entries if no replica was made between
+   * them.
    */
   merge(replicas: Iterable<Generation>): GenerationLog {
     const generations = new Set(replicas);
@@ -142,10 +139,7 @@ export class GenerationLog {
   }
 }
 
-/**
- * Whether the entries of a log are valid: each begins with the generation (stay of the domain on one host) after the
- * last one of the entry before, and no generation is below 1.
- */
+/** Whether the entries cover consecutive generations, without gaps or overlaps, and none below 1. */
 export function isGenerationLog(entries: readonly GenerationLogEntry[]): boolean {
   return entries.every(({ first, last }, index) => {
     const before = entries[index - 1];

@@ -69,9 +69,8 @@ export function chooseRung({ copy, generation, since, untrusted, point }: Ladder
 }
 
 /**
- * Returns whether the two copies should be compared by digests, although a record says which blocks were written. If every
- * block counts as written, the writes were probably not tracked at all. Comparing the copies then costs less than sending
- * everything.
+ * Whether `since` marks every block as written. The writes were then probably not tracked at all, and comparing the
+ * copies by digests costs less than sending everything.
  */
 function isSuspicious(since: BlockBitmap): boolean {
   // Do not compare a vbd that is smaller than one region of the comparison (4 MiB): sending it takes no longer.

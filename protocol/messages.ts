@@ -68,10 +68,13 @@ export type BlocksPurpose = "precopy" | "push" | "pull";
 
 export type PostCopyCounts = { pushed: number; pulled: number; superseded: number; late: number };
 
-/** Names a point: point 412 of generation 7 is shown as `7.412`. `atMs`: when it was taken, by the clock of the domain's host. */
+/**
+ * A point is the state of a domain's vbds at one instant. Point 412 of generation 7 is shown as `7.412`. `atMs`: when
+ * it was taken, by the clock of the domain's host.
+ */
 export type Point = { generation: Generation; number: number; atMs: number };
 
-/** How one host gets points of a domain. Without `everyMs` it gets no more. `point`: the last one that it has. */
+/** The schedule by which `host` gets points. Without `everyMs`, no more are sent. `point`: the newest one that it has. */
 export type Schedule = {
   host: HostId;
   everyMs?: number;
@@ -164,9 +167,9 @@ export type SourceMessage =
    */
   | { type: "packed"; sizeBytes: number; data: Uint8Array }
   /**
-   * Like `packed`, but the compressed data continues that of the channel's previous `packed-next`, and refers to what was
-   * in it. With `isFirst` it begins anew. Sent only to a destination with the ability `zstd-stream`. With the ability
-   * `zstd-long`, it may refer to data that was sent longer ago.
+   * Like `packed`, but all such messages of a channel form one zstd stream, so the data may refer to earlier messages.
+   * `isFirst` starts a new stream. Sent only to a destination with the ability `zstd-stream`; `zstd-long` allows a
+   * larger window.
    */
   | { type: "packed-next"; isFirst: boolean; sizeBytes: number; data: Uint8Array }
   /**
@@ -201,7 +204,7 @@ export type SourceMessage =
       data: Uint8Array;
     };
 
-/** A part of the protocol that not every host has. */
+/** An optional feature of the protocol. The destination lists those that it supports in the message `abilities`. */
 export type Ability =
   | "zstd"
   | "zstd-stream"

@@ -16,7 +16,7 @@ export function isPlainName(name: string): boolean {
   return name.length <= NAME_LENGTH_MAX && PLAIN_NAME.test(name);
 }
 
-/** Returns the domain's name, or its id if no honest host has given it this name. */
+/** Returns the domain's name, or its id if the name breaks the rules of `isPlainName`. */
 export function domainNameOrId(id: string, name: string): string {
   return isPlainName(name) ? name : id;
 }

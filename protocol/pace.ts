@@ -1,7 +1,7 @@
 /**
- * Measures how long the link takes for one block, while only the disk is copied. The result is rather too long than too
- * short, because it decides whether the rest of the disk may wait until after the handover. So only blocks count whose
- * contents the link has carried: the blocks that are left may all have contents, even if most of the others were zero.
+ * Measures how long the link takes for one block, while only the disk is copied. The result decides whether the rest of
+ * the disk may wait until after the handover, so it errs on the slow side. It counts only blocks whose contents were
+ * sent: the remaining blocks may all have contents, even if most earlier ones were zero.
  */
 
 type Moment = { readonly atMs: number; readonly carriedBlocks: number };
@@ -13,7 +13,7 @@ export type Pace = {
   readonly msPerBlock: number;
 };
 
-/** Returns the pace at the moment `now`: that of the whole time, or that since the last call if it is slower. */
+/** Returns the slower of two speeds: the average since the first call, and the speed since the last call. */
 export function paceAt(before: Pace | undefined, now: Moment): Pace {
   if (before === undefined) return { first: now, last: now, msPerBlock: Number.POSITIVE_INFINITY };
   const msPerBlock = Math.max(msPerBlockBetween(before.first, now), msPerBlockBetween(before.last, now));

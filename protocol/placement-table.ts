@@ -29,8 +29,8 @@ import {
 export const DOMAINS_PER_HOST_MAX = 4096;
 const OCTETS_PER_HOST_MAX = 4 << 20;
 /**
- * At most this many claims to one domain under the same generation (number of its stay on one host) are kept. At most
- * one of these claims can be right, and two are enough to show the conflict.
+ * At most this many hosts' claims to the same generation of a domain are kept. Only one can be right, and two are
+ * enough to show the conflict.
  */
 export const CLAIMANTS_MAX = 4;
 /**
@@ -209,9 +209,8 @@ export class PlacementTable {
   }
 
   /**
-   * Returns the records that another host lacks, judging by its digests `theirs`. If that host has older records
-   * about some third host, this returns only the later ones. If records about the third host are still missing after
-   * that, the next digest shows it, and this then returns all of them.
+   * Returns the records that a peer lacks, judging by its digests `theirs`. For each author whose digest differs,
+   * returns the records newer than the peer's newest one. If we have no newer ones, returns all records of that author.
    */
   lackedBy(theirs: readonly HostDigest[]): SignedPlacement[] {
     const known = new Map(theirs.map((entry) => [entry.host, entry]));
@@ -259,8 +258,8 @@ export class PlacementTable {
   }
 
   /**
-   * Whether the record is outdated: the same host has made a later one, or another host claims the domain under a
-   * higher generation (each handover raises it by one), and this claim is not disputed.
+   * Whether the record is outdated: its host has made a later one, or another host claims a higher generation and this
+   * record does not dispute that claim.
    */
   #isOutdone(placement: Placement, known: Placement | undefined, nowMs: number): boolean {
     if (known !== undefined) {

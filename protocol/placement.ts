@@ -36,7 +36,7 @@ export type PlacedReplica = {
   readonly generation: Generation;
   /** When the domain's host last updated its record of this replica, by its own clock. */
   readonly atMs: number;
-  /** How many blocks had changed since the replica was made, when the record was made. */
+  /** How many blocks the replica lacked when this record was made. */
   readonly dirtyBlocks?: number;
 };
 
@@ -55,9 +55,8 @@ export type Placement = {
   readonly vbds: readonly { readonly name: string; readonly sizeBytes: number }[];
   readonly replicas: readonly PlacedReplica[];
   /**
-   * Set if another host claims the domain too, although the journal of this record's host says that the domain is its
-   * own. Names the other host and its claim. Usually, a record is dropped if another one has a higher generation.
-   * With this field it is kept beside the other one, so that every host sees the conflict.
+   * Names another host's claim to the domain, which this record's host contests because its own journal says that it is
+   * the owner. A record with this field is kept despite its lower generation, so that every host sees the conflict.
    */
   readonly disputes?: { readonly host: HostId; readonly generation: Generation };
   /**
@@ -204,8 +203,8 @@ function read(octets: Uint8Array): Placement {
   const from = new FieldReader("placement", octets, NO_VBDS);
   if (from.name("label", LABEL.length) !== LABEL) throw badField("placement.label", "not a placement");
   const domain = from.name("domain", ID_LENGTH_MAX);
-  // Use the ids in place of names that no honest host has. To refuse the record would hide the domain, and blame hosts
-  // of earlier versions, which relay it.
+  // Replace an invalid name by the id, instead of refusing the record. A refusal would hide the domain, and would blame
+  // the hosts of earlier versions that relay such records.
   const name = domainNameOrId(domain, from.name("name", NAME_LENGTH_MAX));
   const host = from.name("host", ID_LENGTH_MAX);
   const hostName = hostNameOrId(host, from.name("host_name", NAME_LENGTH_MAX));

@@ -14,8 +14,8 @@ import { assert } from "./errors.ts";
 const DIRTIED_TO_SENT_GOAL = 0.5;
 
 /**
- * The first blocks say little about the others: the guest may write only where copying has begun. So `isOutrun`
- * always allows as many blocks sent in vain as if this share of all blocks had been sent.
+ * `isOutrun` judges as if at least this fraction of all blocks had been sent. The first blocks are a poor sample: the
+ * guest may be writing just where copying began.
  */
 const SENT_SHARE_TO_JUDGE = 0.5;
 
@@ -23,9 +23,9 @@ export type IterationStatistics = {
   /** Number of the iteration that has just ended, from 1. */
   readonly iteration: number;
   /**
-   * Blocks that the domain wrote during the iteration, and blocks sent during it. Those that were skipped, because the
-   * domain had written them before their turn, count as sent: otherwise a short burst of writes would look like a
-   * domain that always writes faster than we send.
+   * Blocks that the domain wrote during the iteration, and blocks sent during it. Blocks skipped because the domain had
+   * just rewritten them count as sent. Otherwise a short burst of writes would look like a domain that always writes
+   * faster than we send.
    */
   readonly dirtiedBlocks: number;
   readonly sentBlocks: number;
@@ -50,8 +50,8 @@ export type PrecopyLimits = {
    */
   readonly writeSlowdownMax?: number;
   /**
-   * Most of the sent blocks, as a fraction, that the guest may write again before the handover. Beyond it, everything
-   * that is left waits for post-copy. 1: no limit.
+   * If the guest rewrites more than this fraction of the sent blocks, the rest of the disk is left for post-copy. 1: no
+   * limit.
    */
   readonly sentInVainMax: number;
   /**

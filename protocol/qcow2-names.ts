@@ -17,7 +17,7 @@ export function qcow2Names({ config }: { config: string }): readonly string[] {
   }
 }
 
-/** Returns the settings with other names of qcow2 images. A domain without any has no such setting. */
+/** Returns `config` with its setting `qcow2` set to `names`, or removed if `names` is empty. */
 export function withQcow2Names(config: string, names: readonly string[]): string {
   if (names.join() === qcow2Names({ config }).join()) return config;
   const { qcow2: _before, ...settings } = JSON.parse(config.trim() || "{}") as Record<string, unknown>;

@@ -93,8 +93,8 @@ export type Testimony = {
    */
   readonly replica: Generation | undefined;
   /**
-   * A later generation that this host has had, by its own signature, although its journal does not know it. So the
-   * journal came from a backup. A host knows this only about itself, and never sends it.
+   * Set if a certificate that this host signed shows that it had a later generation than its journal says. The journal
+   * then came from a backup. This field is never sent to another host.
    */
   readonly had?: Generation;
 };
@@ -168,8 +168,7 @@ export type Decision =
 
 /**
  * Decides what `recover` does with a domain. `mine` is this host's own report, `theirs` the other host's. `heard` is
- * the highest generation (number of the domain's stay on one host) under which any other host is said to have the
- * domain. If an operator adopts the domain here, it gets a higher one, so that the adoption outranks that host's
+ * the highest generation that any other host is said to have. An adoption here gets a higher one, to outrank that
  * claim.
  */
 export function decide({
@@ -236,10 +235,9 @@ export function adoptionOf({
 }
 
 /**
- * Call this if this host owns the domain by its own journal, but another host is said to have it under generation
- * `said` (each handover raises this number by one). Returns the higher generation with which `--adopt` would outrank
- * that claim, and the reason. Undefined if `said` is lower than this host's own generation, because the other claim
- * is then outdated.
+ * Returns the generation with which `--adopt` would outrank another host's claim to generation `said`, and the reason.
+ * This host must own the domain by its own journal. Undefined if `said` is lower than this host's generation, because
+ * the other claim is then outdated.
  */
 function outdoing(mine: Testimony, said: Generation): { adoption: Adoption; because: string } | undefined {
   const { generation } = mine.claim!;
@@ -292,7 +290,7 @@ export function highest(a: Testimony, b: Testimony | undefined): Testimony["clai
   return claims.toSorted((x, y) => y.generation - x.generation || rank(y) - rank(x))[0];
 }
 
-/** Handles an owner whose journal is older than its own word: its data folder came from a backup. */
+/** Handles this host as an owner whose journal came from a backup: it has signed for a later generation (`had`). */
 function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): Decision | undefined {
   const { claim, had = 0 } = mine;
   if (!isOwner(mine) || had <= claim!.generation || heard > had) return undefined;
@@ -304,8 +302,8 @@ function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): D
 }
 
 /**
- * Handles another owner whose journal is older than what this host's own journal knows of it. This host may have a
- * newer copy.
+ * Handles an owner on the other host that reports an older generation than this host has recorded for it. This host may
+ * have a newer copy.
  */
 function theirOlderState(mine: Testimony, theirs: Testimony, heard: Generation): Decision | undefined {
   if (!isOwner(theirs) || mine.claim?.owner !== theirs.host) return undefined;

@@ -60,7 +60,10 @@ export function freezing(state: Phase<"freezing">, event: SourceEvent): SourceSt
   }
 }
 
-/** Sends the blocks that cannot wait for post-copy, or else `prepare` at once. */
+/**
+ * Sends the `needed` blocks, which the destination's hypervisor reads before post-copy. If there are none, sends
+ * `prepare`.
+ */
 function fenced(state: Phase<"freezing">, event: Extract<SourceEvent, { type: "fenced" }>): SourceStep {
   const { sender, deferred } = state.trip;
   const { written, needed = [] } = event;

@@ -7,10 +7,10 @@
  * guest has written meanwhile. It decides whether to copy them in another round, or to go on to the next stage. While
  * the memory is copied, each pass over the memory starts a round.
  *
- * Within a long round the source also looks from time to time what the guest has written. It does not send these
- * blocks in this round. If too many of them were sent already, the guest writes faster than copying pays. The rest of the
- * disk is then left for post-copy, and only the memory is still copied. But this holds only while the rest is small: until
- * it has arrived, the guest at the destination depends on the source.
+ * During a long round the source also checks from time to time which blocks the guest has written (a "look"), and
+ * leaves them for the next round. If the guest has rewritten too many blocks that were already sent, copying is wasted.
+ * The source then copies only the memory, and leaves the rest of the disk for post-copy. It does so only if that rest
+ * is small, because the guest depends on the source until the rest has arrived.
  */
 
 import type { BlockBitmap } from "./block-bitmap.ts";
@@ -32,7 +32,10 @@ import {
   unexpected,
 } from "./source-state.ts";
 
-/** The source looks this often in a round what the guest has written, but at most once for each full window. */
+/**
+ * The source asks for the guest's writes about this often in a round, but at most once per `inFlightBlocksMax` blocks
+ * sent.
+ */
 const LOOKS_PER_ROUND = 64;
 
 /**
@@ -42,9 +45,9 @@ const LOOKS_PER_ROUND = 64;
 const SENT_IN_VAIN_TO_MOVE = 0.1;
 
 /**
- * A round of pre-copy ends when the last blocks are still on their way, so that the destination starts its hypervisor
- * while they arrive, and the link is not idle meanwhile. The last ones are at most this share of all blocks that were
- * sent, and as many as a link carries in `ms`, or `count` if it is slow.
+ * A round of pre-copy ends while its last blocks are still on their way, so that the link is not idle while the
+ * destination starts its hypervisor. These blocks are at most `share` of all blocks sent, and at most the larger of
+ * `count` and what the link carries in `ms`.
  */
 const LAST_BLOCKS = { share: 1 / 16, count: 1024, ms: 250 } as const;
 
@@ -140,7 +143,7 @@ function copying(state: Copying, event: SourceEvent, context: SourceContext): So
     case "withheld":
       // After a lost link, the whole shipment was taken back.
       if (!trip.sender.withhold(event.ticket, event.runs)) return [state, []];
-      // These blocks may have counted as sent at the last look.
+      // `withhold` has lowered `sentBlocks`, and `sentAtLook` must not exceed it.
       trip.sentAtLook = Math.min(trip.sentAtLook, trip.sender.sentBlocks);
       return [state, goOn(state, context)];
     case "fenced":
@@ -177,8 +180,7 @@ function acceptedAgain(state: Copying, accept: Answer<"accept">, context: Source
   return [
     up,
     [
-      // Say again how the blocks to send are found, because the first message about that may have been lost with the
-      // link.
+      // Repeat `ladder`, because the first one may have been lost with the link.
       { type: "send", message: { type: "ladder", choices: up.trip.choices } },
       ...(up.phase === "memory-copy" ? memoryAgain(up, accept, context) : []),
       ...goOn(up, context),
@@ -263,8 +265,9 @@ export function startCopying(trip: Trip, context: SourceContext): SourceEffect[]
 }
 
 /**
- * Puts off the blocks that the guest has written, and judges whether copying still pays. The guest will probably write
- * them again, or the blocks next to them. `isCutShort`: the round ends now, although blocks of it are left.
+ * Leaves the blocks that the guest has just written for the next round, because it will probably write them again. Then
+ * decides whether copying the disk is still worthwhile. `isCutShort`: the round ends now, although blocks of it are
+ * left.
  */
 function noteWrites(
   trip: Trip,
@@ -284,7 +287,7 @@ function noteWrites(
   const leftBlocks = notSentBlocks + inFlightBlocks;
   const leftMs = leftBlocks === 0 ? 0 : leftBlocks * (trip.pace?.msPerBlock ?? Number.POSITIVE_INFINITY);
   trip.isOutrun = isOutrun({ sentBlocks, sentInVain, neededBlocks, leftMs }, context);
-  // Nothing was sent on purpose, so the round does not show how fast we can send.
+  // Sending was suspended, so this round does not show how fast we can send.
   if (wasOutrun) trip.doneBeforeRound = sender.sentBlocks + sender.skippedBlocks;
   const isMuch = sentInVain - inVainBefore > SENT_IN_VAIN_TO_MOVE * (sentBlocks - sentBefore);
   if (isMuch && !isRoundOver(trip)) sender.moveAwayFrom(blocks);

@@ -44,8 +44,8 @@ export type SourceContext = {
    */
   readonly inFlightBlocksMax: number;
   /**
-   * One message has at most this many blocks. Few, if the operator has set a low limit: a large message would be held
-   * back for long, and with it what comes after it.
+   * One message has at most this many blocks. The number is small under a low bandwidth limit, because a large message
+   * would then delay later ones for long.
    */
   readonly messageBlocksMax?: number;
   readonly iterationsMax: number;
@@ -95,8 +95,9 @@ export type SourceEvent =
       differing: readonly number[];
     }
   /**
-   * Answers `collect-dirty` with the blocks that the guest has written since the last such answer. `carriedBlocks`: how many
-   * blocks the destination has stored whose contents were sent. Zero blocks do not count, nor those that it had already.
+   * Answers `collect-dirty` with the blocks that the guest has written since the last such answer. `carriedBlocks`
+   * counts the stored blocks whose contents crossed the link: not zero blocks, nor blocks that the destination had
+   * already.
    */
   | {
       type: "dirty";
@@ -285,7 +286,7 @@ export type SourceState =
       memory: MemoryStream;
       /** Length of the memory stream, if it ended before `fence` was answered. */
       memoryBytes: number | undefined;
-      /** What `fenced` said, while its `needed` blocks are on their way. */
+      /** `written` of the event `fenced`, kept for `prepare` until the destination has stored the `needed` blocks. */
       written?: readonly BlockBitmap[];
     }
   | { phase: "preparing"; attempt: number; trip: Trip; memory: MemoryStream; isMemoryEnded: boolean }

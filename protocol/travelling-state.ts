@@ -16,13 +16,13 @@ export function isOffState(state: string): state is "stopped" | "crashed" {
   return state === "stopped" || state === "crashed";
 }
 
-/** Returns the config with which a domain is sent that is in this state at its source. */
+/** Returns the config to send for a domain in `state`: wrapped if the domain is paused or off, else unchanged. */
 export function travellingConfig(state: string, config: string): string {
   const setting = Object.hasOwn(SETTINGS, state) ? SETTINGS[state as keyof typeof SETTINGS] : undefined;
   return setting === undefined ? config : JSON.stringify({ [setting]: config });
 }
 
-/** Returns an arriving domain with its own config, and the state that it keeps. */
+/** Unwraps the config of an arriving domain. Returns the domain, and the state that it had at the source. */
 export function unpacked(domain: DomainDescription): { domain: DomainDescription; state: TravellingState } {
   for (const [state, setting] of Object.entries(SETTINGS)) {
     const config = settingIn(domain.config, setting);

@@ -55,7 +55,7 @@ export type Codec = {
    * ability `sparse-sums`, so blocks and memory need no complete checksum.
    */
   encode(message: Message, options?: { isSparse: boolean }): readonly Frame[];
-  /** Gives a frame of `encode` a checksum over the whole body, if it has a sparse one. */
+  /** Replaces the sparse checksum of an encoded frame by one over its whole body. Leaves other frames unchanged. */
   sumWholly(frame: Uint8Array): void;
   /** Returns a decoder for a channel on which the source of a migration sends. */
   decodeSource(): Decoder<SourceMessage>;

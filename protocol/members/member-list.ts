@@ -90,7 +90,7 @@ export class MemberList {
   readonly #slots = new Map<string, SignedStatement>();
   readonly #byId = new Map<string, SignedStatement>();
   readonly #waiting = new Map<string, SignedStatement>();
-  /** Those that have taken the place of an earlier one. */
+  /** The statements that have replaced an earlier one in `#slots`. */
   readonly #repeated = new WeakSet<SignedStatement>();
   readonly #authors = new Map<HostId, Author>();
   readonly #known = new Set<HostId>();
@@ -139,7 +139,7 @@ export class MemberList {
     return { added, refused, wrong };
   }
 
-  /** Whether the statement's author had said the same about the same host before, maybe in other words. */
+  /** Whether the statement replaced an earlier one of the same kind, by the same author and about the same host. */
   isRepeated(signed: SignedStatement): boolean {
     return this.#repeated.has(signed);
   }

@@ -246,7 +246,7 @@ function accuse(turn: Turn, member: Member, update: Update, source: Source): voi
 
 /**
  * Marks a member as suspect because of `accusations`, or adds their accusers to an existing suspicion. `whole` is the
- * received update. If it says exactly the same as the result, it is stored instead of a new update.
+ * received update, which is reused if it equals the new belief.
  */
 function suspect(
   turn: Turn,
@@ -318,8 +318,8 @@ function hearAboutUs(turn: Turn, update: Update, { peer, exchange }: Source): vo
 }
 
 /**
- * Signs a new record of this host that outranks `incarnation`, the version number of a record that this daemon did
- * not sign. If a second daemon uses the same key, this happens at a limited rate, or the two would outbid each other
+ * Handles a record of this host that this daemon did not sign: signs a new one with a higher version number
+ * (`incarnation`). If a second daemon uses the same key, the rate is limited, or the two would outbid each other
  * without pause.
  */
 function outdo(turn: Turn, own: MemberRecord, { incarnation, life }: MemberRecord): void {

@@ -103,9 +103,7 @@ export type MembershipConfig = {
 
   readonly membersMax: number;
   readonly tombstonesMax: number;
-  /**
-   * This host probes at most this many members at a time because other hosts, which got no answer, have asked for it.
-   */
+  /** Most probes that this host makes at a time on behalf of other hosts (`ping-request`). */
   readonly relaysMax: number;
   readonly seedsMax: number;
 };

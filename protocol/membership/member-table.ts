@@ -179,9 +179,8 @@ export class MemberTable {
   }
 
   /**
-   * Returns a random place in the order of probes for a new member; the member that had this place is probed first
-   * instead. Without this, hosts that learned of the members in the same order would all probe the same one at the
-   * same time.
+   * Gives a new member the probe position of a random member, which moves to the front. Otherwise hosts that learned of
+   * the members in the same order would all probe the same one at the same time.
    */
   #randomTurn(random: Random): number {
     const displaced = this.#active[Math.floor(random() * (this.#active.length + 1))];

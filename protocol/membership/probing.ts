@@ -22,10 +22,7 @@ import type { HostId, Update } from "./messages.ts";
 import { hostCount, type Probe, setTimer, type Turn } from "./state.ts";
 import { retransmitLimit } from "./update-queue.ts";
 
-/**
- * This host probes at most this many members at a time because the same other host has asked for it. An honest host
- * asks for one at a time.
- */
+/** Most probes that this host makes at a time on behalf of one other host. An honest host asks for one at a time. */
 const RELAYS_OF_ONE_MAX = 8;
 
 export function probeTimer(turn: Turn): void {

@@ -14,7 +14,7 @@
 export const TWINS_KEPT_MS = 3 * 60_000;
 
 export type Lives = {
-  /** The name of the daemon's start (`life`) in the newest record. */
+  /** The `life` in the host's newest record. `before` is the one that it replaced. */
   readonly now: string;
   readonly before: string | undefined;
   /** When it was last proven that two daemons use this host's key, by this daemon's clock. */
@@ -26,8 +26,8 @@ export function bornAs(life: string): Lives {
 }
 
 /**
- * Notes under which name (`life`, chosen at each start) this daemon has signed a record. So the daemon does not take
- * its own records for those of a second daemon.
+ * Records that this daemon has signed a record with its own `life`. Otherwise it could mistake its records for those of
+ * a second daemon.
  */
 export function spokenAs(life: string, lives: Lives): Lives {
   return life === lives.now ? lives : { ...lives, now: life, before: lives.now };

@@ -1,4 +1,4 @@
-/** Fields about points that messages of migrations have, too. */
+/** Writes and reads points and schedules. The messages of migrations and those about points both use these fields. */
 
 import { KEEP_MAX, SCHEDULES_MAX } from "../limits.ts";
 import type { Point, Schedule } from "../messages.ts";

@@ -4,10 +4,13 @@ import type { Point } from "../messages.ts";
 import type { Generation } from "../units.ts";
 import { nameOfPoint } from "./messages.ts";
 
-/** A point, or the end of `generation`. `ownEndUntilMs`: a former owner keeps its last state until then. */
+/**
+ * A state of a copy: a point, or else the end of `generation`. `ownEndUntilMs` is set if this host wrote the state as
+ * the domain's owner, and says until when the state is kept.
+ */
 export type State = { generation: Generation; point?: Point; ownEndUntilMs?: number };
 
-/** How long a host keeps what it had when it gave a domain up to an adoption. */
+/** How long a former owner keeps its last state of the disks after another host has adopted the domain. */
 export const OWN_END_KEPT_MS = 7 * 24 * 3_600_000;
 
 /** `7.412` for a point, and `7.end` for the end of a generation. */
@@ -15,7 +18,7 @@ export function nameOfState({ generation, point }: State): string {
   return point === undefined ? `${generation}.end` : nameOfPoint(point);
 }
 
-/** The time is compared, too: a host that was set back to a backup gives the same names again. */
+/** Also compares the times, because a host that was restored from a backup uses the same point numbers again. */
 export function isSamePoint(one: Point | undefined, other: Point | undefined): boolean {
   if (one === undefined || other === undefined) return false;
   return one.generation === other.generation && one.number === other.number && one.atMs === other.atMs;
@@ -27,8 +30,8 @@ export function isSameState(one: State, other: State): boolean {
 }
 
 /**
- * Returns the older states (the newest first) that the operator wants kept. `keep` counts the copy's newest state, too, but
- * not a former owner's own end, which has its own time.
+ * Returns which of the `older` states (the newest first) to keep: `keep` - 1 of them, because the copy's present state
+ * counts too. A state with `ownEndUntilMs` is not counted, and is kept until that time.
  */
 export function wantedOf<S extends State>(
   older: readonly S[],

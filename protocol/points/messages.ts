@@ -20,11 +20,14 @@ export type PointSenderMessage =
   | ({ type: "point" } & Point);
 
 export type PointKeeperMessage =
-  /** `session` of `accept` names the state of the copy (§22.2): the name shows whether another host or program has changed it. */
+  /**
+   * Here, `session` in `accept` is the name of the copy's state (§22.2). It shows whether another host or program has
+   * changed the copy.
+   */
   | Extract<DestinationMessage, { type: "accept" | "abilities" | "refuse" | "hashes" | "stored" | "failed" }>
   /**
-   * Before `accept`, from a former owner: its copy differs from the point `since` in these blocks at most. `isTight`: they
-   * were all written after that point.
+   * A former owner sends this before `accept`: its copy equals the point `since`, except perhaps in `blocks`.
+   * `isTight`: all of these blocks were written after that point.
    */
   | { type: "own-blocks"; since: Point; isTight: boolean; blocks: readonly BlockBitmap[] }
   /** The point is durable, and the copy can be started from it. */
@@ -35,8 +38,8 @@ export function nameOfPoint({ generation, number }: Pick<Point, "generation" | "
 }
 
 /**
- * Returns what the copy's state is called once the copy is whole at this point. Both hosts call it that. So if the
- * domain's host was set back to a backup, it knows an older name, and compares the copy.
+ * Returns the name of the copy's state after `point` has arrived completely. Both hosts compute this name. If the
+ * domain's host was restored from a backup, the names differ, and it compares the copy by hashes.
  */
 export function stateAt(state: string, point: Pick<Point, "generation" | "number">): string {
   return `${state.split("@")[0]}@${nameOfPoint(point)}`;

@@ -194,7 +194,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     read(from) {
       const isFirst = from.integer("isFirst", { min: 0, max: 1 }) === 1;
       const sizeBytes = from.integer("sizeBytes", { min: 1, max: FRAME_BODY_SIZE_MAX });
-      // Octets that do not shrink become a little longer in a stream.
+      // Incompressible data grows a little in a zstd stream.
       const data = from.rest("data", { min: 1, max: packedSizeMax(sizeBytes) });
       return { type: "packed-next", isFirst, sizeBytes, data };
     },
@@ -273,7 +273,7 @@ function readMemoryShort(from: FieldReader): Extract<SourceMessage, { type: "mem
   return { type: "memory-short", offset, places, digests: rest.subarray(0, digestsLength), data };
 }
 
-/** The most octets that zstd makes of `sizeBytes` octets, with the end of a stream's block. */
+/** The largest size that `sizeBytes` octets can have after zstd compression, including the end of a block. */
 export function packedSizeMax(sizeBytes: number): number {
   return sizeBytes + (sizeBytes >>> 7) + 64;
 }

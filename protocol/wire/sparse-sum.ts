@@ -5,13 +5,16 @@
 
 import { FRAME_BODY_SIZE_MAX } from "../limits.ts";
 
-/** The first octets of a body are summed wholly. All fields of a message with blocks or memory fit in there. */
+/**
+ * The checksum covers this many octets at the start of a body in full. The fields before the blocks or memory fit in
+ * them.
+ */
 const WHOLE_BYTES = 4096;
 const WORD_BYTES = 4;
 
 /**
- * Distance between the words that are summed. This is a prime number, so that the words lie at other places in each
- * block: many blocks differ from others only in a few octets.
+ * Distance between the sampled words. It is a prime, so that each block is sampled at different offsets: many blocks
+ * differ from others only in a few octets.
  */
 export const STEP_BYTES = 353;
 
