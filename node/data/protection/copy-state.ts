@@ -1,6 +1,7 @@
 /**
- * What this host's copy of another host's running domain contains. A copy is whole at a point, or at the end of a generation.
- * While a newer point arrives, undo logs have what it overwrites; older logs lead to older points.
+ * Records what this host's copy of another host's running domain contains. A copy is "whole" if it is exactly one point,
+ * or the end of a generation. While a newer point arrives, undo logs keep the blocks that it overwrites. Older undo logs
+ * lead back to older points.
  */
 
 import { existsSync } from "node:fs";
@@ -52,7 +53,7 @@ export async function wholeCommit(
   };
 }
 
-/** Returns the records which say that the copy differs from its whole state by what the undo logs of `arriving` have. */
+/** Returns the records which say that a point is arriving, and which undo logs lead back to the last whole state. */
 export function receivingCommit(
   { self, clock }: Pick<CopyStateParts, "self" | "clock">,
   record: Omit<PointRecord, "labelledAt">,
@@ -93,8 +94,8 @@ export async function heldStates(
 }
 
 /**
- * Whether the copy's files are there, and as they were when this host closed them. `left`: their identities then, if the
- * records of the vbds do not have them.
+ * Whether the copy's files exist, and are unchanged since this host closed them. `left`: the identities to compare with,
+ * instead of those in the vbds' records; "unknown" only checks that the files exist.
  */
 export async function isUntouched(
   metadata: Pick<Metadata, "vbds">,
@@ -112,14 +113,14 @@ export async function isUntouched(
   return true;
 }
 
-/** Returns the copy's last whole point, unless something else than points may have changed the copy before this record. */
+/** Returns the copy's last whole point; undefined if `state` shows that anything but points may have changed the copy. */
 export function namedPoint({ whole, state }: PointRecord): Point | undefined {
   return whole?.point !== undefined && state === stateAt(state, whole.point) ? whole.point : undefined;
 }
 
 /**
- * Returns the copy's last whole point if it is certain that the copy has exactly that point's blocks, once it has gone back.
- * No point may arrive meanwhile.
+ * Returns the copy's last whole point, if the copy certainly has exactly that point's blocks once an interrupted point is
+ * undone. No point may arrive during the call.
  */
 export async function exactPoint(
   { metadata, self }: Pick<CopyStateParts, "metadata" | "self">,
@@ -130,12 +131,12 @@ export async function exactPoint(
     await metadata.domains.get(domain),
   ];
   if (record === undefined || known === undefined) return undefined;
-  // After a kill it is not known how the files were left.
+  // If the daemon was killed while a point arrived, the files have no recorded identity to compare with.
   if (record.arriving !== undefined && record.arriving.left === undefined) return undefined;
   return (await isUntouched(metadata, known, record.arriving?.left)) ? namedPoint(record) : undefined;
 }
 
-/** Says for users when the point was taken, with its name. */
+/** Formats the point's time and name for users. */
 export function timeOfPoint(point: Point): string {
   const time = new Date(point.atMs).toISOString().slice(0, 19).replace("T", " ");
   return `${time} UTC (point ${nameOfPoint(point)})`;

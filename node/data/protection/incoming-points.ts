@@ -35,7 +35,7 @@ type Arrival = { channel: Channel; isFromFile: boolean; ended: Promise<void> };
 export class IncomingPoints {
   readonly #parts: IncomingPointsParts & ReceptionParts;
   readonly #arrivals = new Map<string, Arrival>();
-  /** The domains whose copies nothing may write to now, with the number of callers that need that. */
+  /** The domains for which no point may arrive now, each with the number of `without` calls in progress. */
   readonly #barred = new Map<string, number>();
   /** The copies that are going back to their last whole state. */
   readonly #goingBack = new Map<string, Promise<WholeState | undefined>>();
@@ -44,12 +44,15 @@ export class IncomingPoints {
     this.#parts = { ...parts, kept: new KeptPoints(parts) };
   }
 
-  /** Call this before the network starts: a host without this handler counts as one of an earlier version. */
+  /** Call this before the network starts. Without this handler, other hosts take this one for an earlier version. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
     await network.handle(POINTS_PROTOCOL, (channel) => this.#accept(channel));
   }
 
-  /** Receives a point from a courier's file. The channel's peer is the host that has exported it, and knows nothing of this. */
+  /**
+   * Receives a point from a courier's file. The channel names the exporting host as its peer, but that host takes no
+   * part.
+   */
   receiveFromFile(channel: Channel): Promise<void> {
     return this.#accept(channel, true);
   }
@@ -71,7 +74,7 @@ export class IncomingPoints {
     );
   }
 
-  /** As `list`, with the point from which a migration to this host would go on. */
+  /** Like `list`, and adds `exact`: the point that a migration to this host could use as its base. */
   async held(domain: string): Promise<HeldPoints> {
     const { metadata, self } = this.#parts;
     const arriving = this.#arrivals.has(domain) && (await presentPoint(metadata, { domain, self }));
@@ -101,7 +104,9 @@ export class IncomingPoints {
     if (what !== "") throw new NodeError("POINTS_KEPT", { domain: name, host, what });
   }
 
-  /** Lists the states that no schedule needs: a former owner's own end, and the older points of a protection that has ended. */
+  /**
+   * Lists the states that `sojourn purge` may delete: this host's last state as owner, and points of an ended protection.
+   */
   async leftOver(): Promise<LeftOver[]> {
     const found: LeftOver[] = [];
     for (const { domain } of await this.#parts.metadata.keptPoints.list()) {
@@ -111,12 +116,14 @@ export class IncomingPoints {
     return found;
   }
 
-  /** Gives up what `leftOver` lists of the domain. */
+  /** Deletes the domain's states that `leftOver` lists. */
   async removeLeftOver(domain: string): Promise<void> {
     await this.#parts.kept.prune(domain, await unscheduled(this.#parts, domain));
   }
 
-  /** Call this when a domain's record has changed. If it runs on the copy now, the undo logs are deleted. Never rejects. */
+  /**
+   * Call this when a domain's record has changed. Deletes the undo logs if this host owns the domain now. Never rejects.
+   */
   async changed(domain: string): Promise<void> {
     const { kept, log } = this.#parts;
     await kept
@@ -129,7 +136,7 @@ export class IncomingPoints {
     return this.#parts.kept.goBackTo(domain, point);
   }
 
-  /** Ends the point that arrives for the domain, and runs `work` before any further one can arrive. */
+  /** Aborts the domain's arriving point, and refuses new ones until `work` has ended. */
   async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
     try {
@@ -148,7 +155,10 @@ export class IncomingPoints {
     return this.without(domain, async () => work(await this.#goBack(domain)));
   }
 
-  /** Brings the copy back to its last whole state, because a migration of the domain to this host begins. Returns the point whose blocks it has then, if that is certain. Never rejects. */
+  /**
+   * Rolls the copy back to its last whole state, before a migration of the domain to this host. Returns the point that
+   * the copy then equals, if that is certain. Never rejects.
+   */
   async settle(domain: string): Promise<Point | undefined> {
     try {
       return await this.fromWhole(domain, () => exactPoint(this.#parts, domain));
@@ -159,7 +169,7 @@ export class IncomingPoints {
     }
   }
 
-  /** Two callers may need the same copy at the same time. It goes back once for both. */
+  /** Rolls the copy back. Callers that come at the same time share one rollback. */
   #goBack(domain: string): Promise<WholeState | undefined> {
     const known = this.#goingBack.get(domain);
     if (known !== undefined) return known;
@@ -186,7 +196,7 @@ export class IncomingPoints {
     if (first.done || first.value.type !== "begin") throw new Error("a session about points has to begin");
     const begin = first.value;
     const { domain } = begin;
-    // The domain's host has begun anew, so its earlier session is over, also if this host has not noticed that yet.
+    // A new session from the same host replaces its earlier one, whose lost connection may not have been noticed yet.
     const earlier = this.#arrivals.get(domain.id);
     if (earlier?.channel.peer === channel.peer && !earlier.isFromFile)
       await this.#end(domain.id, "its host began another point");

@@ -37,7 +37,7 @@ export async function greet(
     throw refused("it runs an earlier version of Sojourn, which keeps only the last point", update);
 }
 
-/** Tells a host with a copy that the schedules have changed. Never rejects: its next point tells it, too. */
+/** Sends changed schedules to a host with a copy. Never rejects, because the next point carries the schedules too. */
 export async function tellSchedules(
   { network, addressOf }: Pick<OutgoingPointParts, "network" | "addressOf">,
   host: string,

@@ -70,14 +70,14 @@ export class KeptPoints {
     await this.#end(await this.#locked(domain, async () => this.#pinsOf(domain)), reason);
   }
 
-  /** Stores changes of the copy's records. Readers then follow them, and logs that no state needs are deleted. */
+  /** Stores changes of the copy's records. Then updates the pins, and deletes the undo logs that no state needs. */
   async commit(domain: string, changes: Commit): Promise<void> {
     await this.#change(domain, async () => changes);
   }
 
   /**
-   * Stores that the copy is whole at a newer state. `undo` and `logs` name what leads back to the former one. `keep`:
-   * undefined if it stays as it is.
+   * Stores that the copy is whole at a newer state. `undo` and `logs` name the undo logs that lead back to the previous
+   * state. `keep`: how many states to keep; undefined leaves that number unchanged.
    */
   async advance(
     domain: string,
@@ -92,13 +92,13 @@ export class KeptPoints {
       const held = await heldStates(this.#parts, domain);
       const all = held === undefined ? [] : [{ ...held.newest, ...back }, ...held.older];
       const record = { domain, keep: keep ?? held?.keep ?? 1, newest, older: all };
-      // The oldest states go at once: no log has to absorb theirs.
+      // Drop unwanted states at the old end right away: no older state needs their logs.
       const older = all.slice(0, all.findLastIndex(this.#staying(record)) + 1);
       return { ...changes, keptPoints: { ...record, older } };
     });
   }
 
-  /** Drops the states that are not wanted any more, and those that the operator gives up. Readers still keep theirs. */
+  /** Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay. */
   async prune(domain: string, isGivenUp: (state: HeldState) => boolean = () => false): Promise<void> {
     await this.#change(domain, async () => {
       const held = await heldStates(this.#parts, domain);
@@ -129,8 +129,8 @@ export class KeptPoints {
     const known = await metadata.domains.get(domain);
     if (whole === undefined || known === undefined) return undefined;
     const exact = await exactPoint(this.#parts, domain);
-    // The domain's host counts on what has arrived. So the copy gets another state before anything is undone: this may be
-    // cut short, too, and then that host must not go on from the earlier one.
+    // The domain's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
+    // them: that host then compares the copy, even if a crash interrupts this rollback.
     const random = randomUUID();
     await metadata.journal.commit({ point: { ...record, state: random } });
     for (const vbd of withFormats(known, await domains.vbdsOf(known))) {
@@ -179,7 +179,7 @@ export class KeptPoints {
     return wholeOf(state);
   }
 
-  /** Deletes the logs of a copy that the domain runs on now. */
+  /** Deletes the domain's undo logs if this host owns the domain now. */
   async forget(domain: string): Promise<void> {
     const { metadata, self, paths } = this.#parts;
     await this.#locked(domain, async () => {
@@ -202,14 +202,14 @@ export class KeptPoints {
     });
   }
 
-  /** Returns the test of whether an older state is wanted, or is being read. */
+  /** Returns a predicate: whether an older state must stay, because it is wanted or pinned. */
   #staying({ domain, keep, older }: KeptPointsRecord): (state: OlderState) => boolean {
     const wanted = new Set(wantedOf(older, { keep, nowMs: this.#parts.clock.wallMs() }));
     const pins = this.#pinsOf(domain);
     return (state) => wanted.has(state) || pins.some((pin) => isSameState(pin.state, state));
   }
 
-  /** Returns `older` with logs that also undo what the logs of `newer` undo. */
+  /** Copies into the logs of `older` the blocks that only the logs of `newer` have. Returns `older` with the new counts. */
   async #absorb(domain: string, older: OlderState, newer: OlderState): Promise<OlderState> {
     const { paths } = this.#parts;
     const counts = new Map(older.logs.map(({ vbd, blocks }) => [vbd, blocks]));
@@ -217,7 +217,7 @@ export class KeptPoints {
       await this.logs.with(paths.undoLog(domain, vbd, newer.undo), 0, async (from) => {
         await from.verify(blocks);
         await this.logs.with(paths.undoLog(domain, vbd, older.undo), 0, async (to) => {
-          // A log that has lost blocks must not get newer contents in their place.
+          // Throw if the older log has lost blocks: `absorb` would fill the gaps with contents that are too new.
           if (to.savedBlocks < (counts.get(vbd) ?? 0)) await to.verify(counts.get(vbd)!);
           await to.absorb(from);
           counts.set(vbd, to.savedBlocks);

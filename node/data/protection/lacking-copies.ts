@@ -1,6 +1,6 @@
 /**
- * Knows which blocks the copies of one running domain lack on other hosts, as long as this process runs and the domain's
- * vbds stay open. The guest's writes are collected once, and added to what each copy lacks.
+ * Tracks which blocks of one running domain each copy on another host lacks. This is kept in memory, while the domain's
+ * vbds stay open. The guest's writes are collected once, and added to the set of every copy.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -12,7 +12,7 @@ import type { DomainCut, PointAccess } from "../attachment/domain-cut.ts";
 /** `state` names the state of the copy, as its host has told it. `blocks`: what the copy lacks, per vbd. */
 export type LackingCopy = { state: string; blocks: readonly BlockBitmap[] };
 
-/** What it takes to send a point. The disks of a domain that is off need no real cut for that. */
+/** The access to the disks that sending a point needs. For a domain that is off, `cut` just reads the disks. */
 export type PointSource = Omit<PointAccess, "cut"> & {
   cut(...taken: Parameters<PointAccess["cut"]>): Promise<Pick<DomainCut, "read" | "drop" | "end">>;
 };
@@ -24,12 +24,12 @@ export class LackingCopies {
   readonly points: PointSource;
   readonly #copies: Map<string, LackingCopy>;
   /**
-   * Per host: the writes since its last whole point, and since the one that was cut for it afterwards. A copy lacks these
-   * when it has gone back to that point.
+   * Per host: the blocks written since its last whole point (`whole`), and since the cut of the point being sent (`cut`).
+   * A copy that is exactly at one of these points lacks just those blocks.
    */
   readonly #since: Map<string, { whole?: SincePoint; cut?: SincePoint }>;
 
-  /** `before`: what was known while the same disks were open earlier. Nothing may have written to them since. */
+  /** `before`: the instance from when these disks were last open, to continue from. They must be unchanged since. */
   constructor(attachment: Attachment, points: PointSource, before?: LackingCopies) {
     this.attachment = attachment;
     this.points = points;
@@ -55,15 +55,15 @@ export class LackingCopies {
     this.#since.set(host, { ...this.#since.get(host), cut });
   }
 
-  /** Call this when the host has the point of its last cut. */
+  /** Call this when the host has confirmed the point that `noteCut` recorded last. */
   noteWhole(host: string): void {
     const whole = this.#since.get(host)?.cut;
     this.#since.set(host, whole === undefined ? {} : { whole });
   }
 
   /**
-   * Returns the blocks that were written since a point of this host; undefined if that is not known. Writes that the guest made
-   * directly to its disks are missing until they are harvested, or a window has begun.
+   * Returns the blocks that were written since the host's point; undefined if that is not known. Writes that bypassed our
+   * exports are included only after a harvest, or once the guest's I/O goes through our exports again.
    */
   since(host: string, point: Point | undefined): BlockBitmap[] | undefined {
     const { whole, cut } = this.#since.get(host) ?? {};
@@ -78,8 +78,8 @@ export class LackingCopies {
   }
 
   /**
-   * Adds the guest's new writes to what each copy lacks. Returns false if they are not known: then nothing is known of any
-   * copy. The guest's I/O must go through our exports.
+   * Adds the guest's new writes to what each copy lacks. If these writes are not known, forgets all copies and returns
+   * false. The guest's I/O must go through our exports.
    */
   collect(): boolean {
     return this.#add(this.points.writtenSince());

@@ -8,7 +8,7 @@ import type { CopyStateParts } from "./copy-state.ts";
 
 type Parts = Pick<CopyStateParts, "metadata" | "self" | "paths">;
 
-/** Returns the test of whether no schedule asks for an older state of the domain. */
+/** Returns a predicate: whether `sojourn purge` may delete a state, because no schedule asks for it. */
 export async function unscheduled(
   { metadata, self }: Parts,
   domain: string,

@@ -74,14 +74,14 @@ type ReadVbd = (vbd: VbdIndex, offset: number, target: Uint8Array) => Completion
  * file for old contents gets full.
  */
 const CUT_BYTES_MAX = 2 * 2 ** 30;
-/** After so many times the cut is taken, however much is left. */
+/** After this many passes the cut is taken, however much is left to send. */
 const PASSES_MAX = 30;
 const SHIPMENTS_MAX = 16;
 const QUESTIONS_MAX = 4;
 /** This much disk space stays free, but at most a twentieth of the file system. */
 const FREE_BYTES_MIN = 1 << 30;
 
-/** A rate is only told after so much was sent. */
+/** `bytesPerSecond` is undefined until this many bytes were sent. */
 const MEASURED_BYTES_MIN = 256 << 10;
 
 export class OutgoingPoint {
@@ -117,7 +117,10 @@ export class OutgoingPoint {
     this.#talk?.end(error);
   }
 
-  /** Asks whether the other host would keep a copy. It creates the files of that copy. Returns its abilities, and throws as `send` does. */
+  /**
+   * Asks whether the other host would keep a copy, which makes that host create the copy's files. Returns the host's
+   * abilities. Throws as `send` does.
+   */
   greet(): Promise<readonly string[]> {
     return this.#connected(async ({ abilities }) => abilities);
   }
@@ -266,7 +269,7 @@ export class OutgoingPoint {
         continue;
       }
       if (isOfThisStay && untrusted[vbd] === undefined) {
-        // This process does not know when each block was written. But the copy is of this stay, so it has all others.
+        // The copy is at a point of this generation, so only blocks written in this generation can differ. Compare those.
         blocks.push(await this.#compare(talk, vbd, store, written[vbd]!));
         continue;
       }
@@ -284,7 +287,7 @@ export class OutgoingPoint {
     copies.note(host, { state, blocks });
   }
 
-  /** Returns what the other host wrote as the former owner, if this generation has begun from the point that it names. */
+  /** Returns the blocks that the other host wrote as former owner, if this host adopted the point that they count from. */
   async #ownBlocksOf({ ownBlocks }: PointTalk): Promise<PointTalk["ownBlocks"]> {
     const { domain, protection } = this.#wish;
     const origin = ownBlocks && (await this.#parts.metadata.terms.get(domain.id))?.origin;
@@ -345,7 +348,7 @@ export class OutgoingPoint {
         await this.#parts.faults.point("source-point-sending");
         const request = { ticket: ++this.#ticket, purpose: "precopy", vbd, runs } as const;
         const message = await readBlocks(store, request);
-        // Whoever ends the point must not wait for a slow link.
+        // `end` must interrupt this wait, which can be long with a low rate limit.
         await untilAborted(Promise.resolve(limiter.take(message.data.length)), this.#ended.signal);
         const sent = talk.blocks(message).then(() => {
           for (const run of runs) stored(vbd, run);

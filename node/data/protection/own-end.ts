@@ -1,6 +1,7 @@
 /**
- * Turns the disks of a protected domain into a copy, because another host has adopted the domain (POINTS.md §22.7). What they
- * have now is a point of its own, this host's "own end". The new owner's points go over it, and undo logs keep it for a week.
+ * Turns the disks of a protected domain into a copy, because another host has adopted the domain (POINTS.md §22.7). Their
+ * present contents become a point, called this host's "own end". The new owner's points overwrite the disks, but undo
+ * logs keep the own end for a week.
  */
 
 import { randomUUID } from "node:crypto";
@@ -87,7 +88,7 @@ function encoded(
   return bytes > OWN_BLOCKS_BYTES_MAX ? undefined : { since, isTight, blocks };
 }
 
-/** A device does not say when it was written. */
+/** Returns when the files were last written; Infinity if one is a device, which has no such time. */
 function lastWriteMs(paths: readonly string[]): number {
   const times = paths
     .map((path) => statSync(path))

@@ -1,6 +1,7 @@
 /**
- * Lets other parts read one state of a copy while newer points arrive. The first segment that has a block has its contents.
- * If none has, the copy's file has them; then ask the segments again, because a block is saved before it is overwritten.
+ * Pins one state of a copy, so that it can be read while newer points arrive. A block's contents are in the first undo
+ * log (segment) that has the block, or else in the copy's file. After reading the file, check the logs again: a point may
+ * have saved and overwritten the block meanwhile.
  */
 
 import { existsSync } from "node:fs";
@@ -16,7 +17,7 @@ export type PinnedVbd = {
   /** The copy's file or device. It may become larger than `sizeBytes`. */
   path: string;
   sizeBytes: number;
-  /** The undo logs from the pinned state to the present one, the oldest first. Ask anew after every `await`. */
+  /** The undo logs from the pinned state to the present one, the oldest first. Call this again after every `await`. */
   segments(): readonly UndoSegment[];
 };
 

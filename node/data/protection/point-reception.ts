@@ -74,7 +74,7 @@ const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchroni
 const UNWRITTEN_BYTES_MAX = 32 << 20;
 
 export class PointReception {
-  /** After `open`: what this host wrote as the domain's former owner, if it can tell. */
+  /** Set by `open`: the blocks that this host wrote as the domain's former owner, if they are known. */
   ownBlocks: OwnBlocks | undefined;
   isWhole = false;
   readonly #parts: ReceptionParts;
@@ -111,14 +111,14 @@ export class PointReception {
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
     const isExpected = isOwn && isDescribed(known!, domain);
-    // The copy has its space already. What it grows by must leave some free for this host's own guests.
+    // The copy's files exist, so reserve nothing. Registering still makes `room` check the free space as they grow.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
     const copies = isExpected ? copiesOf(record, domain) : await this.#examined();
     const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#parts.self));
     let whole = record === undefined && isReplica ? wholeOf(copies) : record?.whole;
     // After a kill, another program may have written to the copy. The source then compares it.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
-    // A file changes the copy without the source, which must not go on from what it knows.
+    // The source does not see an import, so the copy gets a new state, and the source compares it next time.
     this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : randomUUID();
     const held = await kept.held(domain.id);
     const undo = record?.arriving?.undo ?? randomUUID();
@@ -196,7 +196,7 @@ export class PointReception {
     this.#parts.room.leave(this.#begin.migration);
   }
 
-  /** If the point was cut short, stores how its files are now, so that the next session knows whether they were changed. */
+  /** If the point was cut short, stores the files' identities, so that the next session notices any change to them. */
   async #noteLeft(): Promise<void> {
     const arriving = this.#arriving;
     if (arriving?.arriving === undefined) return;
@@ -207,7 +207,7 @@ export class PointReception {
     await metadata.journal.commit({ point: { ...arriving, arriving: { ...arriving.arriving, left } } });
   }
 
-  /** Only a migration that is not settled may still change the owner of the domain. */
+  /** Throws PEER_REFUSED while a migration in the journal may still change the domain's owner. */
   async #refuseUnsettled({ id }: DomainDescription): Promise<void> {
     const { metadata, hostName: host } = this.#parts;
     const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
@@ -216,8 +216,8 @@ export class PointReception {
   }
 
   /**
-   * Returns the record of what the copy contains; none if it gets points for the first time, or if another program has
-   * written to it. If the point that arrived last is not this source's, or a loss of power has cut it short, undoes it.
+   * Returns the copy's point record; none if the copy never got a point, or another program has written to it. First
+   * undoes an interrupted point, if that came from another source or this host has rebooted since.
    */
   async #presentRecord(known: DomainRecord | undefined): Promise<{ record?: PointRecord; isTouched?: true }> {
     const { metadata, self, kept } = this.#parts;
@@ -225,14 +225,14 @@ export class PointReception {
     const found = await presentPoint(metadata, here);
     if (found === undefined || known === undefined) return {};
     const held = await kept.held(known.id);
-    // No other host has this host's own end. So it stays, also if its operator has mounted the copy to rescue files.
+    // This host's own end exists nowhere else. So keep it, even if the operator has mounted the copy to rescue files.
     const isKept =
       held !== undefined && [held.newest, ...held.older].some(({ ownEndUntilMs }) => ownEndUntilMs);
     if (!(await isUntouched(metadata, known, "unknown"))) return {};
     let isTouched = false;
     if (found.arriving !== undefined) {
       const { bootId, left = "unknown" } = found.arriving;
-      // A loss of power has changed the files, too, and the undo logs mend that.
+      // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair that.
       const isSameBoot = bootId === this.#parts.domains.bootId;
       isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
       if (isTouched && !isKept) return {};
@@ -240,7 +240,7 @@ export class PointReception {
       await kept.goBackToWhole(known.id).catch(unlessDamaged);
     }
     const record = await presentPoint(metadata, here);
-    // Of a first copy that was cut short, nothing is certain.
+    // A first copy that was cut short has no whole state to go back to.
     if (record?.whole === undefined || record.arriving !== undefined) return {};
     if (!isTouched && (await isUntouched(metadata, known))) return { record };
     return isKept ? { record, isTouched: true } : {};
@@ -277,7 +277,10 @@ export class PointReception {
     return copies;
   }
 
-  /** Says that the copy is not at rest. Else, after a crash, its larger file would look as if another program had changed it. */
+  /**
+   * Marks the copy as receiving before a file is enlarged. Otherwise a crash would leave what looks like a foreign
+   * change.
+   */
   async #markGrowing(
     whole: WholeState | undefined,
     undo: string,
@@ -441,8 +444,8 @@ function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined 
 }
 
 /**
- * Returns the record for a copy that is about to be written to. Older points are lost if their logs belong to a former file
- * of a vbd that was `created` now.
+ * Returns `held` without `ownBlocks`, which the next write makes wrong. Also drops the older points that need an undo log
+ * of a vbd in `created`, because that log belongs to the vbd's former file.
  */
 function withoutLogsOf(
   created: readonly string[],
@@ -460,7 +463,7 @@ function copiesOf({ whole, arriving }: PointRecord, { vbds }: DomainDescription)
   return vbds.map(() => copy);
 }
 
-/** The copy is a replica as a migration has left it, or has no whole state. */
+/** Returns the whole state if all vbds are replicas of the same generation, as a migration leaves them; else undefined. */
 function wholeOf(copies: readonly CopyAtDestination[]): WholeState | undefined {
   const generations = copies.map((copy) => (copy.kind === "replica" ? copy.generation : 0));
   const [generation = 0] = generations;

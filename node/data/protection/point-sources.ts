@@ -1,6 +1,6 @@
 /**
- * Opens the disks of this host's domains for points, whether they run or are off, and says what was written since a point.
- * What is known of a domain's copies outlives its guest, as long as nothing writes to the closed files.
+ * Opens the disks of this host's domains for points, whether they run or are off, and says what was written since a
+ * point. The record of what each copy lacks survives the guest's end, as long as nothing writes to the closed files.
  */
 
 import { createHash } from "node:crypto";
@@ -20,7 +20,7 @@ import { changeTerms } from "./terms.ts";
 
 export type PointSourcesParts = { self: string; metadata: Metadata; domains: HostDomains };
 
-/** `closedAs`: the vbds' records from when the guest had ended. */
+/** `closedAs`: the vbds' records, with their identities, as they were just after the guest ended. */
 type Known = { copies: LackingCopies; generation: number; closedAs?: Promise<readonly VbdRecord[]> };
 
 type Rest = NonNullable<TermsRecord["rest"]>;
@@ -79,7 +79,7 @@ export class PointSources {
     }
   }
 
-  /** Stores that the host has this point of a domain that is off, so that it needs no other one. */
+  /** Stores that a host got this point while the domain was off. It needs no further point until the domain changes. */
   async noteRest(
     record: DomainRecord,
     rest: Omit<Rest, "points">,
@@ -106,7 +106,7 @@ export class PointSources {
     return (await this.#closed(record))?.since(host, point);
   }
 
-  /** Returns what was known when the domain's guest ended, unless its files were changed since. */
+  /** Returns what the copies lacked when the guest ended; undefined if the domain's files have changed since. */
   async #closed(record: DomainRecord): Promise<LackingCopies | undefined> {
     const known = this.#known.get(record.id);
     const vbds = await known?.closedAs;
@@ -145,7 +145,7 @@ function noBlocks({ vbds }: DomainRecord): BlockBitmap[] {
   return vbds.map(({ sizeBytes }) => new BlockBitmap(blockCountOf(sizeBytes)));
 }
 
-/** No guest writes, so the disks themselves are the cut. Its end rejects if another program has written nevertheless. */
+/** No guest writes, so the cut just reads the disks. The cut's `end` rejects if another program has written to them. */
 function restingSource(attachment: Attachment, record: DomainRecord): PointSource {
   return {
     begin: async () => undefined,

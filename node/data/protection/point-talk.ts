@@ -1,4 +1,4 @@
-/** The domain's host's side of a session about a point: sends messages, and finds the answer to each. */
+/** The sender's side of a point's session: sends messages, and matches each answer to its request. */
 
 import { toError } from "../../../protocol/errors.ts";
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
@@ -85,7 +85,7 @@ export class PointTalk {
       const isBulk = message.type === "blocks";
       await say(this.#channel, message, isBulk ? (frame) => this.#options.pack(frame) : undefined);
     } catch (error) {
-      // If the other host has said why it ends the session, that says more than a lost connection.
+      // Prefer the reason that the other host gave to the error of the lost connection.
       throw this.#failure ?? error;
     }
     return (await answer.promise) as Answer<Type>;
@@ -133,7 +133,7 @@ export class PointTalk {
   }
 }
 
-/** The same for a question and for its answer. */
+/** Returns the key under which a request waits for this answer. */
 function keyOf(
   message:
     | Exclude<PointKeeperMessage, { type: "hashes" }>

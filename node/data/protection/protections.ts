@@ -33,7 +33,7 @@ export type ProtectionsParts = OutgoingPointParts & {
   nameOf(host: string): Promise<string>;
   /** True while a migration of the domain to or from this host is not over. */
   isMoving(domain: string): boolean;
-  /** Called when another host has got a copy of the domain that it had not before. */
+  /** Called when another host has got its first point of the domain's present generation. */
   changed(domain: string): void;
 };
 
@@ -56,10 +56,13 @@ type Schedule = {
   notFrozen?: string | undefined;
 };
 
-/** What uses the domain's disks now: an attempt to send a point, or a loan. */
+/** What uses the domain's disks now: an attempt to send a point, or a caller of `lend` (then without `schedule`). */
 type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
 
-/** After a failure the next attempt comes after a second, then ever later, but within this time and the usual one. */
+/**
+ * The wait after a failed attempt doubles from one second, up to this time or the schedule's interval, if that is
+ * shorter.
+ */
 const RETRY_MS = 15_000;
 
 export class Protections {
@@ -68,7 +71,7 @@ export class Protections {
   readonly #schedules = new Map<string, Map<string, Schedule>>();
   readonly #running = new Map<string, Running>();
   readonly #timers = new Map<string, NodeJS.Timeout>();
-  /** Domains of which no point may be taken now, with the number of callers that need that. */
+  /** The domains of which no point may be taken now, each with the number of `without` calls in progress. */
   readonly #barred = new Map<string, number>();
   /** The highest number that a point of the domain has had. */
   readonly #numbers = new Map<string, number>();
@@ -82,7 +85,7 @@ export class Protections {
     this.#sources = new PointSources(parts);
   }
 
-  /** Goes on with the schedules that this host has stored, or has got with a domain. */
+  /** Resumes the schedules that this host has stored, or has received with a domain. */
   async start(): Promise<void> {
     const { protections, terms } = this.#parts.metadata;
     this.#isStarted = true;
@@ -106,8 +109,8 @@ export class Protections {
   }
 
   /**
-   * Has another host keep a fresh copy of the domain from now on, or changes how that host gets it. Throws PROTECTION_REFUSED
-   * if that host cannot, and GUEST_AGENT.
+   * Starts sending points of the domain to another host, or changes that host's schedule. Throws PROTECTION_REFUSED if
+   * the host cannot keep the copy, and GUEST_AGENT.
    */
   async protect(
     query: string,
@@ -143,7 +146,7 @@ export class Protections {
       ...(state && { state }),
       ...(bandwidth && bandwidth.length > 0 && { bandwidth: [...bandwidth] }),
     };
-    // Without an await in between, so that a point that ends now does not store the former schedule again.
+    // No await between these two lines: a point that ended in between would store the old schedule again.
     const stored = metadata.protections.put(record, { sync: true });
     this.#schedule(record, more);
     await stored;
@@ -235,7 +238,7 @@ export class Protections {
   /** Ends the domain's point that is being sent, and runs `work` before another one can begin. */
   async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
-    // From here on, this plans nothing.
+    // The domain is barred now, so this only cancels its timer.
     this.#plan(domain);
     try {
       await this.#end(domain, "the domain's disks are needed for something else");
@@ -348,7 +351,7 @@ export class Protections {
     this.#plan(domain);
   }
 
-  /** Waits for the next point of the domain that is due. */
+  /** Sets the timer for the domain's next point, unless the domain is busy or barred. */
   #plan(domain: string): void {
     clearTimeout(this.#timers.get(domain));
     this.#timers.delete(domain);
@@ -387,7 +390,7 @@ export class Protections {
     const { everyMs } = schedule.record;
     schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
     const retryAtMs = clock.nowMs() + Math.min(everyMs, RETRY_MS, 500 * 2 ** schedule.failures);
-    // A point that took longer than its time is followed by the next one at once.
+    // If a point took longer than the interval, the next one begins at once.
     schedule.dueAtMs = schedule.failures > 0 ? retryAtMs : Math.min(schedule.dueAtMs, beganMs + everyMs);
     this.#free(domain);
   }
@@ -451,7 +454,7 @@ export class Protections {
     return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
   }
 
-  /** Returns a number that no point of the domain has had, also none in the file of an export. */
+  /** Returns a number that no point or export of the domain has used. */
   async nextNumber(domain: string): Promise<number> {
     const exported = (await this.#parts.metadata.exports.list(domain)).map(({ number }) => number);
     const known = [...(this.#schedules.get(domain)?.values() ?? [])].map(

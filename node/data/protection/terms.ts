@@ -11,7 +11,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 
 type TermsParts = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "protections" | "terms"> };
 
-/** What a domain's owner has said. */
+/** The schedules that a domain's owner has sent. */
 export type Told = { domain: string; owner: string; generation: number; schedules: readonly Schedule[] };
 
 /** Returns the schedules of a domain of this host, also those that have ended: their hosts still have copies. */
@@ -24,7 +24,7 @@ export async function schedulesOf({ metadata, self }: TermsParts, domain: string
   });
 }
 
-/** Changes the terms of a domain of this host. */
+/** Changes the terms (schedules and related facts, see `TermsRecord`) of a domain that this host owns. */
 export function changeTerms(
   { metadata, self, domains }: TermsParts & { domains: Pick<HostDomains, "exclusive"> },
   { id, generation }: DomainRecord,
@@ -37,18 +37,18 @@ export function changeTerms(
   });
 }
 
-/** Stores what another host has said of its domain. The caller has checked that this other host owns the domain. */
+/** Stores the schedules that another host has sent. The caller has checked that this other host owns the domain. */
 export async function keepTerms({ metadata, self }: TermsParts, told: Told): Promise<void> {
   if ((await metadata.domains.get(told.domain))?.owner === self) return;
   const known = await metadata.terms.get(told.domain);
   const terms = { ...told, schedules: [...told.schedules] };
   const isNeeded = known !== undefined || terms.schedules.length > 0;
-  // Without an empty record, schedules from an earlier stay of the domain on this host would go on.
+  // Store an empty list too if this host once protected the domain, or those schedules would resume when it returns.
   if (!isNeeded && (await metadata.protections.list(told.domain)).length === 0) return;
   if (known === undefined || gistOf(known) !== gistOf(terms)) await metadata.journal.commit({ terms });
 }
 
-/** Leaves out the hosts' last points, which change all the time. */
+/** Returns a text by which terms are compared. It leaves out the hosts' last points, which change all the time. */
 function gistOf({ owner, generation, schedules }: Told): string {
   const rows = schedules.map(({ host, everyMs, keep, quiesce, bandwidth }) => [
     host,

@@ -1,4 +1,4 @@
-/** The files with what points have overwritten in this host's copies. */
+/** Opens and deletes undo logs: the files that keep the blocks which points have overwritten in this host's copies. */
 
 import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
