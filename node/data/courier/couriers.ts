@@ -39,14 +39,14 @@ export type CouriersParts = ExportParts & {
 type ExportWish = Parameters<CourierSide["export"]>[1];
 type ImportWish = Parameters<CourierSide["import"]>[1];
 
-/** Errors that say what to do already. */
+/** These errors have their own remedy, so they are passed on unchanged. */
 const TOLD: ReadonlySet<unknown> = new Set(["COURIER_FILE", "IMPORT_REFUSED"]);
 
 export class Couriers implements CourierSide {
   readonly #parts: CouriersParts;
   readonly #links = new Map<string, FileSocket>();
   readonly #exports = new Map<string, { link: FileSocket; ended: Promise<unknown> }>();
-  /** Domains that must not be exported now, with the number of callers that need that. */
+  /** The domains that must not be exported now, each with the number of `without` calls in progress. */
   readonly #barred = new Map<string, number>();
 
   constructor(parts: CouriersParts) {
@@ -123,7 +123,7 @@ export class Couriers implements CourierSide {
         ? run.ofRunning(attachment!, { quiesce })
         : run.ofResting());
       const number = await this.#parts.protections.nextNumber(id);
-      // From here on the file can be imported and adopted, and this host has to believe that.
+      // Record the export before the file is complete: any host may then import it and adopt the domain.
       await metadata.exports.put({ domain: id, generation, number }, { sync: true });
       await file.finish(contents, { number, atMs, ...instant });
       const at = new Date(atMs).toISOString();
@@ -133,7 +133,7 @@ export class Couriers implements CourierSide {
     }
   }
 
-  /** A twentieth of each file system with a vbd or the journal, and 1 GiB at most. */
+  /** Returns the space to keep free on each file system with a vbd or the journal: a twentieth of it, at most 1 GiB. */
   async #reserves(): Promise<Reserve[]> {
     const { metadata, paths } = this.#parts;
     const reserves = new Map<number, Reserve>();

@@ -55,7 +55,7 @@ export class ExportRun {
   readonly #domain: DomainRecord;
   readonly #file: ExportTarget;
   readonly #signal: AbortSignal;
-  /** Per vbd: the blocks of which the file has data. All others count as zero. */
+  /** Per vbd: the blocks whose data is in the file. All other blocks count as zero. */
   readonly #inFile: readonly BlockBitmap[];
 
   constructor(
@@ -173,7 +173,9 @@ export class ExportRun {
     return lacking;
   }
 
-  /** The search for data in a large vbd takes long, and a migration may wait for the end of this export. */
+  /**
+   * Wraps the store so that it throws once the export is aborted. A migration must not wait for the scan of a large vbd.
+   */
   #abortable(store: BlockStore): BlockStore {
     return new Proxy(store, {
       get: (target, name) => {
@@ -184,7 +186,7 @@ export class ExportRun {
     });
   }
 
-  /** If several pieces have the same block, the last one counts. */
+  /** Compares a piece of an earlier attempt with the vbd, and updates `lacking`. For each block, the last piece counts. */
   async #compare(
     { vbd, runs, zeroes, digests }: PieceHead,
     store: BlockStore,
@@ -231,7 +233,7 @@ export class ExportRun {
         for (const { count } of wanted) leftBytes -= count * BLOCK_SIZE_BYTES;
         if (runs.length + zeroes.length > 0)
           writing.add(this.#file.append({ vbd, runs, zeroes, data }, leftBytes));
-        // Reads from the page cache never wait, and the guest's requests need their turn.
+        // Yield to the guest's requests, because reads from the page cache never do.
         else await new Promise(setImmediate);
         await writing.below(PIECES_AT_ONCE);
       }

@@ -9,7 +9,7 @@ import { deserialize, serialize } from "node:v8";
 import { Rpc, type RpcPort } from "../../system/rpc.ts";
 import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
 
-/** A file system that guests write to, by its device number. An export to it must leave so much free. */
+/** A file system that guests write to, by its device number. An export to it must leave `freeBytesMin` free. */
 export type Reserve = { device: number; freeBytesMin: number };
 
 /** The command's methods for an export, in the order of their calls. All throw COURIER_FILE. */
@@ -39,7 +39,7 @@ export type ImportSource = {
 const LENGTH_BYTES = 4;
 const MESSAGE_BYTES_MAX = 16 << 20;
 
-/** Offers the file to the data process. Returns a function that ends this. */
+/** Lets the data process call the methods of `file`. Returns a function that disconnects. */
 export function offerFile(socketPath: string, file: ExportTarget | ImportSource): () => void {
   const socket = connect(socketPath);
   new Rpc(portOf(socket), file);

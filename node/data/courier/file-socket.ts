@@ -10,7 +10,9 @@ import { untilAborted } from "../../system/turns.ts";
 import { portOf } from "./file-link.ts";
 
 const CONNECT_MS = 60_000;
-/** A command that was suspended, or whose disk hangs, must not hold up the domain's points for ever. */
+/**
+ * The link ends after this long without traffic, so that a suspended command or a hung disk cannot block points for ever.
+ */
 const SILENCE_MS = 10 * 60_000;
 
 export class FileSocket {

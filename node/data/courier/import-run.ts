@@ -1,7 +1,7 @@
 /**
- * Puts a courier's file into this host's copy of the domain. It plays the domain's host in a session about a point
- * (POINTS.md §22), so the copy gets all checks and the undo log of a point: an older copy stays usable until the file has
- * arrived completely. Blocks that the copy has already are not read from the file, which is how an import continues.
+ * Puts a courier's file into this host's copy of the domain. The import acts as the sender of a point (POINTS.md §22), so
+ * it gets a point's checks and undo log: an older copy stays usable until the file has arrived completely. Blocks that
+ * the copy has already are not read from the file; that is how an interrupted import continues.
  */
 
 import { randomUUID } from "node:crypto";
@@ -100,7 +100,7 @@ class ImportRun {
     const { vbd, runs, zeroes } = piece;
     const seen = this.#seen[vbd]!;
     const all = [...runs, ...zeroes];
-    // Messages are written side by side, so a block's earlier contents have to land first.
+    // Messages are written concurrently, so wait for earlier writes before sending the same block again.
     if (all.some((run) => hasAny(seen, run))) await this.#storing.below(1);
     for (const { start, count } of all) seen.addRange(start, count);
     if (!this.#isNew[vbd] && (await this.#has(piece))) return;
@@ -126,7 +126,7 @@ class ImportRun {
     await this.#storing.below(PIECES_AT_ONCE);
   }
 
-  /** Makes all blocks zero that the file does not name, and that are not zero in the copy. */
+  /** Zeroes the copy's blocks that are not in the file, unless they are zero already. */
   async #clearRest(vbd: number): Promise<void> {
     const seen = this.#seen[vbd]!;
     const rest = BlockBitmap.full(seen.blockCount);
@@ -151,7 +151,7 @@ class ImportRun {
       await this.#store({ vbd, runs: [], zeroes, data: new Uint8Array() });
   }
 
-  /** Adds the blocks of a region that are not zero in the copy. A short last block always counts as one. */
+  /** Adds to `stale` the blocks of a region that are not zero in the copy. A short last block is always added. */
   async #findStale(vbd: number, region: number, stale: BlockBitmap): Promise<void> {
     const start = region * HASH_REGION_BLOCKS;
     const count = Math.min(HASH_REGION_BLOCKS, stale.blockCount - start);

@@ -19,7 +19,7 @@ export type GuestAgent = {
 
 export class AgentError extends Error {
   override readonly name = "AgentError";
-  /** True if the domain has no guest any more. */
+  /** True if the guest is no longer running. */
   readonly isOff: boolean;
   readonly remedy: string | undefined;
 

@@ -1,8 +1,8 @@
 /**
- * Freezes a guest's file systems around a cut, so that the point needs no recovery. A guest that is never thawed is as good
- * as dead. So a note is written before the freeze, and removed only when the agent has confirmed the thaw; the next daemon
- * thaws every guest that has a note. The note is in the domain's run folder and is not synced: a freeze ends with the
- * guest's process, and so does the need for the note.
+ * Freezes a guest's file systems around a cut, so that the point needs no recovery. A guest that is never thawed hangs
+ * for good. So a marker file (the "note") is written before the freeze, and removed when the agent has confirmed the
+ * thaw; the next daemon thaws every guest that has one. The note is in the domain's run folder. It is not synced, because
+ * a loss of power ends the guest too.
  */
 
 import { existsSync, readdirSync, rmSync, writeFileSync } from "node:fs";
@@ -25,9 +25,9 @@ export type FreezerParts = AgentParts & {
 export type FreezeTimes = {
   /** The thaw is asked for this long after the freeze, at the latest. */
   frozenMs: number;
-  /** How long an agent gets for a simple question. */
+  /** The timeout of a simple question to the agent. */
   answerMs: number;
-  /** How long an agent gets to freeze or to thaw, before it is asked to thaw in a new conversation. */
+  /** The timeout of a freeze or a thaw. After it, the thaw is requested over a new connection. */
   workMs: number;
   /** The pause between two attempts to thaw. */
   retryMs: number;
@@ -36,7 +36,7 @@ export type FreezeTimes = {
 /** `notFrozen`: why the file systems were not frozen during all of the cut; undefined if they were. */
 export type Quiesced<T> = { result: T; notFrozen: string | undefined };
 
-/** `frozenMs` leaves the thaw some time within the two seconds that users are promised. */
+/** Users are promised a freeze of two seconds at most. `frozenMs` is shorter, to leave time for the thaw. */
 const TIMES: FreezeTimes = { frozenMs: 1_700, answerMs: 5_000, workMs: 20_000, retryMs: 1_000 };
 
 const AgentInfo = z.object({
@@ -62,7 +62,7 @@ export class Freezer {
       const info = AgentInfo.safeParse(await agent.ask("guest-info", this.#times.answerMs));
       const commands = info.data?.supported_commands ?? [];
       for (const wanted of ["guest-fsfreeze-freeze", "guest-fsfreeze-thaw"]) {
-        // An agent turns `freeze` off while the guest is frozen, so a point of this daemon must not count as a refusal.
+        // An agent reports `freeze` as disabled while the guest is frozen. Ignore that if this daemon has frozen it.
         if (this.#frozen.has(domain.id) || commands.some(({ name, enabled }) => name === wanted && enabled))
           continue;
         throw new AgentError(`its guest agent does not allow ${wanted}`, {
@@ -82,7 +82,10 @@ export class Freezer {
     }
   }
 
-  /** Runs `cut` while the guest's file systems are frozen. If they cannot be, runs it all the same. Rejects only if `cut` does. */
+  /**
+   * Runs `cut` while the guest's file systems are frozen; if the freeze fails, runs it anyway. Rejects only if `cut`
+   * does.
+   */
   async around<T>(domain: AgentDomain, cut: () => Promise<T>): Promise<Quiesced<T>> {
     const { frozenMs, workMs, answerMs } = this.#times;
     const agent = await this.#prepare(domain).catch(messageOf);
@@ -132,7 +135,9 @@ export class Freezer {
     }
   }
 
-  /** Makes sure that the agent answers, and notes the freeze. Throws the reason why the guest must not be frozen. */
+  /**
+   * Checks that the agent answers and the guest is thawed, and writes the note. Throws the reason if it cannot be frozen.
+   */
   async #prepare(domain: AgentDomain): Promise<GuestAgent> {
     if (this.#frozen.has(domain.id)) throw new Error("its guest agent has not confirmed the last thaw");
     const agent = agentOf(domain, this.#parts);
@@ -150,8 +155,8 @@ export class Freezer {
   }
 
   /**
-   * Asks for the thaw until the agent confirms it, or the guest is gone. Returns why the guest may not have been frozen until
-   * now; undefined if it was. Never rejects.
+   * Repeats the thaw until the agent confirms it, or the guest is gone. Returns undefined if the guest was still frozen
+   * when it was thawed, and else the reason why not. Never rejects.
    */
   async #thaw(domain: AgentDomain, open?: GuestAgent): Promise<string | undefined> {
     const { workMs, retryMs } = this.#times;
@@ -163,7 +168,7 @@ export class Freezer {
         this.#forget(id);
         return problemOfCount(count) && "its file systems were thawed before the cut was over";
       } catch (error) {
-        // A guest that boots anew gets a new run folder.
+        // A missing note means that the guest has ended: a new boot gets a new run folder.
         if ((error instanceof AgentError && error.isOff) || !existsSync(this.#noteOf(id))) {
           this.#forget(id);
           return "its guest ended";

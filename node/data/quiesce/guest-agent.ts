@@ -12,7 +12,7 @@ import { AgentError, AgentSocket, type GuestAgent } from "./agent-socket.ts";
 export type AgentParts = { runDir: string; virsh: Virsh };
 export type AgentDomain = Pick<DomainRecord, "id" | "name" | "hypervisor" | "config">;
 
-/** Returns the way to the domain's agent; nothing is sent yet. Throws AgentError if the machine has no channel to one. */
+/** Returns a client for the domain's agent; nothing is sent yet. Throws AgentError if the machine has no agent channel. */
 export function agentOf(domain: AgentDomain, { runDir, virsh }: AgentParts): GuestAgent {
   const { id, name, hypervisor, config } = domain;
   if (hypervisor === "libvirt") return libvirtAgent(virsh, parseLibvirtConfig(config).uuid);

@@ -1,4 +1,4 @@
-/** Says what is wrong with a courier's file, and what helps. */
+/** Errors about a courier's file, each with its remedy. */
 
 import { messageOf } from "../../../../protocol/errors.ts";
 import { errnoOf } from "../../../../storage/errors.ts";

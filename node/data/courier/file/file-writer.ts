@@ -25,12 +25,12 @@ export type WriterOptions = {
   /** `isNew`: the passphrase is chosen now. */
   passphrase(isNew: boolean): Promise<string>;
   partBytesMax?: number | undefined;
-  /** Called with the size of the file so far, and of what the disks have beyond it; that is unknown while the file is checked. */
+  /** Called with the file's size so far, and the bytes left to export. `leftBytes` is absent while the file is checked. */
   onProgress?(fileBytes: number, leftBytes?: number): void;
 };
 
 const ANEW = "choose another name, or delete this file; it was not changed";
-/** What an interruption may have torn: all since the last sync, which comes after a whole record. */
+/** An interruption can damage at most this much of the file's end: the records written since the last sync. */
 const TORN_BYTES_MAX = SYNC_BYTES + 2 * PIECES_MAX * PIECE_BYTES_MAX;
 
 export class FileWriter implements ExportTarget {
@@ -184,7 +184,7 @@ export class FileWriter implements ExportTarget {
     return this.#run(async () => {
       const file = this.#file!;
       await this.#writeWaiting();
-      // A file with its last record counts as complete, so all else has to be on the disk before.
+      // The end record marks the file as complete, so sync everything else first.
       await file.sync();
       const footer = Buffer.alloc(FOOTER_BYTES);
       footer.writeBigUInt64BE(BigInt(file.sizeBytes));
@@ -217,7 +217,7 @@ export class FileWriter implements ExportTarget {
     this.#unsyncedBytes = 0;
   }
 
-  /** The folder of a USB disk that is not mounted is often on the disk of the host's guests. */
+  /** Throws if the write would fill a file system that guests use. That happens when the USB disk is not mounted. */
   async #refuseReserve(bytes: number): Promise<void> {
     const { dev } = await stat(this.#path);
     const reserve = this.#reserves.find(({ device }) => device === dev);

@@ -1,4 +1,4 @@
-/** What a courier's file says, and how its parts are laid out. node/docs/courier.md has the format for other programs. */
+/** The contents and layout of a courier's file. node/docs/courier.md describes the format for other programs. */
 
 import { z } from "zod";
 import {
@@ -18,13 +18,15 @@ export const FRAME_BYTES = 8;
 export const HEAD_BYTES_MAX = 4 << 20;
 /** The file ends with the offset of its last record. */
 export const FOOTER_BYTES = 8;
-/** A record has this many pieces at most. Continuing reads only the heads, and a spinning disk needs a seek for each. */
+/**
+ * At most this many pieces share a record. A resumed export reads each record's head, which costs a seek on a hard disk.
+ */
 export const PIECES_MAX = 16;
 /** The file is synced whenever this much was added, so an interruption can only have torn its end. */
 export const SYNC_BYTES = 64 << 20;
 export const PIECE_BYTES_MAX = BLOCKS_PER_MESSAGE_MAX * BLOCK_SIZE_BYTES;
 
-/** Whose disks the file has. `source`: the id of the host that had the domain; `cluster` is absent if that host was alone. */
+/** Describes the exported domain. `source`: the id of the exporting host. `cluster` is absent if that host was alone. */
 export const Contents = z.object({
   cluster: z.string().exactOptional(),
   source: z.string().min(1),
@@ -44,7 +46,7 @@ export const Contents = z.object({
 });
 export type Contents = z.infer<typeof Contents>;
 
-/** The instant at which the disks were as the file has them. `dataBytes`: the size of the blocks that are not zero. */
+/** The point that the file contains. `dataBytes`: the total size of the blocks that are not zero. */
 export const Ending = z.object({
   number: z.int().min(1),
   atMs: z.int().min(0).max(8.64e15),
@@ -108,7 +110,7 @@ export function blocksIn(runs: readonly BlockRun[]): number {
   return runs.reduce((sum, { count }) => sum + count, 0);
 }
 
-/** Returns the digest of each block in `data`, back to back. They are those by which two hosts compare copies. */
+/** Returns the digest of each block in `data`, back to back. Hosts compare their copies with the same digests. */
 export function blockDigests(data: Uint8Array): Buffer {
   const digests = Buffer.allocUnsafe(blockCountOf(data.length) * DIGEST_SIZE_BYTES);
   for (let block = 0; block * BLOCK_SIZE_BYTES < data.length; block++) {

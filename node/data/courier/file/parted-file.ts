@@ -57,7 +57,7 @@ export class PartedFile {
     this.#partBytesMax = partBytesMax;
   }
 
-  /** Names the place of an octet for users. */
+  /** Turns an offset into a text for users, such as "byte 12 of FILE.part2". */
   placeOf(offset: number): string {
     let at = offset;
     for (const [index, { path, sizeBytes }] of this.#parts.entries()) {
@@ -105,7 +105,7 @@ export class PartedFile {
     }
   }
 
-  /** Cuts the octets from `offset` on away, durably. */
+  /** Truncates the sequence at `offset`, durably, and deletes the parts after it. */
   async truncate(offset: number): Promise<void> {
     while (this.#parts.length > 1 && this.sizeBytes - this.#parts.at(-1)!.sizeBytes >= offset) {
       const { path, file } = this.#parts.pop()!;

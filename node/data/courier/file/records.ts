@@ -34,7 +34,7 @@ const SEARCH_BYTES = 256 * BLOCK_SIZE_BYTES;
 export class Records {
   readonly file: PartedFile;
   readonly seal: Seal;
-  /** As the first record has them. */
+  /** The domain's description from the file's first record. */
   readonly contents: Contents;
 
   constructor(file: PartedFile, seal: Seal, contents: Contents) {

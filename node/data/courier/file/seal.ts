@@ -1,6 +1,6 @@
 /**
- * The first octets of a courier's file, and the seal that they name. A seal binds octets to one file and one place in it:
- * by a checksum, or by encryption if the file has a passphrase.
+ * The preamble of a courier's file, and its seal. The seal adds a checksum to each stored piece, or encrypts it if the
+ * file has a passphrase. A sealed piece is valid only in that file, and at that offset.
  */
 
 import { createCipheriv, createDecipheriv, createHash, randomBytes, scrypt } from "node:crypto";
@@ -64,7 +64,7 @@ function keysOf(preamble: Buffer, passphrase: string): Promise<{ key: Buffer; ch
   const N = 2 ** preamble[AT.cost]!;
   const salt = preamble.subarray(AT.salt, AT.check);
   return new Promise((resolve, reject) => {
-    // Two keyboards may spell the same letter with an accent in two ways.
+    // Normalise, because Unicode can encode the same accented letter in two ways.
     scrypt(passphrase.normalize("NFC"), salt, 48, { N, r: 8, p: 1, maxmem: N * 2048 }, (error, keys) =>
       error ? reject(error) : resolve({ key: keys.subarray(0, 32), check: keys.subarray(32) }),
     );
@@ -94,7 +94,7 @@ function encryption(preamble: Buffer, key: Buffer): Seal {
   return {
     isEncrypted: true,
     close(plain, offset) {
-      // The nonce must not follow from the offset: a continued export writes other data where a torn end was.
+      // Use a random nonce, not the offset: a resumed export writes new data at the offsets of a damaged end.
       const nonce = randomBytes(NONCE_BYTES);
       const cipher = createCipheriv("aes-256-gcm", key, nonce).setAAD(placeOf(preamble, offset));
       return Buffer.concat([nonce, cipher.update(plain), cipher.final(), cipher.getAuthTag()]);
