@@ -17,10 +17,7 @@ export class ActiveRegions {
   readonly #area: ActivityArea;
   readonly #regionBlocks: number;
   readonly #countMax: number;
-  /**
-   * The active regions (the parts in which a guest writes new blocks) by their numbers, the least recently used
-   * first.
-   */
+  /** The active regions by number, the least recently used first. */
   readonly #regions = new Map<number, Region>();
   #freeSlots: number[] = [];
 
@@ -38,9 +35,8 @@ export class ActiveRegions {
   }
 
   /**
-   * Notes that blocks in an active region (a part of 4 MiB in which a guest writes new blocks) were just marked as
-   * written. The log counts such marks, and `setCount` is their number up to now. The region must stay active until
-   * this mark is on disk.
+   * Notes that blocks of an active region were just marked as written. `setCount`: how many marks the log has made so
+   * far. The region must stay active until all of these are on disk.
    */
   use(region: number, setCount: number): void {
     const { slot } = this.#regions.get(region)!;

@@ -21,16 +21,10 @@ const GENERATION_AT = 504;
 const SUM_AT = 508;
 
 export const ACTIVITY_AREA_BYTES = SECTORS * SECTOR_BYTES;
-/**
- * How many regions (parts of 4 MiB) the list of active regions has room for. One more slot, the last one, is for
- * `ALL_REGIONS`.
- */
+/** How many regions the list has room for. The last slot is not counted: it is reserved for `ALL_REGIONS`. */
 export const ACTIVITY_SLOTS_MAX = SECTORS * SLOTS_PER_SECTOR - 1;
 const ALL_SLOT = ACTIVITY_SLOTS_MAX;
-/**
- * This number in the list says that all regions of the vbd are active. No vbd has so many regions that a single one
- * could have this number.
- */
+/** In the list, this number means that all regions are active. It is larger than any real region's number. */
 export const ALL_REGIONS = 0xffff_fffe;
 
 export class ActivityArea {

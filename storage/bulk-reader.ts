@@ -1,13 +1,13 @@
 /**
- * Reads much of a file or device that a guest uses, as a migration does, and leaves the host to its guests:
+ * Reads large parts of a guest's file or device, as a migration does, without slowing the host's guests:
  *
  * - The page cache stays as it was: what these reads bring into it is removed again.
  * - The event loop does not wait for the disk: what is not in the cache is read on a thread.
  *
- * The kernel reads ahead of the reader, so a page may be in the cache only because of that. Therefore the reader looks at
- * the cache one window ahead, where the kernel has not been yet:
+ * The kernel reads ahead of the reader, so a page may be in the cache only because of that. Therefore the reader records
+ * which pages are cached one window (8 MiB) ahead, where the kernel has not read yet:
  *
- *     │  left: what was read and was not there is removed  │  being read  │  looked at already  │  unknown
+ *     │  done: pages that the reader loaded are removed  │  being read  │  cached pages recorded  │  unknown
  *
  * Several readers may read different parts at the same time. So the last windows are kept for a while.
  */
@@ -18,26 +18,26 @@ import { StorageError, storageErrorOf } from "./errors.ts";
 import { type LinuxCalls, linuxCalls } from "./linux.ts";
 
 /**
- * Ranges from this length on leave the cache. Shorter ones stay: these are mostly blocks that the guest writes during the
- * migration, and it may read them soon after the handover.
+ * Reads of at least this length are removed from the cache afterwards. Shorter ones stay: they are mostly blocks that the
+ * guest writes during the migration, and it may read them soon after the handover.
  */
 export const LONG_BYTES = 256 << 10;
 /** The kernel reads ahead by less than this. */
 const WINDOW_BYTES = 8 << 20;
 /**
- * How many windows stay although no read is running in them. Enough for all readers of a vbd at the same time: four that
- * compute digests, and the runs of a message. Each uses the window that it reads and the next one.
+ * How many idle windows are remembered. This is enough for all concurrent readers of a vbd: four that compute digests,
+ * and the runs of one message. Each uses the window that it reads and the next one.
  */
 const WINDOWS_KEPT = 16;
-/** When nothing long was read for this time, all windows are left. */
+/** After this time without a long read, the pages that bulk reads have loaded are removed from the cache. */
 const IDLE_MS = 500;
 /**
- * The states of a page that the guest does not have in the cache. `ABSENT`: the page was not in the cache. `BROUGHT`: it was
- * not, and a bulk read has loaded it.
+ * The states of a page that was not cached before the bulk reads. `ABSENT`: not read yet. `BROUGHT`: a bulk read loaded
+ * it.
  */
 const ABSENT = 0;
 const BROUGHT = 2;
-/** A shorter row of pages stays in the cache, because each row costs a system call. */
+/** A shorter run of adjacent pages stays in the cache, because removing each run costs a system call. */
 const ROW_BYTES_MIN = 64 << 10;
 /** Node has four threads for disk access. One is left for a guest's flush. */
 const THREADS_MAX = 3;
@@ -83,7 +83,7 @@ export class BulkReader {
    */
   static of(fd: number, drop: Drop): BulkReader | undefined {
     const calls = linuxCalls();
-    // There is nothing to read behind the end, so this loads nothing. A read of no octets would succeed everywhere.
+    // Probe beyond the end of the file, which loads nothing. An empty read would succeed on every file system.
     const canRead = calls?.readCached(fd, Number.MAX_SAFE_INTEGER, new Uint8Array(1)) !== undefined;
     return calls !== undefined && canRead ? new BulkReader(calls, fd, drop) : undefined;
   }
@@ -118,7 +118,9 @@ export class BulkReader {
     }
   }
 
-  /** Looks at the windows of a range that is about to be read, and at the next one. Returns them. */
+  /**
+   * Records which pages are cached in the windows of a range about to be read, and in the next one. Returns the windows.
+   */
   #lookAround(offset: number, length: number): Window[] {
     const { pageBytes } = this.#calls;
     const end = offset + length;
@@ -129,7 +131,7 @@ export class BulkReader {
       const pages =
         known?.pages ?? this.#calls.cachedPages(this.#fd, { offset: start, length: WINDOW_BYTES });
       if (pages === undefined) continue;
-      // A window that is being left gets a new entry, so that `#leave` does not forget it.
+      // If `#leave` is dropping this window's pages, make a new entry, because `#leave` will delete the old one.
       const window = known?.isLeaving === false ? known : { pages, reads: 0, isLeaving: false };
       this.#windows.delete(number);
       this.#windows.set(number, window);
@@ -141,7 +143,7 @@ export class BulkReader {
     return windows;
   }
 
-  /** Leaves the windows that were read completely, and all but the last ones of the others. */
+  /** Drops the loaded pages of windows that were read completely, or are not among the newest `WINDOWS_KEPT`. */
   #leaveOld(): void {
     this.#idle ??= setTimeout(() => this.#leave(() => true), IDLE_MS).unref();
     this.#idle.refresh();
@@ -149,7 +151,7 @@ export class BulkReader {
     this.#leave(({ pages }) => newer-- > WINDOWS_KEPT || !pages.includes(ABSENT));
   }
 
-  /** Removes from the cache what was brought into it, in the windows that `isLeft` chooses and where no read is running. */
+  /** Removes the pages that bulk reads have loaded from the cache, in the idle windows that `isLeft` selects. */
   #leave(isLeft: (window: Window) => boolean): void {
     for (const [number, window] of this.#windows) {
       if (!isLeft(window) || window.reads > 0 || window.isLeaving) continue;
@@ -160,7 +162,7 @@ export class BulkReader {
     }
   }
 
-  /** Returns the rows of pages that were brought into the cache. */
+  /** Returns the runs of adjacent pages that bulk reads have loaded. */
   #rowsOf(number: number, { pages }: Window): Range[] {
     const { pageBytes } = this.#calls;
     const rows: Range[] = [];

@@ -1,7 +1,7 @@
 /**
  * A store that can show its contents as they were at one instant, while a guest writes on. Such a view is called a cut.
  *
- *    guest's write ──▶ has the cut this block, only here? ──yes──▶ copy it to the aside file ──▶ the store below
+ *    guest's write ──▶ does the cut still need the block? ──yes──▶ copy it to the aside file ──▶ the store below
  *                                                         ──no───────────────────────────────▶ the store below
  *
  * A guest's write never fails because of a cut. If the aside file cannot take a block, the cut breaks and the write goes
@@ -17,7 +17,7 @@ import { isDiskFull } from "./errors.ts";
 export class CutStore implements BlockStore {
   readonly #store: BlockStore;
   #cut: Cut | undefined;
-  /** Writes that the store below has not got yet, because they wait for the cut. */
+  /** Writes that wait for old contents to be copied aside, or for the aside file's space to be freed. */
   readonly #waiting = new Set<Promise<void>>();
 
   /** Uses the store from now on, and closes it when it is closed itself. */

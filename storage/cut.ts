@@ -37,7 +37,7 @@ export class Cut {
   readonly #inPlace: BlockBitmap;
   /** Blocks whose contents at the instant are in the aside file. */
   readonly #copied: BlockBitmap;
-  /** The copied blocks that take space: all but those of zeroes. */
+  /** The copied blocks that use space in the aside file, which blocks of zeroes do not. */
   readonly #taking: BlockBitmap;
   /** Blocks that are being read from the store, to be copied. Writes to them wait. */
   readonly #copying = new BlockRangeLocks();
@@ -74,7 +74,10 @@ export class Cut {
     return read.then(() => this.#readAside(run, offset, target));
   }
 
-  /** Returns which parts of the range may have had data at the instant. Only for a cut of all blocks, none of them dropped. */
+  /**
+   * Returns which parts of the range may have had data at the instant. The cut must have all blocks, none of them
+   * dropped.
+   */
   async extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
     const extents = await this.#store.extents(offset, length);
     this.#checkReadable();
@@ -99,8 +102,8 @@ export class Cut {
   }
 
   /**
-   * Breaks the cut because the guest's disk is full, if that frees space. Returns whether it does. The guest's disk comes
-   * before the aside file.
+   * Call this when a guest's write finds the disk full. Breaks the cut to free the aside file. Returns false if there is
+   * none.
    */
   async makeRoom(error: unknown): Promise<boolean> {
     if (this.#file === undefined) return false;

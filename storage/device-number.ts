@@ -61,8 +61,8 @@ function isCounting(sysfs: string, kernel: string): boolean {
 }
 
 /**
- * Before Linux 6.5, the device mapper always counts, although `iostats` of its devices is 0. The version says nothing on
- * kernels of Red Hat, such as 5.14.0-427.el9: they may contain the device mapper of a later one.
+ * Before Linux 6.5, the device mapper always counts, although `iostats` of its devices is 0. Red Hat's kernels, such as
+ * 5.14.0-427.el9, are excluded: they may contain the device mapper of a later version.
  */
 function mapperAlwaysCounts(kernel: string): boolean {
   const [major = 0, minor = 0] = kernel.split(/[.-]/).map(Number);
@@ -71,7 +71,7 @@ function mapperAlwaysCounts(kernel: string): boolean {
 
 /**
  * True for a device that queues requests itself, as multipath devices do. It obeys `iostats` on every kernel. Its file
- * `scheduler` has the one in use in brackets; that of a logical volume is only `none`.
+ * `scheduler` shows the active scheduler in brackets; for a logical volume, that file only says `none`.
  */
 function hasScheduler(sysfs: string): boolean {
   return readSysfs(`${sysfs}/queue/scheduler`)?.includes("[") ?? false;

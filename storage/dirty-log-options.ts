@@ -5,10 +5,7 @@ import type { Generation } from "../protocol/units.ts";
 export type DirtyLogOptions = {
   blockCount: number;
   generation: Generation;
-  /**
-   * The id of the kernel's current boot. It shows whether the page cache still has all that was last written to the
-   * log.
-   */
+  /** The id of the kernel's current boot. If the log has another one, its unsynced writes may be lost. */
   bootId: string;
   /**
    * The trackers that still exist. A tracker records a guest's writes outside this process (for example in QEMU), and

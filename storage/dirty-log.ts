@@ -86,8 +86,7 @@ export class DirtyLog {
     failed: (error) => this.#fail(error),
   });
   /**
-   * Number of times that blocks were marked as written. The next field is the number of these marks that are on
-   * disk.
+   * `#setCount` counts how often blocks were marked as written; `#setCountDurable`, how many of these marks are on disk.
    */
   #setCount = 0;
   #setCountDurable = 0;
@@ -320,7 +319,7 @@ export class DirtyLog {
     this.#isShort = false;
   }
 
-  /** Makes the log give up its map (see `#giveUpMap`), once the present work for waiting writes has ended. */
+  /** Queues `#giveUpMap` behind the activation of regions that is in progress, if any. */
   #giveUpMapLater(): Promise<void> {
     return this.#waiting.wait(NO_BLOCKS);
   }
@@ -360,7 +359,7 @@ export class DirtyLog {
     // The old last block may have been short, and is longer now: count it as written.
     if (added > 0 && blockCount > 0 && !written.has(blockCount - 1))
       this.#set({ start: blockCount - 1, count: 1 });
-    // A log that was closed cleanly is on disk already; a migration's downtime need not pay for another sync.
+    // A log that was closed cleanly is on disk already. Skip the sync, which would add to a migration's downtime.
     if (header.state !== "clean" || added > 0) await this.#file.fdatasync();
     this.#append(added);
     await this.#adopt();

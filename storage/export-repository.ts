@@ -1,5 +1,5 @@
 /**
- * Lists the domains that this host has exported to a file. It does not learn which hosts import that file, so any member may
+ * Lists the domains that this host has exported to a file. This host never learns who imports the file, so any member may
  * have a copy, and may adopt the domain (OWNERSHIP.md §15.7).
  */
 import { z } from "zod";

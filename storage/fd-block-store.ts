@@ -47,7 +47,7 @@ export abstract class FdBlockStore implements BlockStore {
   #syncFailure: StorageError | undefined;
   readonly #sync = new SharedSync(() => this.#fdatasync());
   #dropped: Promise<void> = Promise.resolve();
-  /** Undefined before the first bulk read. Its `reader` is undefined if this system has none. */
+  /** Set at the first bulk read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
   #bulk: { reader: BulkReader | undefined } | undefined;
 
   constructor(options: FdBlockStoreOptions) {
@@ -144,7 +144,7 @@ export abstract class FdBlockStore implements BlockStore {
    * where the system call is missing, and stops when the store is closed.
    */
   dropCached(ranges: readonly ByteRange[]): Promise<void> {
-    // One call after the other, so that reads get the threads, and `close` waits for one call at most.
+    // Run one call at a time, so that threads stay free for reads, and `close` waits for one call at most.
     this.#dropped = this.#dropped.then(() => this.#drop(ranges));
     return this.#dropped;
   }

@@ -11,9 +11,9 @@ export class FileBlockStore extends FdBlockStore {
   readonly path: string;
   #looked: Promise<unknown> = Promise.resolve();
   /**
-   * Where the last range that `extents` was asked about ended, and where the data found there ends, which may be
-   * further on. To answer, a file system searches up to the end of the data. This is remembered, so that a caller
-   * that asks about one piece of the file after the other does not cause the same search again.
+   * Remembers the last call of `extents`: where its range ended (`offset`), and where the data found there ends, which
+   * may be further on. The file system searches to the end of the data each time, so this saves repeated searches when a
+   * caller asks for consecutive ranges.
    */
   #ahead = { offset: 0, dataEnd: 0 };
 

@@ -47,10 +47,7 @@ export const MoveOutcome = z.object({
   lackedBytes: Amount,
   /** How much of the vbds was sent before the guest was frozen, and how long that took. */
   disk: Transfer,
-  /**
-   * The operator's limit for the rate of this migration. If it was lower than the limit is now, the migration does
-   * not show how fast the link is.
-   */
+  /** The rate limit of this migration. A forecast for a higher limit does not use this migration's rates. */
   bytesPerMsMax: z.exactOptional(Amount),
   /** For each pass over the disk, how much the guest wrote to its vbds during the pass. */
   diskWrites: z.array(Transfer).max(PASSES_MAX),

@@ -20,7 +20,7 @@ export type Scan = {
 };
 
 export interface KeyValueStore {
-  /** How many writes were begun so far; closing counts as one. While this number stays the same, values read earlier are still current. */
+  /** Counts the writes begun so far, and `close`. While this number is unchanged, values read earlier are still current. */
   readonly writes: number;
   /** Whether a write is under way. Values that are read meanwhile may be older than it. */
   readonly isWriting: boolean;

@@ -47,7 +47,7 @@ export const KEYSPACES = {
   forecast: "11",
   /** One FailureRecord for each migration that failed. The key has the domain's id and the migration's id. */
   failure: "12",
-  /** One ExportRecord for each generation of a domain that this host has exported. The key has the domain's id and it. */
+  /** One ExportRecord for each generation that this host has exported. The key has the domain's id and the generation. */
   exported: "17",
   /**
    * One ProtectionRecord for each host that gets points of a running domain of this host. The key has the domain's id

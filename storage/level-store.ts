@@ -140,7 +140,7 @@ export class LevelStore implements KeyValueStore {
   async close(): Promise<void> {
     await this.#turnstile.idle();
     this.#isClosed = true;
-    // What was read before must not be answered any more.
+    // Invalidate the cache of `RecordSpace.listAll`, so that it throws METADATA_CLOSED too.
     this.writes += 1;
     await this.#writing;
     await this.#reserve.close();

@@ -181,8 +181,8 @@ function cacheCalls(
     },
     cachedPages: (fd, { offset, length }) => {
       const pages = new Uint8Array(Math.ceil(length / pageBytes));
-      // Often all pages are there. Then this call tells it, and takes a twentieth of the time. Do not believe it when it
-      // finds fewer: on overlayfs it finds none, because the pages belong to the file below.
+      // Fast path: if all pages are cached, `cachestat` says so in a twentieth of the time. A lower count is not
+      // reliable: on overlayfs it is always 0, because the pages belong to the underlying file.
       const range = BigUint64Array.of(BigInt(offset), BigInt(length));
       const counts = new BigUint64Array(5);
       const isKnown = Number(cachestat(CACHESTAT, fd, range, counts, 0)) === 0;

@@ -43,7 +43,7 @@ export class LogMap {
     this.#map = this.#mapOf(blockCount);
   }
 
-  /** What the log's next header has to say about the map. */
+  /** The fields of the log's next header that describe the map. */
   get facts(): MapFacts {
     return { blockCount: this.#blockCount, tailBlocks: this.#tailBlocks, hasIndex: this.#hasIndex };
   }

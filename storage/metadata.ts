@@ -147,10 +147,7 @@ export class LevelMetadata extends StoredMetadata {
     return (await this.#users.get("user"))?.host;
   }
 
-  /**
-   * Updates the stored paths of files if the data folder was moved. Returns where the folder was before, if anywhere
-   * else.
-   */
+  /** Updates the stored paths of files if the data folder was moved. Returns the folder's earlier paths, if any. */
   async follow(folder: FolderPlace): Promise<readonly string[]> {
     return followFolder(this.#store, folder);
   }

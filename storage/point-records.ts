@@ -14,13 +14,13 @@ export const HeldState = z.strictObject({
   atMs: z.number().min(0),
   /** The guest's file systems were frozen when the point was taken. */
   isFrozen: z.exactOptional(z.literal(true)),
-  /** Only for what this host had when it gave the domain up to an adoption. No other host has that state. */
+  /** Set only on this host's last state as owner, before another host adopted the domain: until when it is kept. */
   ownEndUntilMs: z.exactOptional(z.number().min(0)),
 });
 export type HeldState = z.infer<typeof HeldState>;
 
 export const OlderState = HeldState.extend({
-  /** The end of the names of the undo logs that lead from the next newer state to this one. */
+  /** The file name suffix of the undo logs that lead from the next newer state to this one. */
   undo: Id,
   /** For each vbd that has such a log: how many blocks the log has at least. */
   logs: z.array(z.strictObject({ vbd: z.string(), blocks: z.int().min(0) })).max(VBDS_MAX),
@@ -39,7 +39,9 @@ export const KeptPointsRecord = z.strictObject({
   ownBlocks: z.exactOptional(
     z.strictObject({
       since: PointName,
-      /** False if the set also has what was written before that point, in the same generation. */
+      /**
+       * True if the blocks are only those written after `since`; false if they are all blocks written in that generation.
+       */
       isTight: z.boolean(),
       /** An encoded bitmap for each vbd. */
       blocks: z.array(z.strictObject({ blockCount: z.int().min(0), bitmap: z.base64() })).max(VBDS_MAX),
@@ -49,8 +51,8 @@ export const KeptPointsRecord = z.strictObject({
 export type KeptPointsRecord = z.infer<typeof KeptPointsRecord>;
 
 /**
- * How a domain is protected, as its owner of one generation has said. A host that gets the domain next goes on with it. On
- * the owner, the ProtectionRecords say which hosts get points and how often, and this record has the rest.
+ * A domain's schedules, as sent by its owner in `generation`. The next owner continues them. On the owner itself, the
+ * ProtectionRecords say which hosts get points and how often, and this record has the other settings.
  */
 export const TermsRecord = z.strictObject({
   domain: Id,
@@ -66,7 +68,7 @@ export const TermsRecord = z.strictObject({
     .max(SCHEDULES_MAX),
   /** This host has adopted the domain as `generation`, from exactly this point of `source`. */
   origin: z.exactOptional(z.strictObject({ generation: z.int().min(1), source: Id, point: PointName })),
-  /** The domain is off. As long as its files have these identities, the points of these hosts lack nothing. */
+  /** The points that hosts got while the domain was off. They are up to date as long as its files have these identities. */
   rest: z.exactOptional(
     z.strictObject({
       identities: z.array(VbdRecord.shape.identity.unwrap()).max(VBDS_MAX),

@@ -1,4 +1,4 @@
-/** Says what this host's copies contain that get points of a running domain. */
+/** Stores the state of each copy on this host that gets points of a running domain. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { PointRecord } from "./records.ts";

@@ -1,7 +1,7 @@
 /**
  * Reads a vbd of a copy as it was at one whole point, while newer points overwrite the copy.
  *
- *    read the copy ──▶ replace each block that an undo log has by now; the oldest log counts
+ *    read the copy ──▶ replace each block that is in an undo log by now; the oldest log wins
  *
  * A block is in an undo log before it is overwritten. So whatever changed during the read is among the replaced blocks.
  */
@@ -13,11 +13,11 @@ import { ReadOnlyStore } from "./read-only-store.ts";
 import { runsIn, withData } from "./replaced-blocks.ts";
 import type { UndoSegment } from "./undo-log.ts";
 
-/** What the copy has had overwritten since a point. Both parts may change whenever the caller waits. */
+/** Access to the blocks that were overwritten since a point. Both results may change during any `await`. */
 export type WayBack = {
   /** The undo logs from the point until now, oldest first. */
   segments(): readonly UndoSegment[];
-  /** Rises whenever an undo log was written back into the copy, and forgot its blocks. */
+  /** Rises whenever a rollback has restored blocks to the copy and removed them from an undo log. */
   rollBacks(): number;
 };
 
@@ -54,7 +54,10 @@ export class PointView extends ReadOnlyStore {
     return this.#copy.close();
   }
 
-  /** Asks the copy, and corrects its answer at once. Asks again if an undo log has forgotten blocks meanwhile. */
+  /**
+   * Reads the copy with `ask`, then applies the undo logs with `correct`. Repeats the read if a rollback happened
+   * meanwhile.
+   */
   async #steadily<Answer, Result>(
     ask: () => Answer | Promise<Answer>,
     correct: (answer: Answer, segments: readonly UndoSegment[]) => Result,
@@ -72,7 +75,7 @@ export function changedBlocks(segments: readonly UndoSegment[], sizeBytes: numbe
   return unionOf(blocksOf(segments), sizeBytes);
 }
 
-/** Unites sets that may be from times when the vbd had another size. */
+/** Returns the union of the sets, for a vbd of `sizeBytes`. The sets may be longer or shorter than that. */
 export function unionOf(sets: readonly BlockBitmap[], sizeBytes: number): BlockBitmap {
   const all = new BlockBitmap(blockCountOf(sizeBytes));
   for (const set of sets) {

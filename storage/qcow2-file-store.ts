@@ -1,6 +1,6 @@
 /**
- * A vbd that is the file of a qcow2 image. The vbd's size is the room that the file may take. The file is usually shorter:
- * the rest reads as zeroes, and a write there makes the file longer.
+ * A vbd that is the file of a qcow2 image. The vbd's size is the most that the file may grow to. The file is usually
+ * shorter: the rest reads as zeroes, and a write there makes the file longer.
  *
  * Blocks come from other hosts, and QEMU and libvirt open every file that an image's header names. So no write may make the
  * header name a file.

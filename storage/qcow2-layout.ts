@@ -1,6 +1,6 @@
 /**
- * Knows where a qcow2 image keeps its tables, as far as moving its file needs that. The contents are never interpreted:
- * QEMU does that. The file may come from another host, so no number in it is trusted. All integers are big-endian.
+ * Finds the tables of a qcow2 image, as far as that is needed to move its file. Only QEMU interprets the guest's
+ * data. The file may come from another host, so no number in it is trusted. All integers are big-endian.
  *
  *     0        8              20             24     32           36        40         48         56
  *    | magic, | backing file | cluster bits | size | encryption | L1 size | L1 table | refcount | clusters of
@@ -40,7 +40,7 @@ export type Qcow2Layout = {
   refcountBits: number;
   l1Table: ByteRange;
   refcountTable: ByteRange;
-  /** Its entries have different lengths, so this range may be longer than the table. */
+  /** An upper bound: the table's entries vary in length, so the range may be longer than the table. */
   snapshotTable: ByteRange;
   /**
    * True if QEMU reads more than these tables when it opens the image, and writes to it: the image has persistent
@@ -102,16 +102,16 @@ export function roomOf(path: string, sizeBytes = 0): number | undefined {
 }
 
 /**
- * Gives a file that was lengthened to its vbd's size its own length again. Cuts off only a hole that no cluster lies in, so
- * the vbd's contents stay the same. No other process may write to the file meanwhile; this process cannot, because
- * nothing here waits.
+ * Truncates an image that was padded to its vbd's size. Only a hole after the last cluster is cut off, so the vbd's
+ * contents stay the same. No other process may write to the file meanwhile; this process cannot, because the function is
+ * synchronous.
  */
 export function shorten(path: string, sizeBytes: number): void {
   const calls = linuxCalls();
   withFile(path, "r+", (fd) => {
     const layout = layoutOf(headOf(fd));
     if (calls === undefined || layout === undefined || fstatSync(fd).size !== sizeBytes) return;
-    // QEMU may not have written the refcounts of its newest clusters yet. Search for the end of the data by halves.
+    // QEMU may not have written the refcounts of its newest clusters yet, so find the end of the data by binary search.
     const { clusterBytes } = layout;
     let [low, high] = [countedEnd(fd, layout) / clusterBytes, Math.ceil(sizeBytes / clusterBytes)];
     for (let middle = low; low < high; middle = Math.floor((low + high) / 2)) {
@@ -122,7 +122,7 @@ export function shorten(path: string, sizeBytes: number): void {
   });
 }
 
-/** Returns where the last cluster ends that has a refcount. */
+/** Returns the end offset of the last cluster that has a refcount. */
 function countedEnd(fd: number, { refcountTable, clusterBytes, refcountBits }: Qcow2Layout): number {
   const table = read(fd, refcountTable);
   const entry = Math.floor(table.findLastIndex((octet) => octet !== 0) / ENTRY_BYTES);

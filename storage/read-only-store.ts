@@ -1,4 +1,4 @@
-/** The part that all stores share which can only be read. */
+/** The base class of read-only stores. */
 
 import type { BlockStore, Completion } from "./block-store.ts";
 import { StorageError } from "./errors.ts";

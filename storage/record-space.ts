@@ -21,7 +21,7 @@ export class RecordSpace<T> {
   readonly #store: KeyValueStore;
   readonly #keyspace: Keyspace;
   readonly #schema: z.ZodType<T>;
-  /** What `listAll` has read when the store had begun `writes` writes. */
+  /** The cache of `listAll`. It is valid while the store's count of writes equals `writes`. */
   #known: { writes: number; records: readonly T[] } | undefined;
 
   constructor(store: KeyValueStore, keyspace: Keyspace, schema: z.ZodType<T>) {

@@ -73,12 +73,14 @@ export const DomainRecord = z.strictObject({
   state: z.enum(DOMAIN_STATES),
   createdAt: TimeMs,
   /**
-   * The names by which the guest reaches its vbds contain a generation (number of the domain's stay on one host).
-   * Usually, that is `generation`. If the domain got a higher one while the guest was running, the names stay the
-   * same, and this is the number in them.
+   * The generation in the export names of the running guest's vbds, if it differs from `generation`. That happens when
+   * the domain gets a new generation while its guest keeps running.
    */
   guestGeneration: z.exactOptional(Generation),
-  /** Only while the domain is away: it was off when this host handed it over. So if it is taken back, it stays off. */
+  /**
+   * Set if the domain was off when this host handed it over, so that it stays off if it is taken back. Only while it is
+   * away.
+   */
   leftAs: z.exactOptional(z.enum(["stopped", "crashed"])),
 });
 export type DomainRecord = z.infer<typeof DomainRecord>;
@@ -97,10 +99,7 @@ export const KeptCopy = z.strictObject({
    */
   generation: Generation,
   keptAt: TimeMs,
-  /**
-   * The migration that brought the new copy of the vbd. If this migration is aborted, the vbd gets its older copy
-   * back, which is the one that this record is about.
-   */
+  /** The migration that brought the vbd's new copy. If it is aborted, the vbd gets this kept copy back. */
   migration: Id,
   /** Why the source could not prove that it owned the domain, as a text for users. */
   reason: Text,
@@ -252,7 +251,7 @@ export const WaitingRecord = z.strictObject({
       }),
     ),
   ),
-  /** The domain was off when the migration was requested. It then moves also if it is still off. */
+  /** The domain was off when the migration was requested, so it may migrate while it is still off. */
   wasOff: z.exactOptional(z.boolean()),
 });
 export type WaitingRecord = z.infer<typeof WaitingRecord>;
@@ -292,8 +291,8 @@ export const PointName = z.strictObject({
 export type PointName = z.infer<typeof PointName>;
 
 /**
- * Says that another host gets points of a domain of this host. The record stays when that has ended: the other host still has
- * its copy, and so it may have taken the domain over.
+ * Says that another host gets points of a domain of this host. The record stays after the protection ends, because the
+ * other host still has its copy, and could adopt the domain.
  */
 export const ProtectionRecord = z.strictObject({
   domain: Id,
@@ -312,7 +311,7 @@ export const ProtectionRecord = z.strictObject({
   ),
   /** The last point that is whole on that host. */
   point: z.exactOptional(PointName),
-  /** `PointRecord.state` of that copy then. */
+  /** The copy's `PointRecord.state` at that point. */
   state: z.exactOptional(Id),
 });
 export type ProtectionRecord = z.infer<typeof ProtectionRecord>;
@@ -328,8 +327,8 @@ export const PointRecord = z.strictObject({
   /** The host that sends the points. */
   source: Id,
   /**
-   * A random text that changes whenever the copy changes without its source. As long as it stays the same, the source
-   * knows what the copy lacks.
+   * A random token that is replaced whenever anything but the source's points changes the copy. While it stays the same,
+   * the source knows what the copy lacks.
    */
   state: Id,
   /** The last whole state of the copy: a point, or the end of a generation. Absent while the first copy arrives. */
@@ -345,7 +344,7 @@ export const PointRecord = z.strictObject({
     z.strictObject({
       /** The boot of this host in which it began to arrive. */
       bootId: Id,
-      /** The end of the undo logs' names. */
+      /** The suffix of the undo logs' file names. */
       undo: Id,
       /** Per vbd: its identity when the last session ended. Absent during a session, and after the daemon was killed in one. */
       left: z.exactOptional(z.array(Identity)),

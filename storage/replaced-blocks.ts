@@ -1,4 +1,4 @@
-/** For stores that take some blocks from another place than the rest. */
+/** Helpers for stores that overlay some blocks of a base store with blocks from another file. */
 
 import type { BlockBitmap } from "../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../protocol/units.ts";
@@ -18,7 +18,7 @@ export function runsIn(set: BlockBitmap, { start, count }: BlockRun): BlockRun[]
   return runs;
 }
 
-/** Returns the same range, in which the blocks of these sets count as data. */
+/** Returns `extents` with the blocks of these sets marked as data. */
 export function withData(extents: readonly Extent[], sets: readonly BlockBitmap[]): Extent[] {
   const corrected: Extent[] = [];
   for (const extent of extents) {

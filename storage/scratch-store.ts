@@ -19,7 +19,10 @@ export class ScratchStore implements BlockStore {
   readonly #written: BlockBitmap;
   #isClosed = false;
 
-  /** `base` is only read, and stays open for its owner. `path`: the name that the file has for a moment. */
+  /**
+   * `base` is only read, and is not closed with this store. `path`: where the scratch file is created and unlinked at
+   * once.
+   */
   constructor(base: BlockStore, path: string) {
     this.sizeBytes = base.sizeBytes;
     this.#base = base;

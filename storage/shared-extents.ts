@@ -1,4 +1,4 @@
-/** Finds the parts of a file whose blocks another file has too (`cp --reflink`): a write there needs new space. */
+/** Finds the parts of a file that share blocks with another file (`cp --reflink`). A write there needs new space. */
 
 import { constants } from "node:os";
 import { type LinuxCalls, SystemCallError } from "./linux.ts";

@@ -9,7 +9,7 @@ export type TrialSchedule = z.infer<typeof TrialSchedule>;
 export const TrialRecord = z.object({
   domain: z.string().min(1).max(256),
   schedule: z.exactOptional(TrialSchedule),
-  /** The last trial of the copy's newest point that looked for a text. */
+  /** The result of the last trial that booted the copy's newest point and waited for an expected text. */
   last: z.exactOptional(z.object({ atMs: z.number(), point: Text, hasBooted: z.boolean(), reason: Text })),
   /** Why the trial that was due could not be made. */
   problem: z.exactOptional(Text),

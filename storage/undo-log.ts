@@ -1,6 +1,6 @@
 /**
- * What the blocks of a replica's copy held at its last whole point, from before newer writes replaced them. With it, the
- * copy can go back to that point, also after a loss of power in the middle of the next one.
+ * Keeps the old contents of the blocks that were overwritten in a copy since its last whole point. With this log, the
+ * copy can go back to that point, even after a loss of power in the middle of the next one.
  *
  *    for up to 16 MiB of blocks:   read old contents ─▶ append a record ─▶ fdatasync ─▶ write new contents
  *
@@ -32,7 +32,7 @@ import {
 import { type OldContents, UndoStore } from "./undo-store.ts";
 import { type KnownRun, knownZeroes, zeroParts } from "./zero-parts.ts";
 
-/** The contents that one record has at most: 16 MiB. */
+/** One record holds the contents of at most this many blocks: 16 MiB. */
 const RECORD_BLOCKS_MAX = 4096;
 /** How much is read or written in one go: 1 MiB. Longer runs are first searched for holes. */
 const PIECE_BLOCKS = 256;
@@ -64,11 +64,11 @@ export class UndoLog implements OldContents, UndoSegment {
   readonly #starts: number[] = [];
   #end = 0;
   #id = "";
-  /** Filled when the log is read: most logs never are. */
+  /** Built at the first `read`, because most logs are never read. */
   #index = new UndoIndex();
-  /** The batch that still takes blocks. */
+  /** The batch to which blocks can still be added. */
   #open: Batch | undefined;
-  /** Completes when all work on the file has ended that was requested until now. One piece of work runs at a time. */
+  /** The tail of the queue of operations on the file, which run one at a time. */
   #idle: Promise<void> = Promise.resolve();
 
   private constructor(file: UndoFile, blockCount: number) {
@@ -77,8 +77,8 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   /**
-   * Opens the log in `path`, or creates it. A log that a killed daemon left goes on. Throws `STORAGE_CORRUPT` if a record
-   * before the last one is damaged: only a comparison of contents can tell then what the copy holds.
+   * Opens the log in `path`, or creates it. A log left by a killed daemon is continued. Throws `STORAGE_CORRUPT` if a
+   * record before the last one is damaged; the copy then has to be compared block by block.
    */
   static async open(path: string, { sizeBytes }: { sizeBytes: number }): Promise<UndoLog> {
     const file = openOrCreate(path);
@@ -128,7 +128,7 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   /**
-   * Adds the blocks of the next newer log that this one lacks, durably. This log then also undoes what that one undoes. May be
+   * Copies the blocks that this log lacks from the next newer log, durably, so that the newer log can be deleted. May be
    * repeated after a crash.
    */
   async absorb(newer: UndoSegment): Promise<void> {
@@ -173,7 +173,7 @@ export class UndoLog implements OldContents, UndoSegment {
     await Promise.all(saved);
   }
 
-  /** Notes that the copy has grown. What its new blocks hold is saved like the rest. */
+  /** Notes that the copy has grown. The new blocks are saved before they are overwritten, like all others. */
   grow(blockCount: number): void {
     if (blockCount > this.#saved.blockCount) this.#saved.grow(blockCount, { isSet: false });
   }
@@ -202,7 +202,8 @@ export class UndoLog implements OldContents, UndoSegment {
         this.#end = start;
         await this.#file.resize(start);
       }
-      // Else the log could be back after a loss of power, and undo what a guest wrote meanwhile.
+      // Sync the truncation. Otherwise a loss of power could bring the log back, and it would undo a guest's later
+      // writes.
       await this.#sync();
     });
   }
@@ -229,7 +230,7 @@ export class UndoLog implements OldContents, UndoSegment {
     await this.#file.close();
   }
 
-  /** Adds blocks to the next records, and the promises of these to `saved`. */
+  /** Queues blocks for the next records, and adds each record's promise to `saved`. */
   #request(store: OldSource, run: KnownRun, saved: Set<Promise<void>>): void {
     const end = run.start + run.count;
     for (let start = run.start; start < end; ) {
@@ -270,7 +271,7 @@ export class UndoLog implements OldContents, UndoSegment {
     const end = contentsAt + data.population * BLOCK_SIZE_BYTES;
     if (start === 0) this.#id = randomBytes(LOG_ID_BYTES).toString("hex");
     try {
-      // Cut off what a failed attempt left, because blocks of zeroes are not written.
+      // Cut off the remains of a failed attempt first: blocks of zeroes are stored as holes, which would keep old bytes.
       if (this.#file.size() > start) await this.#file.resize(start);
       await this.#file.resize(end);
       const contentsCrc32 = await this.#copyOld(store, data, contentsAt);
@@ -278,8 +279,7 @@ export class UndoLog implements OldContents, UndoSegment {
       this.#file.pwrite(start, encodeUndoHeader({ log: this.#id, sequence, data, zeroes, contentsCrc32 }));
       await this.#sync();
     } catch (error) {
-      // Nothing of this record is needed, because its blocks will not be overwritten. On a full disk, others need the
-      // space.
+      // Remove the failed record to free its space. It is not needed, because its blocks will not be overwritten.
       await this.#file.resize(start).catch(() => {});
       throw error;
     }
@@ -318,7 +318,7 @@ export class UndoLog implements OldContents, UndoSegment {
       this.#starts.push(record.start);
       this.#end = record.end;
     };
-    // A record that another one follows was synced before that one was begun, so it is whole.
+    // Only the last record can be torn, because each record is synced before the next one is begun.
     for (let start = 0; ; start = last.end) {
       const record = readUndoHeader(this.#file, start);
       const sequence = last === undefined ? 0 : last.sequence + 1;
@@ -331,7 +331,7 @@ export class UndoLog implements OldContents, UndoSegment {
     this.#checkTail();
   }
 
-  /** Throws if there are records behind the end of the log: then a record in between was damaged, and not torn. */
+  /** Throws if valid records follow the first invalid one. That one was then damaged later, and not torn by a crash. */
   #checkTail(): void {
     const fileBytes = this.#file.size();
     for (let at = this.#end + RECORD_UNIT_BYTES; at < fileBytes; at += RECORD_UNIT_BYTES) {
@@ -353,7 +353,7 @@ export class UndoLog implements OldContents, UndoSegment {
     try {
       await this.#file.fdatasync();
     } catch (error) {
-      // What the log needs was synced before. The next record reports its own failure.
+      // All earlier records are on disk already, so this failure need not make later syncs fail.
       this.#file.forgetFailure?.();
       throw error;
     }

@@ -13,10 +13,7 @@ export const BASE_ALLOCATION = "base:allocation";
 /** The context of a backup's exports. Flag bit 0 is set for the ranges that may have changed since an earlier point. */
 export const CHANGED_CONTEXT = "x-sojourn:changed";
 
-/**
- * Returns the name of the metadata context (a property of ranges that a client can query) that reports which blocks
- * were written since a generation (a stay of the domain on one host).
- */
+/** Returns the name of the metadata context that reports which blocks were written since `generation`. */
 export function generationContextName(generation: number): string {
   return `x-sojourn:generation/${generation}`;
 }
