@@ -1,4 +1,4 @@
-/** Says in words which values a domain's setting takes, as its schema knows them, and what is wrong with another one. */
+/** Builds error texts from a schema: which values a domain's setting allows, and what is wrong with a given value. */
 
 import { z } from "zod";
 import { settingMeant } from "../../config/key-hints.ts";
@@ -22,7 +22,7 @@ export function mistakes(schema: z.ZodType, { issues }: z.ZodError): { path: Pro
   });
 }
 
-/** Names the setting that was probably meant by an unknown one. */
+/** Returns a "did you mean" hint for an unknown setting. */
 function hintOf(issue: z.core.$ZodIssue, section: Json | undefined): string {
   if (issue.code !== "unrecognized_keys") return "";
   const known = Object.keys(section?.properties ?? {}).map((name) => [name]);

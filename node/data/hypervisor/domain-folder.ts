@@ -3,7 +3,7 @@
  *
  *   <runDir>/<domain id>/
  *     domain.json   the domain's specification, and whether it was booted or received
- *     process.json  the guest process: its pid, and its start time, which tells it from a later process with that pid
+ *     process.json  the guest process: its pid, and its start time, because a later process may reuse the pid
  *     exit.json     how the process ended, if it could still write this
  *     control       unix socket on which the process takes commands; each hypervisor has its own protocol
  *     serial        `qemu`: unix socket of the guest's serial console; console.log has its output
@@ -120,7 +120,7 @@ export class DomainFolder {
     await this.write(file);
   }
 
-  /** Replaces the domain's specification, in the folder of a domain that runs on. */
+  /** Replaces the domain's specification, and keeps the folder's other files. */
   async write(file: DomainFile): Promise<void> {
     await writeFile(join(this.path, "domain.json.new"), JSON.stringify(file, null, 2));
     await rename(join(this.path, "domain.json.new"), join(this.path, "domain.json"));
@@ -192,7 +192,7 @@ export function isAlive(file: ProcessFile): boolean {
   return startTimeOf(file.pid) === file.startTime;
 }
 
-/** Returns a function that tells whether the process that has this pid now is still running. */
+/** Returns a function that tells whether this process still runs. A later process with the same pid does not count. */
 export function lifeOf(pid: number): () => boolean {
   const born = startTimeOf(pid);
   return () => born !== undefined && startTimeOf(pid) === born;

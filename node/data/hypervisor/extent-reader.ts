@@ -105,7 +105,7 @@ export class ExtentReader {
     if (this.#needed > HEAD_BYTES_MAX) this.#read = undefined;
   }
 
-  /** Returns a head reader that looks for the first `needed` bytes that `matches` accepts, and then goes on with `found`. */
+  /** Skips bytes until `matches` accepts a run of `needed` bytes, and then reads that run with `found`. */
   search(needed: number, matches: (head: Buffer) => boolean, found: HeadReader): void {
     const window = Buffer.alloc(needed);
     let filled = 0;

@@ -25,7 +25,7 @@ export type VbdAttachment = {
    * the file open itself.
    */
   path?: string;
-  /** The vbd is the file of a qcow2 image, and `sizeBytes` is the room that the file may take. */
+  /** The vbd is the file of a qcow2 image, and `sizeBytes` is the size to which the file may grow. */
   isQcow2?: true;
 };
 
@@ -155,8 +155,8 @@ export type SettingsChange = {
 export type ChangedSettings = { config: string; notes: readonly string[] };
 
 /**
- * For domains that are off while they move, and a program that could start them meanwhile, such as libvirt. What each method
- * does is durable when it resolves.
+ * Keeps another program, such as libvirt, from starting a domain that moves while it is off. Each method's change is
+ * durable when the method resolves.
  */
 export type RestingDomains = {
   /** The domain may be on another host from now on: keeps the program from starting it here. */
@@ -191,8 +191,8 @@ export interface Hypervisor {
    */
   sparing?(config: string, vbds: readonly string[]): string;
   /**
-   * Returns the settings with which a new domain is stored. They may have other values than the defaults, which existing
-   * domains rely on.
+   * Returns the settings with which a new domain is stored. They may differ from the defaults, which cannot change
+   * because existing domains rely on them.
    */
   newSettings?(config: string): string;
   /** Names the machines that this host can build for new domains. */
@@ -213,7 +213,7 @@ export interface Hypervisor {
   tryOut?(domain: ArrivingDomain): Promise<void>;
   /**
    * Returns a running domain's settings, completed with those that only the domain itself knows. Throws HYPERVISOR_IMMOVABLE
-   * if no other host could run it on. Called before a domain is adopted, and before anything is copied.
+   * if no other host could continue it. Called before a domain is adopted, and before anything is copied.
    */
   survey?(spec: DomainSpec): Promise<string>;
   /** Returns the memory that these settings give a domain, if another program can change it. */
@@ -247,15 +247,15 @@ export interface Hypervisor {
    * which share the kernel's free memory.
    */
   freeMemoryBytes?(): Promise<number | undefined>;
-  /** True while this hypervisor reports each guest's end at once, so that nobody has to look for it. */
+  /** True while this hypervisor reports each guest's end at once, so that the daemon need not poll for it. */
   readonly tellsEnds?: boolean;
   status(id: string): Promise<DomainStatus>;
   suspend(id: string): Promise<void>;
   resume(id: string): Promise<void>;
   /**
    * Does the part of `resume` that is possible before a received domain may run, such as connecting its vbds; writes cannot
-   * reach them yet. `loaded` resolves when the domain has its memory: what needs that has to wait for it. Missing if there is
-   * nothing to prepare.
+   * reach them yet. Steps that need the domain's memory must wait for `loaded`. Missing if there is nothing to
+   * prepare.
    */
   makeReady?(id: string, loaded: Promise<unknown>): Promise<void>;
   /**

@@ -1,13 +1,13 @@
 /**
- * Remembers how guests have ended. A host may have a thousand domains that are off, and each list of domains asks for the
- * status of all: so that must neither open files nor look for processes.
+ * Caches how guests have ended. Listing the domains asks for each one's status, and a host may have a thousand that are
+ * off. So their status must not open files or look for processes.
  */
 
 import { statSync } from "node:fs";
 import type { DomainFolder, ExitFile } from "./domain-folder.ts";
 
 export class KnownEnds {
-  /** By the path of the domain's folder. `file` tells the `exit.json` that was read from a later one. */
+  /** By the path of the domain's folder. `file` identifies the version of `exit.json` that was read. */
   readonly #ends = new Map<string, { file: string; exit: ExitFile }>();
 
   /** Returns the status of a domain that is known to be off: its guest's end was read before, or it has no folder. */

@@ -21,7 +21,7 @@ export const Word = z
   .max(200)
   .regex(/^[\w.:/+-]+$/, 'letters, digits and "._:/+-" only');
 
-/** A network card's address. Capitals and dashes are accepted, and become what the hypervisors write. */
+/** A network card's address. Capitals and dashes are converted to lower case and colons. */
 export const MacAddress = z
   .string()
   .overwrite(plainMac)

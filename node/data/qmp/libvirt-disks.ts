@@ -1,7 +1,7 @@
 /**
- * The disks of a domain that libvirt started. libvirt names its block nodes, and goes on using them. So for the time
- * in which the guest's I/O goes through our exports, one node of ours lies between the guest's device and libvirt's
- * node. Afterwards QEMU is again exactly what libvirt believes.
+ * The disks of a domain that libvirt started. libvirt names its block nodes, and goes on using them. So they stay, and
+ * the guest's device uses a node of ours only while its I/O goes through our exports. Afterwards QEMU's nodes are
+ * again exactly as libvirt has set them up.
  *
  *     device ── libvirt-1-format        ⇄        device ── vbd0 (raw) ──▶ our NBD export
  *                                                libvirt-1-format (unused, and still open)
@@ -21,7 +21,7 @@ export type LibvirtDisk = {
   device: string;
   /** libvirt's node, which gives the device the bytes of the file. */
   node: BlockNodeInfo & { "node-name": string };
-  /** Our node, while it lies between the two. */
+  /** Our node above libvirt's, if it exists. */
   upper: BlockNodeInfo | undefined;
   /** True if the guest uses our node now. */
   isOnUpper: boolean;
@@ -31,7 +31,7 @@ export type LibvirtDisk = {
 
 type Vbd = { name: string; path?: string; exportName: string; isQcow2?: true };
 
-/** By the vbds' names: options of libvirt's format nodes that only the domain's XML tells. */
+/** By the vbds' names: options of libvirt's format nodes that can only be read from the domain's XML. */
 export type FormatOptions = ReadonlyMap<string, Qcow2Nodes["options"]>;
 
 const LIBVIRTS = /^libvirt-\d+-(format|storage)$/;
@@ -70,7 +70,7 @@ export async function libvirtDisks(qmp: QmpClient, vbds: readonly Vbd[]): Promis
 }
 
 function qcow2Disk(storage: BlockNodeInfo, format: BlockNodeInfo): LibvirtDisk {
-  // `formatOptions` would cut a backing file off, and make an image writable that a snapshot lies above.
+  // Refuse a chain of files: `formatOptions` would detach the backing file, or make a snapshot's base image writable.
   if (format.ro || format.image["backing-filename"] !== undefined)
     throw new Error(`${storage.image.filename} is one of several files of a disk`);
   return {
@@ -163,7 +163,7 @@ export async function takeUpperNodes(
   );
 }
 
-/** Makes libvirt's nodes usable that the guest has not used since it was received. */
+/** Activates those of libvirt's nodes that have been inactive since the domain was received. */
 export async function activate(qmp: QmpClient, disks: readonly LibvirtDisk[]): Promise<void> {
   for (const { node, upper, format } of disks) {
     if (isInactive(node) && (upper ?? format) !== undefined)
@@ -171,7 +171,7 @@ export async function activate(qmp: QmpClient, disks: readonly LibvirtDisk[]): P
   }
 }
 
-/** Removes our records of the guest's writes. */
+/** Removes our dirty bitmaps, which track the guest's writes. */
 export async function removeTrackers(qmp: QmpClient): Promise<void> {
   for (const info of await qmp.execute("query-named-block-nodes", { flat: true })) {
     for (const { name = "" } of info["dirty-bitmaps"] ?? []) {

@@ -16,7 +16,7 @@ export type Qcow2Nodes = { format: string; storage: string; options: Readonly<Re
 /** The nodes in a QEMU that Sojourn has started. */
 export function ownQcow2Nodes(index: number): Qcow2Nodes {
   const node = vbdNode(index);
-  // With lazy refcounts, an image has errors until QEMU has closed it. But QEMU is killed after its guest has powered off.
+  // No lazy refcounts: they leave an image inconsistent until QEMU closes it, and we kill QEMU after its guest powers off.
   const options = { discard: "unmap", "lazy-refcounts": false, cache: { direct: false, "no-flush": false } };
   return { format: `${node}-qcow2`, storage: `${node}-file`, options };
 }

@@ -1,7 +1,7 @@
 /**
- * Makes a domain that has arrived an ordinary one of libvirt. It gets its definition as soon as it runs. But while its disks
- * lack blocks, only our exports know which, and a guest that libvirt started on the files would damage them. So libvirt's hook
- * refuses `virsh start` and autostart until the last block is on disk.
+ * Makes a domain that has arrived an ordinary one of libvirt. libvirt gets its definition as soon as it runs. But libvirt's
+ * hook refuses `virsh start` and autostart until the last block is on disk: only our exports know which blocks are missing,
+ * so a guest that ran directly on the files would damage them.
  */
 
 import { messageOf } from "../../../../protocol/errors.ts";
@@ -20,7 +20,7 @@ export type ArrivalsParts = {
   log?: { warn(message: string, fields?: Record<string, unknown>): void } | undefined;
 };
 
-/** If libvirt does not take a definition, for example because it restarts, it is asked again at this interval. */
+/** Delay before a definition is sent to libvirt again after a failure, for example while libvirt restarts. */
 const AGAIN_MS = 3_000;
 
 /** What this process knows of a domain's present stay. `isWhole`: its disks lack nothing. */
@@ -34,12 +34,12 @@ export class Arrivals {
     this.#parts = parts;
   }
 
-  /** The domain is on its way here, or is forgotten: what was known of an earlier stay does not count. */
+  /** Forgets the domain's earlier stay on this host. Call this when it begins to arrive again. */
   forget(id: string): void {
     this.#stays.delete(id);
   }
 
-  /** The received domain is this host's. Does not wait for libvirt, because the guest's missing blocks come after this. */
+  /** Call this when this host owns the received domain. Does not wait for libvirt: that would delay the missing blocks. */
   async owns(spec: DomainSpec): Promise<void> {
     const { elsewhere, folderOf } = this.#parts;
     await elsewhere.lacksBlocks(uuidOf(spec), pathsOf(spec));
@@ -48,7 +48,7 @@ export class Arrivals {
     void this.#finish(spec.id);
   }
 
-  /** The domain is this host's, and all blocks of its disks are on disk. Idempotent. */
+  /** Call this when this host owns the domain and has all its blocks on disk. Idempotent. */
   async isWhole(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
     const { elsewhere } = this.#parts;
     this.#stay(domain.id).isWhole = true;
@@ -56,7 +56,7 @@ export class Arrivals {
     else await elsewhere.isHere(uuidOf(domain));
   }
 
-  /** Lets `start` pass the hook. It may start a domain that lacks blocks, because it connects the guest to our exports. */
+  /** Runs `start` while the hook allows it. The domain may lack blocks, because the guest will use our exports. */
   starting(spec: DomainSpec, start: () => Promise<unknown>): Promise<void> {
     const { elsewhere } = this.#parts;
     const stay = this.#stay(spec.id);
@@ -77,7 +77,7 @@ export class Arrivals {
     });
   }
 
-  /** Never rejects. */
+  /** Defines the domain in libvirt, and allows its start if no block is missing. Retries after an error; never rejects. */
   async #finish(id: string): Promise<void> {
     const { elsewhere, definitions, folderOf, log } = this.#parts;
     const stay = this.#stay(id);

@@ -6,7 +6,7 @@ import { parseSettings, Qcow2Names } from "../settings.ts";
 const XML_MAX = 256 << 10;
 /** All settings together may have 1 MiB. */
 export const SNAPSHOTS_BYTES_MAX = 512 << 10;
-/** The longest text of a file in the settings. UEFI variables with all keys of Secure Boot take less than a third. */
+/** Maximum length of a packed file in the settings. UEFI variables with all Secure Boot keys take less than a third. */
 export const PACKED_MAX = 160 << 10;
 
 /** A file's bytes: gzip, then base64. */

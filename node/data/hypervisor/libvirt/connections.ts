@@ -24,7 +24,7 @@ export class LibvirtConnections {
     });
   }
 
-  /** Prepares a connection to a QEMU that can be asked when `ready` resolves. */
+  /** Prepares a connection in advance. The domain's QEMU accepts commands once `ready` resolves. */
   expect(uuid: string, ready: Promise<unknown>): void {
     this.#expected.get(uuid)?.destroy();
     const monitor = new VirshMonitor(uuid, { virsh: this.#virsh, ready });

@@ -1,4 +1,4 @@
-/** The definitions by which libvirt knows domains that are off, and starts them. Each is on the host that has the domain. */
+/** Defines and undefines domains in libvirt, so that only the host that has a domain has its definition. */
 
 import { rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
@@ -14,7 +14,7 @@ import { giveSnapshots } from "./snapshots.ts";
 import type { Virsh } from "./virsh.ts";
 import { parseXml } from "./xml.ts";
 
-/** These options keep files that a domain may need when it comes back. */
+/** Options of `virsh undefine`: keep the UEFI variables; drop saved memory and the records of snapshots and checkpoints. */
 const KEPT = ["--managed-save", "--keep-nvram", "--snapshots-metadata", "--checkpoints-metadata"];
 
 export class Definitions {
@@ -33,7 +33,7 @@ export class Definitions {
     this.#folderOf = folderOf;
   }
 
-  /** Writes the domain's UEFI variables and TPM state. Returns one of its machines with the paths of this host. */
+  /** Writes the domain's UEFI variables and TPM state. Returns the XML that `machine` names, with this host's paths. */
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
     await this.#states.write(config.uuid, config.state);

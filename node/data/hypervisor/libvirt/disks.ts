@@ -86,13 +86,13 @@ export function qcow2Of(disks: readonly XmlDisk[]): { qcow2?: string[] } {
   return qcow2.length === 0 ? {} : { qcow2 };
 }
 
-/** Throws HYPERVISOR_BAD_SPEC if libvirt would open a disk as a qcow2 image that nobody has checked as one, or the reverse. */
+/** Throws HYPERVISOR_BAD_SPEC if a disk's format in the XML differs from the setting `qcow2`, by which it was checked. */
 export function refuseOtherFormats(disks: readonly XmlDisk[], qcow2: readonly string[] = []): void {
   const other = disks.find(({ name, isQcow2 }) => isQcow2 !== qcow2.includes(name));
   if (other !== undefined) throw badSpec("config", `its XML gives the disk ${other.name} another format`);
 }
 
-/** By name: the options that libvirt has given QEMU for a qcow2 image, as far as QEMU does not tell them. */
+/** By disk name: those options of a qcow2 image that libvirt has set and that QEMU does not report. */
 export function formatOptionsIn(xml: string): FormatOptions {
   return new Map(
     disksOf(parseXml(xml)).map(({ name, element }) => {

@@ -50,7 +50,7 @@ const DEVICES = new Set(
 const MEMORY = new Set(["source", "access", "allocation", "discard", "nosharepages"]);
 /** Attributes whose values are paths. */
 const PATHS = ["path", "file", "socket", "tap", "vhost", "rendernode", "evdev"];
-/** Why some elements cannot move, for those that people have. */
+/** For common elements that cannot move: the reason to show to the user. */
 const REASONS: Readonly<Record<string, { why: string; remedy?: string }>> = {
   hostdev: {
     why: "a device of this host cannot go to another one",

@@ -1,6 +1,6 @@
 /**
  * The CD drives of a libvirt domain. A drive moves; the image in it does not, so the next host needs the same one at the same
- * path. Another host may name any path. So it has to know the image's fingerprint too, and only images of CDs have one.
+ * path. A peer could name any file here. So it must also send the file's fingerprint, which only CD images have.
  */
 
 import { createHash } from "node:crypto";

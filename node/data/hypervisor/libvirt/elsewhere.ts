@@ -1,5 +1,5 @@
 /**
- * Keeps a domain of libvirt from running on two hosts. A file says of each domain that has left this host that it must not
+ * Keeps a domain of libvirt from running on two hosts. Each domain that has left this host has a file that forbids its
  * start here. libvirt's hook (a program that libvirt runs before it starts a domain) reads these files, also while no
  * daemon runs. A file is durable before its domain can be handed over.
  *
@@ -18,7 +18,7 @@ export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
 
 export class Elsewhere {
   readonly #folder: string;
-  /** What this process knows to be on disk, by the domains' UUIDs. */
+  /** The text that this process has last written and synced to each domain's file, by UUID. */
   readonly #durable = new Map<string, string>();
 
   constructor(dataDir: string) {
@@ -30,7 +30,7 @@ export class Elsewhere {
     return this.#write(uuid, ["away", ...disks]);
   }
 
-  /** Lets this process, and nobody after it, receive the domain. */
+  /** Lets libvirt start the domain only while this process lives, so that it can receive the domain. */
   arrives(uuid: string, disks: readonly string[]): Promise<void> {
     return this.#write(uuid, [`arriving ${process.pid} ${startTimeOf(process.pid)}`, ...disks]);
   }
@@ -40,7 +40,7 @@ export class Elsewhere {
     return this.#write(uuid, ["lacking", ...disks]);
   }
 
-  /** The domain is here. */
+  /** Lets libvirt start the domain here again. */
   async isHere(uuid: string): Promise<void> {
     this.#durable.delete(uuid);
     const path = join(this.#folder, uuid);

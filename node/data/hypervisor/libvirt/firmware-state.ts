@@ -3,8 +3,8 @@
  * domain's settings: with a domain that is off, and with each point of a protected one. A running domain's memory stream
  * brings newer ones, which QEMU writes over these.
  *
- * Settings may be older than the files of the host that has the domain. So a host writes a state only if another host has read
- * it, and only once. Its note, `<folder>/<the domain's UUID>`, tells it that.
+ * The settings may be older than this host's files. So a host overwrites its files only with a state from another
+ * host, and only once. A note in `<folder>/<the domain's UUID>` records what it needs to decide that.
  */
 
 import { createHash, randomBytes } from "node:crypto";
@@ -24,7 +24,7 @@ const FILE_BYTES_MAX = 64 << 20;
 const READS_MAX = 10;
 const QCOW2_MAGIC = "QFI\xfb";
 
-/** `mark`: what this host puts on the states that it reads. `written`: the digest of the last state that it has written. */
+/** `mark`: a random id that labels the states from this host. `written`: the digest of the last state that it wrote. */
 type Note = { mark: string; written?: string };
 
 export class FirmwareStates {
@@ -37,7 +37,7 @@ export class FirmwareStates {
     this.#root = root;
   }
 
-  /** The file for the UEFI variables of a domain that has arrived. No other domain has it, whatever their names are. */
+  /** The file for the UEFI variables of a domain that has arrived. It is named by UUID, so no other domain shares it. */
   nvramOf(uuid: string): string {
     return join(NVRAM_FOLDER, `sojourn-${uuid}_VARS.fd`);
   }
@@ -67,7 +67,7 @@ export class FirmwareStates {
     return state;
   }
 
-  /** Gives this host the state's files, unless it has newer ones. They are durable when this resolves. */
+  /** Writes the state to this host's files, unless those are newer. They are durable when this resolves. */
   async write(uuid: string, state: FirmwareState | undefined): Promise<void> {
     if (state === undefined) return;
     const note = await this.#note(uuid);
@@ -86,7 +86,7 @@ export class FirmwareStates {
     if (isNews) await this.#keep(uuid, { mark: note.mark, written: digest });
   }
 
-  /** Moves the variables of a domain that has left to `nvramOf`, because a new domain of its name would get them. */
+  /** Moves the variables of a domain that has left to `nvramOf`, or a new domain of the same name would use them. */
   async putAway(uuid: string, { nvram }: Firmware): Promise<void> {
     if (nvram === undefined) return;
     const [from, to] = [nvram.path, this.nvramOf(uuid)].map((path) => join(this.#root, path));
@@ -123,7 +123,7 @@ export class FirmwareStates {
   }
 }
 
-/** Throws HYPERVISOR_BAD_SPEC if this host would not write the state's files. */
+/** Throws HYPERVISOR_BAD_SPEC if the UEFI variables or the TPM state are damaged, too large, or refer to another file. */
 export function checkState({ nvram, tpm1, tpm2 }: FirmwareState): void {
   for (const packed of [nvram, tpm1, tpm2]) if (packed !== undefined) unpacked(packed);
 }
@@ -146,7 +146,7 @@ function namesOtherFile(bytes: Buffer): boolean {
   return bytes.length < 80 || bytes.readBigUInt64BE(8) !== 0n || (bytes[79]! & 4) !== 0;
 }
 
-/** Reads a file that a guest may write to, until it is the same twice. Undefined if there is none. */
+/** Reads the file until two reads agree, because the guest may be writing to it. Undefined if there is no file. */
 async function settled(path: string): Promise<Buffer | undefined> {
   if (!existsSync(path)) return undefined;
   let bytes = await readFile(path);

@@ -48,7 +48,7 @@ export class FrozenGuests {
     await this.#listen(uuid, { signal: watch.signal, end, isAgain: false });
   }
 
-  /** `isAgain`: `virsh` or libvirtd has ended, and the guest may have been resumed unheard. */
+  /** `isAgain`: `virsh` or libvirtd has ended, so a RESUME event may have been missed. */
   async #listen(uuid: string, watch: { signal: AbortSignal; end(): void; isAgain: boolean }): Promise<void> {
     const { virsh, qmp, elsewhere, log } = this.#parts;
     const { signal, end, isAgain } = watch;
@@ -78,7 +78,7 @@ export class FrozenGuests {
       runs();
   }
 
-  /** The guest may run, or Sojourn ends it. */
+  /** Stops watching the guest. Call this before Sojourn resumes or ends it. */
   release(uuid: string): void {
     this.#left.delete(uuid);
     this.#watches.get(uuid)?.abort();

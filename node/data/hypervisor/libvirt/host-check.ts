@@ -1,4 +1,4 @@
-/** Says what this host lacks to run a domain of libvirt that is to come here, before anything is copied. */
+/** Checks, before anything is copied, what this host lacks to run an arriving domain of libvirt. */
 
 import { existsSync, statSync } from "node:fs";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
@@ -19,7 +19,7 @@ import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
 /** `root`: the folder with the host's files. */
 export type CheckedHost = { virsh: Pick<Virsh, "run">; imageFolder: string; root?: string };
 
-/** What only a running domain needs. `isHostsCpu`: the guest sees its host's processor, and libvirt compares nothing. */
+/** What a running domain needs of its next host. `isHostsCpu`: the CPU is passed through, so libvirt does not check it. */
 const Needs = z.object({
   machine: z.object({ type: z.string(), emulator: z.string(), machine: z.string() }),
   cpu: z.string(),
@@ -36,7 +36,7 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   if (config.state !== undefined) checkState(config.state);
   const machines = [...new Set([config.xml, config.definition])].filter((xml) => xml !== "").map(readDomain);
   await refuseNamesake(host.virsh, machines[0]!);
-  // Both machines mostly need the same, so ask libvirt each question once.
+  // The running XML and the definition mostly need the same things, so cache libvirt's answers.
   const asking = { ...host, virsh: remembering(host.virsh) };
   const lacks = await Promise.all(machines.map((machine) => lacksFor(asking, machine, config)));
   const all = new Set([...lacks.flat(), ...(await snapshotLacks(text, host.root))]);
@@ -152,7 +152,7 @@ export async function differencesHere(
   const needs = Needs.parse(JSON.parse(text));
   const { emulator, firmware } = readDomain(parseLibvirtConfig(config).xml);
   const differences: HostDifference[] = [];
-  // Only the emulator in the settings has passed `checkHere`, and libvirt would run any other program too.
+  // libvirt runs whatever program is named as the emulator, so accept only the one that has passed `checkHere`.
   if (needs.machine.emulator === emulator && !(await hasCpu(host.virsh, needs))) {
     const text = needs.isHostsCpu
       ? "its processor lacks features of the one that the guest uses now; with a named CPU model that both hosts have (`virsh edit`) the guest can move after its next start"

@@ -1,6 +1,6 @@
 /**
  * Receives the live memory stream of a domain of libvirt. libvirt can restore a domain from a file. Here the file is a pipe,
- * into which goes what such a file has: a head, the machine's XML, and QEMU's stream.
+ * and we write the same contents to it: a header, the machine's XML, and QEMU's stream.
  */
 
 import { execFile } from "node:child_process";
@@ -16,7 +16,7 @@ import type { StreamTaker } from "../framed-memory.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
 import type { Virsh } from "./virsh.ts";
 
-/** After QEMU's start its event comes within this time, unless `virsh` began to listen too late for it. */
+/** Longest wait for the MIGRATION event after QEMU has started. `virsh` may have begun to listen too late to see it. */
 const EVENT_PATIENCE_MS = 2_000;
 const MAGIC = "LibvirtQemudSave";
 const HEAD_BYTES = 92;
@@ -39,7 +39,7 @@ export type ReceivingParts = {
   started(restored: Promise<unknown>): Promise<void>;
   /** Watches the restored guest until it may run. */
   frozen: Pick<FrozenGuests, "watch" | "release">;
-  /** Called when the domain does not come. */
+  /** Called when the arrival is given up. */
   discarded(): Promise<void>;
 };
 
@@ -126,7 +126,7 @@ export class LibvirtTaker implements StreamTaker {
   async #end(): Promise<void> {
     const { virsh, uuid, pipePath, frozen } = this.#parts;
     frozen.release(uuid);
-    // Without a writer the pipe has an end, so that libvirt does not wait for more.
+    // Close the pipe, so that libvirt reads the end of the file and stops waiting.
     this.#attempt.pipe.destroy();
     await virsh.run("destroy", uuid).catch(() => undefined);
     await this.#attempt.restored.catch(() => undefined);
@@ -139,7 +139,7 @@ async function begin({ virsh, xml, pipePath, began }: ReceivingParts): Promise<A
   await promisify(execFile)("mkfifo", ["-m", "600", pipePath]);
   const version = /library: libvirt (\d+)\.(\d+)/.exec(await virsh.run("version").catch(() => ""));
   const isReadTwice = Number(version?.[1]) * 1000 + Number(version?.[2]) >= TWICE_SINCE;
-  // Open it for reading too: otherwise this would wait for libvirt, and libvirt's second opening would find an end.
+  // Open it for reading too: otherwise this would wait for libvirt, and libvirt's second open would read an end of file.
   const fd = openSync(pipePath, constants.O_RDWR | constants.O_NONBLOCK);
   const pipe = new Socket({ fd, readable: false, writable: true });
   // Ignore the error: each write reports it.

@@ -67,8 +67,8 @@ const SHUTDOWN_TIMEOUT_MS = 120_000;
 const STATE_POLL_MS = 250;
 const FOLDER_POLL_MS = 100;
 /**
- * QEMU may stop an idle guest a moment before the freeze. It stays stopped for this long, because another memory stream
- * would need another restore at the destination, for which the frozen guest would wait longer.
+ * QEMU may stop an idle guest a moment before the freeze. The guest then stays stopped for up to this long. Resuming it
+ * would need a new memory stream and a new restore at the destination, which takes longer.
  */
 const UNASKED_STOP_MS = 3_000;
 
@@ -97,7 +97,7 @@ export class LibvirtHypervisor implements Hypervisor {
     this.resting = new LibvirtRestingDomains({ elsewhere, definitions: this.#definitions, folderOf });
   }
 
-  /** libvirt has started the domain, and a domain that is off belongs to libvirt all the same. */
+  /** Always true: every domain of this kind is libvirt's, whether it runs or is off. */
   adopts(): boolean {
     return true;
   }
@@ -154,7 +154,7 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   async disown(id: string): Promise<void> {
-    // Ignore the error: bitmaps that record writes for nobody do no harm, and end with QEMU.
+    // Ignore the error: dirty bitmaps that are left behind do no harm, and end with QEMU.
     await this.#client(id)
       .then(removeTrackers)
       .catch(() => undefined);
@@ -175,7 +175,7 @@ export class LibvirtHypervisor implements Hypervisor {
     });
     const client = await this.#client(spec.id);
     await refuseOldQemu(client, "libvirt's QEMU");
-    // The guest begins on our exports, which know its first writes.
+    // Connect the guest to our exports before it runs, so that its first writes are tracked.
     const { exports: socketPath } = await sockets.of(uuid);
     await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(await this.#xmlOf(uuid)) });
     await client.execute("cont");
@@ -187,11 +187,11 @@ export class LibvirtHypervisor implements Hypervisor {
     const { uuid } = parseLibvirtConfig(file.spec.config);
     if (this.#parts.arriving.has(uuid)) return { state: "incoming" };
     const status = await this.#ask(uuid);
-    // Somebody has resumed it while no daemon ran, or the daemon has died in `resume`. The journal says whether it may run.
+    // A received guest may run already: a user resumed it, or the daemon died in `resume`. The journal decides if it may.
     return file.mode === "incoming" && status.state === "running" ? { state: "incoming" } : status;
   }
 
-  /** The file's name says whose it is, because libvirt's pools show it. */
+  /** The file's name has Sojourn and the domain in it, because users see it in libvirt's storage pools. */
   arrivingFile(domain: string, vbd: string): string {
     return join(this.#parts.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
   }
@@ -250,7 +250,7 @@ export class LibvirtHypervisor implements Hypervisor {
     this.#ready.delete(spec.id);
     this.#parts.arriving.delete(config.uuid);
     await this.#arrivals.owns(spec);
-    // Its disks were opened before its QEMU could be asked, so no event of QEMU leads to this.
+    // No QEMU event triggers this, because the disks were opened before QEMU accepted commands.
     void this.#parts.endWindow(spec.id);
   }
 
@@ -300,7 +300,7 @@ export class LibvirtHypervisor implements Hypervisor {
     await this.#end(uuid);
   }
 
-  /** The domain was on its way here, and does not come. */
+  /** Undoes an arrival that was given up: libvirt must not start the domain here. */
   async #staysAway(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);

@@ -1,6 +1,6 @@
 /**
- * The live memory stream of a domain of libvirt that leaves this host. QEMU's part is the same as for `qemu` domains. What is
- * added: libvirt must not let the domain run here once another host may have it.
+ * The live memory stream of a domain of libvirt that leaves this host. It wraps the stream of `qemu` domains, and keeps
+ * libvirt from running the domain here once another host may have it.
  */
 
 import type { OutgoingMemory } from "../hypervisor.ts";
@@ -9,7 +9,7 @@ import type { FrozenGuests } from "./frozen-guests.ts";
 
 export type LeavingParts = {
   uuid: string;
-  /** Makes durable that the domain may be on another host. */
+  /** Records on disk that the domain may be on another host. */
   leaves(): Promise<void>;
   /** Called when the domain stays here. */
   stays(): Promise<void>;
@@ -39,7 +39,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   }
 
   async freeze(): Promise<void> {
-    // This is done since the stream began, unless an earlier stream ended only after that.
+    // `migrateOut` has recorded this already, but an earlier stream that ended late may have undone it.
     await this.#parts.leaves();
     await this.#memory.freeze();
     this.#isFrozen = true;

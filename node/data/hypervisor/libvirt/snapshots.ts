@@ -106,8 +106,8 @@ export async function snapshotLacks(config: string, root = "/"): Promise<string[
 
 /**
  * Tells libvirt of the snapshots of a domain that it has just got. `here`: returns a machine with the paths of this host.
- * `folder`: for a temporary file. Returns libvirt's reasons for the records that it refuses: they must not keep the domain
- * from running, and their snapshots stay in the images.
+ * `folder`: for a temporary file. Returns libvirt's reason for each record that it refuses. A refusal does not throw: the
+ * domain must still run, and the snapshot stays in the images.
  */
 export async function giveSnapshots(
   virsh: Virsh,

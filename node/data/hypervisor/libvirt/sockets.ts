@@ -1,6 +1,6 @@
 /**
- * Finds the folder that libvirt makes for each running domain. It is the only one in which the domain's QEMU may open sockets:
- * it has a user of its own, and often a profile of AppArmor. So our exports and the memory streams have sockets there.
+ * Finds the folder that libvirt makes for each running domain. The domain's QEMU can open sockets only there, because it
+ * runs as another user and often under AppArmor. So the sockets of our exports and of the memory streams are put there.
  */
 
 import { randomBytes } from "node:crypto";

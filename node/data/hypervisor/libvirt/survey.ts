@@ -47,7 +47,7 @@ export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: Dom
     return JSON.stringify(await settingsOf(parts, spec, status));
   } catch (error) {
     if (!(error instanceof VirshError)) throw error;
-    // The settings of an earlier move would bring an old definition, and an old state of the TPM.
+    // Do not fall back to the stored settings: their definition and TPM state may be out of date.
     if (!isNoDomain(error.text))
       throw immovable(`libvirt does not describe it: ${error.text}`, "start libvirt");
     const remedy = `${toType`sojourn start ${spec.name}`} defines it again; ${toType`sojourn release ${spec.name}`} forgets it`;

@@ -27,7 +27,7 @@ import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
 export type LibvirtTrialParts = {
   virsh: Virsh;
   runDir: string;
-  /** A folder for the empty files, below one in which libvirt's guests can open files. It is created, and removed at the end. */
+  /** A temporary folder for the empty disk files. libvirt's guests must be able to open files in it. */
   filesFolder: string;
   bridge: string | undefined;
   /** Per vbd: the size of the disk that the guest sees. */
@@ -40,7 +40,7 @@ type BlockDevice = { qdev?: string; inserted?: { image: { filename: string } } }
 
 export class LibvirtTrialGuest implements TrialGuest {
   readonly #parts: LibvirtTrialParts;
-  /** Each of these ends something that `start` has begun. */
+  /** Clean-up functions that `start` adds and `destroy` calls. */
   readonly #ends: (() => unknown)[] = [];
 
   constructor(parts: LibvirtTrialParts) {
@@ -69,7 +69,7 @@ export class LibvirtTrialGuest implements TrialGuest {
     const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];
     for (const [index, { name: vbd, exportName, isQcow2 }] of vbds.entries()) {
       const device = devices.find(({ inserted }) => inserted?.image.filename === files.get(vbd))?.qdev;
-      // The domain no longer has this disk at its next start.
+      // The guest boots from the domain's definition, from which this disk was removed.
       if (device === undefined) continue;
       const format = isQcow2 ? { driver: "qcow2", backing: null } : { driver: "raw" };
       const node = `trial${index}`;

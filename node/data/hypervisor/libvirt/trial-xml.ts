@@ -46,7 +46,7 @@ export function trialXml(
     element.children.flatMap((child) => (names.includes(child.name) ? textOf(child) : [])).join("");
   const disks = disksOf(domain).flatMap(({ name: disk, element }) => {
     const file = files.get(disk);
-    // A disk that the domain gets at its next start is in no point yet.
+    // The disk is only in the definition for the next start, so the copy does not have it.
     if (file === undefined) return [];
     const source = `<driver name='qemu' type='raw' discard='unmap'/><source file='${escaped(file)}'/>`;
     return `<disk type='file' device='disk'>${source}${partsOf(element, "target", "address", "boot", "serial", "wwn", "blockio")}</disk>`;

@@ -13,10 +13,10 @@ import { Duplex } from "node:stream";
 import { setTimeout as pause } from "node:timers/promises";
 import { isNoDomain, type Virsh } from "./virsh.ts";
 
-/** `virsh` prints its folder, which is this one, after each command: that marks the end of the command's output. */
+/** Each command is followed by `pwd`, which prints this line. It marks the end of the command's output. */
 const END = "/";
 const PROMPT = /^(?:virsh # )+/;
-/** How long an event may take to come, before the command that causes it is given again. */
+/** `#awaitEvents` waits this long for its test event, and then causes another one. */
 const EVENT_MS = 100;
 /** After a guest's end, QEMU is asked at this interval whether it has ended too. */
 const LIFE_POLL_MS = 100;
@@ -34,8 +34,8 @@ export class VirshMonitor extends Duplex {
   #unread = "";
 
   /**
-   * `ready`: resolves when libvirt accepts commands for this domain. The programs start before that, because the start takes
-   * them longer than any command.
+   * `ready`: resolves when libvirt accepts commands for this domain. The two `virsh` processes are started before that,
+   * because starting them takes longer than any command.
    */
   constructor(domain: string, { virsh, ready }: { virsh: Virsh; ready?: Promise<unknown> | undefined }) {
     super({ decodeStrings: false });
@@ -75,8 +75,8 @@ export class VirshMonitor extends Duplex {
   }
 
   /**
-   * Resolves when `virsh` reports events, because it does not say when it begins to. A copy of an empty disk to another one
-   * causes events, and nothing else.
+   * Resolves when `virsh` has begun to report events. It does not say when that is, so this causes harmless events until
+   * one arrives: it copies an empty disk to another one.
    */
   async #awaitEvents(): Promise<void> {
     const name = `sojourn-${randomBytes(4).toString("hex")}`;
@@ -162,7 +162,7 @@ export class VirshMonitor extends Duplex {
     lines.on("close", () => this.destroy());
   }
 
-  /** libvirt ends the QEMU of a guest that has powered off. */
+  /** Polls until libvirt has ended the QEMU of a guest that has powered off, and then closes this connection. */
   async #awaitEnd(): Promise<void> {
     while (!this.destroyed) {
       await this.#ask({ execute: "query-status" }).catch((error: Error) => this.destroy(error));

@@ -6,7 +6,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import { promisify } from "node:util";
 import { HypervisorError } from "../errors.ts";
 
-/** The domains of the whole host. Those of single users (`qemu:///session`) are not supported. */
+/** Connects to the system's libvirt. Per-user domains (`qemu:///session`) are not supported. */
 const CONNECTION = ["--quiet", "--connect", "qemu:///system"];
 const OUTPUT_BYTES_MAX = 16 << 20;
 /** A libvirt that has answered before gets this long to restart, for example in an upgrade. Its guests run on meanwhile. */
@@ -50,7 +50,7 @@ export class Virsh {
     }
   }
 
-  /** Starts a `virsh` that goes on running. Its errors are in `output` too, at their places. */
+  /** Starts a long-running `virsh`. `output` has both its stdout and its stderr, in the order written. */
   open(...words: readonly string[]): { input: Writable; output: Readable; end(): void } {
     const command = ['exec "$0" "$@" 2>&1', this.#executable, ...CONNECTION, ...words];
     const child = spawn("sh", ["-c", ...command], {

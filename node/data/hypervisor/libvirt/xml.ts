@@ -11,7 +11,7 @@ export type XmlElement = {
   children: readonly XmlElement[];
   /** The element's own text, without its children. */
   text: string;
-  /** The number of the line in which the element begins, and this line. */
+  /** The number of the line in which the element begins. `words` is the text of that line. */
   line: number;
   words: string;
   /** The element's place in the whole text. */

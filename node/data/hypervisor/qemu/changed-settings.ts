@@ -5,7 +5,7 @@ import type { ChangedSettings, DomainSpec, SettingsChange } from "../hypervisor.
 import { checkQemuSpec } from "./command-line.ts";
 import { parseQemuConfig } from "./config.ts";
 
-/** QEMU's own addresses. */
+/** The prefix of QEMU's MAC addresses. */
 const VENDOR = "52:54:00";
 
 const MOVED_CARDS =

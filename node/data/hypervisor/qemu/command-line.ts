@@ -91,8 +91,8 @@ export function qemuArguments(
 }
 
 /**
- * Arguments for a QEMU that opens its sockets and its log itself. QEMU appends to the console's log, so that it goes
- * on at the beginning when the daemon has emptied the log.
+ * Arguments for a QEMU that opens its sockets and its log itself. QEMU appends to the console's log, so that it writes
+ * at offset 0 again after the daemon has emptied the log.
  */
 function socketArguments(
   folder: Pick<DomainFolder, "pidPath" | "controlPath" | "serialPath" | "consoleLogPath">,

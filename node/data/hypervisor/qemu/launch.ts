@@ -77,8 +77,8 @@ export function asGuestsSee(vbds: readonly VbdAttachment[]): VbdAttachment[] {
 
 async function guardFor({ spec, config, host, log }: LaunchParts): Promise<Guard | undefined> {
   const { guard } = await guardingOf(host);
-  // If the administrator has named a user (`qemu.user`), every domain's QEMU runs as that user, so do not check who
-  // needs root.
+  // If the administrator has named a user (`qemu.user`), every domain's QEMU runs as that user, even if the domain
+  // would need root.
   const reason = host.user === undefined ? needForRoot(config, host) : undefined;
   if (guard === undefined || reason === undefined) return guard;
   log?.warn("QEMU runs as root, without a sandbox", { domain: spec.id, reason });

@@ -69,7 +69,7 @@ export class MemoryPieces implements Receiver {
   }
 
   #end(): void {
-    // The finder may have taken something else for a page.
+    // Send the bytes that were held back: the finder may have mistaken them for the beginning of a page.
     const rest = this.#frames.rest();
     if (rest !== undefined) this.#waiting.push(rest);
     this.#isOver = true;

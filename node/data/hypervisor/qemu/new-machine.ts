@@ -13,7 +13,7 @@ const run = promisify(execFile);
 const TIMEOUT_MS = 5_000;
 const VERSIONED = /^pc-q35-(\d+)\.(\d+)$/;
 
-/** Returns the PCs that this host's QEMU can build; none if it has no QEMU. */
+/** Returns the q35 machine types that this host's QEMU offers; none if it has no QEMU. */
 export async function machinesOf(executable: string): Promise<string[]> {
   const listed = await run(executable, ["-machine", "help"], { cwd: "/", timeout: TIMEOUT_MS }).then(
     ({ stdout }) => stdout,
@@ -25,7 +25,7 @@ export async function machinesOf(executable: string): Promise<string[]> {
     .filter((name) => VERSIONED.test(name));
 }
 
-/** True if the settings of a new domain leave its machine open. With `qmp`, the domain runs already, and has one. */
+/** True if a machine type must still be chosen for a new domain. With `qmp`, the domain runs already, and has one. */
 export function isMachineOpen(text: string): boolean {
   const { qmp } = parseQemuConfig(text);
   return qmp === undefined && !("machine" in settingsIn(text));

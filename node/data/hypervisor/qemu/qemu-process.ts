@@ -35,7 +35,7 @@ export async function launchQemu(
      * Only for a QEMU in a sandbox: the user and group id under which it runs, and the descriptors that it inherits.
      */
     guarded?: { ids: { uid: number; gid: number }; opened: Inherited };
-    /** Ends QEMU after this time, even if this process has died by then. `process.json` then names its parent. */
+    /** Ends QEMU after this time, even if this process has died by then. `process.json` then has the pid of `timeout`. */
     secondsMax?: number | undefined;
     onExit: (exit: QemuExit) => void;
   },

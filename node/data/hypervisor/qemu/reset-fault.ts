@@ -18,7 +18,7 @@ import { parseQemuConfig } from "./config.ts";
 const NEEDED = ["VIRTIO_NET_F_GUEST_ANNOUNCE", "VIRTIO_NET_F_CTRL_VQ"];
 /** QEMU's reasons for a stop that took the place of a reset. */
 const RESETS: readonly unknown[] = ["guest-reset", "host-qmp-system-reset"];
-/** Where QEMU looks for the list of a timer that it has freed, and whose address is therefore 0. */
+/** The address at which QEMU crashes: it reads the freed timer's list through a null pointer. */
 const FREED_TIMER = 8;
 
 /** `isRebooting`: once the QEMU has ended, whether its guest only wanted to reboot. */

@@ -50,8 +50,8 @@ export class Trials {
     // Ignore the result: this call only checks that this host allows the settings, and has the kernel.
     qemuArguments(spec, config, nowhere);
     refuseMissingFiles(config.arguments);
-    // Arguments without a stand-in might affect the host. They are tried only when the domain arrives, and so are its disks,
-    // for which they may have made room.
+    // Arguments without a stand-in might affect the host, so leave them out. Leave out the disks too, because those
+    // arguments may add the bus places that the disks need.
     const args = standIns(config.arguments);
     const tried = args === undefined ? { ...spec, vbds: [] } : spec;
     const machine = { ...withoutOwnParts(config), arguments: args ?? [] };

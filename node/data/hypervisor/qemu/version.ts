@@ -15,7 +15,7 @@ export const QEMU_MIN: Version = { major: 6, minor: 2 };
  * the guest.
  */
 export const QEMU_EMULATING_MIN: Version = { major: 9, minor: 0 };
-/** Earlier versions can end when a disk that has an iothread is moved to our exports. */
+/** Earlier versions can crash when a disk that has an iothread is moved to our exports. */
 const QEMU_IOTHREADS_MIN: Version = { major: 7, minor: 0 };
 
 /** Tests set this variable to run an older QEMU without KVM. Their guests write no memory while they move. */
@@ -50,7 +50,7 @@ export function whyTooOld(version: Version, { isEmulating }: { isEmulating: bool
 /** Says why this QEMU cannot migrate the domain that it runs; undefined if it can. `name`: what users call it. */
 export async function whyImmovable(client: QmpClient, name: string): Promise<string | undefined> {
   const { version } = client;
-  // New versions need no question.
+  // New versions have none of these limits.
   if (!isOlder(version, QEMU_EMULATING_MIN)) return undefined;
   const isEmulating = !(await client.execute("query-kvm")).enabled;
   const reason = whyTooOld(version, { isEmulating }) ?? (await whyNoIothreads(client));

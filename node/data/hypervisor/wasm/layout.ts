@@ -62,8 +62,8 @@ export const S_DEPTH: u32 = 48;
 export const S_COMMAND: u32 = 52;
 export const S_HALTED: u32 = 56;
 /**
- * Each check of all data ("verify") has a number: here that of the last one that was started, and then that of the
- * last one that ended.
+ * Checks of all data ("verify") are numbered. These two fields hold the numbers of the last check that was started, and
+ * of the last one that ended.
  */
 export const S_VERIFY_STARTED: u32 = 60;
 export const S_VERIFY_ENDED: u32 = 64;

@@ -21,6 +21,6 @@ export type XenHypervisorOptions = {
   /** True if a received domain may join a network that its settings do not name, such as `bridge:br0`. Missing: never. */
   mayJoin?(network: string): boolean;
   log?: Log;
-  /** Called when a guest has ended, also if it reboots: the domain's status says which. */
+  /** Called when a guest has ended or reboots. The domain's status tells which of the two. */
   onEnd?(domain: string): void;
 };

@@ -1,5 +1,5 @@
 /**
- * Lets a received domain run without delay. Its guest stands still, and an `xl` takes long to start on a busy dom0. So the
+ * Lets a received domain run without delay. Its guest is frozen, and starting `xl` takes long on a busy dom0. So the
  * domain is looked up while its memory still arrives, and Xen is called from this process.
  */
 

@@ -7,7 +7,7 @@ import { parseXenConfig, vdevOf, type XenConfig } from "./config.ts";
 import { checkXenSpec } from "./xl-config.ts";
 
 const MIB = 1 << 20;
-/** Xen's own addresses. */
+/** The prefix of Xen's MAC addresses. */
 const VENDOR = "00:16:3e";
 
 /** See `Hypervisor.changeSettings`. */
@@ -33,8 +33,8 @@ export function changedXenSettings(spec: DomainSpec, change: SettingsChange): Ch
 }
 
 /**
- * The guest knows its disks by their names, such as `xvdb`. So the disks that it keeps keep these names, and a new disk
- * gets one that no other disk or drive has.
+ * The guest knows its disks by their names, such as `xvdb`. So the remaining disks keep their names, and a new disk
+ * gets a name that no other disk or drive has.
  */
 function changedVdevs(config: XenConfig, { vbdsBefore, formerVbds }: SettingsChange): Settings {
   const isSame =
@@ -67,7 +67,7 @@ function letterOf(vdev: string): string {
   return vdev.replace(/^(?:xvd|hd|sd)/, "").replace(/\d+$/, "");
 }
 
-/** Xen refuses a domain with more memory or processors than it may ever have, so those limits rise, too. */
+/** Raises `maxmem` and `maxvcpus` if needed, because Xen refuses a domain whose memory or processors exceed them. */
 function raisedLimits({ cpus, options }: XenConfig, { memoryBytes }: DomainSpec): Settings {
   const { maxmem, maxvcpus } = options;
   return {

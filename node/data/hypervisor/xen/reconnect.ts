@@ -6,8 +6,8 @@ import type { XenDisks } from "./xen-vbds.ts";
 const AGAIN_MS = { min: 100, max: 2000 } as const;
 
 /**
- * Tries until the exports are there, or until nobody wants it any more. Resolves with true when the disks are connected, and
- * with false if they are gone.
+ * Retries until the exports are there, and then resolves with true. Resolves with false if the disks are gone, or
+ * `isWanted` returns false.
  */
 export async function reconnect(disks: XenDisks, isWanted: () => boolean): Promise<boolean> {
   for (let delayMs: number = AGAIN_MS.min; isWanted() && disks.areThere; delayMs *= 2) {

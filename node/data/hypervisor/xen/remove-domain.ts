@@ -11,7 +11,7 @@ const POLL_MS = 500;
 export type RemovalParts = {
   xl: Pick<Xl, "list" | "find" | "destroy">;
   log: Log | undefined;
-  /** Lets the requests of the domain fail that wait for exports. Missing if its devices stay. */
+  /** Fails the domain's disk requests that wait for our exports. Missing if its devices are to be kept. */
   refuse?: (() => Promise<void>) | undefined;
 };
 

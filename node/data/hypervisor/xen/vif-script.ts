@@ -10,7 +10,7 @@ import { checksumOf, MARK } from "../../../system/marked-file.ts";
 import { installScript, SCRIPTS_FOLDER } from "./block-script.ts";
 
 const VIF_SCRIPT = "vif-sojourn";
-/** What Xen's own script consists of. */
+/** The files of Xen's own script. */
 const THEIRS = ["vif-bridge", "vif-common.sh", "xen-network-common.sh"];
 /** The checksum of these files in Debian 12 and 13. */
 const KNOWN = "cc3c1ff31fcffc15";
@@ -61,7 +61,7 @@ export function installVifScript(folder = SCRIPTS_FOLDER, xlConf = "/etc/xen/xl.
   }
 }
 
-/** The name of the script in the configuration of a running domain, and what xl reads there on any other host. */
+/** The script's name in a running domain's configuration (`ours`), and its replacement in an outgoing stream (`theirs`). */
 const NAMES = { ours: `${VIF_SCRIPT}"`, theirs: 'vif-bridge" ' } as const;
 /** xl's stream begins with a header of this length, whose last four bytes are the length of the configuration. */
 const HEADER_BYTES = 48;

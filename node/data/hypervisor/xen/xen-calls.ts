@@ -1,4 +1,4 @@
-/** Calls into Xen from this process, for what is too urgent to start an `xl` for. */
+/** Unpauses a domain by calling Xen's library directly, because starting `xl` takes too long. */
 
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";

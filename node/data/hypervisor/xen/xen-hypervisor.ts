@@ -46,7 +46,7 @@ import { XlMigrate } from "./xl-migrate.ts";
 
 const SHUTDOWN_TIMEOUT_MS = 120_000;
 const SHUTDOWN_POLL_MS = 500;
-/** While a guest is frozen for a migration, look this often whether it still is. */
+/** The handling of shutdowns is put off by this long, again and again, while a migration has a frozen guest. */
 const AFTER_FREEZE_MS = 2_000;
 /** A file in the domain's folder. It exists when the received state is complete. */
 const WHOLE_FILE = "whole";
@@ -226,7 +226,7 @@ export class XenHypervisor implements Hypervisor {
   /** Throws for a PV domain that xl cannot send, before its disks are copied. */
   async survey({ id, name, config }: DomainSpec): Promise<string> {
     if (parseXenConfig(config).type === "pv") await this.#xl.refusePv();
-    // The destination refuses a domain with another name. A crash may have come before Xen knew the new one.
+    // The destination refuses a domain with another name. The daemon may have crashed before it renamed it in Xen.
     const known = (await this.#folder(id).domain())?.spec.name ?? name;
     if (known !== name) await this.rename({ id, name });
     return config;

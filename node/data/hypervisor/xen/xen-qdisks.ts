@@ -114,7 +114,7 @@ export class XenQdisks implements XenDisks {
 
   /**
    * There is nothing to wait for. If QEMU still has requests of a suspended domain, it sends them to our exports,
-   * which soon refuse further writes. The guest repeats requests that got no answer, on whichever host it runs on.
+   * which soon refuse further writes. The guest repeats unanswered requests on the host where it continues.
    */
   async settled(): Promise<void> {}
 

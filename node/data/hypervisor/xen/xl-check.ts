@@ -11,7 +11,7 @@ export type XlImportProblem = { line: number; reason: string; remedy: string };
 
 const MIB = 1 << 20;
 
-/** The settings of xl from which ours come, if they have other names. */
+/** For each of our settings that xl calls differently: the names of xl's settings. */
 const XL_KEYS: Readonly<Record<string, readonly string[]>> = {
   ...{ cpus: ["vcpus"], initrd: ["ramdisk"], append: ["cmdline", "extra", "root"], tscMode: ["tsc_mode"] },
   ...{ vifs: ["vif"], vdevs: ["disk"], readOnly: ["disk"], noDiscard: ["disk"], cdroms: ["disk"] },
@@ -36,7 +36,7 @@ export function refusedByHosts(
   return [...problems, { line, reason, remedy: `write ${MEMORY_BYTES_MIN / MIB} or more` }];
 }
 
-/** xl takes any name. Ours is part of file names and command lines, so another one has to be given. */
+/** Refuses a name that is unsafe in file names and command lines, although xl accepts it, and suggests another one. */
 export function refusedName(name: string, { file, line }: { file: string; line: number }): XlImportProblem[] {
   if (name === "" || isXenName(name)) return [];
   const reason = `the name "${name}": here it is a letter, then letters, digits, ".", "_" and "-"`;

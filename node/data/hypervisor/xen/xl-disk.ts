@@ -28,7 +28,7 @@ export class XlRefusal extends Error {
   }
 }
 
-/** Throws if a field goes on with another one, as in "ip=10.0.0.9 bridge=br1". xl takes both as one value. */
+/** Throws if a comma is missing between two fields, as in "ip=10.0.0.9 bridge=br1". xl takes both as one value. */
 export function refuseMissingComma(field: string, names: ReadonlySet<string>): void {
   const next = [...field.matchAll(/\s([a-z]+)\s*=/gi)].find(([, name = ""]) => names.has(name.toLowerCase()));
   if (next !== undefined)

@@ -27,7 +27,7 @@ export type XlImport = {
   notes: string[];
 };
 
-/** What becomes of a PV domain: `pvh` boots its kernel as it is, `pvshim` in a small Xen of its own. */
+/** How a PV domain is converted: `pvh` boots its kernel directly as PVH, `pvshim` boots it inside a small nested Xen. */
 export type PvWay = "pvh" | "pvshim";
 
 export type XlImportOptions = {

@@ -72,7 +72,7 @@ export function parseXlList(text: string): XenDomain[] {
 
 /**
  * Translates the state of a domain in Xen. `isWhole`: true if a received domain has its complete state. `options`: the
- * domain's own, which say whether it comes again after a shutdown.
+ * domain's own, which say whether it restarts after a shutdown.
  */
 export function statusOf(
   { name, isPaused, isShutdown, isDying, reason }: XenDomain,
@@ -93,7 +93,7 @@ export function statusOf(
   return { state: isPaused ? "suspended" : "running" };
 }
 
-/** Returns those of the domains called `ids` that have ended or reboot. `domains`: all that Xen has. */
+/** Returns the `ids` whose domains have ended or are rebooting. `domains`: all that Xen has. */
 export function endedAmong(ids: Iterable<string>, domains: readonly XenDomain[]): string[] {
   return [...ids].filter((id) => {
     const domain = domains.find(({ uuid }) => uuid === id);

@@ -67,7 +67,7 @@ const KNOWN_TO_XL = new Set([
   ...["xend_suspend_evtchn_compat", "msr_relaxed", "vpmu", "xenstore_quota", "llc_colors"],
 ]);
 
-/** How a setting is treated that Sojourn does not carry. `unread`: xl does not know its name. */
+/** Returns what to do with a setting that Sojourn does not take over. `unread`: xl does not know its name. */
 export function treatmentOf(key: string): "refused" | "left-out" | "idle" | "unread" {
   if (Object.hasOwn(REFUSED, key)) return "refused";
   if (Object.hasOwn(LEFT_OUT, key)) return "left-out";

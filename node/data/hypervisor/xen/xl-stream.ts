@@ -35,7 +35,7 @@ const RECORD_HEAD_BYTES = 8;
 /** The size of the head of a record with pages: their count and a reserved field. The number of each page follows. */
 const PAGES_HEAD_BYTES = 8;
 const PAGE_NUMBER_BYTES = 8;
-/** The limit for the numbers of the pages in a record; libxc writes 8 KiB. */
+/** Maximum size of a record's list of page numbers; libxc writes 8 KiB. */
 const PAGE_NUMBERS_BYTES_MAX = 1 << 20;
 const PAGE_BYTES = 4096;
 const RECORD = { libxl: { end: 0, libxc: 1 }, libxc: { end: 0, pageData: 1 } } as const;
@@ -43,7 +43,7 @@ const RECORD = { libxl: { end: 0, libxc: 1 }, libxc: { end: 0, pageData: 1 } } a
 const CONFIG_BYTES_MAX = 1 << 20;
 /** libxc's own limit for a record. */
 const RECORD_BYTES_MAX = 128 << 20;
-/** Above a page's number, its word has the page's type. */
+/** The low bits of a page's 64-bit word are its number; the higher ones have its type. */
 const PAGE_NUMBER_BITS = 52;
 
 type Expecting =

@@ -22,7 +22,7 @@ const CPUID_COMMAND = "xen-cpuid";
 
 export class Xl {
   readonly #command: string;
-  /** The list that has not begun yet. */
+  /** The `xl list` that is about to start. Callers share it until it does. */
   #nextList: Promise<readonly XenDomain[]> | undefined;
 
   constructor(command: string) {
