@@ -2,8 +2,8 @@
  * Keeps a backup of a domain in a folder: one image for each vbd, and `backup.json`, which names their point. This runs in
  * the command's process, which reads the disks as any NBD client does.
  *
- * All that is read goes to files beside the images first. So the last backup stays whole if the domain's host is lost in the
- * middle of the next one. Only then are the images replaced or changed; `backup.json` names no point meanwhile.
+ * New data is first written to temporary files beside the images. So the last backup stays whole if the domain's host is
+ * lost during the next one. Only then are the images replaced or changed; `backup.json` names no point meanwhile.
  */
 
 import { once } from "node:events";
@@ -29,7 +29,7 @@ const PIECE_BYTES = 4 << 20;
 /** NBD asks for the status of less than 4 GiB at a time. */
 const WINDOW_BYTES = 1 << 30;
 
-/** `asWritten`: size and time of the image. If they differ now, another program has written to it. */
+/** `asWritten`: the image's size and modification time after the backup. If they differ now, another program changed it. */
 const List = z.looseObject({
   domain: z.string(),
   name: z.string(),
@@ -45,7 +45,7 @@ type Range = { offset: number; length: number };
 export class BackupFolder {
   readonly path: string;
   #list: List | undefined;
-  /** For each image that was read, by its file's name: the ranges that its new file has, if that has only the changes. */
+  /** By image file name: the changed ranges that its temporary file holds, or "whole" for a complete image. */
   readonly #read = new Map<string, readonly Range[] | "whole">();
 
   private constructor(path: string, list: List | undefined) {
@@ -71,7 +71,7 @@ export class BackupFolder {
     }
   }
 
-  /** The point of the images; undefined if there are none, or they are not as they were written. */
+  /** The point that the images hold; undefined if there are no images, or another program has changed them. */
   get point(): string | undefined {
     const isIntact = this.#list?.vbds.every(
       ({ file, asWritten }) => asWritten === stampOf(this.#image(file)),
@@ -79,7 +79,7 @@ export class BackupFolder {
     return isIntact ? this.#list?.point : undefined;
   }
 
-  /** Reads the disks, or what has changed, into new files. Returns how many bytes that were. */
+  /** Reads the disks, or only their changes, into temporary files. Returns the number of bytes read. */
   async read(backup: Backup): Promise<number> {
     await this.#claim(backup);
     let bytes = 0;
@@ -107,7 +107,7 @@ export class BackupFolder {
     return bytes;
   }
 
-  /** Makes the images those of the backup. Call this when the daemon has confirmed what `read` has read. */
+  /** Updates the images from the temporary files. Call this when the daemon has confirmed that the data read is valid. */
   async commit(backup: Backup): Promise<void> {
     const { domain, name, point, takenAt, settings } = backup;
     const vbds = imagesOf(backup);
@@ -128,7 +128,7 @@ export class BackupFolder {
     await this.#write({ domain, name, point, takenAt, ...settings, vbds: images });
   }
 
-  /** Returns the error to show for one of `read` or `commit`. */
+  /** Turns a full-disk error of `read` or `commit` into a message for the user. Returns other errors unchanged. */
   explained(error: unknown): unknown {
     if (!isDiskFull(error)) return error;
     const remedy = "make room there for what has changed, or the first time for the disks' data";
@@ -140,7 +140,7 @@ export class BackupFolder {
     for (const name of this.#read.keys()) await rm(this.#newFile(name), { force: true });
   }
 
-  /** Lists the backup's vbds as this folder's. Throws if that would overwrite a file that no backup of the domain has written. */
+  /** Adds the images to `backup.json`. Throws if the folder is another domain's, or a foreign file has an image's name. */
   async #claim(backup: Backup): Promise<void> {
     const { domain, name } = backup;
     const list = this.#list ?? { domain, name, vbds: [] };
@@ -185,7 +185,7 @@ function stampOf(path: string): string | undefined {
   return found && `${found.size} ${found.mtimeNs}`;
 }
 
-/** Returns those parts of the range whose flags in the context fit. */
+/** Returns the parts of the range whose flags in this NBD context satisfy `fits`. */
 async function flagged(
   disk: NbdClient,
   context: string,

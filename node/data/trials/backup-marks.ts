@@ -1,10 +1,10 @@
 /**
  * Remembers which blocks of a copy have changed since the points that backups have read, also when the copy no longer keeps
- * those points. A domain's file has one mark for each backup, with the blocks from its point until the next mark was set.
+ * those points. A domain's file has one mark for each backup: the blocks changed between its point and the next mark.
  * Each new point adds its blocks to the last mark.
  *
- * The file names the point up to which it knows all changes. If the copy gets to another state without a call of
- * `beforeWhole`, for example by a migration or under an earlier version, the marks do not count any more.
+ * The file names the point up to which it has all changes. The marks become invalid if the copy changes without a call of
+ * `beforeWhole`, for example in a migration or under an earlier version of Sojourn.
  */
 
 import { mkdir, readdir, readFile, rm } from "node:fs/promises";
@@ -22,14 +22,14 @@ import { replaceFile } from "../../system/replace-file.ts";
 import { Turns } from "../../system/turns.ts";
 import type { WholeState } from "../protection/copy-state.ts";
 
-/** So many backups of a domain are remembered. */
+/** At most this many backups of a domain are remembered. */
 export const MARKS_MAX = 8;
 /** Changes are no longer noted if there was no backup for this long. */
 const UNUSED_MS = 45 * 24 * 60 * 60_000;
 
 const Blocks = z.object({ name: z.string(), blockCount: z.int().min(0), encoded: z.base64() });
 const MarksFile = z.object({
-  /** The states of the copy of which the marks know. There are two while the next point may or may not have become whole. */
+  /** The states of the copy for which the marks are valid. There are two if a new point was about to become whole. */
   upTo: z.array(z.string()),
   usedAtMs: z.number(),
   marks: z.array(z.object({ point: z.string(), vbds: z.array(Blocks) })).min(1),
@@ -75,8 +75,8 @@ export class BackupMarks {
   }
 
   /**
-   * Sets a mark at the point. Returns, per vbd, at least the blocks in which the point differs from the one called `since`;
-   * undefined if that has no mark.
+   * Sets a mark at the point. Returns, per vbd, the blocks that may differ between this point and the point `since`;
+   * undefined if `since` has no mark.
    */
   mark(domain: string, point: MarkedPoint, since: string | undefined): Promise<BlockBitmap[] | undefined> {
     return this.#turns.run(async () => {
@@ -87,7 +87,7 @@ export class BackupMarks {
       const marks = file?.upTo.includes(state) ? file.marks : [];
       const overwritten = point.overwritten();
       const from = marks.findIndex((mark) => mark.point === since);
-      // `since` may be newer than a point that is not the newest.
+      // An older point may be older than `since` too, so add the blocks that were overwritten after it.
       const own = (vbd: number): BlockBitmap[] => (point.name === newest.name ? [] : [overwritten[vbd]!]);
       const changed = point.vbds.map((vbd, index) =>
         unionOf(
@@ -150,7 +150,7 @@ export class BackupMarks {
   }
 }
 
-/** A host that was set back to a backup may give two points one name, so the time counts too. */
+/** Identifies a point by name and time, because a host that was restored from a backup may use a name twice. */
 function stateOf({ name, atMs }: { name: string; atMs: number }): string {
   return name.endsWith(".end") ? name : `${name} at ${atMs}`;
 }
@@ -159,7 +159,7 @@ function encoded(name: string, blocks: BlockBitmap): z.infer<typeof Blocks> {
   return { name, blockCount: blocks.blockCount, encoded: Buffer.from(blocks.encode()).toString("base64") };
 }
 
-/** Returns a mark's blocks of the vbd. What the vbd has grown by counts as changed, and so does all of a new vbd. */
+/** Returns a mark's blocks of the vbd. Blocks added by a resize count as changed, and so do all blocks of a new vbd. */
 function blocksIn(
   vbds: readonly z.infer<typeof Blocks>[],
   { name, sizeBytes }: { name: string; sizeBytes: number },

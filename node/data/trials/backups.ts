@@ -155,7 +155,7 @@ export class Backups implements BackupSide {
   }
 }
 
-/** Reports a failed read, because a program in a pipe may not. Keeps the page cache for the guests. */
+/** Reports failed reads, which a backup program in a pipe may hide. Reads as "bulk", to spare the guests' page cache. */
 class WatchedStore extends ReadOnlyStore {
   readonly #store: BlockStore;
   readonly #onFailure: (error: unknown) => void;

@@ -8,9 +8,9 @@ export type Instant = {
   name: string;
   atMs: number;
   domain: DomainRecord;
-  /** The stores can only be read. That of a qcow2 image has the bytes of its file, and then zeroes. */
+  /** The stores are read-only. A qcow2 image's store has the bytes of its file, followed by zeroes. */
   vbds: readonly { name: string; store: BlockStore }[];
-  /** Per vbd: at least the blocks that differ from the instant that the wish's `since` names. Absent if that is not known. */
+  /** Per vbd: the blocks that may have changed since the instant `InstantWish.since`. Absent if they are not known. */
   changed?: readonly BlockBitmap[];
   /** Idempotent. */
   close(): Promise<void>;
@@ -19,6 +19,6 @@ export type Instant = {
 export type InstantWish = {
   /** The name of an earlier instant. */
   since?: string | undefined;
-  /** Called when the disks are needed for something else. It has to stop reading and call `close`. */
+  /** Called when the disks are needed for something else. The reader must stop and call `close`. */
   onEnd(reason: string): Promise<void>;
 };

@@ -1,6 +1,6 @@
 /**
- * Reads this host's own domain as of now. A running domain is read from a cut: the guest writes on, and what it overwrites
- * goes to a file first. A domain that is off is read from its files, as long as nothing writes to them.
+ * Reads this host's own domain as of now. A running domain is read from a cut (a snapshot): blocks that the guest
+ * overwrites are saved to a file first. A domain that is off is read from its files, as long as nothing writes to them.
  */
 
 import { randomBytes } from "node:crypto";
@@ -30,7 +30,7 @@ export type OwnInstantParts = {
   clock: Clock;
 };
 
-/** How many cuts were taken for backups. The writes since the last few are collected as those for another host's copy are. */
+/** Counts the cuts taken for backups. `LackingCopies` tracks the writes since each of the last few, as for a copy. */
 const cutsTaken = new WeakMap<LackingCopies, number>();
 
 /** Takes a cut of the running domain. No point of the domain is sent until the instant is closed. */
@@ -113,7 +113,7 @@ export async function restingInstant(parts: OwnInstantParts, domain: DomainRecor
   return { ...nameNow(parts.clock), domain, vbds, close };
 }
 
-/** The name has a random part, because `since` must never find another instant than the one that the user has read. */
+/** The name has a random part, so that `since` can never match a different instant of the same second. */
 function nameNow(clock: Clock): { name: string; atMs: number } {
   const atMs = Math.round(clock.wallMs());
   const time = new Date(atMs).toISOString().slice(0, 19).replaceAll(/[-:]/g, "");

@@ -1,4 +1,4 @@
-/** Joins the two kinds of readers of points for the data process: backups and trials. */
+/** Starts and stops the data process's two readers of points together: backups and trials. */
 
 import { Backups, type BackupsParts } from "./backups.ts";
 import { Trials, type TrialsParts } from "./trials.ts";

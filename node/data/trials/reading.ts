@@ -1,4 +1,4 @@
-/** The life of one backup or trial: it takes some things, and gives all of them back once, whoever ends it and whenever. */
+/** The lifetime of one backup or trial. It acquires resources, and releases each exactly once, however it ends. */
 
 import { NodeError } from "../../errors/errors.ts";
 
@@ -6,7 +6,7 @@ export class Reading<Outcome> {
   readonly #undo: (() => Promise<unknown>)[] = [];
   readonly #opened = Promise.withResolvers<void>();
   readonly #ended = Promise.withResolvers<Outcome>();
-  /** Resolves when all is given back. */
+  /** Resolves when all resources are released. */
   readonly outcome: Promise<Outcome>;
   #isEnding = false;
 
@@ -18,7 +18,7 @@ export class Reading<Outcome> {
     return this.#isEnding;
   }
 
-  /** Takes all that the reading needs. If `work` fails, gives back what it has taken. */
+  /** Runs `work`, which acquires the resources. If it fails, releases those that it has acquired. */
   async open<T>(work: () => Promise<T>): Promise<T> {
     try {
       return await work();
@@ -30,12 +30,12 @@ export class Reading<Outcome> {
     }
   }
 
-  /** Has `undo` called at the end, before those that were added earlier. Only within `open`. */
+  /** Registers a clean-up function; they run in reverse order at the end. Call this only within `open`. */
   defer(undo: () => Promise<unknown>): void {
     this.#undo.push(undo);
   }
 
-  /** The first outcome counts. Resolves when all is given back. */
+  /** Ends the reading; only the first call's outcome counts. Resolves when all resources are released. */
   async end(outcome: Outcome): Promise<void> {
     this.#isEnding = true;
     this.#ended.resolve(outcome);
@@ -49,7 +49,7 @@ export class Reading<Outcome> {
   }
 
   async #undoAll(): Promise<void> {
-    // Ignore errors: the other things have to be given back nevertheless, and the next daemon removes what is left.
+    // Ignore errors: the other resources must still be released, and the next daemon removes what is left.
     for (const undo of this.#undo.splice(0).reverse()) await undo().catch(() => undefined);
   }
 }

@@ -3,7 +3,7 @@
 import { open } from "node:fs/promises";
 import { StringDecoder } from "node:string_decoder";
 
-/** At most this much text waits for its reader, and is read from the log at a time. Older text is dropped. */
+/** At most this much unread text is kept; older text is dropped. Also the size of one read from the log. */
 const TEXT_MAX = 64 << 10;
 /** Colours and other commands to a terminal, which systemd prints in the middle of its sentences. */
 // biome-ignore lint/suspicious/noControlCharactersInRegex: these commands begin with the character ESC
@@ -14,7 +14,7 @@ export class TrialConsole {
   readonly #decoder = new StringDecoder("utf8");
   #offset = 0;
   #unread = "";
-  /** The end of all text. The expected text may begin in it. */
+  /** The last 4096 characters printed. The expected text may begin in them and end in the next piece. */
   #tail = "";
   #hasText = Promise.withResolvers<void>();
   #isFound = false;

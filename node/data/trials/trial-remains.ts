@@ -1,7 +1,7 @@
 /**
  * Makes sure that nothing is left of a throw-away guest if the daemon is killed. Guests' processes outlive the daemon, so
  * each trial has a small shell beside it that ends the guest when the daemon is gone. If that shell dies too, as in a loss of
- * power, the next daemon finds the trial by a folder of its own.
+ * power, the next daemon finds the trial by its marker, the folder `try-<guest>`.
  */
 
 import { spawn } from "node:child_process";
@@ -14,8 +14,9 @@ import { DomainFolder, isAlive } from "../hypervisor/domain-folder.ts";
 const MARKER = /^try-([0-9a-f-]{36})$/;
 
 /**
- * $1 is the guest's folder, $2 the marker, $3 the files of a guest of libvirt, which ends that guest itself. The shell moves the folder away first: a guest that has not written its process's id
- * there yet then fails to start. The start time tells the guest from a later process with its id.
+ * $1 is the guest's folder, $2 the marker, $3 the folder with a libvirt guest's files (libvirt itself ends such a guest).
+ * The shell first moves $1 away, so that a guest that has not written its pid there yet fails to start. It compares the
+ * start time before the kill, because a later process may reuse the pid.
  */
 const CLEAN_UP = String.raw`
 read -r _

@@ -100,7 +100,7 @@ export class Trial extends Reading<TrialOutcome> {
     return this.end({ verdict, reason, ms: Math.round(this.#parts.clock.nowMs() - this.#beganMs) });
   }
 
-  /** The adapter for libvirt only starts domains that libvirt keeps a definition of. */
+  /** A libvirt trial cannot use the usual adapter, which starts only domains that are defined in libvirt. */
   #libvirtGuest(diskBytes: readonly number[]): TrialGuest {
     const { exports, paths, libvirt } = this.#parts;
     const server = new NbdServer({ exports });
@@ -145,7 +145,7 @@ export class Trial extends Reading<TrialOutcome> {
     const { consoleLogPath } = new DomainFolder({ runDir: paths.runDir, id: this.#guest });
     void this.#checkItself(hypervisor);
     while (!this.isEnding) {
-      // Ask for the state first, so that the last words of a guest that has ended are in the log.
+      // Ask for the state first, so that an ended guest's last output is in the log when it is read.
       const { state, detail, isSilent } = await hypervisor.status(this.#guest);
       await this.console.read(consoleLogPath);
       if (this.console.isFound) return this.finish("booted", `its console showed "${expect}"`);
@@ -172,7 +172,7 @@ export class Trial extends Reading<TrialOutcome> {
     );
   }
 
-  /** The embedded test guest has no console. The result of its self-check takes that place. */
+  /** The embedded test guest has no console. The result of its self-check is shown as console text instead. */
   async #checkItself(hypervisor: TrialGuest): Promise<void> {
     // Ignore the error: the guest has ended, and `#watch` says how.
     const result = await hypervisor.verify?.(this.#guest).catch(() => undefined);

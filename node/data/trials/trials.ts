@@ -17,9 +17,9 @@ import { trialSettings } from "./trial-settings.ts";
 
 export type TrialsParts = TrialParts & { self: string; metadata: Metadata; log: Log };
 
-/** A trial that could not be made, or that failed, is repeated after its usual time, but no later than this. */
+/** A trial that failed or could not run is repeated after this time, or sooner if its schedule says so. */
 const RETRY_MS = 60 * 60_000;
-/** A host that has just started has other work. And after a loss of power its guests need the memory first. */
+/** Scheduled trials wait this long after the daemon's start: after a power loss, the real guests need memory first. */
 const AFTER_START_MS = 5 * 60_000;
 
 export class Trials implements TrialSide {
@@ -76,7 +76,7 @@ export class Trials implements TrialSide {
 
   async schedule(domain: string, schedule?: TrialSchedule): Promise<void> {
     if (schedule !== undefined) trialSettings(this.#parts, await this.#copyOf(domain));
-    // Without a schedule, no later trial would correct a failure, and `status` would name it for ever.
+    // Drop a stored failure with the schedule: no later trial would clear it, and `status` would report it for ever.
     const record = await this.#change(domain, ({ last }) => ({
       ...(schedule && { schedule }),
       ...(last && (last.hasBooted || schedule !== undefined) && { last }),
@@ -86,7 +86,7 @@ export class Trials implements TrialSide {
     if (schedule !== undefined) this.#plan({ ...record, problem: "it is new" }, 0);
   }
 
-  /** Returns the record of another host's domain. */
+  /** Returns the domain's record. Throws TRIAL_REFUSED if this host owns the domain. */
   async #copyOf(id: string): Promise<DomainRecord> {
     const { metadata, self, hostName: host } = this.#parts;
     const record = await metadata.domains.get(id);
@@ -101,7 +101,7 @@ export class Trials implements TrialSide {
     });
   }
 
-  /** Stores the outcome if it says whether the copy boots as it is now. Never rejects. */
+  /** Stores the outcome if the trial has shown whether the newest point boots. Never rejects. */
   async #note(wish: TrialWish, { point }: BegunTrial, ended: Promise<TrialOutcome>): Promise<TrialOutcome> {
     const { clock, log } = this.#parts;
     const outcome = await ended;
@@ -111,7 +111,7 @@ export class Trials implements TrialSide {
     if (wish.point !== undefined || wish.expect === undefined) return outcome;
     if (verdict !== "booted" && verdict !== "failed") return outcome;
     const last = { atMs: clock.wallMs(), point, hasBooted: verdict === "booted", reason };
-    // With a schedule, only its own text decides: the user may have mistyped another one.
+    // With a schedule, store only trials that expect the schedule's text: the user may have mistyped another text.
     await this.#change(domain, ({ schedule, ...before }) =>
       schedule === undefined
         ? { last }
@@ -134,7 +134,7 @@ export class Trials implements TrialSide {
     });
   }
 
-  /** Waits until the domain's next trial is due, but at least `minMs`. */
+  /** Sets the timer for the domain's next trial, at least `minMs` from now. */
   #plan({ domain, schedule, last, problem }: TrialRecord, minMs: number): void {
     clearTimeout(this.#timers.get(domain));
     if (schedule === undefined || this.#isStopped) return;
