@@ -77,7 +77,7 @@ export interface Attachment extends Copies {
   readonly way: string;
   /** True if the guest uses its vbds without our exports. Missing if it never does. */
   readonly isNative?: boolean;
-  /** Absent if no points can be taken of the vbds. */
+  /** Absent if this attachment cannot take points (snapshots of all vbds at one instant). */
   readonly points?: PointAccess;
   /**
    * Opens a window: when this resolves, all I/O of the domain goes through our exports. Needed before `startRounds`, and

@@ -13,9 +13,9 @@ import type { WritesSince } from "./writes-since.ts";
 
 export type AsideFile = { file: string; maxBytes: number };
 
-/** Takes points of the vbds of an attachment. */
+/** The part of an attachment that takes points: snapshots of all its vbds at one instant. */
 export type PointAccess = {
-  /** Leads all I/O of the guest through our exports, until `end`. The other methods need that. */
+  /** Moves all I/O of the guest to our exports, until `end`. Call it before `writtenSince` and `cut`. */
   begin(): Promise<void>;
   end(): Promise<void>;
   /**
@@ -23,19 +23,19 @@ export type PointAccess = {
    * `Attachment.written` may have been written since.
    */
   writtenSince(): readonly BlockBitmap[] | undefined;
-  /** What `writtenSince` would return, without beginning anew. Needs no `begin`, but then lacks what was not harvested. */
+  /** Like `writtenSince`, but does not reset the sets. Without `begin`, it lacks direct writes since the last `harvest`. */
   uncollected(): readonly BlockBitmap[] | undefined;
   /**
-   * Takes the cut when no write is in flight; new ones wait until then. `blocks` is called at this instant, and returns the
-   * blocks that will be read, per vbd.
+   * Waits until no write is in flight, holds new writes back, and takes the cut. `blocks` is called at this instant,
+   * and returns the blocks that will be read, per vbd.
    */
   cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => AsideFile): Promise<DomainCut>;
 };
 
 /**
- * Returns the access to points for an attachment whose guest normally uses its disks directly. `need`: says whether its I/O
- * has to stay on our exports. `open` leads it there. `relax` begins to let it go back, unless something else needs it, and
- * `idle` resolves when that has ended; a failure is only logged, because the guest's I/O is just as safe on our exports.
+ * Returns the `PointAccess` of an attachment whose guest normally uses its disks directly. `need` sets whether the guest
+ * must stay on our exports, and `open` moves it there. `relax` starts to move it back, unless another caller needs the
+ * exports; `idle` waits for that. If moving back fails, the error is only logged: the guest is just as safe on our exports.
  */
 export function pointsInWindow({
   need,
@@ -103,12 +103,12 @@ export class DomainCut {
     return this.#cuts[vbd]!.read(offset, target);
   }
 
-  /** Returns which parts may have had data. Only if all blocks were named, and none was dropped. */
+  /** Returns which parts of the range may have had data. Call this only on a cut of all blocks, before any `drop`. */
   extents(vbd: VbdIndex, offset: number, length: number): ReturnType<Cut["extents"]> {
     return this.#cuts[vbd]!.extents(offset, length);
   }
 
-  /** The blocks are not needed any more, so the guest may overwrite them without a copy. */
+  /** Removes blocks from the cut, so that the guest can overwrite them without a copy being made. */
   drop(vbd: VbdIndex, run: BlockRun): void {
     this.#cuts[vbd]!.drop(run);
   }

@@ -1,6 +1,6 @@
 /**
- * Enlarges the log of written blocks for a qcow2 image whose vbd gets more room. The new room is empty in every copy, as far
- * as it lies behind the file's end. So it does not count as written, unlike the new blocks of a raw disk.
+ * Enlarges the log of written blocks when the vbd of a qcow2 image grows. New blocks beyond the file's end are zero in
+ * every copy. So they do not count as written, unlike the new blocks of a raw disk.
  */
 
 import { existsSync, renameSync, rmSync } from "node:fs";
@@ -23,7 +23,7 @@ export async function growQcow2Log(
   const { owner } = opened.log;
   const written = opened.log.written.clone();
   await opened.log.close({ clean: true });
-  // A log in which every block is written stands for writes that are not known.
+  // A full log means that the writes are not known, so the new blocks count as written too.
   const isUnknown = written.population === oldCount;
   written.grow(blockCount, { isSet: isUnknown });
   const usedCount = Math.min(blockCountOf(sizeOfPath(path)), blockCount);

@@ -63,7 +63,7 @@ export async function addHarvest(
   }
 }
 
-/** Gives the vbds new sizes while the guest uses them directly, so that their logs are closed. */
+/** Sets the new sizes of vbds that the guest uses directly, and enlarges the (closed) logs of qcow2 images. */
 export async function growNative(
   { vbds, generation, bootId }: { vbds: readonly NbdVbd[]; generation: Generation; bootId: string },
   sizesBytes: readonly number[],

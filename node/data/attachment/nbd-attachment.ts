@@ -217,7 +217,7 @@ export class NbdAttachment implements Attachment {
     }
   }
 
-  // Does nothing: with this attachment, the guest's I/O always goes through our exports.
+  // The next three methods do nothing: with this attachment, the guest's I/O always goes through our exports.
 
   async beginWindow(): Promise<void> {}
 

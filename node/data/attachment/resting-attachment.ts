@@ -1,6 +1,6 @@
 /**
- * The virtual disks (vbds) of a domain that is off, while a migration reads them. The domain cannot be started meanwhile,
- * so its vbds are fenced from the beginning. Another program may write to them nevertheless; the fence notices that.
+ * The virtual disks (vbds) of a domain that is off, while a migration reads them. The domain cannot be started
+ * meanwhile, so no guest writes to its vbds. If another program writes to them, `fence` rejects.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -31,7 +31,7 @@ export class RestingAttachment extends FencedAttachment {
   }
 
   override async fence(): Promise<FencedWrites> {
-    // The copy that stays here counts as complete from the handover on, so it has to be on disk before.
+    // Flush before the handover, because from then on this host's copy counts as complete.
     await this.flush();
     await this.#refuseChanged();
     return { dirty: this.takeRound(), written: this.written(), durable: Promise.resolve() };

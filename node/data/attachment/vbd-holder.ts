@@ -1,6 +1,6 @@
 /**
- * The interface to QEMU or the kernel while one of them has a guest's virtual disks (vbds) open, so that the guest
- * uses the vbds directly. The guest's attachment, which decides how the guest reaches its vbds, calls it.
+ * The interface to QEMU or the kernel while one of them has a guest's virtual disks (vbds) open, so that the guest uses
+ * the vbds directly. `WindowedAttachment` calls it.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";

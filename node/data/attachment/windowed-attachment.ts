@@ -97,7 +97,7 @@ export abstract class WindowedAttachment implements Attachment {
     return { incoming: { ...incoming, complete } };
   }
 
-  /** Returns the access to QEMU or the kernel, whichever has the guest's vbds open; undefined if neither has. */
+  /** Connects to QEMU or the kernel, whichever has the guest's vbds open; undefined if neither has. */
   protected abstract connect(): Promise<VbdHolder | undefined>;
 
   /** Releases the connection to the process that has the guest's vbds open. */
@@ -285,7 +285,7 @@ export abstract class WindowedAttachment implements Attachment {
 
   /**
    * Exports the vbds again after the guest's QEMU has ended and its record of the guest's writes is lost. The logs of
-   * written blocks still name that lost record. So they are marked as untrusted when they are opened here.
+   * written blocks still name QEMU's tracker, so opening them here marks them as untrusted.
    */
   protected async windowAfterDeath(): Promise<void> {
     assert(this.#mode.kind === "native", "in a window nothing is lost with the holder");

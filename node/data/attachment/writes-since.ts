@@ -2,7 +2,7 @@
  * Collects which blocks of a domain's vbds were written since the last point, whether the guest used its disks directly or
  * through our exports. It is in memory only: after a restart of the daemon, the next point finds out by other means.
  *
- * This is called within the guest's writes, so it never throws. If something does not fit, nothing is known any more.
+ * The guest's writes call this, so it never throws. A block beyond a vbd's known size makes all writes count as unknown.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -29,7 +29,7 @@ export class WritesSince {
     }
   }
 
-  /** Call this if it is not known what was written, and when a vbd gets another size. */
+  /** Marks the writes since the last `take` as unknown. Call this if writes were missed, or a vbd is resized. */
   lose(): void {
     this.#written = undefined;
   }
@@ -39,7 +39,7 @@ export class WritesSince {
     return this.#written;
   }
 
-  /** Returns the blocks written since the last call, per vbd; undefined if that is not known. Then begins anew. */
+  /** Returns the blocks written since the last call, per vbd; undefined if that is not known. Resets the sets. */
   take(blockCounts: readonly number[]): readonly BlockBitmap[] | undefined {
     const written = this.#written;
     this.#written = blockCounts.map((count) => new BlockBitmap(count));

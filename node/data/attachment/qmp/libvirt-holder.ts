@@ -1,6 +1,6 @@
 /**
- * Controls the virtual disks (vbds) of a domain that libvirt started: see `qmp/libvirt-disks.ts`. QEMU's dirty bitmaps are
- * on libvirt's own nodes, through which all writes go that bypass our exports.
+ * Controls the virtual disks (vbds) of a domain that libvirt started: see `qmp/libvirt-disks.ts`. QEMU's dirty bitmaps
+ * are on libvirt's own block nodes, because all writes that bypass our exports go through them.
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
@@ -26,8 +26,8 @@ import { QmpHolder, type QmpHolderOptions } from "./qmp-holder.ts";
 
 export type LibvirtHolderOptions = Omit<QmpHolderOptions, "nbdSocketPath" | "socketFolder"> & {
   /**
-   * Returns a folder in which this domain's QEMU may open and create sockets, and the socket there on which it reaches our
-   * exports. Both are new whenever libvirt starts the domain.
+   * `folder`: where this domain's QEMU may open and create sockets. `exports`: our NBD socket in that folder. Both
+   * change whenever libvirt starts the domain.
    */
   sockets(): Promise<{ folder: string; exports: string }>;
   /** Asks libvirt for the options of the running domain's qcow2 images. */
@@ -39,7 +39,7 @@ export function libvirtHolding(options: LibvirtHolderOptions): Holding {
     hold: (qmp) => new LibvirtHolder(qmp, options),
     look: async (qmp) => {
       const disks = await libvirtDisks(qmp, options.vbds);
-      // A node that lies above the file's says where the guest's writes go.
+      // Take `file` from the node that the guest uses: it shows whether the writes go to the disk or to our export.
       return disks.map(({ node, upper, isOnUpper, format }): BlockNodeInfo => {
         return { ...node, file: (format ?? (isOnUpper ? upper : undefined) ?? node).file };
       });
@@ -90,7 +90,7 @@ class LibvirtHolder implements VbdHolder {
     await takeUpperNodes(this.#qmp, disks, formats);
   }
 
-  /** A connection to our export keeps the size that the export had, so a qcow2 image that has more room needs a new one. */
+  /** Reconnects qcow2 images that are on our exports, because an NBD connection keeps the export's old size. */
   async grow(): Promise<void> {
     const { vbds } = this.#options;
     if (!vbds.some(({ isQcow2 }) => isQcow2)) return;
@@ -121,7 +121,7 @@ class LibvirtHolder implements VbdHolder {
     await (await this.#tracker(tracker)).drop(this.#qmp);
   }
 
-  /** Controls our nodes, once they are there. */
+  /** Returns a holder for the nodes that we have put above libvirt's, and for the format nodes in `qcow2`. */
   async #upper(qcow2: readonly (Qcow2Nodes | undefined)[] = []): Promise<QmpHolder> {
     const { folder, exports } = await this.#options.sockets();
     return new QmpHolder(this.#qmp, {

@@ -11,8 +11,8 @@ import type { QmpClient } from "../../qmp/qmp-client.ts";
 import { isChildOf } from "../../qmp/vbd-nodes.ts";
 
 /**
- * The switch of one vbd. `reopened`: the new options of the node that stays; `file` names the node through which it reads
- * and writes from now on. `child`: the options of that node, if it has to be created.
+ * The switch of one vbd. `reopened`: the new options of the upper node, whose `file` names its new child node. `child`:
+ * the options of the child node, if it has to be created.
  */
 export type Pivot = { vbd: number; reopened: BlockdevOptions; child?: BlockdevOptions };
 

@@ -1,4 +1,4 @@
-/** Prepares QEMU's node for the file of a qcow2 image (qmp/qcow2-nodes.ts), and reads what was written to it. */
+/** Helpers for the storage node, QEMU's block node for the file of a qcow2 image (qmp/qcow2-nodes.ts). */
 
 import { statSync } from "node:fs";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
@@ -9,10 +9,10 @@ import type { QmpClient } from "../../qmp/qmp-client.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
 
 /**
- * Call this before the guest uses the storage node again. QEMU remembers a file's length, and would read zeroes where the
- * file has grown through our export since. So QEMU is told the vbd's size, which no write through the export can exceed.
- * That makes the file as long, and it is shortened again at once: QEMU reads zeroes behind a file's real end, and
- * writes there.
+ * Call this before the guest uses the storage node again. QEMU caches the file's length, and would read zeroes where
+ * writes through our export have extended the file. So this resizes the node to the vbd's size, which no such write can
+ * exceed. The resize also extends the file, so the file is truncated again; QEMU can still read and write beyond its
+ * real end.
  */
 export async function renewLength(qmp: QmpClient, storage: string, vbd: NbdVbd): Promise<void> {
   const { name, path, sizeBytes } = vbd;
@@ -24,8 +24,8 @@ export async function renewLength(qmp: QmpClient, storage: string, vbd: NbdVbd):
 }
 
 /**
- * Cuts QEMU's bitmaps to the sizes of the vbds. A qcow2 image that got a snapshot may have outgrown its vbd. Its blocks there
- * count as written when the vbd grows.
+ * Fits QEMU's bitmaps of qcow2 images to the sizes of their vbds. After a snapshot, an image may be longer than its
+ * vbd. The blocks that are cut off here are marked as written when the vbd grows.
  */
 export function withinVbds(written: readonly BlockBitmap[], vbds: readonly NbdVbd[]): BlockBitmap[] {
   return written.map((blocks, index) => {

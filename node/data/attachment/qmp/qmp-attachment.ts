@@ -31,7 +31,7 @@ export type QmpAttachmentOptions = WindowedOptions & {
 };
 
 export type Holding = {
-  /** Describes what each vbd's guest uses now, with the bitmaps that record its direct writes. */
+  /** Per vbd: the block node with our dirty bitmaps. Its `file` is the file or export that the guest uses now. */
   look(qmp: QmpClient): Promise<readonly BlockNodeInfo[]>;
   hold(qmp: QmpClient): VbdHolder;
 };

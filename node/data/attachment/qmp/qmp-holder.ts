@@ -54,7 +54,7 @@ function upperNodes({ vbds, nodes }: Pick<QmpHolderOptions, "vbds" | "nodes">): 
   return nodes ?? vbds.map((_, index) => vbdNode(index));
 }
 
-/** Describes what each vbd's guest uses now, with the bitmaps that record its direct writes. */
+/** Per vbd: the block node with our dirty bitmaps. Its `file` is the file or export that the guest uses now. */
 export async function lookAtNodes(
   qmp: QmpClient,
   options: Pick<QmpHolderOptions, "vbds" | "nodes">,
@@ -125,13 +125,13 @@ export class QmpHolder implements VbdHolder {
     });
   }
 
-  /** The options of the node that stays, if `child` lies below it. */
+  /** Returns the options that reopen the vbd's upper node (raw or qcow2) with `child` below it. */
   #above(vbd: number, child: string): BlockdevOptions {
     const qcow2 = this.#qcow2[vbd];
     return qcow2 === undefined ? upperOptions(this.#nodes[vbd]!, child) : formatOptions(qcow2, child);
   }
 
-  /** The options of a node for the vbd's own file or device. `names`: by which QEMU can open the vbds. */
+  /** The options of a node for the vbd's own file or device. `names`: the paths by which QEMU opens the vbds. */
   #native(vbd: number, node: string, names: readonly string[]): BlockdevOptions {
     const { vbds, allocatesFiles = false } = this.#options;
     const isDevice = statSync(vbds[vbd]!.path).isBlockDevice();
@@ -186,13 +186,13 @@ export class QmpHolder implements VbdHolder {
     return { written: withinVbds(written, this.#options.vbds), forget };
   }
 
-  /** Also closes the files of qcow2 images: the QEMU of a guest that has ended must not keep the next one from them. */
+  /** Also closes unused files of qcow2 images, so that an ended guest's QEMU does not lock out the next QEMU. */
   async forget(tracker: string): Promise<void> {
     await this.#tracker(tracker).drop(this.#qmp);
     const names = this.#qcow2.flatMap((nodes) => nodes?.storage ?? []);
     if (names.length === 0) return;
     for (const { "node-name": name = "", "dirty-bitmaps": bitmaps = [] } of await nodesOf(this.#qmp, names)) {
-      // Ignore the error: the guest uses this node.
+      // Ignore the error: QEMU refuses if the guest still uses this node.
       if (bitmaps.length === 0)
         await this.#qmp.execute("blockdev-del", { "node-name": name }).catch(() => undefined);
     }
@@ -217,7 +217,7 @@ export class QmpHolder implements VbdHolder {
     return vbds.some(({ isQcow2, exportName }, index) => isQcow2 && nodes[index]!.file.includes(exportName));
   }
 
-  /** The raw vbds of which the guest sees an old size. More room for a qcow2 image changes nothing for its guest. */
+  /** The raw vbds whose new size the guest does not see yet. A guest never sees the size of a qcow2 image's vbd. */
   async #smaller(): Promise<{ node: string; size: number; isOnExport: boolean }[]> {
     const nodes = await nodesOf(this.#qmp, this.#nodes);
     return this.#options.vbds.flatMap(({ sizeBytes: size, exportName, isQcow2 }, index) => {
