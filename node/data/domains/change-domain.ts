@@ -92,7 +92,7 @@ async function renameGuest(
   return [];
 }
 
-/** Closes what a guest has left that ended by itself. Returns the domain's record with the present sizes of its vbds. */
+/** If the guest has ended by itself, closes its vbds and ends its process. Returns the record with the vbds' sizes now. */
 async function closed({ domains }: ChangeParts, known: DomainRecord): Promise<DomainRecord> {
   if (domains.attachment(known.id) !== undefined) {
     await domains.closeLeft(known);
@@ -228,8 +228,8 @@ function refuseSameFile(vbds: readonly VbdRecord[], made: readonly VbdRecord[]):
 }
 
 /**
- * Stores which vbds the domain has now, with its other changes, in one batch. Returns the domain's record, and the
- * removed vbds with the places that their files have now.
+ * Stores the domain's new list of vbds and its other changes in one batch. Returns the domain's record, and the removed
+ * vbds with the new paths of their files.
  */
 async function storeVbds(
   parts: ChangeParts,
@@ -278,7 +278,7 @@ function vbdsAfter(
   return [...left, ...made.map(({ name, sizeBytes }) => ({ name, sizeBytes }))];
 }
 
-/** Returns the log of earlier generations for the disks that the domain has now. No copy of these has a new disk. */
+/** Returns the log of earlier generations, rearranged for the new list of disks. New disks get empty bitmaps. */
 async function logAfter(
   metadata: Metadata,
   { record, after, changes: { kept } }: { record: DomainRecord; after: DomainRecord; changes: VbdChanges },
@@ -296,14 +296,14 @@ async function logAfter(
 }
 
 /**
- * Moves the file of a vbd that gets another name, because a later vbd may get the name that is free now, and the file
- * that belongs to it. Copies its log of written blocks to the new name.
+ * Moves the file of a renamed vbd, because a later vbd with the old name would get the same path. Copies its log of
+ * written blocks to the new name.
  */
 async function renamedFile(parts: ChangeParts, vbd: VbdRecord, name: string): Promise<VbdRecord> {
   const { paths } = parts;
   const folder = paths.domainFolder(vbd.domain);
   const isOurs = dirname(vbd.path) === folder;
-  // The file of a vbd that is created or arrives ends in `.raw` or `.qcow2`, so none ever gets this path.
+  // Files of new and arriving vbds end in `.raw` or `.qcow2`, so they never collide with a `.disk` file.
   const place = isOurs ? freePlace(join(folder, name), ".disk", vbd.path) : vbd.path;
   const moved = await moveFile(parts, vbd, place);
   const log = paths.dirtyLog(vbd.domain, vbd.name);

@@ -1,6 +1,6 @@
 /**
  * Examines this host's copies of a domain that is about to migrate here, and decides whether they can be trusted, and
- * whether the source may write to them. Changes nothing: an old copy may save work, and is never in the way
+ * whether the source may write to them. Changes nothing: an old copy may save work, but never prevents a migration
  * (ARCHITECTURE.md rule 7).
  */
 
@@ -126,8 +126,8 @@ export function newFileOf(
 }
 
 /**
- * Throws DOMAIN_EXISTS if this host has another domain of this name. A domain that was here before may come back beside
- * the old copy of another one, but not beside a domain that this host owns.
+ * Throws DOMAIN_EXISTS if this host has another domain of this name. Exception: a domain that was here before may
+ * return if the other one is only an old copy.
  */
 async function refuseNamesake(
   { metadata, self, hostName }: CopiesParts,

@@ -1,4 +1,4 @@
-/** Finds out for what a host's kernel uses a device. No process has the device open then. */
+/** Finds out how this host's kernel uses a device. Such a use does not show as an open file of any process. */
 
 import { readFileSync, realpathSync, statSync } from "node:fs";
 import { basename } from "node:path";
@@ -13,9 +13,9 @@ const XEN_DISKS = "/sys/bus/xen-backend/devices";
 /**
  * Returns how this host's kernel uses a device: for a domain that xl runs, or for a file system, which may also be on a
  * partition or a logical volume of the device. Undefined if the kernel does not use the device, or only as the lower
- * device of a vbd. `isNew`: the device is about to become a vbd. Then devices that are made of it, such as logical
- * volumes, count as a use even if nothing uses them. Later they do not count, because they may be the guest's own: this
- * host may have activated the guest's volume group.
+ * device of a vbd. `isNew`: the device is about to become a vbd, so even unused devices on top of it, such as logical
+ * volumes, count as a use. On an existing vbd they do not count: this host may have activated the guest's own volume
+ * group.
  */
 export function hostsUseOf(path: string, { isNew }: { isNew: boolean }): string | undefined {
   if (!statSync(path).isBlockDevice()) return undefined;

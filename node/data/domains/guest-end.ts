@@ -20,8 +20,8 @@ export type GuestEndParts = {
 /** Guests that an earlier process of this daemon has started end without an event: they are checked at this interval. */
 const LOOK_EVERY_MS = 30_000;
 /**
- * Migrating domains are checked more often, unless their hypervisor reports ends itself. If the guest of such a domain has
- * ended, the domain can neither arrive nor be started until that is recorded.
+ * Migrating domains are checked more often, unless their hypervisor reports ends itself. Until the end of its guest is
+ * recorded, such a domain can neither migrate nor be started.
  */
 const LOOK_AT_MOVING_EVERY_MS = 3_000;
 /** A killed process still seems to exist for a moment, so check again after this delay. */

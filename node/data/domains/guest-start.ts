@@ -14,7 +14,7 @@ export type GuestStartParts = Omit<GuestEndParts, "migrations"> & {
 /** libvirt does not tell Sojourn of a start, so its domains that are off are checked at this interval. */
 const LOOK_EVERY_MS = 30_000;
 
-/** Checks regularly, if this host has such a program. Returns a function that stops the checks. */
+/** Checks regularly for domains that such a program has started. Returns a function that stops the checks. */
 export function lookForStarts(parts: GuestStartParts): () => void {
   if (![...parts.hypervisors.values()].some(({ isTheirs }) => isTheirs)) return () => undefined;
   let isLooking = false;

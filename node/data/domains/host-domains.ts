@@ -121,7 +121,7 @@ export class HostDomains extends HostVbds {
       try {
         const { state, isSilent } = await this.hypervisor(record.hypervisor).status(record.id);
         if (state !== "shutoff") await this.#openLeft(record);
-        // Note the end now: the other hosts believe this record as soon as this host speaks to them again.
+        // Record the guest's end now, because other hosts get this record as soon as this host reconnects.
         const hasEnded = isOff(state) && isSilent !== true;
         if (hasEnded && (record.state === "running" || record.state === "suspended"))
           await this.#setState(record, "crashed");
@@ -232,8 +232,8 @@ export class HostDomains extends HostVbds {
   }
 
   /**
-   * Checks a domain before a migration copies anything. Throws HYPERVISOR_IMMOVABLE if it could not run at another host. Of
-   * the domains that are off, only those need it that another program can change.
+   * Checks a domain before a migration copies anything. Throws HYPERVISOR_IMMOVABLE if it could not run at another
+   * host. A domain that is off is checked only if another program can change it.
    */
   async survey(record: DomainRecord): Promise<DomainRecord> {
     const hypervisor = this.hypervisor(record.hypervisor);
@@ -413,7 +413,7 @@ export class HostDomains extends HostVbds {
     return known;
   }
 
-  /** Stores the domain's changed record, with what belongs to it, and lets watchers read it again. */
+  /** Stores the domain's record and related changes in one commit, and notifies watchers. */
   async store(changes: Commit & { domain: DomainRecord }): Promise<void> {
     await this.#parts.metadata.journal.commit(changes);
     this.#parts.changed(changes.domain.id);

@@ -1,7 +1,7 @@
 /**
- * Has the virtual disks (vbds) of this host's domains open. Each domain has an attachment, which connects the guest
- * with its vbds, and a log beside each vbd's file, which names the written blocks. Both belong to one generation: the
- * present stay of the domain on this host.
+ * Opens and closes the virtual disks (vbds) of this host's domains. Each domain has an attachment, which connects the
+ * guest with its vbds, and a log beside each vbd's file, which names the written blocks. Both belong to one generation:
+ * the present stay of the domain on this host.
  */
 
 import { existsSync } from "node:fs";
@@ -97,7 +97,7 @@ export class HostVbds {
     const { isTheirs } = this.hypervisor(record.hypervisor);
     const doubts = await Promise.all(
       withFormats(record, await this.vbdsOf(record)).map(async (vbd) => {
-        // libvirt's QEMU opens an image before it can be connected to our exports.
+        // libvirt's QEMU opens an image before we can move it to our exports, so we miss what it writes then.
         const isMissed = isTheirs && vbd.isQcow2 && readLayout(vbd.path)?.isWrittenAtOpen;
         return (await changeOf(vbd)) ?? (isMissed ? "QEMU writes to this image when it opens it" : undefined);
       }),
@@ -252,7 +252,7 @@ export class HostVbds {
   /** Closes the vbds and stores the files' identity, by which a later migration recognises the replica. */
   async identify(record: Pick<DomainRecord, "id" | "vbds"> & { config?: string }): Promise<VbdRecord[]> {
     await this.close(record.id);
-    // A copy that goes on getting points comes without settings, and keeps its length.
+    // Callers pass no `config` for a copy that will get more points, so its qcow2 files are not shortened.
     await shortenClosed(await this.filesOf({ config: "", ...record }));
     return Promise.all((await this.vbdsOf(record)).map((vbd) => identified(vbd)));
   }

@@ -21,8 +21,8 @@ import type { Log } from "../../system/log.ts";
  */
 const GAP_BYTES = 1 << 30;
 /**
- * If the disk is so slow that more than this waits to be written, further memory is not kept. At first, the hypervisor gives
- * 16 MiB at once.
+ * While more bytes than this wait for a slow disk, further memory is dropped. The limit is well above the 16 MiB that
+ * the hypervisor sends at once at the start.
  */
 const WAITING_BYTES_MAX = 48 << 20;
 /** At most this many pieces of memory are written with one call. */
@@ -101,7 +101,7 @@ export class KeptMemory {
     }
   }
 
-  /** Deletes every `everyMs` the files that this host should not keep any longer. Returns a function that stops this. */
+  /** Runs `giveWay` and `forgetRemoved` every `everyMs`. Returns a function that stops this. */
   watch(everyMs: number): () => void {
     const timer = setInterval(() => void this.giveWay().then(() => this.forgetRemoved()), everyMs);
     timer.unref();
@@ -127,7 +127,7 @@ export class KeptMemory {
   }
 
   async #remove(path: string): Promise<void> {
-    // Free the space even if the file is open, because a domain is leaving or coming back.
+    // Truncate first: this frees the space even if a migration still has the file open.
     await truncate(path).catch(() => undefined);
     await rm(path, { force: true }).catch((error: unknown) => {
       this.#parts.log.warn("a file with the memory of a domain is not deleted", {

@@ -31,7 +31,7 @@ export class LackingBlocks {
       this.#counted.delete(id);
       return generations.map(() => undefined);
     }
-    // Within a generation, blocks are only added to what the guest has written. A disk that grows changes its size.
+    // The cache key. Within a generation the sets of written blocks only grow, so their counts show any change.
     const sizes = vbds.map(({ sizeBytes }) => sizeBytes);
     const when = JSON.stringify([generations, present, sizes, written.map(({ population }) => population)]);
     const known = this.#counted.get(id);

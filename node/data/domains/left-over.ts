@@ -1,8 +1,8 @@
 /**
- * Lists and deletes files of domains that this host keeps but does not use. These are copies that were kept because a
- * source did not prove that it had the domain, what an aborted first migration has left, and disks that their domain no
- * longer has. While a domain migrates to this host, none of its files is listed or deleted, because the migration may go
- * on with them.
+ * Lists and deletes files of domains that this host keeps but does not use. There are three kinds: old copies kept
+ * because a source did not prove its ownership, files of an aborted first migration, and disks removed from their
+ * domain. While a domain migrates to this host, none of its files is listed or deleted, because the migration may go on
+ * with them.
  */
 
 import { existsSync } from "node:fs";

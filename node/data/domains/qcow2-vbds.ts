@@ -1,6 +1,6 @@
 /**
- * Virtual disks (vbds) that are qcow2 images. The vbd is the image's file, not the disk that the guest sees, so snapshots
- * travel inside it. The vbd's size is the room that the file may take (storage/qcow2-file-store.ts).
+ * Virtual disks (vbds) that are qcow2 images. The vbd is the image's file, not the disk that the guest sees, so
+ * snapshots travel inside it. The vbd's size is the length to which the file may grow (storage/qcow2-file-store.ts).
  */
 
 import { statSync } from "node:fs";
@@ -43,7 +43,10 @@ export function qcow2SizeOf(path: string, sizeBytes = 0): number {
   return roomBytes;
 }
 
-/** Throws FILE_UNUSABLE if the image names another file. That file would not move, and on another host it could be any. */
+/**
+ * Throws FILE_UNUSABLE if the image names another file. That file would not migrate, and on another host its name could
+ * mean any file.
+ */
 export function refuseOtherFile(path: string): void {
   const other = otherFileOf(path);
   if (other === undefined || readQcow2Header(path) === undefined) return;
@@ -55,8 +58,8 @@ export function refuseOtherFile(path: string): void {
 }
 
 /**
- * Per vbd: the blocks that QEMU reads when it opens the image. `isExact`: all of them, for an image that QEMU has
- * closed. Otherwise only those without which it cannot even begin to receive a domain.
+ * Per vbd: the blocks that QEMU reads when it opens the image, that is, its header and main tables. With `isExact`, for
+ * an image that QEMU has closed, returns every block if QEMU reads more than that (see `isWrittenAtOpen`).
  */
 export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact: boolean }): BlockBitmap[] {
   return files.map(({ path, sizeBytes, isQcow2 }) => {
@@ -73,7 +76,7 @@ export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact
   });
 }
 
-/** Gives the closed qcow2 images among `files` their own lengths again, after a migration has lengthened them. */
+/** Truncates closed qcow2 images to their real lengths, after a migration has extended them to their vbds' sizes. */
 export async function shortenClosed(files: readonly CopyFile[]): Promise<void> {
   for (const { path, sizeBytes, isQcow2 } of files) {
     if (!isQcow2 || statSync(path, { throwIfNoEntry: false })?.size !== sizeBytes) continue;

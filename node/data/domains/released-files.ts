@@ -1,4 +1,4 @@
-/** Gives the files of vbds that no domain uses any more a place where Sojourn does not touch them. */
+/** Moves the files of vbds that no domain uses any more to a folder that Sojourn leaves alone. */
 
 import { existsSync } from "node:fs";
 import { link, mkdir } from "node:fs/promises";
@@ -25,7 +25,7 @@ export function releasedPlace(
   return freePlace(join(paths.vbds, FOLDER, folder, name), ending, path);
 }
 
-/** Returns the first path that no other file than `from` has: `wanted.raw`, `wanted-2.raw` and so on. */
+/** Returns the first of `wanted.raw`, `wanted-2.raw` and so on that is free, or is the same file as `from`. */
 export function freePlace(wanted: string, ending: string, from: string): string {
   let place = `${wanted}${ending}`;
   for (let number = 2; isOther(place, from); number++) place = `${wanted}-${number}${ending}`;
@@ -37,8 +37,8 @@ function isOther(place: string, from: string): boolean {
 }
 
 /**
- * Gives the file its new name, `to`. The old name stays too, until the caller has recorded the new one, so that the file
- * is not lost after an interruption.
+ * Hard-links the file to `to`. The caller removes the old name only after it has recorded the new one, so that an
+ * interruption cannot lose the file.
  */
 export async function nameAlso(from: string, to: string): Promise<void> {
   if (from === to || nodeOfPath(from) === nodeOfPath(to)) return;

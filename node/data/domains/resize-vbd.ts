@@ -38,7 +38,7 @@ export async function resizeVbd(
   return find(await domains.vbdsOf(await domains.fit(record)), { domain: known.name, name });
 }
 
-/** Throws USAGE: the size that a guest sees is a matter of its qcow2 image, which only QEMU's programs change. */
+/** Throws USAGE: a qcow2 image stores the size that its guest sees, and only QEMU's tools can change that. */
 export function refuseQcow2Size(
   { name, path }: VbdRecord,
   { sizeBytes, isTheirs = false }: { sizeBytes: number; isTheirs?: boolean },

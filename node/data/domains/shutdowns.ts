@@ -1,11 +1,9 @@
-/** The shutdowns that wait for their guests, which may take minutes: other commands must not wait behind them. */
+/** Lists the shutdowns in progress. A shutdown may take minutes, so other commands fail instead of waiting for it. */
 
 import type { DomainRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 
-/**
- * `isDrain`: `undrain` has to start the domain again. `isOvertaken`: `destroy` ends the guest before it has shut down.
- */
+/** `isDrain`: `undrain` has to start the domain again. `isOvertaken`: `destroy` was called during the shutdown. */
 export type Shutdown = { isDrain: boolean; isOvertaken: boolean; ended: Promise<DomainRecord> };
 
 export class Shutdowns {

@@ -26,7 +26,7 @@ export function watchSizes(parts: SizeWatchParts, everyMs: number): () => void {
   return () => clearInterval(timer);
 }
 
-/** Checks the size of all vbds once, and takes over those that have grown. Never rejects. */
+/** Checks the size of all vbds once, and records the new size of those that have grown. Never rejects. */
 async function lookAtSizes(
   { self, metadata, domains, log }: SizeWatchParts,
   reported = new Map<string, string>(),

@@ -27,7 +27,7 @@ type Domain = {
   name: string;
   /** The vbds that the domain has now, in its order. */
   vbds: readonly VbdRecord[];
-  /** All that this host has records of, also of disks that the domain had earlier. */
+  /** All of this host's vbd records for the domain, including those of disks that it no longer has. */
   known: readonly VbdRecord[];
   paths: Pick<HostPaths, "vbdFile">;
   /** The names of its vbds that are qcow2 images. */
@@ -78,7 +78,7 @@ function named({ name: domain, vbds }: Domain, name: string): VbdRecord {
   throw usage(`${domain} has no vbd ${name}, but ${vbds.map((each) => each.name).join(", ") || "none"}`);
 }
 
-/** Throws USAGE if older copies are kept beside the vbd: its record has to name them. */
+/** Throws USAGE if older copies are kept beside the vbd: only its record lists them, so that record must stay. */
 function settled({ name: domain }: Domain, vbd: VbdRecord): VbdRecord {
   if (vbd.kept === undefined) return vbd;
   throw usage(

@@ -7,7 +7,7 @@
  *             □■■□□□■■                               □□■□□□□■
  *
  * The sets are read chunk by chunk, side by side, so that this takes the memory of a few chunks whatever the vbd's
- * size. Guests' I/O passes through the same event loop, so the work is done in short turns.
+ * size. Guests' I/O passes through the same event loop, so the work yields to it every few milliseconds.
  */
 
 import { setImmediate } from "node:timers/promises";
@@ -31,8 +31,8 @@ export function cellCountOf({ first, end, cellBlocks }: Cells): number {
 }
 
 /**
- * Returns a lane for each set. `sets` are the chunks of block-bitmaps (`BlockBitmap.chunks`). The work is done in
- * short turns. `onTurn` is called before each of them, and may throw to give up.
+ * Returns a lane for each set. `sets` are the chunks of block-bitmaps (`BlockBitmap.chunks`). Yields to the event loop
+ * every `TURN_MS`. `onTurn` is called after each yield, and may throw to give up.
  */
 export async function countLanes(
   sets: readonly Iterable<PlacedChunks>[],

@@ -1,7 +1,7 @@
 /**
  * Makes the picture of a virtual disk (vbd) that shows in which generation each part of it was last written. A
- * generation is one stay of the domain on one host, and each has a lane. A copy of generation `g` lacks the blocks of
- * all lanes after `g`.
+ * generation is one stay of the domain on one host. Each has a "lane": a row of cells that count the blocks last
+ * written in that generation. A copy of generation `g` lacks the blocks of all lanes after `g`.
  *
  * One map is made at a time. It is kept for `KEPT_MS`, and all callers in that time get the same one.
  */

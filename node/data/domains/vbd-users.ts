@@ -8,8 +8,8 @@ import { hostsUseOf } from "./device-use.ts";
 
 /**
  * Throws VBD_BUSY if another process has the file open for writing, or if this host itself uses the device, for example
- * for a file system or for a domain of xl's: we could not track these writes.
- * `isNew`: the file or device becomes a vbd only now.
+ * for a file system or for a domain that xl runs: we could not track these writes. `isNew`: the file or device becomes
+ * a vbd only now.
  */
 export async function refuseOpenElsewhere(
   path: string,
