@@ -1,6 +1,7 @@
 /**
- * A table from digests to numbers, of a fixed size whatever a peer sends. It keeps only eight octets of each digest, so a
- * result may be wrong, and the caller must check it. If the table is full, new digests replace older ones.
+ * A table from digests to numbers, whose size is fixed, so that a peer cannot make it grow. It keeps only eight octets
+ * of each digest, so a result may be wrong, and the caller must check it. If the table is full, new digests replace
+ * older ones.
  */
 
 import { DIGEST_SIZE_BYTES } from "../../../protocol/limits.ts";

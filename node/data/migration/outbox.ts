@@ -1,7 +1,7 @@
 /**
- * The queue of messages that a session sends on its main channel, one at a time. They keep their order, except that some
- * overtake others: see `Precedence`. A message is built while the one before it is sent: a block is read just before its
- * turn comes, the link does not wait for its compression, and memory holds two messages, not the queue.
+ * The queue of messages that a session sends on its main channel, one at a time. They keep their order, except that
+ * some overtake others: see `Precedence`. Each message is built while the one before it is sent. So blocks are read
+ * late, the link does not wait for their compression, and only two messages are in memory.
  */
 
 import type { Channel } from "../../network/network.ts";

@@ -1,7 +1,7 @@
 /**
  * Announces a migration's new phase to its listeners. An announcement costs CPU time (records are signed and gossiped,
- * progress goes through the control process), and around the handover a frozen guest needs that time. So the phases during
- * the freeze are announced only if they last.
+ * progress goes through the control process), and around the handover a frozen guest needs that time. So the phases
+ * during the freeze are announced only after `LASTS_MS`.
  */
 
 const FROZEN: readonly string[] = [

@@ -1,7 +1,7 @@
 /**
  * The operator's bandwidth limit for one migration. It holds for blocks and memory together, may depend on the hour,
- * and may change at any time. Bandwidth that was not used can be made up for, but only that of the last tenth of a
- * second. So the limit also holds over short times.
+ * and may change at any time. Unused bandwidth is saved up for a tenth of a second at most. So the limit also holds
+ * over short times.
  */
 
 import type { BandwidthRule } from "../../contract/api.ts";
@@ -42,7 +42,7 @@ export class RateLimiter {
     return Math.min(this.ruledBytesPerSecond, this.#planned);
   }
 
-  /** The limit that the rules set for this hour, whatever a deadline needs; infinite without one. */
+  /** The limit that the rules set for this hour, ignoring `plan`; infinite if no rule applies. */
   get ruledBytesPerSecond(): number {
     const hour = new Date(this.#clock.wallMs()).getHours();
     const rule = this.#rules.find(({ hours }) => hours === undefined || includes(hours, hour));
@@ -64,7 +64,9 @@ export class RateLimiter {
     for (const look of [...this.#waiting]) look();
   }
 
-  /** Sets a limit beside the rules: the lower one counts. It is what a deadline needs, and infinite without one. */
+  /**
+   * Sets the rate that suffices for the deadline (infinite without one). The lower of this and the rules' limit applies.
+   */
   plan(bytesPerSecond: number): void {
     if (bytesPerSecond === this.#planned) return;
     this.#settle();

@@ -60,7 +60,7 @@ export class DestinationDriver {
   readonly #staging: Staging;
   #session: Session<SourceMessage> | undefined;
   #prepared: PreparedState | undefined;
-  /** The point whose blocks the copy had when it was examined, if that is certain. */
+  /** The protection point that this host's copy matched exactly when it was examined; undefined if none did. */
   #point: Point | undefined;
   #retry: NodeJS.Timeout | undefined;
   /** Whether the driver has let the domain run here, or is trying to. */
@@ -138,13 +138,13 @@ export class DestinationDriver {
   async received(session: Session<SourceMessage>, message: SourceMessage): Promise<void> {
     if (this.#session !== session) return;
     if (message.type === "schedules") {
-      // Only a source that was accepted may say that.
+      // Store the schedules only if this host has accepted the migration.
       if (!isOver(this.state) && this.state.phase !== "examining")
         await this.#parts.keepSchedules?.(message.schedules);
       return;
     }
     if (message.type === "offer" || message.type === "ask-pages") {
-      // The answer would open files that nothing closes after the end of the migration.
+      // Do not answer after the migration has ended: that would open files that are never closed.
       if (isOver(this.state)) return;
       return message.type === "offer" ? this.#offered(session, message) : this.#keptPages.tell(session);
     }
@@ -194,7 +194,7 @@ export class DestinationDriver {
     await this.#staging.takeBack();
   }
 
-  /** Closes the disks and the memory on which this host looks for what the source need not send. */
+  /** Closes the files in which this host looks up offered blocks and kept memory pages. */
   async #closeKnown(): Promise<void> {
     await Promise.all([this.#offers.close(), this.#keptPages.close()]);
   }

@@ -45,7 +45,7 @@ export type DestinationParts = {
   /** Returns how much memory is left for this host's processes once the arriving domains have theirs. */
   spareMemoryBytes(): number;
   examine(domain: DomainDescription, generation: Generation): Promise<Examination>;
-  /** Stores how the domain is protected, so that this host goes on with it. */
+  /** Stores the domain's protection schedules, so that this host continues them. */
   keepSchedules?(schedules: readonly Schedule[]): Promise<void>;
   /** Opens this host's copies of the vbds for the arriving blocks. No domain uses them yet. */
   openCopies(domain: DomainDescription, choices: readonly RungChoice[]): Promise<Copies>;
@@ -67,7 +67,7 @@ export type DestinationParts = {
   rehearse(): Promise<void>;
   forget(): Promise<void>;
   prepareMemory(domain: DomainDescription): Promise<IncomingMemory>;
-  /** Resolves when this host has time to load the domain's memory, or the migration has ended. */
+  /** Resolves when it is this domain's turn to load its memory, or the migration has ended. */
   memoryTurn(): Promise<void>;
   /** Ends the half-received guest of this domain, also one that arrived before a restart of the daemon. */
   discardMemory(domain: DomainDescription | undefined): Promise<void>;

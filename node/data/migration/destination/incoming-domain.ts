@@ -208,7 +208,7 @@ export class DomainReception {
     const updatedAt = clock.wallMs();
     const isReplica =
       copies !== undefined &&
-      // Old and new tables of a qcow2 image do not fit together, so such a copy must never be adopted.
+      // A partly updated qcow2 image mixes old and new tables, so such a copy must never be adopted.
       qcow2Names(domain).length === 0 &&
       replica.generation > 0 &&
       this.#choices.length > 0 &&
@@ -223,7 +223,7 @@ export class DomainReception {
       return;
     }
     const { dirtySince = updatedAt, reason: _reason, ...label } = replica;
-    // An earlier attempt has left a time from before this one's label.
+    // A `dirtySince` older than this attempt's label means that an earlier attempt has written to the copy.
     const isMixed = this.#hasWritten || dirtySince < replica.updatedAt;
     await metadata.journal.commit({
       vbds: await domains.identify(domain),
@@ -236,7 +236,7 @@ export class DomainReception {
     const { domain, generation } = this.#incoming;
     await this.#startGeneration();
     const spec = domains.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
-    // No block that arrives can name another file, but the copy may have been a raw disk before, with any contents.
+    // Arriving blocks are checked for backing and data files, but the old copy may be a raw disk with any header.
     for (const { path = "", isQcow2 } of spec.vbds) if (isQcow2) refuseOtherFile(path);
     if (this.#isOff) {
       await domains.hypervisor(domain.hypervisor).resting?.leaves(spec);
@@ -294,8 +294,8 @@ export class DomainReception {
   }
 
   /**
-   * A domain that is off does not wait, so all of its blocks come before the handover, and are on disk. Then it needs
-   * nothing from its source any more, and can be started as soon as it is this host's.
+   * For a domain that is off: checks that all blocks have arrived before the handover, and flushes them. The domain
+   * then needs nothing more from its source, and can be started as soon as this host owns it.
    */
   async #keepWhole(missing: readonly BlockBitmap[]): Promise<void> {
     if (missing.some(({ population }) => population > 0))
@@ -362,7 +362,7 @@ export class DomainReception {
     const { domain } = this.#incoming;
     await copies?.close();
     if (this.#isOff) {
-      // The domain's start, or its next migration, sees by this whether another program has changed the disks.
+      // Store the files' identity, so that the next start or migration notices changes by other programs.
       await metadata.journal.commit({
         vbds: await domains.identify(domain),
       });

@@ -244,7 +244,7 @@ export class IncomingMigrations {
     });
   }
 
-  /** Only the source that began a migration may speak for it. */
+  /** Returns the migration's driver, if it has one. Throws if `peer` is not the source that began it. */
   #known(peer: string, migration: string): DestinationDriver | undefined {
     const known = this.#drivers.get(migration);
     if (known === undefined || known.context.source === peer) return known;

@@ -20,7 +20,7 @@ const REPORT_EVERY_BYTES = 1 << 20;
 
 /** The pages that this host has kept since the domain's last stay here. */
 export type KeptPages = {
-  /** Returns the part of the stream that the message stands for; undefined if a page is not found. */
+  /** Returns the message's data with the left-out pages filled in; undefined if a page is not found. */
   completed(message: ShortMemory): Promise<Uint8Array | undefined>;
   /** Asks the source to send the stream again from `offset` on, with all pages. */
   lacking(offset: number): void;

@@ -1,6 +1,6 @@
 /**
- * Uses the memory that this host has kept since the domain's last stay here: tells the source which pages there are, and
- * puts those into the memory stream that the source has left out. Each page is checked by its digest when it is used.
+ * Uses the memory that this host has kept since the domain's last stay here: tells the source which pages it has, and fills
+ * in the pages that the source then leaves out of the memory stream. Each page is checked by its digest when it is used.
  */
 
 import { DIGESTS_PER_MESSAGE_MAX } from "../../../../protocol/limits.ts";
@@ -13,8 +13,8 @@ import { KnownBlocks } from "./known-blocks.ts";
 export type ShortMemory = Extract<SourceMessage, { type: "memory-short" }>;
 
 /**
- * The source may begin with the memory when it knows the digests of this many pages, 64 MiB. It gets the others faster than a
- * slow link carries the memory.
+ * The source may start to send memory once it has the digests of this many pages (64 MiB). The other digests arrive
+ * faster than a slow link carries the memory.
  */
 const HEAD_START_PAGES = 1 << 14;
 
@@ -26,7 +26,7 @@ export class KeptPages {
   /** Changes when the source asks again, and when the pages are closed: an earlier `#tell` then ends. */
   #turn = 0;
 
-  /** `file`: returns the path of the file with the memory; undefined if there is none, or the source may not know it. */
+  /** `file`: returns the path of the file with the memory; undefined if there is none, or the source may not use it. */
   constructor(file: () => Promise<string | undefined>) {
     this.#file = file;
   }
@@ -50,7 +50,7 @@ export class KeptPages {
       .finally(() => told.resolve());
   }
 
-  /** Returns the part of the stream that the message stands for; undefined if a page is not found. */
+  /** Returns the message's data with the left-out pages filled in; undefined if a page is not found. */
   async completed({ places, digests, data }: ShortMemory): Promise<Uint8Array | undefined> {
     const found = (await this.#pages?.find(digests)) ?? [];
     const parts: Uint8Array[] = [];

@@ -45,7 +45,7 @@ export class KnownBlocks {
 
   /**
    * Reads a whole disk and adds its blocks to the table. Other work goes on meanwhile. `tell` gets the digests of the
-   * blocks, up to 256 at a time, and may let the next ones wait.
+   * blocks, up to 256 at a time, and is awaited before more is read.
    */
   async learn(disk: Disk, tell?: (digests: readonly Uint8Array[]) => Promise<void>): Promise<void> {
     const piece = Buffer.allocUnsafeSlow(PIECE_BYTES);

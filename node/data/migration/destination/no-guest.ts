@@ -1,4 +1,4 @@
-/** Stands in for what a domain that is off does not have at its destination: a memory, and vbds that are in use. */
+/** Stubs for the destination of a domain that is off, which has no memory and no open vbds. */
 
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { VbdDescription } from "../../../../protocol/messages.ts";

@@ -110,7 +110,7 @@ export class ReceptionRoom {
     await this.refuseMemory(memoryBytes, hypervisor);
   }
 
-  /** Undefined if it is not known, or if this host takes domains whatever is free. */
+  /** Returns the memory that is free for guests; undefined if it is not known, or if `checkMemory` is off. */
   async freeMemoryBytes(hypervisor: Hypervisor): Promise<number | undefined> {
     if (!this.#parts.limits.checkMemory) return undefined;
     return hypervisor.freeMemoryBytes?.() ?? availableMemoryBytes();

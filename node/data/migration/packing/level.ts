@@ -42,7 +42,7 @@ const CORES_FREE = 0.2;
  */
 const SLOWNESS_MAX = 8;
 
-/** With a smaller share, compression saves too little time for what it costs. */
+/** If a smaller share of the frames could be compressed, none is: it would save too little time. */
 const FRAMES_SHARE_MIN = 0.3;
 
 export type Circumstances = {
@@ -75,8 +75,8 @@ export function compressionFor({
 }
 
 /**
- * Returns which share of the frames can be compressed while the link is busy with the others. So it never waits for
- * compression, and compression uses no more than the spare cores.
+ * Returns which share of the frames can be compressed while the link is busy with the others. So the link never waits
+ * for compression, and compression uses no more than the spare cores.
  */
 function shareFor({ linkBytesPerSecond, spareCores, slowness }: Circumstances): number {
   const packing = slowness / FASTEST.bytesPerSecond;

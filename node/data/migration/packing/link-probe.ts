@@ -1,10 +1,10 @@
 /**
  * Finds out whether a link is faster than the kernel has measured.
  *
- * The kernel measures how fast data arrives. If the link has to wait for compressed frames, that says how fast these come,
- * and not how fast the link is. A source that compresses for a link that seems slow would then never learn that it is
- * fast. So it sends a single frame as it is, which keeps the link busy for a moment, and looks what the kernel has measured
- * then. It goes on as long as that helps.
+ * The kernel measures how fast data arrives. If the link waits for compressed frames, the kernel measures the
+ * compression and not the link, so a fast link would seem slow for ever. The source therefore sends one frame
+ * uncompressed (a probe), which keeps the link busy for a moment, and reads the kernel's measurement again. It repeats
+ * this while the measured speed grows.
  */
 
 import type { Pace } from "../../../network/network.ts";
@@ -16,11 +16,11 @@ const SHARE_MAX = 0.65;
 const WEIGHT = 1 / 4;
 /** No probe is sent if it would keep the link busy for longer than this. */
 const FRAME_MS_MAX = 250;
-/** A frame has helped if the measured speed has grown by this factor. */
+/** A probe has succeeded if the measured speed has grown by this factor. */
 const GROWTH_MIN = 1.2;
-/** The kernel knows how fast a frame was after a round trip. After this time, the frame has not helped. */
+/** A probe has failed if the measured speed has not grown after this time. The kernel needs one round trip. */
 const RESULT_MS = 250;
-/** After a frame that has not helped, wait for this long, and each time for longer: on a slow link, it takes long. */
+/** The pause after a failed probe. It grows each time, because probes cost much time on a slow link. */
 const PAUSE_MS = { min: 1_000, factor: 4, max: 60_000 } as const;
 
 export class LinkProbe {

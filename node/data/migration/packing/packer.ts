@@ -65,7 +65,7 @@ export class Packer {
   #slowness = 1;
   /** By connection, because the disk and the memory have one each. */
   readonly #probes = new WeakMap<object, LinkProbe>();
-  /** How much of a frame is due to be compressed, if only a share of the frames is. */
+  /** Grows by `share` with each frame. When it reaches 1, that frame is compressed. */
   #due = 0;
 
   constructor(parts: PackerParts) {
@@ -125,7 +125,7 @@ export class Packer {
     const compression = compressionFor({
       linkBytesPerSecond: pace * this.#coreSlowness,
       spareCores: cores.count,
-      // With a long window, the level should not follow each busy moment, because a new level needs a new window.
+      // With a long window, ignore short load peaks: a change of level starts a new, empty window.
       slowness: isLong ? 1 : this.#slowness,
     });
     if (compression === undefined) {

@@ -1,7 +1,7 @@
 /**
  * Compresses the frames of one channel as one stream, so that a frame can refer to the frames before it. On a slow link
- * it refers to so much that pages and blocks which the guest has written again are sent as differences. The frames have
- * to be unpacked in the same order.
+ * the window is so long that rewritten pages and blocks are sent as differences. The frames have to be unpacked in the
+ * same order.
  */
 
 import { setImmediate } from "node:timers/promises";
@@ -21,8 +21,8 @@ const FREE_BYTES_MIN = 1 << 30;
 const PIECE_BYTES = 1 << 18;
 /**
  * The level is chosen again only after this many bytes, because another level needs a new stream, which cannot refer to
- * the older frames. A change comes sooner if the link waits for a faster level, and after the first choice, when the
- * link's speed was not measured yet.
+ * the older frames. `soon` applies to a change to a faster level, and to the first level, which was chosen before the
+ * link was measured.
  */
 const LEVEL_BYTES = { soon: 4 << 20, later: 16 << 20 } as const;
 

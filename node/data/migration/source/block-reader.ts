@@ -54,7 +54,7 @@ async function readRanges(
       if (done !== undefined) await done;
     }
   };
-  // The first call reads everything at once that the page cache has. The others help it when it waits for a disk.
+  // The first reader copies cached ranges without waiting. The others take over while it waits for the disk.
   await Promise.all(Array.from({ length: READS_AT_ONCE }, read));
   return data;
 }

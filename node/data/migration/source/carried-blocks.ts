@@ -1,7 +1,7 @@
 /**
- * Counts the blocks whose contents the link has carried to the destination. `protocol/pace.ts` judges by them how fast the
- * link is. A zero block does not count, and neither does one that the destination found on its own disks: the link carries
- * next to nothing for them.
+ * Counts the blocks whose contents the link has carried to the destination. `protocol/pace.ts` derives the link's speed
+ * from this count. A zero block does not count, and neither does one that the destination found on its own disks: the
+ * link carries next to nothing for them.
  */
 
 import { countOf } from "../../../../protocol/block-sender.ts";

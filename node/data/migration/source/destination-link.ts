@@ -81,7 +81,7 @@ export class DestinationLink {
   /** Call this after each step of the migration's state machine. */
   observe(state: SourceState): void {
     this.#renewal.observe(state);
-    // From the freeze on, a guest waits for what is sent.
+    // Probe the link only while copying: from the freeze on, a probe would delay the guest.
     this.#run.packer.mayTry = state.phase === "pre-copy" || state.phase === "memory-copy";
   }
 

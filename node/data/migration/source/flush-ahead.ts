@@ -8,8 +8,8 @@ import { wait } from "../stall-watch.ts";
 
 const FLUSH_EVERY_MS = 5;
 /**
- * A freeze that takes long, as on Xen, is spent with copying memory. So flushes get rarer with time, and what remains to be
- * flushed at the end are the writes of this part of the time.
+ * The pause between flushes grows to this fraction of the time since the freeze was requested. On Xen a freeze can take
+ * long, because memory is still being copied.
  */
 const PART = 1 / 32;
 

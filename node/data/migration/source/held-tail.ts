@@ -45,7 +45,7 @@ export class HeldTail implements OutgoingMemory {
     return this.#memory.stoppedForMs?.() ?? 0;
   }
 
-  /** Call this after `freeze`. Resolves when QEMU has written its last to the images. */
+  /** Call this after `freeze`. Resolves when QEMU has closed the images and writes no more. */
   async closed(): Promise<void> {
     await this.#memory.ended();
   }

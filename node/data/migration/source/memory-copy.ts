@@ -73,7 +73,7 @@ export class MemoryCopy {
    */
   askPages(session: Session<DestinationMessage>): void {
     this.#known.forget();
-    // Only the disk is sent more slowly for a deadline, and the disk is copied by now.
+    // Lift the deadline's rate limit: it applies only to the disk, which is copied by now.
     this.#run.limiter.plan(Number.POSITIVE_INFINITY);
     if (this.#isSlow && this.#link.has("known-pages")) session.send({ type: "ask-pages" });
   }
@@ -83,7 +83,7 @@ export class MemoryCopy {
     this.#known.add(digests);
   }
 
-  /** Sends the stream again from where the destination lacks a page. */
+  /** Resends the stream from `offset`, where the destination did not find a page that was left out. */
   lacking({ attempt, offset }: Extract<DestinationMessage, { type: "lacking-pages" }>): void {
     const { context, parts } = this.#run;
     parts.log.warn("the destination has lost memory that it had kept: all is sent", {
@@ -101,7 +101,7 @@ export class MemoryCopy {
     // reports it.
     parts.attachment.expectFreeze().catch(() => undefined);
     await parts.faults.point("source-memory-copy");
-    // Only memory is copied one domain at a time.
+    // Domains take turns to copy memory. A domain that is off has none, so it does not wait.
     if (!parts.isOff) await parts.memoryTurn();
     if (this.#wantedAttempt !== attempt) return undefined;
     const { id, memoryBytes } = context.domain;
@@ -158,7 +158,7 @@ export class MemoryCopy {
       this.#connection = connection;
       this.#link.opened("memory", dialled);
       const channel = await connection.open({ type: "memory-open", migration, attempt, offset }, stopping);
-      // Both connections take the same way, and that of the disk has been measured for longer.
+      // Also use the speed of the disk's connection: it takes the same route, and has been measured for longer.
       const way = { pace: () => paceFrom(dialled.pace(), this.#link.pace) };
       void stream.relay.sendOn(channel, offset, (frame, options) => packer.pack(frame, way, options));
     } catch (error) {

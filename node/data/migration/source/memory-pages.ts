@@ -45,7 +45,10 @@ export class MemoryPages {
   #open: MemoryExtent[] = [];
   /** Where whole pages begin in the stream, in order; only those that the destination may still need. */
   #starts: number[] = [];
-  /** Messages that are shorter than their part of the stream, with the offset at which that part ends. */
+  /**
+   * The `memory-short` messages that the destination has not taken yet: where each ends in the stream, and how many
+   * bytes it leaves out.
+   */
   #short: { end: number; leftOutBytes: number }[] = [];
   #isRefused = false;
   #takenBytes = 0;
@@ -56,12 +59,12 @@ export class MemoryPages {
     this.#file = file;
   }
 
-  /** How much was left out of the messages whose part of the stream the destination has not taken yet. */
+  /** Bytes left out of the messages that the destination has not taken yet. */
   get leftOutBytes(): number {
     return this.#short.reduce((sum, { leftOutBytes }) => sum + leftOutBytes, 0);
   }
 
-  /** How much was left out of what the destination has taken. */
+  /** Bytes left out of the messages that the destination has taken. */
   get takenLeftOutBytes(): number {
     return this.#takenBytes;
   }
@@ -98,7 +101,7 @@ export class MemoryPages {
     this.#isRefused = true;
   }
 
-  /** Returns how much of this piece to send now: if a page is only begun in it, the page is left for the next message. */
+  /** Returns how much of this piece to send now: a page that is cut off at its end waits for the next message. */
   lengthOf({ offset, data }: Piece): number {
     const end = offset + data.length;
     const cut = this.#starts.findLast((start) => start < end);

@@ -47,7 +47,7 @@ export type MemoryRelayHooks = {
   limiter: RateLimiter;
   /** Whether the destination has the ability `sparse-sums`. */
   hasSparseSums?: () => boolean;
-  /** Leaves out what the destination has kept of the memory. Missing on a fast link. */
+  /** Leaves out the pages that the destination already has. Absent on a fast link. */
   pages?: MemoryPages | false | undefined;
 };
 
@@ -70,7 +70,7 @@ export class MemoryRelay {
   #produced = 0;
   /** How much of the stream the destination's hypervisor has taken. */
   #taken = 0;
-  /** Where the stream goes on with the next message. */
+  /** The stream offset at which the next message begins. */
   #sent = 0;
   /** An index into `#retained`: the chunks before it were sent completely. */
   #next = 0;

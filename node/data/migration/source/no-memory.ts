@@ -1,12 +1,12 @@
 /**
- * The memory stream of a domain that is off: it is empty, and the domain is frozen whenever the migration wants that. So
- * such a domain migrates by the same steps as a running one, with the same records and promises.
+ * The memory stream of a domain that is off: it is empty, and a freeze succeeds at once. So such a domain migrates by
+ * the same steps as a running one, with the same records and promises.
  */
 
 import type { OutgoingMemory } from "../../hypervisor/hypervisor.ts";
 import type { Resting } from "./source-parts.ts";
 
-/** Passes go on until the freeze, as with a guest's memory: the migration freezes a domain only after a pass. */
+/** An empty pass is reported at this interval, because the migration freezes a domain only after a pass. */
 const PASS_EVERY_MS = 50;
 
 type Listener = Parameters<OutgoingMemory["onPass"]>[0];
@@ -36,7 +36,7 @@ export class NoMemory implements OutgoingMemory {
 
   async freeze(): Promise<void> {
     clearInterval(this.#passes);
-    // This is done since the stream began, unless an earlier stream ended only after that.
+    // `begin` has called `leaves` already, but the late `cancel` of an earlier stream may have undone it.
     await this.#resting?.leaves();
     this.#isFrozen = true;
   }
@@ -52,7 +52,7 @@ export class NoMemory implements OutgoingMemory {
 
   async cancel({ mayRun } = { mayRun: false }): Promise<void> {
     clearInterval(this.#passes);
-    // What is frozen and may not run on has been handed over.
+    // A frozen domain that may not run here has been handed over, so it does not stay.
     if (!this.#isFrozen || mayRun) await this.#resting?.stays();
   }
 

@@ -19,7 +19,7 @@ type OfferMessage = Extract<SourceMessage, { type: "offer" }>;
 /** A message with fewer blocks than this is sent without an offer, because the offer would cost a round trip. */
 const BLOCKS_MIN = 16;
 /**
- * While the destination lacks the offered blocks, the source offers only one in `SAMPLE_EVERY` messages, and sends the
+ * While offers find almost nothing at the destination, the source offers only one in `SAMPLE_EVERY` messages, and sends the
  * others at once. So the link is never idle. The samples go on, because the destination may still be reading its disks.
  */
 const SAMPLE_EVERY = 4;
@@ -114,8 +114,8 @@ export class Offers {
   }
 
   /**
-   * Call this when the destination has stored the blocks of the message with this ticket (number). Returns how many
-   * of these blocks were not sent, because the destination had them all.
+   * Call this when the destination has stored the blocks of the message with this ticket (number). Returns the number
+   * of offered blocks if the destination had them all, and otherwise 0.
    */
   stored(ticket: number): number {
     const offer = this.#open.get(ticket);

@@ -37,7 +37,7 @@ import { isUndecided, isUnheard, TurnTaking } from "./turn-taking.ts";
 const PROGRESS_EVERY_MS = 250;
 
 export class OutgoingMigration {
-  /** Set this before `start` if the destination may give up its older points. */
+  /** Set this before `start` if the destination may delete its older protection points. */
   mayDropPoints = false;
   readonly context: SourceContext;
   /** Resolves when it is known where the domain is. The caller of the migration waits for it. */
@@ -223,9 +223,9 @@ export class OutgoingMigration {
   }
 
   /**
-   * Runs the `pre-freeze` hook. If this host is loading the memory of a guest that is frozen at its source, then
-   * waits for that, so that guests are frozen one after the other. The wait is limited, because the other guest may
-   * itself wait for a third host.
+   * Runs the `pre-freeze` hook. Then waits until this host has loaded the memory of any arriving guest that is frozen,
+   * so that guests are frozen one after the other. The wait is limited, because the other guest may itself wait for a
+   * third host.
    */
   async #beforeFreeze(): Promise<void> {
     const { hooks, link } = this.#parts;

@@ -2,16 +2,16 @@
  * Limits how many blocks are on their way after the handover. A guest's read of a missing block waits behind them, so
  * there should be only as many as keep the link and the destination busy.
  *
- * The limit follows the time from the sending of blocks until the destination has stored them: if all blocks take
- * clearly longer than the fastest ones did, too many are waiting somewhere.
+ * The limit adapts to the latency from sending blocks until the destination has stored them. If all recent messages
+ * take clearly longer than the fastest one did, too many are queued somewhere.
  */
 
 import { BLOCKS_PER_MESSAGE_MAX } from "../../../../protocol/limits.ts";
 import type { Clock } from "../../../system/clock.ts";
 
 /**
- * How much longer than the fastest blocks the others may take: this time, or this share of the fastest time if that is
- * more. A guest's read waits for about as long.
+ * The allowed queueing delay: `QUEUE_MS`, or `QUEUE_SHARE` of the lowest latency if that is more. A guest's read waits
+ * for about as long.
  */
 const QUEUE_MS = 25;
 const QUEUE_SHARE = 0.5;
@@ -75,7 +75,7 @@ export class PushWindow {
     const queueMs = Math.max(QUEUE_MS, this.#fastestMs * QUEUE_SHARE);
     const isQueueShort = tookMs < this.#fastestMs + queueMs / 4;
     const change = isQueueShort ? 2 : Math.max(0.5, (this.#fastestMs + queueMs) / tookMs);
-    // So few blocks hardly wait for one another. The link or the disk is slower now than it was at the fastest time.
+    // At the smallest limit, queueing cannot explain the delay: the link or the disk has become slower.
     if (change < 1 && this.#blocks <= BLOCKS_MIN) {
       this.#measureAgain();
       return;

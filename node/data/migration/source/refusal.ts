@@ -69,9 +69,9 @@ function hopelessFailure(
 }
 
 /**
- * Call this with the answers of a host that lacks an ability that the domain needs, such as `off-domains`. Such a host refuses
- * with words about the domain's settings, so this function returns a refusal that names the cause. If the host accepts, the
- * migration ends as well, before anything is copied.
+ * Call this with the answers of a host that lacks a needed ability, such as `off-domains`. Such a host either accepts
+ * or wrongly blames the domain's settings. Both answers are replaced by a refusal that names the real cause, so the
+ * migration ends before anything is copied.
  */
 export function refusalOfOlder(answer: DestinationMessage, reason: string): DestinationMessage {
   const isAboutSettings = answer.type === "refuse" && answer.code === "DOMAIN_SPEC";

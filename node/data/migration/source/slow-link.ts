@@ -1,4 +1,4 @@
-/** Says whether the way to the destination is so slow that it saves time to look for data that is there already. */
+/** Says whether the link is so slow that it saves time to ask which data the destination already has. */
 
 import type { Pace } from "../../../network/network.ts";
 import { coreSlowness } from "../../../system/core-speed.ts";
@@ -15,15 +15,15 @@ export function isSlow(
   limiter: Pick<RateLimiter, "bytesPerSecond">,
   slowness = coreSlowness(),
 ): boolean {
-  // A link that had to wait for data seems slow. Between hosts of one site, it hardly ever is: the hosts were busy.
+  // Within one site, ignore a speed measured while the link waited for data: it shows busy hosts, not a slow link.
   const isKnown = link !== undefined && !(link.isAtLeast && link.isNear);
   const pace = Math.min(isKnown ? link.bytesPerSecond : Number.POSITIVE_INFINITY, limiter.bytesPerSecond);
   return pace * slowness <= LINK_BYTES_PER_SECOND_MAX;
 }
 
 /**
- * Returns what is known of the link on which a connection is, from the connection itself and from `other`, which takes the
- * same way. The connection's own measurement counts most, because the link may carry other things now.
+ * Returns the better estimate of a link's speed from two connections on the same route. Prefers `own`, because the
+ * link's load may have changed since `other` was measured.
  */
 export function paceFrom(own: Pace | undefined, other: Pace | undefined): Pace | undefined {
   if (own === undefined || own.isAssumed) return other ?? own;

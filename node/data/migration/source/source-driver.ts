@@ -323,7 +323,7 @@ export class SourceDriver {
   }
 
   /**
-   * Returns the blocks of a shipment that are worth sending now. The others were written since the last round, so the
+   * Returns the blocks of a message that are worth sending now. The others were written since the last round, so the
    * next round has to send them anyway.
    */
   #withhold({

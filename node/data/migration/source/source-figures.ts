@@ -236,8 +236,8 @@ export class SourceMeter {
   }
 
   /**
-   * How many bytes the link carries for each byte of a block. Assumes that as many of the blocks that are left are zero or can
-   * be compressed as of those that were sent.
+   * How many bytes the link carries for each byte of a block. Assumes that the remaining blocks shrink as much (zeroes,
+   * compression) as those already sent.
    */
   get #linkShare(): number {
     const disk = this.#bytes("disk");

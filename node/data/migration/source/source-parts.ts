@@ -26,7 +26,7 @@ import type { Offers } from "./offers.ts";
 import type { SourceMeter } from "./source-figures.ts";
 import type { ProtectionAccess } from "./travelling-protection.ts";
 
-/** `leaves`: the domain may be on another host from now on. `stays`: it is not. */
+/** `leaves` keeps other programs from starting the domain on this host. `stays` allows that again. */
 export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
 
 export type SourceParts = {
@@ -60,7 +60,7 @@ export type SourceParts = {
    */
   rehearse(): Promise<void>;
   forget(): Promise<void>;
-  /** Resolves when this host has time to copy the domain's memory, or the migration has ended. */
+  /** Resolves when it is this domain's turn to copy its memory, or the migration has ended. */
   memoryTurn(): Promise<void>;
   /** Called after each pass over the memory, with what the guest changed meanwhile. */
   memoryPassed(remainingBytes: number): void;

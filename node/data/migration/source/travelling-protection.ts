@@ -1,4 +1,4 @@
-/** What a migration does about the protection of its domain (POINTS.md §22.4, §22.6). */
+/** Passes a domain's protection schedules to the destination, and uses the point that is there (POINTS.md §22.4, §22.6). */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { Point, Schedule, SourceMessage } from "../../../../protocol/messages.ts";
@@ -6,7 +6,7 @@ import { nameOfPoint } from "../../../../protocol/points/messages.ts";
 import type { SourceContext } from "../../../../protocol/source.ts";
 
 export type ProtectionAccess = {
-  /** The operator has allowed that the destination gives up its older points. */
+  /** True if the operator allows the destination to delete its older points. */
   mayDropPoints: boolean;
   schedules(): Promise<Schedule[]>;
   /** The blocks that were written since this point of the destination; undefined if that is not known. */
@@ -16,11 +16,11 @@ export type ProtectionAccess = {
 type Peer = { send(message: SourceMessage): void };
 
 export class TravellingProtection {
-  /** The domain is protected, and the destination runs a version that does not go on with that. */
+  /** True if the domain is protected, but the destination's version cannot continue the protection. */
   isLost = false;
   readonly #context: SourceContext;
   readonly #access: ProtectionAccess | undefined;
-  /** The point that the destination has named in this session, and the one of the last `accept`. */
+  /** `#named`: the point that the destination reported in this session. `#accepted`: that point at the last `accept`. */
   #named: Point | undefined;
   #accepted: Point | undefined;
 
@@ -52,7 +52,7 @@ export class TravellingProtection {
     if (isUnderstood) peer.send({ type: "schedules", domain: domain.id, generation, schedules });
   }
 
-  /** Returns per vbd what the destination's point lacks. Call this after the tracking of writes has started. */
+  /** Per vbd: the blocks written since the destination's point. Call this after the tracking of writes has started. */
   async sincePoint(): Promise<{ name: string; since: BlockBitmap }[] | undefined> {
     const point = this.#accepted;
     return point && (await this.#access?.since(point))?.map((since) => ({ name: nameOfPoint(point), since }));

@@ -1,6 +1,6 @@
 /**
- * Holds this host's turn to copy memory for an outgoing migration while it needs the turn. A migration whose destination does
- * not answer rests: it gives the turn back, and others go first.
+ * Takes and releases the lock that lets one outgoing migration copy memory at a time (the "turn"). If its destination
+ * does not answer, a migration "rests": it releases the lock, and others go first.
  */
 
 import type { SourceState } from "../../../../protocol/source.ts";
