@@ -14,7 +14,7 @@ import { MARKED_LOOPS_FOLDER } from "./udev-rules.ts";
 const LOOP_CTL_REMOVE = 0x4c81;
 /** How often to try another loop device if a different process takes the free one first. */
 const ATTACH_TRIES = 20;
-/** Two attachments at once would find the same free device. */
+/** Files are attached one at a time, because two calls at once would find the same free device. */
 const attachments = new Turns();
 
 const calls = systemCalls((libc) => ({

@@ -21,7 +21,7 @@ const FOLDER = "/dev/mapper";
 const SECTOR_BYTES = 512;
 
 const VBD_PREFIX = "sojourn-";
-/** The prefix is followed by the domain's id, because LVM gives names such as `sojourn-web` to volumes of a group `sojourn`. */
+/** Matches the domain's id too: the prefix alone would match LVM volumes of a group `sojourn`, such as `sojourn-web`. */
 const VBD_NAME = new RegExp(`^${VBD_PREFIX}[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}-`);
 
 export class MappedDevice {
@@ -85,7 +85,7 @@ export class MappedDevice {
     return name === undefined ? undefined : `/dev/${name}`;
   }
 
-  /** Removes the device if it exists. Rejects while it is in use, and names the devices that this host has made of it. */
+  /** Removes the device if it exists. Rejects while it is in use; the error names the devices on top of it. */
   async remove(): Promise<void> {
     if (!this.isThere) return;
     try {
@@ -99,7 +99,7 @@ export class MappedDevice {
     }
   }
 
-  /** The names of the devices that the device mapper has made of this one, in the order in which they can be removed. */
+  /** The names of the device-mapper devices on top of this one, in the order in which they can be removed. */
   #uppers(): string[] {
     const mapped = uppersOf(sysfsOf(this.path)).filter(({ isMapped }) => isMapped);
     return [...new Set(mapped.map(({ name }) => name).reverse())];

@@ -4,8 +4,8 @@
  */
 
 /**
- * In this folder, every loop device that serves a guest has an empty file of its name. The mark is there before the
- * device has its file, so that the rules see it at the device's first event.
+ * In this folder, every loop device that serves a guest has an empty file of its name. This mark is created before the
+ * vbd's file is attached, so that the rules see it at the device's first event.
  */
 export const MARKED_LOOPS_FOLDER = "/run/sojourn/loops";
 /** The identifier that the kernel shows for each of our NBD devices begins with this word. */
@@ -30,8 +30,8 @@ export function guestDiskRules(dataDir: string): string[] {
     `SUBSYSTEM=="block", ENV{DM_NAME}=="sojourn-????????-????-????-????-????????????-*", ${mapped}`,
     `SUBSYSTEM=="block", KERNEL=="nbd[0-9]*", ATTR{backend}=="${NBD_IDENTIFIER_WORD} *", ${plain}`,
     `${loop}, TEST=="${MARKED_LOOPS_FOLDER}/%k", ${plain}`,
-    // For pygrub, xl attaches a guest's disk to dom0 for a moment. A domain that is a guest itself has its own disks under
-    // these names, but not this folder.
+    // For pygrub, xl attaches a guest's disk to dom0 for a moment. A Xen guest's own disks are also named `xvd*`, but
+    // only dom0 has this folder.
     `SUBSYSTEM=="block", KERNEL=="xvd*", TEST=="${DEVICES_FOLDER}", ${plain}`,
     // An earlier version's loop devices have no mark, but most of its files are in the data folder. Add the rule only
     // if the path consists of these plain characters, because udev reads others as a pattern.

@@ -1,4 +1,6 @@
-/** Finds the devices that this host's kernel has made of another one: partitions, logical volumes, encrypted devices. */
+/**
+ * Finds the devices that are stacked on another one in this host's kernel: partitions, logical volumes, encrypted devices.
+ */
 
 import { existsSync } from "node:fs";
 import { listSysfs, readSysfs } from "../../../storage/device-number.ts";
@@ -16,13 +18,12 @@ export type UpperDevice = {
 };
 
 /**
- * Returns all devices above the one with this folder in sysfs. Each comes before those that are made of it. A device that
- * is made of several others may be there several times. Leaves out the devices whose name `isIgnored` accepts, and what
- * is above them.
+ * Returns all devices above the one with this folder in sysfs. Lower devices come first. A device that spans several
+ * others may be listed several times. Leaves out the devices whose name `isIgnored` accepts, and what is above them.
  */
 export function uppersOf(sysfs: string, isIgnored: (name: string) => boolean = () => false): UpperDevice[] {
   const holders = listSysfs(`${sysfs}/holders`);
-  // If another device is made of the whole disk, its partitions only seem to be in use.
+  // Skip the partitions if another device holds the whole disk: they would wrongly appear to be in use.
   const partitions =
     holders.length > 0 ? [] : listSysfs(sysfs).filter((name) => existsSync(`${sysfs}/${name}/partition`));
   const direct = [

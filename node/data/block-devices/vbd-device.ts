@@ -5,9 +5,9 @@
  *     served   the kernel's NBD client on our export; requests wait while the daemon is away
  *     native   the vbd's own device, or a loop device on its file
  *
- * The kernel searches each new NBD device for partitions. On a guest's disk these are not for this host, and their blocks
- * may still be missing. So each NBD device first gets a placeholder, which reads as zeroes, and then a new connection, to
- * the export. While a domain is received, the placeholder serves its vbds until the exports exist.
+ * The kernel searches each new NBD device for partitions. This host must not use a guest's partitions, and their blocks
+ * may still be missing. So each NBD device first gets a placeholder, which reads as zeroes, and then a new connection,
+ * to the export. While a domain is received, the placeholder serves its vbds until the exports exist.
  */
 
 import { randomBytes } from "node:crypto";
@@ -245,7 +245,7 @@ export class VbdDevice {
     let index: number | undefined;
     try {
       index = this.#connect(socket);
-      // The kernel searches the device when it is first opened, and this opens it.
+      // The flush opens the device for the first time, so the kernel scans the placeholder for partitions.
       await flushDevice(index);
       await this.#reconnect(index, place, end);
       return index;

@@ -1,4 +1,4 @@
-/** Foretells how long a migration takes, from what is known of earlier ones. */
+/** Forecasts how long a migration will take, from measurements of earlier ones. */
 
 import type { MoveRecord } from "../../../storage/forecast-repository.ts";
 import type { Forecast } from "../../contract/api.ts";
@@ -8,7 +8,7 @@ import { type EndedMove, type Figures, figuresOf, type Journey, type Known } fro
 import { type Load, playMigration, type Rules } from "./played-migration.ts";
 import { NO_WRITES } from "./writes.ts";
 
-/** The amounts that a migration has to read and send, and the limits that it keeps. */
+/** The amounts that a migration has to read and send, and the limits that apply to it. */
 export type Errand = {
   vbdsBytes: number;
   readBytes: number;
@@ -47,7 +47,7 @@ export function forecastOf(known: Known, journey: Journey, errand: Errand): Fore
   const { isOff = false } = errand;
   const noWrites = isOff && { diskWrites: NO_WRITES, memoryWrites: NO_WRITES };
   const played = playMigration(loadOf(errand, figures), { ...figures.conditions, ...noWrites }, errand);
-  // Earlier migrations also took time for their running guests. A domain that is off has none.
+  // Earlier migrations include the time to start a guest, so do not use them for a domain that is off.
   const fixed = (isOff ? undefined : fixedPart(known, journey, errand)) ?? FIXED_GUESS;
   const expected = (of: keyof Times): Forecast["total"] => {
     // `fixed`, the time besides copying, may be negative, because it is the difference between a measured and a

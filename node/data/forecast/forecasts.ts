@@ -57,7 +57,9 @@ export class Forecasts {
     this.#watch = new WriteWatch(parts.clock, (ms) => pause(ms, undefined, { ref: false }));
   }
 
-  /** Learns how a domain writes that has not migrated yet. `writtenBytes`: how much it has written so far. */
+  /**
+   * Measures a domain's write rate, unless an earlier migration shows it. `writtenBytes`: how much it has written so far.
+   */
   async watch(domain: MovedDomain, writtenBytes: () => Promise<number>): Promise<void> {
     const { isKnown } = guestFiguresOf(await this.known(domain), domain.id, domain.memoryBytes);
     if (!isKnown) await this.#watch.watch(domain.id, writtenBytes);
@@ -93,7 +95,7 @@ export class Forecasts {
     });
   }
 
-  /** Forecasts whether the points for a host would fall behind. Of limits by the hour, the highest one counts. */
+  /** Forecasts whether the points for a host would fall behind. If the bandwidth limit varies by hour, uses the highest. */
   async outrun(
     domain: DomainRecord,
     { host, everyMs, bandwidth = [] }: ProtectionWish,

@@ -53,7 +53,7 @@ const MEMORY_REWRITTEN_PER_MS = 1e-5;
  * A transfer of fewer bytes does not show the link's rate, because most of its time is spent waiting and not sending.
  */
 const TELLING_BYTES = 1 << 20;
-/** How a guest writes is calculated from at most this many of its last migrations. */
+/** A guest's write rates are calculated from at most this many of its last migrations. */
 const WRITES_FROM = 3;
 
 /** Returns the figures for a forecast; undefined if the rate of the link is not known. */

@@ -1,6 +1,6 @@
 /**
- * Calculates how a migration would go, pass by pass, without moving anything. It uses the rules by which the
- * migration itself decides, so a forecast follows when a rule or a limit changes. This takes microseconds.
+ * Calculates how a migration would go, pass by pass, without moving anything. It uses the rules by which the migration
+ * itself decides, so forecasts stay right when a rule or a limit changes. This takes microseconds.
  */
 
 import { isOutrun, type PrecopyLimits, precopyPolicy } from "../../../protocol/precopy-policy.ts";

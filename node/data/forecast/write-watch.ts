@@ -1,12 +1,12 @@
 /**
- * Learns how fast a domain writes to its vbds that has not migrated yet: looks twice at which blocks it has written. Blocks that
- * were written before the first look are not seen again, so the result is too low for a guest that rewrites them.
+ * Measures the disk write rate of a domain that has not migrated yet, by counting its written blocks twice. A block
+ * that is rewritten between the two counts adds nothing, so the result may be too low.
  */
 
 import type { Transfer } from "../../../storage/forecast-repository.ts";
 import type { Clock } from "../../system/clock.ts";
 
-/** The time between the two looks. */
+/** The time between the two counts. */
 const APART_MS = 10_000;
 /** At most this many domains are remembered. */
 const DOMAINS_MAX = 1000;

@@ -17,7 +17,7 @@ export const NO_WRITES: Writes = { bytesPerMs: 0, settlingMs: Number.POSITIVE_IN
  * straight line.
  */
 const SETTLING_MS = [Number.POSITIVE_INFINITY, 1e6, 3e5, 1e5, 3e4, 1e4, 3e3, 1e3, 300, 100];
-/** A further curve is chosen only if its error is at most this share of the best error so far. */
+/** A later value of τ is chosen only if its error is below this share of the best error so far. */
 const BETTER = 0.9;
 
 export function writtenIn({ bytesPerMs, settlingMs }: Writes, ms: number): number {

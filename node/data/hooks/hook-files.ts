@@ -27,7 +27,7 @@ export async function whyNotBegun(path: string, error: unknown): Promise<string>
   return link === undefined ? message : `it is a link to ${link}, which does not exist`;
 }
 
-/** Returns where the file's file system is mounted, if nothing on it may be executed. */
+/** Returns the mount point of the file's file system if it is mounted with `noexec`. */
 async function noexecMountOf(path: string): Promise<string | undefined> {
   const file = await realpath(path);
   const lines = (await readFile("/proc/self/mountinfo", "utf8").catch(() => "")).split("\n");
@@ -38,7 +38,7 @@ async function noexecMountOf(path: string): Promise<string | undefined> {
     const isAbove = folder === "/" || file.startsWith(`${folder}/`);
     return folder !== "" && isAbove ? [{ folder, options: options.split(",") }] : [];
   });
-  // The last of several file systems at one place is the one that is seen.
+  // If several file systems share a mount point, the last one hides the others.
   const longest = Math.max(0, ...mounts.map(({ folder }) => folder.length));
   const mount = mounts.findLast(({ folder }) => folder.length === longest);
   return mount?.options.includes("noexec") ? mount.folder : undefined;

@@ -39,7 +39,7 @@ const OUTPUT_CHARS_MAX = 4096;
 export class Hooks {
   readonly #log: Log;
   readonly #options: HookOptions;
-  /** Files that are no hooks and that the log has already named. */
+  /** Files in the hooks folder that are not hooks, and were already logged. */
   readonly #strays = new Set<string>();
 
   constructor(log: Log, options: HookOptions) {
