@@ -252,7 +252,7 @@ export class HostVbds {
   /** Closes the vbds and stores the files' identity, by which a later migration recognises the replica. */
   async identify(record: Pick<DomainRecord, "id" | "vbds"> & { config?: string }): Promise<VbdRecord[]> {
     await this.close(record.id);
-    // Callers pass no `config` for a copy that will get more points, so its qcow2 files are not shortened.
+    // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more points.
     await shortenClosed(await this.filesOf({ config: "", ...record }));
     return Promise.all((await this.vbdsOf(record)).map((vbd) => identified(vbd)));
   }
