@@ -15,10 +15,10 @@ export const setScheduler = libc.func("int sched_setscheduler(int pid, int polic
 export const syscall = libc.func("long syscall(long number, long a, long b, long c, long d)");
 
 export type Xen = {
-  /** Writes the facts of the first domain from `domid` on into `facts`. Returns 1, or 0 if there is none. */
+  /** Describes the first domain whose id is at least `domid` in `facts`. Returns 1, or 0 if there is none. */
   next(domid: number, facts: Buffer): number;
   pause(domid: number): number;
-  /** Timer 0 makes a new timer and returns it. 0 seconds remove a timer. */
+  /** Sets a timer. If `timer` is 0, creates one and returns its id. If `seconds` is 0, removes the timer. */
   watchdog(timer: number, seconds: number): number;
 };
 

@@ -2,7 +2,7 @@
  * The fuse: `fuse FOLDER DATA_FOLDER`. It ends the guest of a guarded domain whose lease is over, whatever the daemon does. The data
  * process starts it with the host's first guarded domain, and it ends with the last one.
  *
- * FOLDER lies in memory, and has the fuse's socket and its saved deadlines. DATA_FOLDER only shows in `ps` whose fuse it is.
+ * FOLDER is on a tmpfs, and has the fuse's socket and its saved deadlines. DATA_FOLDER only labels the process in `ps`.
  * The fuse writes no log and loads no code after its start, so neither a disk that hangs nor an update can stop it.
  */
 
@@ -23,7 +23,7 @@ const LOCK_EX_NB = 2 | 4;
 const SCHED_FIFO_RESET_ON_FORK = 1 | 0x4000_0000;
 
 const folder = process.argv[2]!;
-// A second fuse would end guests by deadlines that only the first one has heard renewed.
+// Only one fuse may run: a second one would miss the renewals, and end guests that have a lease.
 if (flock(openSync(folder, "r"), LOCK_EX_NB) !== 0) process.exit(0);
 
 const saved = readSaved(folder);
@@ -35,7 +35,7 @@ let hadClient = false;
 let neededAtMs = uptimeMs();
 let isAskedToEnd = false;
 
-/** Returns what the system has denied. */
+/** Protects this process from delays and from the OOM killer. Returns the protections that the system has denied. */
 function harden(): string[] {
   const denied: string[] = [];
   if (!lockMemory()) denied.push("locked memory");
@@ -153,7 +153,7 @@ function serve(socket: Socket): void {
   });
 }
 
-// The host shuts down. The fuse stays as long as a daemon or a guest is there.
+// SIGTERM comes when the host shuts down. The fuse ends only after the daemon and the guarded guests have.
 process.on("SIGTERM", () => {
   isAskedToEnd = true;
 });

@@ -11,7 +11,7 @@ export type Guest = {
   /** Looks whether the domain has a new guest. Never rejects. */
   find(): Promise<void>;
   exists(): boolean;
-  /** Ends the guest that was found. `isStill`: it is said to be suspended, and is spared. Returns true if it ended one. */
+  /** Ends the guest that `find` found, and returns true if it did. With `isStill`, a suspended guest is spared. */
   end(isStill: boolean): boolean;
 };
 
@@ -34,7 +34,7 @@ class ProcessGuest implements Guest {
   }
 
   async find(): Promise<void> {
-    // Signal 0 does nothing. It brings the code that kills into memory.
+    // Signal 0 only tests that the process exists. Sending it also loads the code that a later kill needs.
     if (this.#signal(0)) return;
     const read = async (): Promise<void> => {
       this.#process = await processAt(this.#place).catch(() => undefined);
@@ -93,7 +93,7 @@ function startTimeOf(pid: number): string | undefined {
   }
 }
 
-/** Places and flags in Xen's `xen_domctl_getdomaininfo`. */
+/** Byte offsets and flags in Xen's `xen_domctl_getdomaininfo`. */
 const [DOMID_AT, FLAGS_AT, UUID_AT] = [0, 4, 76];
 const [DYING, SHUT_DOWN, PAUSED] = [1, 4, 8];
 const facts = Buffer.alloc(1024);
@@ -118,7 +118,7 @@ class XenGuest implements Guest {
         if (isIt && (flags & DYING) === 0) this.#domains.push({ domid, flags });
       }
     } catch {
-      // The data process sees that no guest is found.
+      // Ignore the error: the next answer tells the data process that no guest was found.
     }
   }
 

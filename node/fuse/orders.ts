@@ -14,14 +14,14 @@ export type GuestPlace =
   | { kind: "libvirt"; folder: string; uuid: string }
   | { kind: "xen"; uuid: string; xl: string };
 
-/** One guarded domain. Times are those of `uptimeMs`. */
+/** A wick is the deadline of one guarded domain, and how to find its guest. Times are those of `uptimeMs`. */
 export type Wick = {
   guest: GuestPlace;
   /** From this time on the fuse ends every guest of the domain, unless `isStill`. */
   endAtMs: number;
-  /** The guest is suspended or off. The data process withdraws this, and waits for the answer, before it lets a guest run. */
+  /** The guest is suspended or off. Before a guest runs, the data process clears this and waits for the answer. */
   isStill: boolean;
-  /** The fuse only keeps these for the next data process. */
+  /** The fuse does not use these three fields. It only stores them for the next data process. */
   suspendAtMs: number;
   isHeld: boolean;
   startedAtMs: number;
@@ -31,8 +31,8 @@ export type Wick = {
 export type Order = { number: number; wicks: Record<string, Wick>; watchdog?: string };
 
 /**
- * The answer to order `number`; with 0, news. `found`: the domains that have a guest. `endedAtMs`: when the fuse has last
- * ended a domain's guest. `lacks`: what the system has denied the fuse.
+ * The answer to order `number`, which is 0 if the fuse reports unasked. `found`: the domains that have a guest.
+ * `endedAtMs`: when the fuse last ended a domain's guest. `lacks`: the protections that the system has denied the fuse.
  */
 export type Answer = {
   number: number;

@@ -16,7 +16,7 @@ export class Watchdog {
     this.xenTimer = xenTimer;
   }
 
-  /** Feeds the watchdog `name`, a device or "xen". Turns off any other one, and all without a name. */
+  /** Feeds the watchdog `name`, a device or "xen". Turns off any other watchdog, also if `name` is undefined. */
   feed(name: string | undefined): void {
     try {
       if (name !== "xen" && this.xenTimer !== 0) {
@@ -41,13 +41,13 @@ export class Watchdog {
   #feedDevice(path: string): void {
     if (this.#device === undefined) {
       this.#device = { path, fd: openSync(path, constants.O_WRONLY | constants.O_NONBLOCK) };
-      // A device that has a fixed time refuses this.
+      // Ignore the result: a device with a fixed timeout refuses this.
       ioctl(this.#device.fd, WDIOC_SETTIMEOUT, new Int32Array([TIMEOUT_SECONDS]));
     }
     writeSync(this.#device.fd, ".");
   }
 
-  /** A device that is closed without this letter resets the host. */
+  /** Turns the device off. If it were closed without the letter "V", it would reset the host. */
   #close(fd: number): void {
     this.#device = undefined;
     try {

@@ -28,7 +28,7 @@ export type Claim = {
   readonly heir?: HostId;
   /** The hosts that get points, in the order in which they take over. */
   readonly copies: readonly HostId[];
-  /** A copy of an earlier generation is not of what ran last, because a host has taken over since. */
+  /** The generation that began with the last election or with the guard. Older copies may not take over. */
   readonly since: Generation;
   /** `off`: the domain was shut down, and is not restarted. `ended`: the guard is over. */
   readonly wish: "on" | "off" | "ended";
@@ -44,9 +44,9 @@ export type Times = {
   readonly endMs: number;
   /** A voter votes for no other host for this long after its last grant, and after its own start. */
   readonly promiseMs: number;
-  /** Each host with a copy stands this much later than the one before it. */
+  /** Each host with a copy asks for votes this much later than the one before it in `copies`. */
   readonly turnMs: number;
-  /** A host that was cut off itself gives the owner this long to come back, too. */
+  /** A host asks for votes only after it has reached the voters for this long, so that the owner can reconnect first. */
   readonly graceMs: number;
 };
 
@@ -95,7 +95,7 @@ export function isMajority(guard: Pick<Guard, "voters">, hosts: readonly HostId[
   return guard.voters.filter((voter) => hosts.includes(voter)).length >= majorityOf(guard);
 }
 
-/** The hosts that may take over, the first one first. In a handover, its two hosts have the newest state. */
+/** The hosts that may take over, best first. During a handover, the owner and the heir have the newest state. */
 export function successorsOf({ owner, heir, copies }: Claim): HostId[] {
   return [...new Set([...(heir === undefined ? [] : [owner, heir]), ...copies])];
 }

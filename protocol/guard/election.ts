@@ -1,6 +1,6 @@
 /**
- * How a host finds out that a lease is over, and gets a later term. It first polls the voters, so that a
- * host that cannot win takes no term away from the owner.
+ * Elections: a host finds out that the owner's lease is over, and asks for votes in a later term. It polls the voters
+ * first, because votes for a host that cannot win would make the voters refuse the owner's term.
  */
 
 import type { HostId } from "../messages.ts";
@@ -33,7 +33,7 @@ export function isOwnerSilent(state: Guarded, nowMs: number): boolean {
   return nowMs >= state.boundUntilMs - promiseMs + suspendMs;
 }
 
-/** Polls while the owner is silent. A host that cannot take over polls seldom, and only for news. */
+/** Polls while the owner is silent. A host that cannot take over polls seldom, only to learn of newer claims. */
 export function watch(state: Guarded, { nowMs, chance, facts }: Moment): Step {
   const { record, round, quietUntilMs } = state;
   const { claim } = record;
@@ -83,7 +83,7 @@ export function counted(
   if (before?.request.type !== request.type || before.request.sentAtMs !== request.sentAtMs)
     return idle(state);
   if (answer.isBlank || !guard.voters.includes(from) || before.heard.includes(from)) return idle(state);
-  // A voter that loses its journal waits for longer than this, so no vote that it has forgotten still counts.
+  // Ignore late answers: the voter may have lost its journal since, and forgotten its vote.
   if (moment.nowMs - request.sentAtMs > timesIn(state).suspendMs) return idle(state);
   const round: Round = {
     request,
@@ -99,12 +99,12 @@ export function counted(
   if (isHolder(next, moment.facts) || !mayTakeOver(next, moment.facts)) return idle(next);
   if (!isTurn(next, moment.nowMs)) return idle(next);
   const { claim } = record;
-  // The heir may have the next generation, and its source may have taken the domain back under the one after that.
+  // Skip the generations that may exist already: +1 by a handover, and +2 if its source has taken the domain back.
   const generation = Math.max(claim.generation, moment.facts.journal?.generation ?? 0) + (claim.heir ? 3 : 2);
   return open(next, { type: "stand", claim, term: round.promised + 1, generation, sentAtMs: moment.nowMs });
 }
 
-/** A blank voter votes again when it has heard so many others that every majority has one of them. */
+/** A blank voter (see `Answer.isBlank`) votes again once it has heard from at least one member of every majority. */
 function remembering(state: Guarded, { request, heard, promised }: Round): Guarded {
   const { record, startedAtMs } = state;
   const { guard } = record.claim;
@@ -114,7 +114,7 @@ function remembering(state: Guarded, { request, heard, promised }: Round): Guard
   return { ...state, record: { ...record, isBlank: false, promised: Math.max(record.promised, promised) } };
 }
 
-/** The votes give a term, and no lease: the new claim has to be granted like any other. */
+/** Makes a claim in the term that this host has won, and asks for a lease: the votes alone give none. */
 function won(
   state: Guarded,
   { request, round }: { request: Extract<Request, { type: "stand" }>; round: Round },

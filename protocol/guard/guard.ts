@@ -43,7 +43,7 @@ export type GuardEvent =
 
 export type Lease = { readonly suspendAtMs: number; readonly endAtMs: number };
 
-/** A process that starts does not know when it last granted a lease, so it takes that to be now. */
+/** The state of a new process. It does not know when it last granted a lease, so it assumes that it just did. */
 export function start(
   self: HostId,
   record: GuardRecord | undefined,
@@ -93,7 +93,7 @@ function asked(before: Guarded, { from, request }: { from: HostId; request: Requ
   const { nowMs, facts } = moment;
   const { state, answer } = answerOf(before, { from, request, nowMs });
   const { self, record } = state;
-  // The heir asks only when the owner does, so that it does not keep the voters bound to a lost owner.
+  // The heir asks only when the owner does. Otherwise its leases would prevent an election after the owner is lost.
   const isCalled = request.type === "ask" && from === record.claim.owner && record.claim.heir === self;
   const mayAsk = isPresent(state, request) && facts.isFit && facts.journal?.owner !== self;
   return { ...(isCalled && mayAsk ? ask(state, nowMs) : idle(state)), answer };
@@ -167,7 +167,7 @@ export function nextGuardOf({ record }: GuardState, born: Generation): Pick<Guar
   return { born, number: Math.max(record?.claim.guard.number ?? 0, record?.next?.number ?? 0) + 1 };
 }
 
-/** Returns the lease that this process has got last, which may be over; undefined if it has got none. */
+/** Returns this process's latest lease, which may have expired; undefined if it never had one. */
 export function leaseOf(state: GuardState): Lease | undefined {
   if (!isGuarded(state) || state.leaseFromMs === undefined) return undefined;
   const { suspendMs, endMs } = timesIn(state);
@@ -181,7 +181,7 @@ export function electionDue(state: Guarded, facts: Pick<Facts, "journal">): Elec
   return isAhead && isHolder(state, facts) && isConfirmed(state) ? election : undefined;
 }
 
-/** Returns what may be believed of a record after the journal was repaired: it may be older than this host's votes. */
+/** Returns the record to keep after a repair of the journal. It may lack votes, so a voter becomes blank. */
 export function repaired({ claim, promised, isReleased }: GuardRecord, self: HostId): GuardRecord {
   return { claim, promised, isBlank: claim.guard.voters.includes(self), ...(isReleased && { isReleased }) };
 }

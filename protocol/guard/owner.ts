@@ -24,7 +24,7 @@ export function isHolder({ self, record }: Guarded, facts: Pick<Facts, "journal"
   return generation >= claim.generation ? owner === self : election?.generation === claim.generation;
 }
 
-/** Makes the claim say what the journal says. An heir whose journal has got the domain becomes the owner here. */
+/** Updates the claim from the journal. An heir becomes the claim's owner once its journal owns the domain. */
 export function follow(state: Guarded, facts: Facts): Guarded {
   const { self, record } = state;
   const { claim } = record;
@@ -95,7 +95,7 @@ export function isConfirmed({ record, grants }: Guarded): boolean {
   return isMajority(record.claim.guard, Object.keys(grants));
 }
 
-/** Begins a guard. No voter votes within a whole promise after it first hears of it, so the first lease needs no grant. */
+/** Begins a guard. Its first lease needs no grant, because a voter that hears of a new guard waits `promiseMs`. */
 export function begun(
   state: GuardState,
   { guard, generation, since }: Pick<Claim, "guard" | "generation" | "since">,

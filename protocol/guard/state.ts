@@ -4,7 +4,7 @@ import type { HostId } from "../messages.ts";
 import type { Generation } from "../units.ts";
 import { type Claim, compareClaims, compareGuards, type Guard, type Times, timesOf } from "./claim.ts";
 
-/** `sentAtMs` is the sender's own time. It stays with the sender, which gets the request back with each answer. */
+/** `sentAtMs` is the sender's own time. It is not transmitted: the driver pairs each answer with its request. */
 export type Request = { readonly claim: Claim; readonly sentAtMs: number } & (
   | /** The owner or its heir asks for a lease. */ { readonly type: "ask" }
   | /** Would the voter vote for another owner now? It promises nothing. */ { readonly type: "poll" }
@@ -20,7 +20,7 @@ export type Answer = {
   readonly isBlank: boolean;
   /** The host's claim, if it is newer than that of the request. */
   readonly newer?: Claim;
-  /** Of a vote. The driver makes and checks it. */
+  /** The voter's signature, if this answer is a vote. The driver makes and checks it. */
   readonly signature?: string;
 };
 
@@ -34,7 +34,7 @@ export type Election = {
   readonly votes: readonly Vote[];
 };
 
-/** The durable part. It must be synced before the answer and the requests of the step that changed it leave. */
+/** The durable part of the state. If a step changes it, sync it before sending the step's answer and requests. */
 export type GuardRecord = {
   readonly claim: Claim;
   /** Never lower than the claim's term. */
@@ -73,7 +73,7 @@ export type GuardState = {
   readonly round: Round | undefined;
   /** Since when a majority has answered each poll. */
   readonly reachedSinceMs: number | undefined;
-  /** This host begins no round before then. */
+  /** Before this time the host does not poll again, and an owner does not ask for a later term. */
   readonly quietUntilMs: number;
 };
 
@@ -90,7 +90,7 @@ export type Facts = {
   readonly copies: readonly HostId[];
   /** The destination of a migration from here, from just before the guest is frozen until the migration is over. */
   readonly movingTo: HostId | undefined;
-  /** A lease would reach the fuse. If not, this host asks for none, so that another host takes over. */
+  /** True if leases reach the fuse. If not, this host asks for none, so that another host takes over. */
   readonly isFit: boolean;
   /** The generation of a whole copy that this host could start now. It is only needed while `isOwnerSilent`. */
   readonly copy: Generation | undefined;
@@ -101,7 +101,7 @@ export type Facts = {
 /** `chance` is a random number from 0 to 1. */
 export type Moment = { readonly nowMs: number; readonly chance: number; readonly facts: Facts };
 
-/** Requests also go to the host itself. An answer may only reach the process that sent its request. */
+/** Requests also go to the host itself. The driver must not pass an answer to a later process of this host. */
 export type Send = { readonly to: HostId; readonly request: Request };
 
 export type Step = { readonly state: GuardState; readonly sends: readonly Send[]; readonly answer?: Answer };
@@ -118,7 +118,7 @@ export function timesIn({ record, times }: Guarded): Times {
   return timesOf(record.claim.guard, times);
 }
 
-/** Replaces the record by one with another claim. Grants and rounds were about the old claim. */
+/** Replaces the record by one with another claim, and drops the grants and the round of the old claim. */
 export function withClaim(state: GuardState, record: GuardRecord): Guarded {
   return { ...state, record, grants: {}, askedAtMs: undefined, refusedFor: 0, round: undefined };
 }
@@ -138,7 +138,7 @@ export function learn(state: GuardState, claim: Claim, { nowMs, facts: { invited
   const isBlank = claim.guard.voters.includes(self) && !isInvited;
   return {
     ...withClaim(state, { claim, promised: claim.term, isBlank }),
-    // The first lease of a guard needs no grant.
+    // The owner of a new guard takes its first lease without a grant, so wait as if this host had granted it.
     boundUntilMs: nowMs + timesOf(claim.guard, times).promiseMs,
     leaseFromMs: undefined,
   };

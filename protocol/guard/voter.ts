@@ -6,7 +6,7 @@ import { type Answer, type Guarded, type Request, timesIn } from "./state.ts";
 
 type Asked = { readonly from: HostId; readonly request: Request; readonly nowMs: number };
 
-/** The state has learned the request's claim already. */
+/** Answers a request. The caller has passed the request's claim to `learn` already. */
 export function answerOf(state: Guarded, asked: Asked): { state: Guarded; answer: Answer } {
   const { claim, isBlank } = state.record;
   const isOutdated = compareClaims(asked.request.claim, claim) < 0;
