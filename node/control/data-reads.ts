@@ -1,6 +1,6 @@
 /**
- * Lets questions about domains fail in time while the data process waits for a disk. A snapshot of the file system, for
- * example, freezes it for a minute, and a guest's write then holds up the whole process. The callers answer from the
+ * Gives questions about domains a time limit, because the data process may wait for a disk. A snapshot, for example,
+ * freezes the file system for a minute, and a guest's write then blocks the whole process. The callers answer from the
  * journal instead.
  */
 
@@ -13,12 +13,12 @@ type Reads = Pick<DataSide, (typeof READS)[number]>;
 type Read = (...args: readonly unknown[]) => Promise<unknown>;
 
 const WITHIN_MS = 5_000;
-/** A question about many domains may take longer. */
+/** Extra time for each domain in a question about many. */
 const EACH_MS = 10;
 
 export class DataReads {
   readonly #withinMs: number;
-  /** Questions that were not answered in time. Until one of them is answered, further ones would wait as well. */
+  /** Questions that are overdue. While there is one, new questions fail at once, because they would wait as well. */
   readonly #late = new Set<object>();
 
   constructor({ withinMs = WITHIN_MS } = {}) {

@@ -21,7 +21,7 @@ export type DomainMovesParts = {
 /** The arrival of a domain whose entry in the audit log has not been found yet. */
 type Arrival = {
   generation: number;
-  /** When everything was prepared for the arrival, by this host's clock. */
+  /** When this host was ready for the domain's handover, by its own clock. */
   preparedAtMs: number;
 };
 

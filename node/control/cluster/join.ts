@@ -67,7 +67,7 @@ export async function serveJoins(
       if (keyId === undefined)
         throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason: "no invitation" });
       const described = readRequest(request);
-      // A member may join again, for example because it has lost its file. But a copy of it would take over its name.
+      // A member may join again, for example after it lost its file. But refuse a cloned machine with a member's key.
       if (cluster.list()?.members().has(channel.peer) && (await isElsewhere(channel.peer, described))) {
         const reason = `another machine runs with this host's key: one of them was copied from the other after \`sojourn init\`; ${NEW_KEY}`;
         throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason });

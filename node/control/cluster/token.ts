@@ -67,9 +67,9 @@ export function parseToken(text: string): Token {
   }
 }
 
-/** A word of this length is a part of a token: no other text near a token has one. */
+/** A word of at least this length counts as a piece of a token, because ordinary words are shorter. */
 const PART_LENGTH = 30;
-/** More words than mails have that quote a token. It limits the time that a wrong text takes. */
+/** Only this many words are searched for a token, so that a long text is refused quickly. */
 const WORDS_MAX = 200;
 
 /**
@@ -88,7 +88,7 @@ function wordsOf(text: string): string[] {
 
 /**
  * Finds the tokens in the text, and returns their bodies. A long line may have been broken, so a token can consist of
- * several words. The checksum tells which words are one.
+ * several words. The checksum tells which words belong together.
  */
 function wholeTokens(words: readonly string[]): Buffer[] {
   const found: Buffer[] = [];
@@ -107,7 +107,7 @@ function wholeTokens(words: readonly string[]): Buffer[] {
   return found;
 }
 
-/** Returns what the token's checksum is for; undefined if the checksum is wrong. */
+/** Returns the token's bytes without the checksum; undefined if the checksum is wrong. */
 function bodyOf(token: string): Buffer | undefined {
   const bytes = Buffer.from(token, "base64url");
   if (bytes.length < SECRET_SIZE + CHECKSUM_SIZE) return undefined;

@@ -1,6 +1,6 @@
 /**
- * Gets an ask through as soon as a short outage is over. TCP alone would not: it doubles its wait each time, so after an
- * outage of 7 s it sends again at 13 s, when the guest is suspended already.
+ * Repeats a request for a lease on a new connection as soon as a short outage is over. TCP doubles its wait after each
+ * attempt, so after an outage of 7 s it would send again at 13 s, when the guest is suspended already.
  */
 
 import { setTimeout as pause } from "node:timers/promises";

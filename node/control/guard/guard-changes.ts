@@ -16,7 +16,7 @@ import type { LeaseFeed } from "./lease-feed.ts";
 export type ChangeParts = GuardParts & { link: GuardLink; feed: LeaseFeed };
 export type GuardWish = Pick<Guard, "voters" | "patience">;
 
-/** The caller runs one change of a domain at a time. Throws RESTART_REFUSED, DOMAIN_GUARDED. */
+/** Begins or replaces a guard. The caller runs one change at a time. Throws RESTART_REFUSED, DOMAIN_GUARDED. */
 export async function beginGuard(parts: ChangeParts, domain: GuardedDomain, wish: GuardWish): Promise<void> {
   const { leases, feed, nowMs, self } = parts;
   const record = await ownRecord(parts, domain);
@@ -27,7 +27,7 @@ export async function beginGuard(parts: ChangeParts, domain: GuardedDomain, wish
     present?.patience === wish.patience && present.voters.toSorted().join() === wish.voters.toSorted().join();
   if (isSame && domain.state.record?.claim.wish !== "ended") return;
   if (present !== undefined) {
-    // New invitations replace the old ones, and a voter needs those until it has heard of the present guard.
+    // Wait until the voters know the present guard: until then they need the invitations that new ones replace.
     const isHeard = await domain.until(
       () => isGuarded(domain.state) && isConfirmed(domain.state),
       TIMES.renewMs,
@@ -40,7 +40,7 @@ export async function beginGuard(parts: ChangeParts, domain: GuardedDomain, wish
   await Promise.all(
     guard.voters.filter((host) => host !== self).map((host) => invite(parts, { host, record, guard })),
   );
-  // The fuse must have a shorter lease before a voter counts on that.
+  // If the patience changes, end the old guard first: the fuse must have the new times before a voter relies on them.
   if (present !== undefined && present.patience !== wish.patience) await endGuard(parts, domain);
   const { suspendMs, endMs } = timesOf(guard);
   await feed.leavingAlone(record.id, async () => {
@@ -74,7 +74,7 @@ export function presentGuard({ state, read }: GuardedDomain): Guard | undefined 
   return state.record.claim.guard;
 }
 
-/** Asks whether the host could run the domain under a lease. A host that cannot be asked has an obstacle. */
+/** Asks whether the host could run the domain under a lease. If the host does not answer, `obstacle` says so. */
 export async function fitnessOf(
   { link, nameOf }: ChangeParts,
   host: string,

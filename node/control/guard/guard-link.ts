@@ -12,9 +12,9 @@ import type { Links } from "../peers/links.ts";
 import { answerOn, askHost, DomainDescribed, IdText } from "../peers/question.ts";
 import { FreshLinks } from "./fresh-links.ts";
 
-/** So many requests and their answers fit into a frame. */
+/** Most requests in one message. This many fit into a frame, and so do their answers. */
 const REQUESTS_MAX = 256;
-/** A host that lets this many messages wait gets no further ones until one has ended. */
+/** While this many messages to a host are unanswered, further ones are dropped. */
 const UNANSWERED_MAX = 32;
 const QUESTION_TIMEOUT_MS = 15_000;
 
@@ -55,8 +55,8 @@ const Fitness = z.object({
 export type Fitness = z.infer<typeof Fitness>;
 
 /**
- * `isBound`: the host has granted a lease lately. `mayTakeOver`: it will stand when the lease is over. `isLeaseless`: it has
- * the domain, and would run it without a lease.
+ * `isBound`: the host has granted a lease lately. `mayTakeOver`: it will ask for votes when the lease is over.
+ * `isLeaseless`: it owns the domain, and would run it without a lease.
  */
 const Outlook = z.object({
   isBound: z.boolean(),

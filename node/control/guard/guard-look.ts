@@ -31,7 +31,7 @@ export type HolderLook = {
 
 export type WatcherLook = {
   role: "watcher";
-  /** How long this host has granted no lease, once the guest must be suspended. */
+  /** Time since this host last granted a lease; undefined until that lease is over. */
   silentMs: number | undefined;
   /** When this host may vote for another owner. */
   freeInMs: number;

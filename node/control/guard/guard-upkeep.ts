@@ -22,7 +22,7 @@ export class GuardUpkeep {
     this.#parts = parts;
   }
 
-  /** The last answer of the host with a copy. */
+  /** Returns the host's last answer to the question whether it could run the domain. */
   fitness(domain: string, host: string): Fitness | undefined {
     return this.#kept.get(domain)?.fitness.get(host);
   }

@@ -75,13 +75,13 @@ export class GuardedDomain {
     return this.#state.record?.claim.heir === this.#parts.self;
   }
 
-  /** How long the host has granted this one nothing, at most since this process began. */
+  /** Time since `host` last granted this host a lease, or since this process began if it never did. */
   silenceOf(host: string): { ms: number; hasGranted: boolean } {
     const atMs = this.#grantedAtMs.get(host);
     return { ms: this.#parts.nowMs() - (atMs ?? this.#state.startedAtMs), hasGranted: atMs !== undefined };
   }
 
-  /** Lets time pass. A voter has nothing to do while the owner asks. */
+  /** Takes a step because time has passed. A voter skips that as long as the owner keeps asking for leases. */
   tick(): void {
     const state = this.#state;
     if (this.#isTicking || !isGuarded(state) || !this.isActive) return;
@@ -163,7 +163,7 @@ export class GuardedDomain {
     return answer;
   }
 
-  /** A member that has no part in a guard cannot change it. If this host has missed a new party, its own polls find that out. */
+  /** Whether `host` has a part in the guard. Others are ignored; this host's own polls find new parties that it missed. */
   #maySpeak(host: string, { journal }: Facts): boolean {
     const claim = this.#state.record?.claim;
     if (claim === undefined || claim.wish === "ended" || host === this.#parts.self) return true;

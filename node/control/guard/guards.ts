@@ -38,7 +38,7 @@ const TICK_MS = 500;
 /** How long a command waits for the voters. */
 const ANSWER_WITHIN_MS = 8_000;
 const OUTLOOK_WITHIN_MS = 3_000;
-/** Other members can make this host store records of at most so many domains. */
+/** Most domains for which this host stores a guard's record at the request of other members. */
 const DOMAINS_MAX = 50_000;
 
 export class Guards {
@@ -46,7 +46,7 @@ export class Guards {
   readonly #domains = new Map<string, GuardedDomain>();
   /** Guards change one at a time. */
   readonly #changes = new Turns();
-  /** The domains whose guard changes now. */
+  /** The domains whose guard is being changed. */
   readonly #changing = new Set<string>();
   #startedAtMs = 0;
   #timer: NodeJS.Timeout | undefined;
@@ -213,7 +213,7 @@ export class Guards {
       ),
     );
     const answers = all.flat();
-    // An elected host has at most three generations more.
+    // An election raises the claim's generation by at most three.
     const outdone = claim.generation + 3;
     if (domain.isHolder && feed.hasLease(id, 0)) return 0;
     if (
@@ -307,8 +307,8 @@ export class Guards {
   }
 
   /**
-   * Ends the guard if an operator has adopted the domain on a host that knew nothing of it. That is so when this host has
-   * given the domain up to such a host on proof, and a majority of the voters knows no newer claim than this host's own.
+   * Ends the guard if an operator has adopted the domain on a host that is no party of the guard. This host must have
+   * given the domain up to that host, and a majority of the voters must know no newer claim than this host's own.
    */
   #yieldToOperator(domain: GuardedDomain): void {
     const { id, state, read } = domain;

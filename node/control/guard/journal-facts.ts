@@ -7,7 +7,7 @@ import type { GuardParts } from "./guard-parts.ts";
 
 export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
   record: DomainRecord | undefined;
-  /** The destination of a migration from here that is not given up. */
+  /** The destination of the domain's unfinished migration from this host. */
   leavingFor: string | undefined;
   /** For each host that gets points: the generation of its last whole one. */
   pointsOf: ReadonlyMap<string, number | undefined>;
@@ -17,7 +17,7 @@ export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
 const MISSED_MAX = 3;
 
 export async function readFacts({ metadata, self }: GuardParts, domain: string): Promise<JournalFacts> {
-  // Migrations first: one that ends in between has changed the domain's record by the time that is read.
+  // Read the migrations first: if one ends between the two reads, the domain's record already shows its result.
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
   const record = await metadata.domains.get(domain);
   const protections = record?.owner === self ? await metadata.protections.list(domain) : [];
@@ -43,8 +43,8 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
 }
 
 /**
- * `archives` keep older points, which a takeover may destroy. The order does not follow each point, because every change of it
- * is a synced write on all voters.
+ * Sorts the hosts with a copy in the order in which they take over. `archives` come late, because a takeover may destroy
+ * their older points. The order ignores which point is the newest: each change of it is a synced write on all voters.
  */
 export function bestFirst(protections: readonly ProtectionRecord[], archives: readonly string[]): string[] {
   const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));

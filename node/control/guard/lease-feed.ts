@@ -17,7 +17,7 @@ export class LeaseFeed {
   readonly #turns = new Turns();
   /** The domains that need a lease here; undefined until the data process has said that. */
   #looks: ReadonlyMap<string, LeaseLook> | undefined;
-  /** A command marks or unmarks these domains itself. */
+  /** `feed` does not change the marks of these domains, because a command is doing that (see `leavingAlone`). */
   readonly #leftAlone = new Set<string>();
   #answeredAtMs: number;
   #next: Promise<void> | undefined;
@@ -51,7 +51,7 @@ export class LeaseFeed {
     return !isRefused && (!isNeeded || this.#parts.nowMs() - this.#answeredAtMs < timesIn(state).endMs);
   }
 
-  /** Resolves when the data process has been told all that is known now, or has failed. */
+  /** Sends the present leases to the data process, and updates the marks. Never rejects. */
   feed(): Promise<void> {
     this.#next ??= this.#turns.run(async () => {
       this.#next = undefined;
@@ -107,20 +107,20 @@ export class LeaseFeed {
     const { id, state, read } = domain;
     const found = await data().findAny(id);
     if (found === undefined || !isGuarded(state) || !(domain.isHolder || domain.isHeir)) return;
-    // A guest that runs without a mark waits for its first lease.
+    // An owner that has no lease yet passes an expired one, so its guest is suspended until the first lease.
     const none: Lease = { suspendAtMs: nowMs(), endAtMs: nowMs() + timesIn(state).renewMs };
     const lease = leaseOf(state) ?? (read?.journal?.owner === self ? none : undefined);
     if (lease !== undefined) await leases().guard(found.description, lease);
   }
 
-  /** A host that was outvoted keeps its mark until it has given the domain up. */
+  /** Removes the domain's mark. If another host was elected, the mark stays until this host has given the domain up. */
   async #unmark(id: string): Promise<void> {
     const { domains, leases, metadata, self } = this.#parts;
     const journal = await metadata.domains.get(id);
     const domain = domains.get(id);
     if (domain?.isHolder || domain?.isHeir || this.#leftAlone.has(id)) return;
     const state = domain?.state;
-    // Without a record, this host has died while it began a guard, before any voter heard of that.
+    // A mark without a guard's record means that the daemon died while it began the guard, before it told any voter.
     const isFree =
       state !== undefined && isGuarded(state) ? isOver(state, { journal }) : journal?.owner === self;
     await (isFree ? leases().unguard(id) : leases().forget(id));

@@ -57,7 +57,7 @@ export class OwnCopies {
     return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };
   }
 
-  /** The silence of such an owner does not mean that its guest has ended. */
+  /** Whether the owner is up and would run the domain without a lease. Its guest may then run although it asks for none. */
   async #isLeaseless(domain: string, owner: string): Promise<boolean> {
     const { link, living } = this.#parts;
     if (!living().includes(owner)) return false;
@@ -98,7 +98,7 @@ export class OwnCopies {
   }
 }
 
-/** Returns the host that publishes a later generation than the claim knows of, although the claim does not name it. */
+/** Returns a host that publishes a later generation than the claim's, and is neither the claim's owner nor its heir. */
 export function adopterOf(
   { claimants }: Pick<GuardParts, "claimants">,
   domain: string,

@@ -27,7 +27,7 @@ export function isVote(ballot: Ballot, { host, signature }: Vote): boolean {
   );
 }
 
-/** Returns the hosts whose votes the certificate has, and those whose votes are false; undefined if it is no election. */
+/** Sorts the certificate's voters by whether their signatures are valid; undefined if it records no election. */
 export function votersOf({
   kind,
   word,

@@ -1,5 +1,5 @@
 /**
- * Tells the time to the parts that compare it with that of other hosts, and remembers which hosts' clocks differ.
+ * The clock for times that are compared between hosts. It also remembers which hosts' clocks are ahead.
  *
  * A machine without a battery for its clock starts in 1970, and gets the time later. Until then, this host would refuse
  * the records of all others, because they are dated in the future, and the others would ignore its own records as
@@ -37,7 +37,7 @@ export class ClusterClock implements Clock {
     this.#madeAtMs = clock.nowMs();
   }
 
-  /** When this daemon started. Its machine's clock may have been set since. */
+  /** When this daemon started. If the machine's clock was not set then, the time is computed again once it is. */
   get startedAtMs(): number {
     if (!isPossibleTime(this.#startedAtMs))
       this.#startedAtMs = Math.floor(this.#clock.wallMs() - this.nowMs() + this.#madeAtMs);

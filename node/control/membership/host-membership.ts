@@ -73,8 +73,8 @@ export type MemberView = {
 export type MembershipChange = { host: string; from: MemberStatus | undefined; to: MemberStatus | undefined };
 
 /**
- * Maximum number of members that this host contacts at a time because it has never heard of them. It does so at its start,
- * and then regularly.
+ * This host contacts members of which gossip has said nothing yet: this many at once at its start, and then one at a
+ * time.
  */
 const SEEDS_AT_ONCE = 3;
 const SEEK_EVERY_MS = 2_000;
@@ -246,7 +246,7 @@ export class HostMembership {
     return heard !== undefined && areTwins(heard, this.#parts.clock.nowMs());
   }
 
-  /** Where the two daemons with the key of `host` are, as far as they have said it. */
+  /** The addresses that the two daemons with the key of `host` have announced. */
   twinAddresses(host: string): readonly string[] {
     return this.#twins.of(host, host === this.#parts.self ? this.#state.own?.record : undefined);
   }

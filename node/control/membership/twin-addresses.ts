@@ -1,6 +1,6 @@
 /**
- * Remembers at which addresses the daemons of each host have last said that they are. If two machines run with one key,
- * the user can tell them apart by that.
+ * Remembers the addresses that each host's last two daemons have announced. If two machines run with one key, the user
+ * can tell them apart by these addresses.
  */
 
 import type { MemberRecord } from "../../../protocol/membership/messages.ts";
@@ -11,7 +11,7 @@ export class TwinAddresses {
   /** For each host, its two latest daemons, the newest first. */
   readonly #seen = new Map<string, readonly Seen[]>();
 
-  /** Call this with each record that arrives from a member, and about one. */
+  /** Call this with each record about a member that another member sends. */
   note({ host, life, addresses }: MemberRecord): void {
     const others = (this.#seen.get(host) ?? []).filter((each) => each.life !== life);
     this.#seen.set(host, [{ life, addresses }, ...others].slice(0, 2));

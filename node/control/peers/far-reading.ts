@@ -27,7 +27,7 @@ const Question = z.strictObject({
 
 const Answer = z.union([z.strictObject({ result: z.unknown() }), z.strictObject({ error: ErrorBody })]);
 
-/** How many questions of one host are answered. An open page asks less than one a second. */
+/** How many questions of one host are answered. A browser with Sojourn's page open asks less than one a second. */
 const QUESTIONS = { burst: 100, perSecond: 5 };
 /** A plan counts as this many questions, because this host asks all others for it. */
 const PLAN_COST = 5;

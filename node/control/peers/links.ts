@@ -154,7 +154,7 @@ export class Links {
     return untilAborted(this.#dialling(host), signal);
   }
 
-  /** Returns a function that tells whether a connection with the host is one that has received nothing since this call. */
+  /** Returns a test for stalled connections with the host: those that have received nothing since this call. */
   watch(host: string): (connection: Connection) => boolean {
     const own = this.#network.connections().filter(({ peer }) => peer === host);
     const received = new Map(own.map((connection) => [connection, connection.bytesReceived()]));

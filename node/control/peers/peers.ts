@@ -33,7 +33,7 @@ type Peer = PeerView & {
   /** The addresses at which the host takes disk and memory data, from the member list. */
   dataListed: readonly string[];
   facts: HostFacts | undefined;
-  /** Whether the host has told other addresses since it answered with `facts`. */
+  /** Whether the host has announced new addresses since `facts` was fetched. */
   hasMoved: boolean;
   askedAtMs: number;
   /** `listed`: the host's addresses in the member list. `told`: the addresses that the host itself gossips. */
@@ -210,7 +210,7 @@ function waysToData(
   const own = facts?.dataAddresses ?? dataListed;
   const [best] = own;
   if (best === undefined) return [nowhere(host)];
-  // Hosts of earlier versions keep telling the data addresses that they had at their start. So also try the data port
+  // Hosts of earlier versions keep announcing the data addresses of their start. So also try the data port
   // at those addresses where the host takes control messages now.
   const ips = new Set(own.map(ipOf));
   const port = portOf(best);

@@ -1,6 +1,6 @@
 /**
  * After a start of the daemon, asks other hosts for this host's own placement records. If the data folder came back
- * from a backup, they are newer than its journal. No domain starts before some hosts have answered.
+ * from a backup, these records are newer than the journal. No domain starts before some hosts have answered.
  */
 
 export type FirstAnswersParts = {

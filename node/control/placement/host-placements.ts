@@ -80,7 +80,7 @@ export class HostPlacements {
   readonly #stored: StoredPlacements;
   /** This host's own records that other hosts have and that seem to come from the future: the clock was set back. */
   readonly #early = new Map<string, Placement>();
-  /** Domains that this host had by its own word, which it learned from others: its journal may not know them. */
+  /** Domains for which other hosts have sent back a record of this host. Its journal may not know them. */
   readonly #returned = new Set<string>();
   #answered: (host: string) => void = () => {};
   #exchange: NodeJS.Timeout | undefined;
@@ -215,7 +215,7 @@ export class HostPlacements {
   async updateAll(): Promise<void> {
     const known = [...this.#table.all()].map(({ placement }) => placement);
     const mine = known.filter(({ host }) => host === this.#parts.self).map(({ domain }) => domain);
-    // `lostPlacement` has left these as crashed.
+    // `lostPlacement` may have published these as crashed before the restart, so do not publish them as gone now.
     for (const { domain, state } of known) if (state === "crashed") this.#returned.add(domain);
     await this.#afterUpdates(async () => {
       const own = await allOwnRecords(this.#parts.metadata);
@@ -277,7 +277,7 @@ export class HostPlacements {
     const known = this.#table.claimOf(domain, self);
     const { record, replicas } = read ?? (await ownRecords(metadata, domain));
     if (record !== undefined) this.#returned.delete(domain);
-    // A second machine with this host's key has the domain, and tells of it.
+    // The domain may be on a second machine with this host's key, which then publishes its record.
     else if (membership.isTwice(self)) return;
     const lost = lostPlacement(record, { known, self, isReturned: this.#returned.has(domain) });
     if (lost !== undefined) return isSameWord(lost, known!) ? undefined : this.#publish(lost);

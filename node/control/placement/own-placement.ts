@@ -67,8 +67,8 @@ export function ownPlacement(parts: OwnPlacementParts): Word | undefined {
 }
 
 /**
- * Makes the record of a domain that this host had by its own word, although its journal does not know that: the journal
- * came from a backup, and the guest is gone. Returns undefined if the journal is right.
+ * Makes a `crashed` record for a domain that this host once published as its own, but that its journal does not own,
+ * because the journal came from a backup. Returns undefined if the journal is up to date.
  */
 export function lostPlacement(
   record: DomainRecord | undefined,

@@ -17,7 +17,7 @@ export type OwnRecords = Pick<OwnPlacementParts, "record" | "replicas">;
 
 type Journal = Pick<Metadata, "domains" | "replicas" | "protections">;
 
-/** The time of a fresh copy is told so exactly. Else each point would be news for all hosts. */
+/** A fresh copy's time is rounded down to this unit. Otherwise each point would be gossiped to all hosts. */
 const FRESH_UNIT_MS = 10 * 60_000;
 
 /** Reads what this host's journal has on a domain. */
@@ -34,8 +34,8 @@ export async function ownRecords(
 }
 
 /**
- * Reads the same for all domains, with three questions to the database. Returns a function that finds it by the domain's
- * id, and the ids.
+ * Like `ownRecords` for all domains, with only three database queries. Returns the domains' ids, and a function that
+ * returns one domain's records.
  */
 export async function allOwnRecords({
   domains,

@@ -52,7 +52,7 @@ export async function refuseOlder(parts: AdoptionParts, id: string, mine: Testim
   throw new NodeError("USAGE", { reason });
 }
 
-/** Whether this host owns the domain by a journal that is older than its own word. */
+/** Whether this host's journal owns the domain, but is older than a record that this host has published. */
 function isOlderOwner({ host, claim, had }: Testimony): boolean {
   return had !== undefined && claim?.owner === host;
 }

@@ -1,5 +1,5 @@
 /**
- * Decides when this host checks whether another one owns a domain that it believes to be its own: at each piece of news
+ * Schedules the checks whether another host has taken over one of this host's domains: after each piece of news
  * about the domain, and regularly. A host with a thousand domains has hardly anything to do while there is no news.
  */
 
@@ -15,7 +15,7 @@ export type ClaimChecksParts = {
   /** Checks a domain. Returns after how long it has to be checked again, if there is no news of it before. */
   check(domain: string): Promise<number>;
   /**
-   * Does the same for many domains, with few questions. Leaves out those that need a check of their own.
+   * Like `check` for many domains, with few messages. Leaves out those that have to be checked one by one.
    */
   checkAll(domains: readonly string[]): Promise<ReadonlyMap<string, number>>;
 };
@@ -69,7 +69,7 @@ export class ClaimChecks {
     }
   }
 
-  /** Checks the domains that have not been checked lately, or for which something is left over. */
+  /** Checks the domains that have not been checked lately, or whose last check left a claim open. */
   async checkDue(): Promise<void> {
     const nowMs = this.#parts.clock.nowMs();
     const ids = (await this.#parts.metadata.domains.list()).map(({ id }) => id);
@@ -99,7 +99,7 @@ export class ClaimChecks {
         if (ms === undefined) void this.#lanes.run(() => this.#checkOne(id));
         else {
           this.#due.delete(id);
-          // If there was news of the domain meanwhile, the entry is another one or gone, and the answers may be outdated.
+          // News of the domain changes or deletes its entry. The answers may then be outdated, so do not use them.
           const isNews = this.#checking.has(id) || this.#quietUntilMs.get(id) !== 0;
           if (!isNews) this.#quietUntilMs.set(id, nowMs + ms);
         }

@@ -116,7 +116,7 @@ export class CustodyKeeper {
   }
 
   /**
-   * Does the same for many domains, with few messages. Leaves out domains that need `complete`, because certificates or
+   * Like `complete` for many domains, with few messages. Leaves out domains that need `complete`, because certificates or
    * signatures are missing here.
    */
   async completeAll(domains: readonly string[]): Promise<ReadonlyMap<string, boolean>> {

@@ -51,8 +51,8 @@ export async function recoverElsewhere(
 }
 
 /**
- * Tells how a domain can run again that this host had, if its data folder came from a backup that does not know the
- * domain. Throws DOMAIN_UNKNOWN if this host never had it.
+ * Advises the user if this host had the domain, but its data folder came from a backup that does not know the domain.
+ * Throws DOMAIN_UNKNOWN if this host never had it.
  */
 export async function recoverLost(
   parts: ElsewhereParts & OlderStateParts,

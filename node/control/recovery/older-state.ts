@@ -1,5 +1,5 @@
 /**
- * Notices that this host's journal is older than the truth. Its data folder may come from a backup, from a snapshot or
+ * Notices that this host's journal is out of date. Its data folder may come from a backup, from a snapshot or
  * from a clone, while the domain has been elsewhere since. Other hosts then have copies with later writes.
  *
  * The proof is this host's own signature: a placement record of a later generation than the journal has. No other host
@@ -38,7 +38,7 @@ export async function olderStateOf(
   const record = await metadata.domains.get(domain);
   const later = laterStay(domain, record?.generation ?? 0);
   const isMine = record?.owner === self;
-  // If the journal does not name this host, its last word may be that it removed the domain.
+  // The journal is also up to date if it does not own the domain, and this host's last record says `gone`.
   if (later === undefined || (!isMine && later.state === "gone")) return undefined;
   const replica = isMine ? undefined : await metadata.replicas.get(domain, self);
   const generation = isMine ? record.generation : (replica?.generation ?? 0);

@@ -71,7 +71,7 @@ export function outcomeOf(
   }
 }
 
-/** Names the lines to type if the domain's host has an older state: one for each copy that can go on. */
+/** Lists the commands to choose from if the domain's host has an outdated state: one for each copy that can run. */
 function choiceOf(
   adoption: Adoption,
   { name, hostName, newer }: { name: string; hostName: string; newer: string | undefined },

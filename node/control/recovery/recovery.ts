@@ -283,7 +283,7 @@ export class Recovery {
     return isSigned ? FOUND_FOR_MS : SIGNATURE_RETRY_MS;
   }
 
-  /** Does the same for many domains. Leaves out those that need a check of their own. */
+  /** Like `#check` for many domains. Leaves out those that have to be checked one by one. */
   async #checkAll(domains: readonly string[]): Promise<ReadonlyMap<string, number>> {
     const open = await this.#rivals.lookAtAll(domains);
     const signed = await this.#parts.custody.completeAll(domains.filter((domain) => !open.has(domain)));

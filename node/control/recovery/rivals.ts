@@ -155,7 +155,7 @@ export class Rivals {
 
   /**
    * Looks at many domains, with one question to each host that may have adopted some of them. Returns the domains that
-   * need a look of their own, because the answers do not rule out that another host owns them.
+   * have to be checked one by one, because the answers do not rule out that another host owns them.
    */
   async lookAtAll(domains: readonly string[]): Promise<ReadonlySet<string>> {
     const { metadata, self, isMember, claimants } = this.#parts;
@@ -199,7 +199,7 @@ export class Rivals {
     });
   }
 
-  /** Returns those of these domains, which other hosts own, that have a running guest here. */
+  /** `records` are domains that other hosts own. Returns those that may still have a running guest here. */
   async #clearStrays(records: readonly DomainRecord[]): Promise<string[]> {
     const { self, idle } = this.#parts;
     const unsure = records.filter(({ id }) => !this.#isCleared(id, self));
@@ -209,7 +209,7 @@ export class Rivals {
     return unsure.map(({ id }) => id).filter((id) => !found.has(id));
   }
 
-  /** Whether it claims the domain's present generation or a later one for another host. */
+  /** Whether the claim gives the domain's present generation, or a later one, to another host. */
   #isRival({ host, generation }: Claim, record: DomainRecord): boolean {
     return host !== this.#parts.self && host !== NOBODY && generation >= record.generation;
   }
