@@ -202,7 +202,7 @@ function buildParts(host: Host): DaemonParts {
   return { network, gossip, data, ...far, moves, watchers, migrations, happenings, ...counts };
 }
 
-/** Builds the two parts that give a domain another owner when a host is lost: on an operator's word, and by votes. */
+/** Builds the two parts that take over a lost host's domains: `recovery` for operators, and `guards` by election. */
 function buildOwnership(
   { config, names, identity, metadata, clock, log }: Host,
   { gossip, data }: Pick<DaemonParts, "gossip" | "data">,
@@ -216,7 +216,7 @@ function buildOwnership(
   return { recovery, guards };
 }
 
-/** Tells the other hosts that this one has other addresses than before. */
+/** Tells the other hosts that this host's addresses have changed. */
 function tellAddresses(cluster: HostCluster, { membership }: ClusterView): void {
   void membership.announce();
   cluster.announceSoon();

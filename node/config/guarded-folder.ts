@@ -52,8 +52,8 @@ export async function weaknessOf(dataDir: string, uid?: number): Promise<Weaknes
 }
 
 /**
- * Returns what every user can change of this program, or of this folder and its files. Released versions accept such
- * paths, and those that belong to another user may be meant so.
+ * Finds a world-writable path among `path`, its entries and the folders above it. A path that only belongs to another
+ * user does not count, because that may be intended.
  */
 export async function opennessOf(path: string): Promise<Weakness | undefined> {
   return firstWeakness(await withEntries(path), { isForEveryone: true });

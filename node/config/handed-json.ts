@@ -6,7 +6,7 @@
 import { isDeepStrictEqual } from "node:util";
 import { LOST_LETTER, lostLetterAt } from "../system/handed-text.ts";
 
-/** A key that stands twice in one object, with two values that cannot both hold. The last one counts. */
+/** A key that appears twice in one object, with different values. The last value counts. */
 export type Repeated = { readonly path: readonly string[]; readonly lines: readonly [number, number] };
 
 export type HandedJson = {
@@ -16,10 +16,10 @@ export type HandedJson = {
   lastOnly?: unknown;
 };
 
-/** Also the invisible characters that texts from web pages contain. */
+/** Matches blanks, comments, and the invisible characters that texts from web pages contain. */
 const BLANKS = /(?:[\s\u200B-\u200D\u2060]|\/\/[^\n]*|\/\*[\s\S]*?\*\/)*/y;
 const TEXT = /"(?:[^"\\\n]|\\.)*"/y;
-/** Ends at a comment, too. */
+/** A word without quotes. It ends at a blank, a separator or a comment. */
 const WORD = /(?:(?!\/[/*])[^\s,;{}[\]"])+/y;
 const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?$/;
 const QUOTE = /^[“”„«»‘’'`]/;
@@ -106,7 +106,7 @@ class Reader {
     return values;
   }
 
-  /** Reads what stands between a bracket and its counterpart `end`, with commas between. */
+  /** Reads the comma-separated entries from an opening bracket to the closing bracket `end`. */
   #entries(end: "}" | "]", read: () => void): void {
     const begin = this.#line();
     this.#at += 1;
@@ -143,7 +143,7 @@ class Reader {
   }
 
   /**
-   * Returns what counts if a key stands twice: sections become one, because the user surely meant both. Of other values
+   * Returns the value of a key that appears twice. Sections are merged, because the user meant both. Of other values
    * the last one counts, as for `JSON.parse`.
    */
   #second(

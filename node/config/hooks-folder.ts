@@ -27,7 +27,7 @@ export function hooksFolder({ dataDir, hooks }: Pick<NodeConfig, "dataDir" | "ho
   return hooks.folder ?? hostPaths(dataDir).hooks;
 }
 
-/** How people name the steps, in small letters and without anything else. */
+/** Names that people give to hooks by mistake. The patterns match a name reduced to its letters, in lower case. */
 const MEANT: readonly (readonly [HookName, RegExp])[] = [
   ["pre-migrate", /^(?:pre|before)migrat/],
   ["pre-freeze", /^(?:pre|before)(?:freez|frozen|paus|suspend)/],

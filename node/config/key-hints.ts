@@ -47,7 +47,7 @@ function bare(name: string): string {
   return name.toLowerCase().replace(/[^a-z0-9]/g, "");
 }
 
-/** Whether `wanted` is `name` with a typing error. Short names have too many neighbours to say so. */
+/** Whether `wanted` is `name` with a typing error. False for short words, which resemble too many names. */
 export function isSlip(name: string, wanted: string): boolean {
   return wanted.length > 2 * SLIPS_MAX && mistakesBetween(name, wanted) <= SLIPS_MAX;
 }

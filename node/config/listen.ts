@@ -34,7 +34,7 @@ export function listenMultiaddr(text: string): string {
 }
 
 /**
- * Returns all multiaddrs on which a daemon listens that is told to listen on `text`. `0.0.0.0` stands for all addresses
+ * Returns all multiaddrs on which a daemon listens if its setting is `text`. `0.0.0.0` stands for all addresses
  * of the host, IPv6 included.
  */
 export function listenMultiaddrs(text: string): string[] {

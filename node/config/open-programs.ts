@@ -1,7 +1,7 @@
 /**
  * Checks the programs outside the data folder that the settings name: hypervisors, and the kernels that domains boot.
- * A user who can change one of them controls the domains. The daemon starts even if every user can, because released
- * versions do.
+ * A user who can change one of them controls the domains. The daemon starts even if they are world-writable, as
+ * released versions do.
  */
 
 import { isAbsolute } from "node:path";
@@ -12,7 +12,7 @@ import { opennessOf } from "./guarded-folder.ts";
 
 type Settings = Pick<NodeConfig, "qemu" | "xen">;
 
-/** Returns what every user can change, for `status` and `doctor`. */
+/** Reports the programs and kernel folders that every user can change, for `status` and `doctor`. */
 export async function doubtsOfPrograms({ qemu, xen }: Settings): Promise<Doubt[]> {
   const named = {
     "qemu.kernelFolder": qemu.kernelFolder,

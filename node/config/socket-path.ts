@@ -60,8 +60,8 @@ export function defaultDataDir(env: NodeJS.ProcessEnv = process.env): string {
 }
 
 /**
- * Returns the whole path of the data folder that a user names. Shells leave the `~` in `--data-dir=~/data` as it is. Of
- * that, earlier versions made a folder called `~`; if there is one, it stays in use.
+ * Returns the whole path of the data folder that a user names. Shells leave the `~` in `--data-dir=~/data` as it is.
+ * Earlier versions then created a folder called `~`; if there is one, it stays in use.
  */
 export function dataFolder(text: string): string {
   return resolve(existsSync(text) ? text : pathMeant(text));

@@ -483,7 +483,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
     throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
   }
 
-  /** Ends the point that is taken of the domain, and runs `work` before the next one. */
+  /** Stops the point or export of the domain that is in progress, and starts no new one until `work` has ended. */
   #withoutPoints<T>(id: string, work: () => Promise<T>): Promise<T> {
     return this.courier.without(id, () => this.#parts.protections.without(id, work));
   }

@@ -134,7 +134,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
       const { uuid } = parseLibvirtConfig(domain.config);
       if (options.held !== true) {
         if (options.incoming === undefined) await hypervisor.hasAllBlocks(domain);
-        // A guest that runs waits for this socket, if an earlier process has exported its disks.
+        // Listen on the socket now: a running guest waits for it if an earlier process has exported its disks.
         await sockets.of(uuid).catch(() => undefined);
       }
       const vbds = options.vbds;
@@ -164,8 +164,8 @@ async function acquireHere(
 }
 
 /**
- * The kind `xen`. Between migrations, the domain's own QEMU or the kernel uses the vbds directly, the kernel only if
- * it can track writes.
+ * The kind `xen`. Between migrations, the domain's own QEMU or the kernel uses the vbds directly. If the kernel cannot
+ * track writes, the domain stays on our exports.
  */
 function xenEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntry {
   const { config, paths, log, window, onEnd } = parts;

@@ -92,7 +92,7 @@ type DomainParts = {
   hypervisors: HostDomainsParts["hypervisors"];
   domains: HostDomains;
   migrations: Migrations;
-  /** The copies that this host keeps fresh on other hosts, and those that it gets points of. */
+  /** `protections` sends points of this host's domains to other hosts; `points` receives those of their domains. */
   protections: Protections;
   points: IncomingPoints;
   leases: Leases;

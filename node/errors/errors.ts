@@ -81,7 +81,7 @@ function didYouMean(nearest: string | undefined): string {
   return nearest === undefined ? "" : `; did you mean "${nearest}"?`;
 }
 
-/** The state as people say it. `list` has the hypervisors' own word. */
+/** Returns the state's name for messages: "off" instead of "shutoff", which `list` shows. */
 function spoken(state: string): string {
   return state === "shutoff" ? "off" : state;
 }

@@ -10,10 +10,10 @@ export const TAKES_NO_OFF_DOMAINS =
 export const TAKES_NO_QCOW2 =
   "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";
 
-/** What this host tells another one whose domain it does not take. */
+/** Turns an error into the refusal that this host sends to the source of a domain. */
 export function refusalOf(error: unknown): { code: string; reason: string } {
   const { code, message, remedy } = nodeErrorOf(error);
-  // These remedies are for a domain that is being created or runs on this host.
+  // Leave out the remedies of these two codes: they only help with a domain that is created or runs on this host.
   const isToldWhole = remedy === undefined || code === "DOMAIN_SPEC" || code === "HYPERVISOR_FAILED";
   return { code, reason: isToldWhole ? message : `${message}; ${remedy}` };
 }

@@ -26,7 +26,7 @@ export type ControlSide = {
    */
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
   /**
-   * Has the destination of a guarded domain get a lease of its own. Call this before the domain is frozen.
+   * Waits until the destination of a guarded domain has a lease of its own. Call this before the domain is frozen.
    * Rejects unless the destination guards the domain now.
    */
   lendLease(domain: string, destination: string): Promise<void>;

@@ -3,7 +3,7 @@
 import type { Exported, Imported } from "../contract/api.ts";
 
 export type CourierSide = {
-  /** Opens a socket for one command, which has the file. Returns its path, for one of the other methods. */
+  /** Opens a socket over which one command sends or receives the file. Returns its path, for `export` or `import`. */
   listen(): Promise<string>;
   /** Throws COURIER_STOPPED, COURIER_FILE, GUEST_AGENT, MIGRATION_BUSY. */
   export(

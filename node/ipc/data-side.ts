@@ -90,8 +90,8 @@ export type ProtectionWish = {
 };
 
 /**
- * A copy of a running domain that another host gets points of. `point`: the last one that is whole there. `problem`: why the
- * next one has not come. `leftBytes`: how much of the one that is being sent the other host lacks.
+ * The state of a domain's fresh copy on another host. `point`: the last point that is complete there. `problem`: why the
+ * next point has not arrived. `leftBytes`: how much of the point in progress is still to be sent.
  */
 export type ProtectionLook = {
   host: string;
@@ -203,7 +203,7 @@ export type AdoptionWord = {
   rival: Testimony | undefined;
   /** The name of the point from which the domain goes on; by default the newest one. */
   point?: string;
-  /** The votes, if the domain's voters have chosen this host, and no operator. */
+  /** The votes, if the domain's voters have elected this host; absent if an operator adopts the domain. */
   election?: Election;
 };
 
@@ -257,7 +257,7 @@ export type DataSide = {
    */
   resize(query: string, wish: Resize): Promise<VbdRecord>;
   /**
-   * Changes the domain's name, and what it consists of. Changes nothing if it throws: MIGRATION_BUSY, DOMAIN_STATE,
+   * Changes the domain's name, memory, settings or disks. Changes nothing if it throws: MIGRATION_BUSY, DOMAIN_STATE,
    * USAGE, HYPERVISOR_BAD_SPEC.
    */
   change(wish: SetParams): Promise<ChangedDomain>;
@@ -280,9 +280,9 @@ export type DataSide = {
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined>;
   /** Has another host keep a fresh copy of the domain. Throws PROTECTION_REFUSED, USAGE. */
   protect(query: string, wish: ProtectionWish): Promise<DomainRecord>;
-  /** Forecasts whether that host would fall behind; undefined if not, or if that is not known. */
+  /** Forecasts whether the domain writes faster than its points could be sent; undefined if not, or if unknown. */
   outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined>;
-  /** Ends that for one host, or for all. Returns the hosts for which it ended. */
+  /** Stops sending points of the domain to one host, or to all. Returns the hosts that no longer get any. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;
   /** Says which points this host has of another host's domain. */
   heldPoints(id: string): Promise<HeldPoints>;

@@ -9,9 +9,9 @@ const HeldPoint = z.object({
   name: z.string().regex(/^\d{1,16}\.(\d{1,16}|end)$/),
   atMs: z.number().min(0).max(8e15),
   isFrozen: z.boolean(),
-  /** How much the next newer point has changed; 0 for the newest one. */
+  /** How many bytes changed between this point and the next newer one; 0 for the newest point. */
   bytes: z.number().min(0),
-  /** Only for the state that the host had when it gave the domain up to an adoption: until when it is kept. */
+  /** Set if this point is the host's own last state before another host adopted the domain: until when it is kept. */
   ownEndUntilMs: z.exactOptional(z.number().min(0).max(8e15)),
 });
 export type HeldPoint = z.infer<typeof HeldPoint>;

@@ -3,7 +3,7 @@
  * and the fuse see to it that a guarded domain's guest runs only while it has one.
  */
 
-/** Times of `uptimeMs`. The data process suspends the guest at the first. The fuse ends it at the second, unless it is suspended. */
+/** In `uptimeMs`: when the data process suspends the guest, and when the fuse ends it unless it is suspended. */
 export type Lease = { suspendAtMs: number; endAtMs: number };
 
 export type LeaseLook = {
@@ -21,7 +21,7 @@ export type LeaseLook = {
 /** The methods of the data process; `data/leases/leases.ts` implements them. */
 export type LeaseSide = {
   /**
-   * Returns why the fuse could not end the domain's guest on this host for certain, with the remedy; undefined if it could.
+   * Returns what could keep the fuse from ending the domain's guest here, with the remedy; undefined if nothing could.
    * Changes nothing.
    */
   obstacle(domain: Guardable): Promise<string | undefined>;
@@ -32,7 +32,7 @@ export type LeaseSide = {
    */
   guard(domain: Guardable, lease: Lease): Promise<void>;
   /**
-   * Replaces the leases of these domains, also by earlier ones, and lets held guests go on. Leaves out domains that are not
+   * Replaces the leases of these domains, even by shorter ones, and resumes held guests. Leaves out domains that are not
    * guarded here. Returns all guarded domains when the fuse has answered, or after a second.
    */
   renew(leases: readonly ({ domain: string } & Lease)[]): Promise<LeaseLook[]>;

@@ -11,7 +11,7 @@ export type BackupWish = { id: string; domain: string; point?: string; since?: s
 export type ServedPoint = ReadPoint & {
   /** `copy`: this host's copy of another host's domain. `running`, `off`: this host's own domain. */
   source: "copy" | "running" | "off";
-  /** Absent if the wish named none, or if it is not known what has changed since. Then every block counts as changed. */
+  /** The point from which changes count. Absent if none was asked for, or the changes are unknown: all blocks count. */
   since?: string;
   settings: { hypervisor: string; memoryBytes: number; config: string };
   socketPath: string;

@@ -10,7 +10,7 @@ import { xenPath } from "../hypervisor/xen/xl.ts";
 
 export const FUSE_UNIT = "sojourn-fuse.service";
 
-/** No threads that collect garbage: the fuse would wait for them, and they have no real-time priority. */
+/** Turns off V8's helper threads: the fuse would wait for them, and they have no real-time priority. */
 const NODE_FLAGS = ["--single-threaded", "--max-semi-space-size=1", "--disable-warning=ExperimentalWarning"];
 
 /**
@@ -22,7 +22,7 @@ const UNIT_PROPERTIES = [
   "Restart=on-failure",
   "RestartSec=100ms",
   "StartLimitIntervalSec=0",
-  // At a shutdown it ends after the daemon. It waits for the longest lease.
+  // At a shutdown, stop the fuse after the daemon, and give it more time than the longest lease lasts.
   "Before=sojourn.service",
   "TimeoutStopSec=180",
   "RefuseManualStop=yes",
@@ -30,7 +30,7 @@ const UNIT_PROPERTIES = [
   "MemorySwapMax=0",
 ];
 
-/** Returns the folder of the fuse of the host with this data folder. It lies in memory: a renewal writes to no disk. */
+/** Returns the folder of the fuse of the host with this data folder. It is on a tmpfs, so renewals need no disk. */
 export function fuseFolder(dataDir: string): string {
   const uid = process.geteuid?.();
   const name = createHash("sha256").update(realpathSync(dataDir)).digest("hex").slice(0, 16);
@@ -47,7 +47,7 @@ export function makeFuseFolder(folder: string): void {
   }
 }
 
-/** Starts a fuse. Resolves when another attempt makes sense, with the reason if this one has failed. */
+/** Starts a fuse. Resolves when `systemd-run` or the child process has ended, with the reason if it has failed. */
 export function launchFuse(folder: string, dataDir: string): Promise<string | undefined> {
   // In the build, fuse.js lies beside this file.
   const script = import.meta.url.endsWith(".ts") ? "../../fuse/fuse.ts" : "./fuse.js";

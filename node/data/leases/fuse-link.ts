@@ -54,11 +54,11 @@ export class FuseLink {
     return watchdog && `the watchdog cannot be fed: ${watchdog}`;
   }
 
-  /** Gives the fuse a domain's wick, or takes it away. Resolves when the fuse has acknowledged that, which may be never. */
+  /** Sets or removes a domain's deadline (`Wick`) in the fuse. Resolves when the fuse has answered, which may be never. */
   tell(domain: string, wick: Wick | undefined): Promise<void> {
     if (wick === undefined) delete this.#wicks[domain];
     else this.#wicks[domain] = wick;
-    // All changes of one moment share an order.
+    // Send all changes of this tick in one order.
     if (!this.#isDue) queueMicrotask(() => this.#send());
     this.#isDue = true;
     return new Promise((answered) =>
@@ -66,7 +66,7 @@ export class FuseLink {
     );
   }
 
-  /** The fuse burns on. */
+  /** Closes the connection. The fuse keeps running, and enforces its deadlines. */
   close(): void {
     this.#isClosed = true;
     this.#socket?.destroy();

@@ -33,17 +33,17 @@ export type GuardedGuestParts = {
 
 const NO_LEASE: Lease = { suspendAtMs: 0, endAtMs: 0 };
 
-/** A guest whose lease is taken away gets this much time to be suspended, as far as that lease has it. */
+/** If a lease is shortened, the fuse leaves this much time to suspend the guest, but no more than the old lease did. */
 export const GRACE_MS = 4_000;
 /** How often a suspended guest is checked: libvirt and QMP let anybody resume it. */
 const RECHECK_MS = 1_000;
-/** A process that was paused tries this long to suspend a guest before it ends it. */
+/** This process tries at least this long to suspend a guest before it ends the guest, even after it was paused itself. */
 const SUSPEND_PATIENCE_MS = 2_000;
 
 export class GuardedGuest {
   readonly #parts: GuardedGuestParts;
   #wick: Wick;
-  /** The last wick with a lease that the fuse has acknowledged since it was told "still". */
+  /** The last lease that the fuse has acknowledged. It is reset to NO_LEASE whenever the fuse is told "still". */
   #acknowledged: Lease;
   #stillCount = 0;
   /** Set while the guest is known not to run. */
@@ -58,7 +58,7 @@ export class GuardedGuest {
   /** The stream of the guest's memory, while it has one. QEMU resumes a frozen guest when its stream ends. */
   stream: object | undefined;
 
-  /** `wick` is the fuse's, or has no lease. */
+  /** `wick`: the deadline that the fuse has saved for the domain, or a new one without a lease. */
   constructor(parts: GuardedGuestParts, wick: Wick, endedAtMs = 0) {
     this.#parts = parts;
     this.#wick = wick;
@@ -122,7 +122,7 @@ export class GuardedGuest {
     if (this.mayRun) this.#quiet = undefined;
   }
 
-  /** Does `work`, which may let the guest run. If the lease is over, the fuse may end the guest for it. */
+  /** Does `work`, which may let the guest run. The fuse no longer spares the guest, and ends it if the lease is over. */
   async during<T>(work: () => Promise<T>): Promise<T> {
     this.#busy++;
     this.#begun++;
@@ -132,7 +132,7 @@ export class GuardedGuest {
       return await work();
     } finally {
       this.#busy--;
-      // The fuse looks for a new process at each order.
+      // `work` may have started a new process. The fuse looks for it when it gets an order.
       void this.tell();
     }
   }
@@ -151,7 +151,7 @@ export class GuardedGuest {
     return this.#step;
   }
 
-  /** Call this when the domain is no longer guarded. `told`: the fuse knows. `stepped`: a suspension in progress has ended. */
+  /** Call this when the domain is no longer guarded. The promises wait for the fuse's answer and for `settle`. */
   release(): { told: Promise<void>; stepped: Promise<void> | undefined } {
     this.#isReleased = true;
     return { told: this.#parts.fuse.tell(this.#parts.id, undefined), stepped: this.#step };
@@ -199,7 +199,7 @@ export class GuardedGuest {
     changed();
   }
 
-  /** Does the fuse's work, in case the fuse hangs, too. */
+  /** Ends a guest that could not be suspended in time. The fuse does the same, but it may hang. */
   #endIfOverdue(): void {
     const nowMs = uptimeMs();
     if (this.mayRun || this.#quiet !== undefined || this.#isReleased) {

@@ -34,7 +34,7 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedPar
   return overridden(hypervisor, {
     start: (spec) => boot(spec, () => hypervisor.start(spec)),
     ...(adopt && { adopt: (spec) => boot(spec, () => adopt.call(hypervisor, spec)) }),
-    // Without a lease the guest is held, and goes on with the next one. The end of a migration must not fail for that.
+    // Without a lease, do not throw, or a migration would fail at its end. The next lease resumes the guest.
     resume: async (id) => {
       const guest = guestOf(id);
       if (guest === undefined) return hypervisor.resume(id);

@@ -50,7 +50,7 @@ export class Leases implements LeaseSide {
   #timer: NodeJS.Timeout | undefined;
   #changes: Promise<unknown> = Promise.resolve();
 
-  /** Takes up the leases that the fuse has from an earlier data process. */
+  /** Continues with the leases that an earlier data process gave to the fuse. */
   constructor(parts: LeasesParts) {
     const { paths, config, log } = parts;
     this.#parts = parts;
@@ -71,7 +71,7 @@ export class Leases implements LeaseSide {
     for (const [id, mark] of marks) void this.#add(id, mark, order.wicks[id], endedAtMs[id]).tell();
   }
 
-  /** Call this when the daemon has opened its guests' vbds. No held guest goes on before. */
+  /** Call this when the daemon has opened its guests' vbds. Until then, no lease resumes a suspended guest. */
   vbdsAreOpen(): void {
     this.#isStarted = true;
   }
@@ -139,7 +139,7 @@ export class Leases implements LeaseSide {
     });
   }
 
-  /** The fuse burns on. */
+  /** Stops the checks in this process. The fuse keeps running, and enforces its deadlines. */
   stop(): void {
     clearInterval(this.#timer);
     this.#fuse.close();
@@ -201,7 +201,7 @@ export class Leases implements LeaseSide {
     if (known === undefined) return;
     const { guest, mark } = known;
     const { told, stepped } = guest.release();
-    // The fuse first: without the mark, the next data process would not take the wick away.
+    // Tell the fuse before the mark is removed: without the mark, the next data process would leave the deadline set.
     await within(Promise.all([told, stepped]), LAUNCH_MS);
     this.#guarded.delete(id);
     if (this.#guarded.size === 0) {

@@ -1,6 +1,6 @@
 /**
  * Keeps `virsh start` and libvirt's autostart from starting a guarded domain, because they have no lease. libvirt's hook
- * lets only the start through that a living data process has announced in a file.
+ * allows a start only if a running data process has announced it in a file.
  */
 
 import { rm, writeFile } from "node:fs/promises";

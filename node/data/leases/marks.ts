@@ -1,6 +1,6 @@
 /**
- * Says durably which domains are guarded on this host: `leases/<domain id>` in the data folder. These are files, and not
- * records, because libvirt's hook reads them, and because they must hold when the journal is lost.
+ * A mark is the file `leases/<domain id>` in the data folder. It says that the domain needs a lease on this host. Marks
+ * are not in the journal, because libvirt's hook reads them, and because they must survive the loss of the journal.
  */
 
 import { readdirSync, readFileSync } from "node:fs";

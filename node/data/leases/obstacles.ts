@@ -1,4 +1,4 @@
-/** Says how the fuse finds each hypervisor's guests, and when it could not end one for certain. */
+/** Says how the fuse finds each hypervisor's guests, and what could keep it from ending one. */
 
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -34,7 +34,7 @@ export function watchdogOf({ watchdog, watchdogDevice }: NodeConfig["restart"]):
   return watchdogDevice ?? (xenRole() === "dom0" ? "xen" : "/dev/watchdog");
 }
 
-/** `isTheirs`: another program starts the domain's process whenever it has ended. */
+/** Returns why the domain cannot be guarded here, if so. `isTheirs`: another program starts the domain's process. */
 export async function obstacleOf(
   { name, hypervisor, isTheirs }: Guardable & { isTheirs: boolean },
   { paths, config }: HostFacts,

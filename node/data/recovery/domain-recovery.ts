@@ -361,8 +361,8 @@ export class DomainRecovery {
   }
 
   /**
-   * Gives up a protected domain, and keeps its vbds as a copy for the new owner's points. Returns the name of the point that
-   * they are; undefined if they have to be set aside instead.
+   * Gives up a protected domain, and keeps its vbds as a copy for the new owner's points. Returns the name of the point
+   * under which their present state is kept; undefined if they have to be set aside instead.
    */
   async #becomeCopy(
     known: DomainRecord,

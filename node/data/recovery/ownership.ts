@@ -39,13 +39,13 @@ export type Ownership = {
   log: "unwritten" | "unknown";
   journalRemoved: string | undefined;
   history: HistoryRecord;
-  /** The protection that goes on from here. */
+  /** The schedules by which this host sends points of the domain from now on. */
   terms?: TermsRecord | undefined;
 };
 
 /**
- * Makes this host the domain's owner, and then runs the domain, unless the record says that it is off. The caller holds the domain's lock, and no migration
- * of it is running.
+ * Makes this host the domain's owner, and then runs the domain, unless the record says that it is off. The caller holds
+ * the domain's lock, and no migration of it is running.
  */
 export async function own(
   parts: OwnershipParts,

@@ -57,8 +57,8 @@ export async function testimonyOf(parts: TestimonyParts, id: string): Promise<Te
 }
 
 /**
- * Returns the generation that this host's copy is from: it is whole at its end, or at a point within it. Undefined if the
- * copy cannot be started. While a newer point arrives, the copy can go back to its last one.
+ * Returns the generation of this host's copy, which shows the end of that generation or a point within it. Undefined if
+ * the copy cannot be started. While a newer point arrives, the last complete one counts.
  */
 async function wholeGeneration(
   { self, metadata }: TestimonyParts,
