@@ -15,8 +15,8 @@ import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { Log } from "../system/log.ts";
 
 /**
- * How many changes one caller may ask for over the network: so many at once, then one a second. Each change is in the
- * audit log, so a caller could otherwise push out all others.
+ * Rate limit for the changes that one caller requests over the network. Each change goes into the audit log, so one caller
+ * could otherwise push all other entries out of it.
  */
 const CHANGES = { burst: 5000, perSecond: 1 };
 

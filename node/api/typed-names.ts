@@ -15,8 +15,8 @@ type Parts = Pick<ApiParts, "metadata" | "placements" | "peers" | "hostName"> &
   Partial<Pick<ApiParts, "clock">>;
 
 /**
- * A command that changes something takes an id that is shortened to this many characters, as our own texts print it.
- * A shorter text could be a mistyped name: `destroy d8` would end a domain whose id happens to begin so.
+ * A command that changes something needs at least this many characters of an id, as many as our own texts print. A shorter
+ * text could be a mistyped name: `destroy d8` would end a domain whose id happens to begin so.
  */
 const ID_BEGINNING_MIN = 8;
 /** The letters of which ids of domains consist. Other texts can only be names. */
@@ -66,8 +66,8 @@ async function meantDomain(
 }
 
 /**
- * Returns the id of the domain that has this name now, if this host's own record of the name is that of a removed
- * domain. Otherwise returns the query as it is.
+ * Handles a reused name: if `query` names a removed domain here and a living one elsewhere, returns the living one's id.
+ * Otherwise returns `query`.
  */
 export async function presentDomain(
   { metadata, placements }: Pick<Parts, "metadata" | "placements">,
@@ -81,8 +81,8 @@ export async function presentDomain(
 }
 
 /**
- * Returns the error with the most similar name in its message, or with the reason why a domain may be hidden. Undefined if
- * it is about something else.
+ * Adds hints to an error about an unknown name: the most similar name, and the hosts whose domains are hidden by a wrong
+ * clock. Returns undefined if there is no hint.
  */
 async function withNearestName(parts: Parts, { code, detail }: ApiError): Promise<NodeError | undefined> {
   const facts = detail as { query?: string; vbd?: string; domain?: string; nearest?: string } | undefined;
@@ -100,7 +100,7 @@ async function withNearestName(parts: Parts, { code, detail }: ApiError): Promis
   return new NodeError(code as NodeErrorCode, { ...facts, ...more } as NodeErrorFacts<NodeErrorCode>);
 }
 
-/** Returns the names that exist of what the error is about. */
+/** Returns the existing names of hosts, domains or vbds, depending on the error's code. */
 async function namesFor(
   code: string,
   { metadata, placements, peers, hostName }: Parts,

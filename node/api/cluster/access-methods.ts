@@ -20,8 +20,8 @@ export function accessHandlers({ visitors, httpUrl, httpTaken }: ApiParts): Pick
           : new NodeError("HTTP_PORT_TAKEN", { address });
       }
       const { code, expiresAtMs } = visitors.code({ caller, role });
-      // The sign-in code stands behind the #, because a browser sends that part of a link to no server. So the code
-      // appears in no log and in no proxy.
+      // The sign-in code comes after the #, because a browser never sends that part of a link. So the code appears in no
+      // server's or proxy's log.
       return { url: `${url}#code=${code}`, role, expiresAt: new Date(expiresAtMs).toISOString() };
     },
     "token-create": async ({ name, role = "view" }) => {

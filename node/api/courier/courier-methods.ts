@@ -1,4 +1,4 @@
-/** `export` and `import`: brings the caller, which has the file, together with the data process. */
+/** `export` and `import`: gives the caller, which has the file open, a socket to the data process. */
 
 import type { ApiHandlers } from "../../contract/api.ts";
 import { domainHere } from "../names.ts";

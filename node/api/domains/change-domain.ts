@@ -1,4 +1,4 @@
-/** Implements `set`: checks what only this process knows, before the data process changes the domain. */
+/** Implements `set`: the control process checks the new name and kernel, then the data process changes the domain. */
 
 import type { Api } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -19,7 +19,7 @@ export async function changeDomain(
   return { domain, name: changed.name, notes };
 }
 
-/** Throws DOMAIN_EXISTS if another domain of the cluster has this name, or if this host has an old copy of such a one. */
+/** Throws DOMAIN_EXISTS if another domain has this name, in the cluster or as an old copy on this host. */
 async function refuseNamesake(
   { metadata, placements }: Pick<ApiParts, "metadata" | "placements">,
   domain: string,

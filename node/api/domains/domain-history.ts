@@ -1,6 +1,6 @@
 /**
- * Puts together on which hosts a domain was, and what each move between them has cost. Only the host that the domain
- * left knows the cost, and only the host where a migration failed knows why. So this asks them all.
+ * Builds a domain's history: the hosts that it was on, and the cost of each move. Only the source of a migration knows its
+ * cost, or why it failed. So this asks all these hosts.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -16,7 +16,7 @@ const ASKED_MAX = 16;
 
 type Told = ReadonlyMap<string, readonly HistoryRow[]>;
 
-/** Returns the domain's history as all its hosts know it. Leaves out what a host knows that does not answer. */
+/** Returns the domain's history, merged from all its hosts. Hosts that do not answer are skipped. */
 export async function wholeHistory(parts: ApiParts, query: string): Promise<readonly HistoryRow[]> {
   const { metadata, self, membership } = parts;
   const nameOf = (host: string): string => hostNameOf(parts, host);
@@ -48,8 +48,7 @@ export async function historyHere(parts: ApiParts, domain: string): Promise<read
 }
 
 /**
- * Returns the row of a domain that never moved. A certificate records a move, so this domain has none that names its
- * host. The list of domains does.
+ * Returns the only row of a domain that never moved. It has no certificate, so its host is taken from the list of domains.
  */
 async function onlyStay(parts: ApiParts, domain: string): Promise<HistoryRow[]> {
   const stay = (await domainRows(parts)).find(({ id }) => id === domain);
@@ -68,8 +67,8 @@ async function ask({ reader, log }: ApiParts, host: string, domain: string): Pro
 }
 
 /**
- * Adds what the other hosts have told. From each host this takes only what that host alone knows: the cost of moves
- * away from it, and the migrations that failed there.
+ * Merges the other hosts' answers into the rows. Each host counts only for the cost of moves away from it, and for the
+ * migrations that failed there.
  */
 export function withTold(rows: readonly HistoryRow[], told: Told): HistoryRow[] {
   return rows.map((row, index) => {

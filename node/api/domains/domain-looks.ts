@@ -1,6 +1,6 @@
 /**
- * Collects what this host knows of its domains, for the lists that people see. A list of a thousand domains takes as
- * many questions to the database and to the data process as a list of one.
+ * Collects what this host knows of its domains, for the lists that people see. The queries to the database and to the data
+ * process are batched: a thousand domains need no more of them than one.
  */
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";

@@ -1,4 +1,4 @@
-/** Gives a new domain of QEMU a machine that the other hosts can build, too. Otherwise it could not move to them. */
+/** Chooses a QEMU machine type for a new domain that the other hosts support, too. Otherwise it could not move to them. */
 
 import type { CreateParams } from "../../contract/api.ts";
 import { aborted } from "../cluster/host-map.ts";
@@ -20,8 +20,8 @@ export async function settingsOfNew(
 }
 
 /**
- * Asks the hosts that are alive. A host that does not answer in time has an empty list, and so has one of an earlier
- * version, which refuses the question: its QEMU has the default machine.
+ * Asks the living hosts for their machine types. The list is empty for a host that does not answer in time. It is also
+ * empty for an earlier version, which refuses the question and uses QEMU's default machine.
  */
 function machinesElsewhere({
   peers,

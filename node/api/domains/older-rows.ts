@@ -1,4 +1,6 @@
-/** Shows that this host has an older state of a domain than it had before, and which hosts have newer copies. */
+/**
+ * Reports a domain whose state on this host went back in time, as after a restored backup, and the newer copies elsewhere.
+ */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";
@@ -29,7 +31,7 @@ export async function olderRow(
   };
 }
 
-/** Names both states with their times; undefined if the domain's state is the newest. */
+/** Describes this host's outdated state and the newer copies, with their times; undefined if the state is not outdated. */
 export function olderText({ older }: DomainRow): string | undefined {
   if (older === undefined) return undefined;
   const writtenAtMs = older.writtenAt === undefined ? undefined : Date.parse(older.writtenAt);

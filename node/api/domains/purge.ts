@@ -47,7 +47,7 @@ export async function purge(
   }
   if (record.owner === self) await refuseStray(parts, record);
   const replicas = await replicasOf(parts, record);
-  // The purge of a domain that runs is refused, and then it has to keep its guard.
+  // A running domain keeps its guard (automatic restart), because its purge is refused below.
   if (record.owner === self && isOffState(record.state)) await parts.guards.end(id);
   const left = await parts.data().purge(id);
   return { domain: id, name, left, replicas };

@@ -17,7 +17,7 @@ type Methods = "plan" | "map" | "history";
 /** For a plan, the domain's host asks all others, and some may not answer. HTTP clients wait for 30 s. */
 const PLAN_TIMEOUT_MS = 25_000;
 const MAP_TIMEOUT_MS = 5_000;
-/** How long a plan for other hosts is kept. Many of them may ask for the same one. */
+/** How long a plan is cached when another host asks for it. Many hosts may ask for the same one. */
 const PLAN_KEPT_MS = 10_000;
 
 /** `own` are the handlers for domains that are on this host. */

@@ -32,7 +32,7 @@ export async function replacedDisks(
   return notes;
 }
 
-/** Whether the disk has other contents than when it was closed. Its size alone may change: an operator enlarges disks. */
+/** Whether the disk's contents changed since it was closed. A larger size does not count: operators enlarge disks. */
 async function isReplaced({ path, identity }: VbdRecord): Promise<boolean> {
   // A running domain's disks have no identity, and neither have those of a crashed one.
   if (identity === undefined) return false;

@@ -1,6 +1,6 @@
 /**
- * Returns a domain's settings for readers, and for hosts that are only asked about it. Those of a libvirt domain have its TPM's
- * keys, and the passwords of its screens.
+ * Returns a domain's settings without secrets, for `show` and for questions to other hosts. The secrets are a libvirt
+ * domain's TPM keys and screen passwords.
  */
 export function withoutSecrets({ hypervisor, config }: { hypervisor: string; config: string }): string {
   if (hypervisor !== "libvirt") return config;

@@ -57,7 +57,7 @@ export class EventFile {
 
   #add(event: Happening): void {
     this.#waiting.push(textOf(event));
-    // An event that another host tells belongs between earlier ones, so the whole file is written again.
+    // An event reported by another host belongs between earlier events, so the whole file has to be rewritten.
     if (event.toldBy !== undefined) this.#isWhole = false;
     // Start a write only for the first waiting event. This write also takes all events that are added before it
     // begins.

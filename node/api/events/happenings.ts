@@ -27,16 +27,16 @@ export type Absence = { fromMs: number; toMs: number };
 
 /** How many events are kept. This is enough for a day of a large cluster, and takes about 2 MiB. */
 const KEPT_MAX = 5000;
-/** How many of them may be about one host, so that its domains' changes cannot push out all others. */
+/** Most events kept about one host, so that one busy host cannot push out the events of all others. */
 const KEPT_OF_HOST_MAX = KEPT_MAX / 2;
 
 /**
- * An event's number is the time since then in milliseconds, or one more than the last event's. So an event that another
- * host tells later gets a number between those of the events before and after it.
+ * An event's number is the milliseconds since this date, or the last event's number plus one if that is higher. So an event
+ * that another host reports late can be numbered between the earlier and the later events.
  */
 const EPOCH_MS = Date.UTC(2025, 0);
 
-/** Two hosts notice the same event at most this long after one another, by their own clocks. */
+/** Two hosts' events with the same text count as one event if their times differ by less than this. */
 const SAME_MS = 2 * 60_000;
 
 /** The last known facts of a domain. An event is added when one of them changes. */
@@ -53,7 +53,7 @@ export class Happenings {
   readonly #domains = new Map<string, Known>();
   readonly #told = new Map<string, string>();
   #absence: Absence | undefined;
-  /** The last time for which another host has told what happened. */
+  /** The latest period for which another host has reported the events that this host missed. */
   #missed: Absence | undefined;
 
   constructor(parts: HappeningsParts) {
@@ -89,15 +89,14 @@ export class Happenings {
     return newestOf(this.#events).toReversed();
   }
 
-  /** The time before the daemon's last start from which this host has no events of its own; undefined if there is none. */
+  /** The period from the last stored event to the daemon's start; undefined if no event was stored. */
   get absence(): Absence | undefined {
     return this.#absence;
   }
 
   /**
-   * Adds events that another host has noticed during this time, in which this host did not hear of them. Leaves out
-   * those that are known already, because this host or a third one has noticed them, too. If there are too many events
-   * then, only the newest are kept.
+   * Adds the events that another host saw in a period that this host missed. Skips duplicates of events that are known
+   * already. If the list gets too long, only the newest events are kept.
    */
   addTold(told: readonly Happening[], { toldBy, fromMs, toMs }: Absence & { toldBy: string }): void {
     this.#missed = { fromMs, toMs };
@@ -129,8 +128,8 @@ export class Happenings {
   }
 
   /**
-   * Whether this host may have noticed an event only when it heard the others again, although it happened before. This
-   * is so for the moves of domains. If another host tells when it really happened, the late event is left out.
+   * Whether the event's time may be too late: this host learns of changes to domains only when it reconnects. If another
+   * host reports the same event with its real time, this host's own event is dropped.
    */
   #isLate({ at, kind, toldBy }: Pick<Happening, "at" | "kind" | "toldBy">): boolean {
     const sinceMs = Date.parse(at) - (this.#missed?.toMs ?? Number.POSITIVE_INFINITY);
@@ -217,7 +216,7 @@ export class Happenings {
   }
 }
 
-/** Returns as many of the events as are kept: the newest, but not too many about one host. */
+/** Trims the list to the newest KEPT_MAX events, with at most KEPT_OF_HOST_MAX about one host. */
 function newestOf(events: readonly Happening[]): Happening[] {
   if (events.length <= KEPT_MAX) return [...events];
   const counts = new Map<string | undefined, number>();

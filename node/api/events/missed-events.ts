@@ -23,20 +23,17 @@ export type MissedEventsParts = {
 };
 
 const ANSWER_TIMEOUT_MS = 10_000;
-/** So many events of one host are kept at most, so that hosts cannot push out what this host has noticed itself. */
+/** Most events taken from one host, so that they cannot push out the events that this host saw itself. */
 const EVENTS_MAX = 250;
-/**
- * So many hosts are asked about the same time. All notice the same events, but each knows most of its own domains'
- * migrations.
- */
+/** Most hosts asked about one period. All hosts see the same events, but each knows most about its own migrations. */
 const HOSTS_MAX = 16;
-/** Two times are the same if they begin and end within this long of each other. */
+/** Two periods count as the same if their starts and their ends differ by at most this much. */
 const SAME_MS = 2 * 60_000;
-/** How many times are remembered about which hosts have told. */
+/** How many answered periods are remembered. */
 const TOLD_MAX = 256;
 /**
- * So many hosts are asked at once. After a long partition half of a cluster comes back within seconds, and each host may
- * answer with all its events.
+ * Most hosts asked at once. After a long partition half of a cluster comes back within seconds, and each host may answer
+ * with all its events.
  */
 const AT_ONCE_MAX = 4;
 
@@ -50,13 +47,13 @@ const NOTICE_MS = 60_000;
 export function learnMissedEvents(parts: MissedEventsParts): void {
   const { happenings, membership, now } = parts;
   const { absence } = happenings;
-  /** For each host that this one has not heard: since when. */
+  /** For each dead host: the time from which its events are missing here. */
   const lost = new Map<string, number>();
   const asked = new Set<string>();
-  /** About which times hosts have told, and about which they are being asked. */
+  /** The periods that hosts have answered for (`told`), and those with a pending request (`asking`). */
   const told: Absence[] = [];
   const asking = new Set<Absence>();
-  /** For each host that has yet to be asked: about which time. */
+  /** For each host that has yet to be asked: the period to ask about. */
   const waiting = new Map<string, Absence>();
   const askNext = async (): Promise<void> => {
     for (const [host, time] of waiting) {
@@ -85,7 +82,7 @@ export function learnMissedEvents(parts: MissedEventsParts): void {
     void askNext();
   };
   const lose = (host: string): void => {
-    // If the host is lost again before it was asked, it will be asked about the earlier time, too.
+    // If the host is lost again before it was asked, the next request covers the earlier period, too.
     const fromMs = waiting.get(host)?.fromMs ?? now() - NOTICE_MS;
     waiting.delete(host);
     lost.set(host, fromMs);
@@ -101,7 +98,7 @@ export function learnMissedEvents(parts: MissedEventsParts): void {
   for (const { host, status } of membership.views()) if (status === "alive") learn(host);
 }
 
-/** Returns how many of `times` are the same as `time`, or contain it. */
+/** Returns how many of the periods in `times` cover the given one. */
 function countOf(times: readonly Absence[], { fromMs, toMs }: Absence): number {
   return times.filter((other) => other.fromMs <= fromMs + SAME_MS && other.toMs >= toMs - SAME_MS).length;
 }
@@ -126,7 +123,7 @@ async function askFor(parts: MissedEventsParts, host: string, time: Absence): Pr
   }
 }
 
-/** Whether an honest host may have told this event: its names follow the rules for names. */
+/** Whether the event's host and domain names are valid. A correct host sends no other names. */
 function hasHonestNames({ host, from, domain }: Happening): boolean {
   const hosts = [host, from].filter((name) => name !== undefined);
   return hosts.every(isName) && (domain === undefined || isPlainName(domain));

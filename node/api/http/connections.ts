@@ -1,14 +1,14 @@
 /**
- * Limits the connections of the HTTP server. Anyone who reaches the port can open connections and send nothing, or
- * begin a request and not end it. When there are too many, such an idle connection gives way to a new one, first one
- * of the address that has the most. A connection whose request is being answered is never cut, nor an event stream.
+ * Limits the connections of the HTTP server. Anyone who reaches the port can open connections and send nothing, or only
+ * half a request. At the limit, an idle connection is closed for each new one, starting with the address that has the most.
+ * Event streams and connections whose request is being answered are never closed.
  */
 
 import type { IncomingMessage, Server, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import { sourceOf } from "../../network/handshake-rooms.ts";
 
-/** A proxy may use this many: all event streams and requests that the server answers at a time, and some more. */
+/** Connections per address. Enough for a proxy that carries all event streams and concurrent requests. */
 export const ADDRESS_CONNECTIONS_MAX = 128;
 export const CONNECTIONS_MAX = 256;
 
@@ -24,7 +24,7 @@ export function limitConnections(server: Server): void {
 }
 
 class Connections {
-  /** All open connections, by their ends. The one that is idle for the longest time comes first. */
+  /** All open connections, by their addresses and remote port. The one that has been idle longest comes first. */
   readonly #open = new Map<string, Connection>();
 
   constructor(server: Server) {
@@ -82,7 +82,7 @@ function isIdle({ request, response }: Connection): boolean {
   return request?.complete !== true || response === undefined || response.writableEnded;
 }
 
-/** The same for a TCP connection and for the encrypted one in it. */
+/** Returns a key that is the same for a TCP socket and for the TLS socket on top of it. */
 function keyOf({ localAddress, remoteAddress, remotePort }: Socket): string {
   return `${localAddress} ${remoteAddress} ${remotePort}`;
 }

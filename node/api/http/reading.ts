@@ -32,7 +32,7 @@ export function readingRoutes({ hostName, now }: { hostName: string; now(): numb
   ];
 }
 
-/** The routes that questions name themselves. */
+/** Makes a GET route for each method of the control API that has an `http` field. */
 function questionRoutes(list: List): Route[] {
   return API_METHODS.flatMap((method) => {
     const { http, result } = questionOf(method);

@@ -139,9 +139,9 @@ export class HttpServer {
   }
 
   /**
-   * Listens on the configured port. If another program has that port, the daemon has to start nevertheless. It then
-   * listens on any free port, unless programs have tokens: they would send them to the other program, which may be
-   * another user's. So people have to see that something is wrong, and the server waits for its port.
+   * Listens on the configured port. If another program has that port, the daemon still starts, and listens on any free
+   * port. But if tokens exist, their programs would send them to the other program, which may be another user's. Then the
+   * server stays off until its port is free, so that people notice.
    */
   async start(): Promise<void> {
     const { host, port } = this.#options;
@@ -197,7 +197,7 @@ export class HttpServer {
     this.#unwatch();
     clearTimeout(this.#trying);
     if (!this.#server.listening) {
-      // It may have listened before.
+      // The server may have listened earlier, and still have connections from then.
       this.#server.closeAllConnections();
       return;
     }

@@ -26,7 +26,7 @@ export function sessionRoutes({ visitors, audit }: SessionParts): Route[] {
       summary: "Exchange the code of `sojourn ui` for a token",
       body: z.strictObject({ code: z.string().min(1).max(256) }),
       run: async ({ body: { code }, from }) => {
-        // Look at the code before the limit: others' wrong codes must not keep anybody from signing in.
+        // Check the code before the rate limit, so that other clients' wrong codes cannot block a valid one.
         const session = visitors.enter(code, from);
         if (session === undefined) {
           if (visitors.isFlooded) throw new HttpError("HTTP_TOKENS_WRONG", "wait a second");

@@ -93,7 +93,7 @@ export class Sessions {
     return meant.map(([, { id, visitor }]) => ({ id, visitor }));
   }
 
-  /** Ends all sessions, and makes the codes worthless that nobody has used yet. Returns the sessions. */
+  /** Ends all sessions, and invalidates all unused codes. Returns the ended sessions. */
   endAll(): EndedSession[] {
     this.#codes.clear();
     return this.end(() => true);

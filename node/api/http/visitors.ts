@@ -19,8 +19,8 @@ import type { TokenFile, TokenRecord } from "./token-file.ts";
 /** A token's last use is stored at most once in this time, because each change writes the file. */
 const USED_STEP_MS = 10 * 60_000;
 /**
- * Number of wrong tokens and codes per second above which further ones get another error. They are too long to be
- * guessed at any rate: the error asks a program with an old token to wait.
+ * Above this many wrong tokens and codes per second, the answer is HTTP_TOKENS_WRONG. Tokens are too long to be guessed
+ * anyway: this error only asks a program with an old token to slow down.
  */
 const WRONG_PER_SECOND_MAX = 10;
 
@@ -119,8 +119,8 @@ export class Visitors {
   }
 
   /**
-   * Ends the session with this id, or with `all` every one, and the links that nobody has opened yet. Returns how many
-   * sessions this ended.
+   * Ends the session with this id. `all` ends every session, and invalidates the unused sign-in links. Returns how many
+   * sessions ended.
    */
   endSessions(id: string): number {
     const ended = id === "all" ? this.#sessions.endAll() : this.#sessions.end((each) => each.id === id);

@@ -1,6 +1,6 @@
 /**
- * Finds out how migrations ended that this host has asked another one for. Normally the other host says it when the
- * migration ends. But if the connection was lost for too long, this host has stopped waiting for the answer.
+ * Finds out the results of migrations that this host requested from another host. Normally that host's answer has the
+ * result. But this host stops waiting for the answer if the connection is lost for too long.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -27,7 +27,7 @@ export class AskedMigrations {
   readonly #parts: Parts;
   readonly #now: () => number;
   readonly #answers: AnswerCache;
-  /** For each migration that its source did not know: since when. */
+  /** For each migration that its source does not know: when the source first said so. */
   readonly #unknownSince = new Map<string, number>();
 
   constructor(parts: Parts, now: () => number = () => Date.now()) {

@@ -13,7 +13,7 @@ const LOOK_EVERY_MS = 10_000;
 /** How often a host is asked while one of its migrations runs. */
 const FOLLOW_EVERY_MS = 2_000;
 const ANSWER_TIMEOUT_MS = 2_000;
-/** At most this many hosts are asked in one look. In a larger cluster, the next look asks the next ones. */
+/** At most this many hosts are asked in one poll. In a larger cluster, the next poll asks the next ones. */
 const ASKED_MAX = 16;
 /**
  * In a cluster with more hosts than this, none is asked: this host would have to keep a connection with each of them.
@@ -43,7 +43,7 @@ export class FarMigrations {
     this.#now = now;
   }
 
-  /** Starts asking the other hosts for one more watcher. Returns its stop function; the last watcher's ends the asking. */
+  /** Adds a watcher, and returns the function that removes it. The other hosts are polled while there is a watcher. */
   watch(): () => void {
     this.#watchers += 1;
     if (this.#watchers === 1) {
@@ -68,8 +68,8 @@ export class FarMigrations {
   }
 
   /**
-   * Asks the hosts whose migrations this host follows and, if it is time for a look, some others. Returns whether a
-   * migration runs on one of them. Never rejects.
+   * Asks the hosts with a running migration and, every LOOK_EVERY_MS, some others. Returns whether a migration runs on one
+   * of them. Never rejects.
    */
   async ask(): Promise<boolean> {
     const views = this.#parts.membership.views();
@@ -86,7 +86,7 @@ export class FarMigrations {
     return this.#moving.size > 0;
   }
 
-  /** Returns the hosts whose turn it is, or none if the last look was a short time ago. */
+  /** Returns the next hosts to poll for new migrations; none if the last poll was less than LOOK_EVERY_MS ago. */
   #look(alive: readonly string[]): readonly string[] {
     const now = this.#now();
     if (now < this.#lookAtMs) return [];
@@ -101,7 +101,7 @@ export class FarMigrations {
     try {
       const question = { method: "migrations", params: { lately: true } } as const;
       const rows = await reader.read(host, question, ANSWER_TIMEOUT_MS);
-      // A host tells of its own migrations only. This host knows those that begin here itself.
+      // Accept only migrations whose source is the answering host. This host knows its own migrations already.
       const source = peers.nameOf(host);
       const own = rows
         .filter(({ fromName }) => fromName === source && fromName !== hostName)

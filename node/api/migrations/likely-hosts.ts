@@ -1,6 +1,6 @@
 /**
- * Sorts the other hosts by how little a migration to each would most likely send. This costs no question: the host
- * has noted who has a copy of its domain, and gossip tells who has room.
+ * Sorts the other hosts by how little a migration to each would probably send. No host is asked: this host's records say
+ * which hosts have a copy, and gossip says which have free space.
  */
 
 import { createHash } from "node:crypto";
@@ -36,8 +36,8 @@ export async function likelyFirst(
 }
 
 /**
- * A number that is greatest for another host with each domain, and more often for a host with more free space. So the
- * domains of a drained host do not all go to the same few hosts.
+ * A pseudo-random score for a host and a domain, weighted by the host's free space (rendezvous hashing). It spreads the
+ * domains of a drained host over many hosts.
  */
 function shareOf(host: string, { id, freeBytes }: { id: string; freeBytes: number }): number {
   const drawn = createHash("sha256").update(`${id} ${host}`).digest().readUInt32BE();

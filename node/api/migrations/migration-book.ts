@@ -17,7 +17,7 @@ const WATCHED_MAX = 32;
 export type BookedMigration = Omit<Migration, "name"> & { changedAtMs: number };
 type Failure = { code: string; message: string; remedy?: string | undefined; exitCode: number };
 
-/** Another host that tells of a migration. `isAskedFor`: a user of this host has requested the migration. */
+/** The other host that reports a migration. `isAskedFor`: a user of this host has requested the migration. */
 type Teller = { host: string; isAskedFor: boolean };
 
 export class MigrationBook {
@@ -26,7 +26,7 @@ export class MigrationBook {
   readonly #entries = new Map<string, BookedMigration>();
   readonly #newest = new Map<string, string>();
   readonly #listeners = new Set<(entry: BookedMigration) => void>();
-  /** For each migration from another host: the one host whose reports of it count, besides this host. */
+  /** For each migration from another host: the only other host whose reports about it are accepted. */
   readonly #tellers = new Map<string, Teller>();
   readonly #now: () => number;
 
@@ -40,7 +40,7 @@ export class MigrationBook {
     return () => this.#listeners.delete(listener);
   }
 
-  /** Notes the progress of a migration. `by`: the other host that tells it, which a user of this host has asked for it. */
+  /** Notes the progress of a migration. `by`: the reporting host, if this host requested the migration there. */
   note(domain: string, summary: MigrationSummary, by?: string): void {
     const { migration } = summary;
     if (!this.#mayTell(migration, by)) return;
@@ -49,10 +49,10 @@ export class MigrationBook {
     this.#note(domain, summary);
   }
 
-  /** Notes the progress or the result of a migration between other hosts, as its source `by` tells it. */
+  /** Notes the progress or the result of a migration between other hosts, as reported by its source `by`. */
   told({ id, domain, fromName, toName, progress, ...result }: Migration, by: string): void {
     if (!this.#entries.has(id)) {
-      // If the migration has ended already, the news of its domain says enough.
+      // Skip a migration that has ended already: the domain's published record shows the result.
       if (result.endedAt !== undefined || progress === undefined || !this.#makeRoomFor(by)) return;
       this.#tellers.set(id, { host: by, isAskedFor: false });
     } else if (!this.#mayTell(id, by)) return;
@@ -74,12 +74,14 @@ export class MigrationBook {
     return this.#tellers.get(id)?.isAskedFor !== false;
   }
 
-  /** Returns the other host that tells of the migration; undefined if none does. */
+  /** Returns the other host that reports the migration; undefined if none does. */
   tellerOf(migration: string): string | undefined {
     return this.#tellers.get(migration)?.host;
   }
 
-  /** Whether this host, or the other host `by`, may say how a migration goes on. Otherwise any member could end it here. */
+  /**
+   * Whether to accept a report from `by` (undefined: this host). Otherwise any member could mark the migration as ended.
+   */
   #mayTell(migration: string, by: string | undefined): boolean {
     return by === undefined || !this.#entries.has(migration) || this.tellerOf(migration) === by;
   }
@@ -115,7 +117,7 @@ export class MigrationBook {
     });
   }
 
-  /** Notes the result of a migration. `by`: the other host that tells it, if one does. */
+  /** Notes the result of a migration. `by`: the other host that reports it, if any. */
   completed(report: HopReport, by?: string): void {
     const entry = this.#entries.get(report.migration);
     if (entry === undefined || entry.endedAt !== undefined || !this.#mayTell(entry.id, by)) return;
@@ -137,7 +139,7 @@ export class MigrationBook {
     this.#end(entry, { state, domainIs: "at-source", problem });
   }
 
-  /** Records how a migration ended, as another host tells it. */
+  /** Records how a migration ended, as reported by another host. */
   settled(
     migration: string,
     { state, domainIs, report, problem }: Pick<Migration, "state" | "domainIs" | "report" | "problem">,

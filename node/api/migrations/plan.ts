@@ -30,7 +30,7 @@ type Answer = {
   protectionLost?: true;
 };
 
-/** How hosts of earlier versions refuse the setting that names a domain's qcow2 images. */
+/** Matches the error with which earlier versions refuse the `qcow2` setting of a domain. */
 const UNKNOWN_QCOW2 = /unrecognized key[^;]*qcow2/i;
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
@@ -101,7 +101,10 @@ export async function plan(
   });
 }
 
-/** For a domain that has or had fresh copies: adds the host's point, or that the host would not go on with the protection. */
+/**
+ * For a domain that is or was protected: adds the point of the host's copy to the answer. Sets `protectionLost` if the
+ * host's version is too old to continue the protection.
+ */
 async function withPoints(
   answer: Answer,
   { asked, protections }: { asked: Promise<HostAsker>; protections: readonly ProtectionRecord[] },
@@ -123,8 +126,8 @@ async function withPoints(
 type Compared = Answer & { differences: readonly HostDifference[] };
 
 /**
- * Asks all hosts at once. With `nearest`, asks that many at a time, the likeliest first, until as many would take the
- * domain. Returns the answers in the order of the hosts' names.
+ * Asks all hosts at once. With `nearest`, asks them in batches of that size, the likeliest first, until `nearest` hosts
+ * would take the domain. Returns the answers sorted by host name.
  */
 async function askInTurn(
   parts: ApiParts,
@@ -159,8 +162,8 @@ async function ask(
 }
 
 /**
- * Asks whether the host would take the domain. A host of an earlier version takes a domain only if it runs, and refuses
- * another one for its settings. Such a host is recognised by its answer to the same question about a running domain.
+ * Asks whether the host would take the domain. Earlier versions take only running domains, and refuse a stopped one with an
+ * error about its settings. To detect that, this asks again as if the domain were running.
  */
 async function probeOf(
   asker: Pick<HostAsker, "probe">,

@@ -54,14 +54,14 @@ async function protect(
   return { domain, name, protection: await protectionOf(parts, domain), ...(notes.length > 0 && { notes }) };
 }
 
-/** Protects a new domain as this host's configuration says. Returns what the user has to know. Never rejects. */
+/** Protects a new domain on the hosts in `protect.on` of config.json. Returns a note for each failure. Never rejects. */
 export async function protectNew(parts: ApiParts, { id, name }: DomainRecord): Promise<string[]> {
   const { on, ...schedule } = parts.protectByDefault;
   const notes: string[] = [];
   for (const wanted of on) {
     try {
       const { host, hostName } = hostCalled(parts, wanted);
-      // All hosts may have the same list. A host that is absent gets its copy when it is back.
+      // Skip this host, so that all hosts can share one list. A host that is down gets its copy when it is back.
       if (host !== parts.self)
         await parts.data().protect(id, { host, name: hostName, ...schedule, isUnasked: true });
     } catch (error) {
@@ -72,7 +72,7 @@ export async function protectNew(parts: ApiParts, { id, name }: DomainRecord): P
   return notes;
 }
 
-/** Returns the hosts that get points from this one, and then all others that have points; this host is the first of those. */
+/** Lists the domain's points by host: first the hosts that this one sends points to, then any other host with points. */
 async function points(parts: ApiParts, query: string): Promise<Api["points"]["result"]> {
   const { metadata, self } = parts;
   const record = await metadata.domains.find(query);
@@ -92,7 +92,7 @@ async function points(parts: ApiParts, query: string): Promise<Api["points"]["re
   };
   const others = hosts.flatMap(({ host, hostName }): Protection[] => {
     const [newest] = held.get(host) ?? [];
-    // `replicas` lists the copies that migrations have left.
+    // Skip copies that a migration left behind (`.end`): `sojourn replicas` lists those.
     if (newest === undefined || newest.name.endsWith(".end") || scheduled.some((row) => row.host === host))
       return [];
     return [{ host, hostName, point: pointOf(newest) }];
@@ -126,7 +126,7 @@ function keptOf({
   };
 }
 
-/** Returns the copies that this host keeps fresh of one of its domains. */
+/** For a domain of this host: returns the state of each copy that this host sends points to. */
 export async function protectionOf(parts: ApiParts, domain: string): Promise<readonly Protection[]> {
   const record = await parts.metadata.domains.get(domain);
   if (record === undefined) return [];

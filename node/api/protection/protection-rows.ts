@@ -30,7 +30,7 @@ export function ratesText(writtenBytesPerSecond: number, sentBytesPerSecond: num
   return `it writes ${megabits(writtenBytesPerSecond)} Mbit/s, the link takes ${megabits(sentBytesPerSecond)}`;
 }
 
-/** A point is whole some time after it was taken, so the last one may be as old as two intervals. */
+/** Returns why the copy is late, if it is. Sending a point takes time, so an age of up to two intervals is not late. */
 function lateText(look: ProtectionLook): string | undefined {
   const { everyMs, point, problem, isLast, leftBytes, behindBytes, sentBytesPerSecond } = look;
   const ageMs = Date.now() - (point?.atMs ?? 0);

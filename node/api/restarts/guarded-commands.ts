@@ -51,12 +51,12 @@ export function refuseLastVoter(parts: ApiParts, host: string): void {
   }
 }
 
-/** Runs `recover` without `--adopt`, and says what the voters will do where it would otherwise wait for a person. */
+/** Runs `recover` without `--adopt`. If it cannot decide, the advice says whether the voters will restart the domain. */
 export async function recoverGuarded(parts: ApiParts, query: string): Promise<RecoverReport> {
   const record = await parts.metadata.domains.find(query);
   const look = record && parts.guards.look(record.id);
   const isHeld = look?.role === "holder" && look.isHeld;
-  // Only a lease lets a held guest go on.
+  // A guest that was suspended for lack of a lease may only be resumed by a new lease, not by `recover`.
   const report: RecoverReport =
     record !== undefined && isHeld
       ? { domain: record.id, name: record.name, found: [], did: [], decision: "wait", where: parts.hostName }

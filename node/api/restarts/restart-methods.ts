@@ -67,7 +67,9 @@ async function guard(
   return restartingOf(parts, record);
 }
 
-/** Returns a host that gets points and could take over. If no host gets points, has one get them. */
+/**
+ * Returns a host that gets points and could take over. If the domain is not protected yet, protects it on a suitable host.
+ */
 async function copyHost(
   parts: ApiParts,
   record: DomainRecord,
@@ -98,7 +100,7 @@ async function copyHost(
   );
 }
 
-/** Fills the hosts that have to vote up to three, or to five if they are more than three. */
+/** Returns the `needed` hosts plus other living ones: three voters in all, or five if `needed` or `least` exceeds three. */
 async function votersOf(
   parts: ApiParts,
   record: DomainRecord,

@@ -14,7 +14,7 @@ type Row = Pick<DomainRow, "id" | "name" | "state" | "protection">;
 type Told = Omit<Restart, "voters" | "patience" | "term">;
 type About = { row: Row; claim: Claim; nameOf(host: string): string };
 
-/** A host that votes on a domain, or has a copy of it, knows of its guard. Other hosts do not. */
+/** Adds `restart` to the row of a domain that restarts by itself. Only its voters and the hosts with a copy know that. */
 export function withRestart<R extends Row>(parts: Parts, row: R): R & Pick<DomainRow, "restart"> {
   const look = parts.guards.look(row.id);
   if (look === undefined) return row;
@@ -112,7 +112,7 @@ function atWatcher({ self, membership }: Parts, look: WatcherLook, { row, claim,
   const next = successors.find((host) =>
     host === self ? obstacle === undefined : membership.statusOf(host) === "alive",
   );
-  // An election takes a few seconds. After that, something stands in its way.
+  // An election takes a few seconds. If the owner has been silent much longer, the election is blocked.
   if (next !== undefined && (freeInMs > 0 || silentMs < 60_000 * claim.guard.patience)) {
     const when = freeInMs > 0 ? `in about ${roughly(freeInMs / 1000)}` : "now";
     return {

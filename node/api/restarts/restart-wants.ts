@@ -7,7 +7,7 @@ import { named } from "../status/status-words.ts";
 
 type Facts = { domains: readonly DomainRow[] };
 
-/** Domains that do not run, and will not by themselves. */
+/** Reports domains that do not run and cannot be restarted automatically now. */
 export function stuckRestarts({ domains }: Facts): Want[] {
   return domains.flatMap(({ name, hostName, restart }): Want[] => {
     if (restart === undefined || !["cut-off", "waits", "gave-up"].includes(restart.state)) return [];
@@ -25,7 +25,7 @@ export function stuckRestarts({ domains }: Facts): Want[] {
   });
 }
 
-/** Domains that run, and that the next loss of a host would stop. */
+/** Reports running domains that would stop if one more host were lost. */
 export function unreadyRestarts({ domains }: Facts): Want[] {
   return [...domains.flatMap(unready), ...withoutRoom(domains)];
 }
@@ -50,7 +50,7 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
   return wants;
 }
 
-/** All domains of a lost host restart at once. */
+/** Reports hosts with too little memory for all domains that they would take over: these restart at the same time. */
 function withoutRoom(domains: readonly DomainRow[]): Want[] {
   const measured = domains.filter(({ restart }) => restart?.freeMemoryBytes !== undefined);
   return [...Map.groupBy(measured, ({ restart }) => restart!.takesOver!)].flatMap(([host, all]): Want[] => {

@@ -1,4 +1,4 @@
-/** Names clocks that are wrong, for `status`: without the right time, hosts do not believe each other. */
+/** Reports wrong clocks for `status`. A host refuses the records of another host whose clock is far ahead. */
 
 import type { Want } from "../../contract/api.ts";
 import { named, roughly } from "./status-words.ts";

@@ -27,8 +27,8 @@ export function lostAmong(members: readonly MemberRow[]): ReadonlySet<string> {
 }
 
 /**
- * Counts the domains that a silent or shut-out host had and that can be brought back. While there is one, `status` is
- * not fine, and the alert fires.
+ * Counts the domains of silent hosts, and those of revoked or departed hosts that have a copy elsewhere. Unless this is
+ * zero, `status` is not fine and the alert fires.
  */
 export function lostDomains(
   members: readonly MemberRow[],
@@ -95,7 +95,7 @@ function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]):
   };
 }
 
-/** Names the line to type. It is the same for each domain, so one line is enough. */
+/** Returns the command that recovers a domain. It names only one domain, because it is the same for the others. */
 function whatIsLeft(domains: readonly DomainRow[]): string {
   const first = domains.find(hasCopy);
   const others = domains.length === 1 ? "" : ", and so for each domain that was there";

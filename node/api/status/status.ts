@@ -197,11 +197,11 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   },
 ];
 
-/** Copies that should be kept fresh, and are not. */
+/** Reports protected copies that are late. */
 function lateCopies({ domains }: StatusFacts): Want[] {
   return domains.flatMap(({ name, state, hostName, protection = [] }) =>
     protection.flatMap(({ hostName: copyHost, point, late, isFailing }): Want[] => {
-      // A first copy takes its time, and so does the last point of a domain that is off.
+      // Do not report a slow first copy, or the slow last point of a domain that is off, unless sending has failed.
       if (late === undefined || (!isFailing && (point === undefined || state !== "running"))) return [];
       const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
       return [
@@ -225,7 +225,9 @@ function takenPort({ hostName, http }: StatusFacts): Want[] {
   return [{ ...want, isUrgent: false, says }];
 }
 
-/** Domains that an earlier version of Sojourn has moved to this host with a fault. */
+/**
+ * Reports domains whose QEMU exits when the guest reboots, because of a bug in the earlier version that moved them here.
+ */
 function endingAtReboot({ domains, members, hostName }: StatusFacts): Want[] {
   const names = domains.flatMap(({ name, endsAtReboot }) => (endsAtReboot ? [name] : []));
   const [first] = names;

@@ -1,6 +1,6 @@
 /**
- * Boots throw-away guests from copies, on this host or on another one. Another host does it if this one may start and
- * migrate domains there (`sojourn allow`).
+ * Boots throw-away guests from copies, on this host or on another one. The other host must allow this one `start` and
+ * `migrate` (`sojourn allow`).
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -18,7 +18,7 @@ import { type TriedCopies, triedHere } from "./tried-copies.ts";
 type Far = "try" | "end-try" | "try-every";
 type Host = { host: string; hostName: string };
 
-/** A trial for another host ends after this time, unless that host names one: it may be gone without a word. */
+/** Default time limit of a trial that another host requested. That host may disappear without ending the trial. */
 const FAR_TRIAL_MS = 60 * 60_000;
 
 export function trialHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHandlers, Far | "tried"> {
@@ -133,7 +133,7 @@ async function ask<M extends Far>(
     const answer = await commands.send(host, { method, params, by: callerName(caller) }, onEvent);
     return knownPart<unknown>(questionOf(method).result, answer) as Api[M]["result"];
   } catch (error) {
-    // A host that takes commands, but does not know this one, cannot read the request.
+    // An earlier version that takes other commands, but not this one, answers CONTROL_BAD_REQUEST.
     if (!(error instanceof TakesNoCommands) && (error as { code?: string }).code !== "CONTROL_BAD_REQUEST")
       throw error;
     throw new NodeError("TRIAL_REFUSED", {

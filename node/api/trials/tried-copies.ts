@@ -41,7 +41,7 @@ export class TriedCopies {
     this.#parts = parts;
   }
 
-  /** Lists the copies on this host, and those of this host's domains on the hosts that get points of them. */
+  /** Lists the trials of the copies on this host, and of the copies of this host's domains on other hosts. */
   async all({ isFresh = false } = {}): Promise<TriedCopy[]> {
     const now = performance.now();
     if (isFresh || this.#far === undefined || now - this.#far.atMs > KEPT_MS)
