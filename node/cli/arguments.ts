@@ -84,7 +84,7 @@ export function bandwidth(text: string): BandwidthRule[] {
   });
 }
 
-/** "1,5MiB". Two limits would both have a unit. */
+/** Matches a decimal comma, as in "1,5MiB". In a list of limits, a unit would come before the comma. */
 const DECIMAL_COMMA = /(?:^|,)\s*(\d+,\d+\s*[a-z]+)/i;
 /** "8-18", "8:00 – 18:00". */
 const HOURS = /^\s*(\d{1,2})(?::00)?\s*[-–]\s*(\d{1,2})(?::00)?\s*$/;

@@ -49,8 +49,8 @@ export function addBackup(program: Command): void {
 }
 
 /**
- * Does `work` while the daemon serves the disks. Resolves when the daemon has confirmed that they stayed as they were. If the
- * daemon ends the backup, `work` gets a signal, and this rejects with the daemon's reason.
+ * Runs `work` while the daemon serves the disks. Resolves when the daemon confirms that all reads were of one instant. If
+ * the daemon ends the backup early, `work`'s signal is aborted, and this rejects with the daemon's reason.
  */
 async function reading(
   client: ControlClient,
@@ -118,7 +118,7 @@ function forEachDisk(command: string): (backup: Backup, signal: AbortSignal) => 
         SIZE: String(sizeBytes),
         POINT: point,
       };
-      // With `pipefail`, a reader that fails is noticed although the program behind it does not fail.
+      // With `pipefail`, the command fails if the NBD reader fails, even if the rest of the pipe succeeds.
       const child = spawn("bash", ["-e", "-o", "pipefail", "-c", command], { stdio: "inherit", env });
       const [code, signal] = (await once(child, "exit")) as [number | null, string | null];
       if (code !== 0)

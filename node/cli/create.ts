@@ -157,7 +157,7 @@ function createParams(name: string | undefined, options: CreateCliOptions): Wish
   };
 }
 
-/** Notes it if a user who gives an image, and names no hypervisor, gets a test guest and not the image's machine. */
+/** Builds the request. Adds a note if the user gave an image but no hypervisor: a test guest runs then, not the image. */
 function wishFrom(name: string | undefined, options: CreateCliOptions): Wish {
   const params = createParams(name, options);
   const { hypervisor, workload, seed, fill } = options;
@@ -170,8 +170,8 @@ function wishFrom(name: string | undefined, options: CreateCliOptions): Wish {
 }
 
 /**
- * Notes it if a user who names no hypervisor gets a test guest on a host that can run real ones. He may have wanted an
- * empty machine for an installation.
+ * Returns a note for a user who named no hypervisor and got a test guest, if this host can run real guests. The user may
+ * have wanted an empty machine to install a system on.
  */
 async function testGuestNote(client: ControlClient, { name }: Wish["params"]): Promise<readonly string[]> {
   // The domain exists by now, so a failure here must not look like a failure to create it.
@@ -226,7 +226,7 @@ async function realHypervisor(client: ControlClient, vbds: readonly VbdRequest[]
 
 const DESCRIBING = ["memory", "vbd", "image", "flatten", "workload", "seed", "fill", "config"] as const;
 
-/** Refuses options that describe a domain, which `option` takes from elsewhere. */
+/** Refuses options such as --memory next to `option`, which reads the whole domain from `origin`. */
 function refuseBeside(option: string, origin: string, options: CreateCliOptions): void {
   const other = DESCRIBING.find((each) => options[each] !== undefined);
   if (other !== undefined)

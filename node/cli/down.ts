@@ -24,7 +24,7 @@ type DownReport = {
   pid: number;
   running: readonly string[];
   waiting: readonly string[];
-  /** Those that restart by themselves: their leases end with the daemon. Absent if there are none. */
+  /** The running domains that restart by themselves: their leases expire without the daemon. Absent if there are none. */
   leased?: readonly string[];
 };
 

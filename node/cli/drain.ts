@@ -40,7 +40,7 @@ const MOVED_AT_ONCE = 40;
  * shutdown of the host last. All at once, they would write to the host's disks at the same moment.
  */
 const ENDED_AT_ONCE = 16;
-/** A migration that an earlier command began is given up here if its link has been down for this long. */
+/** `drain` stops waiting for a migration that an earlier command began if its link has been down for this long. */
 const LINK_DOWN_MS_MAX = 60_000;
 /** With these errors the daemon says that the domain is on another host by now. */
 const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", "MIGRATION_TO_SELF"]);
@@ -142,7 +142,7 @@ async function empty(work: Work, row: DomainRow): Promise<Row> {
   let last: ApiError | undefined;
   // While the host goes down, there is no time for a second attempt.
   if (options.all && failure === undefined && !isUnitStopping()) {
-    // What keeps a running domain here, such as too little memory there, often does not matter to one that is off.
+    // Try again now that the domain is off: obstacles such as too little memory at the destination no longer apply.
     last = await attempt(() => moves.run(() => moveAway(work, row)));
     if (last === undefined) {
       const why = refusal === undefined ? "" : `, because it could not move while it ran: ${refusal.message}`;
@@ -156,8 +156,8 @@ async function empty(work: Work, row: DomainRow): Promise<Row> {
 }
 
 /**
- * Whether a domain that did not move is shut down instead. Not if it has arrived, and only its last blocks have not. If
- * a person typed the command, also not because of a mistyped name, and not while nobody knows where the domain is.
+ * Whether to shut down a domain whose migration failed. Never if it runs at the destination already. Unless the host is
+ * shutting down, also not if the destination's name is wrong or the domain's host is undecided.
  */
 function mayEnd({ code, exitCode }: ApiError): boolean {
   if (exitCode === EXIT_UNFINISHED) return false;

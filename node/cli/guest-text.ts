@@ -5,7 +5,7 @@ import { StringDecoder } from "node:string_decoder";
 import { printableLines } from "../system/printable.ts";
 
 const ESCAPE = "\x1b";
-/** The end of a text to which the next one may add the rest: of a line's end, or of a change of colours. */
+/** Matches an incomplete line ending or colour sequence at the end of a chunk. The next chunk may complete it. */
 const UNFINISHED = new RegExp(`(?:\r|${ESCAPE}(?:\\[[\\d;]{0,32})?)$`);
 /** Changes of colours, and of bold and underlined letters. Without them the text is the same. */
 const COLOURS = new RegExp(`${ESCAPE}\\[[\\d;]*m`, "g");

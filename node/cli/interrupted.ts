@@ -1,4 +1,4 @@
-/** Says what the daemon goes on with if the user ends a command with Ctrl-C: the daemon finishes what it has begun. */
+/** On Ctrl-C, tells the user that the daemon continues the work that the command has begun. */
 
 import { printable } from "./output.ts";
 

@@ -63,7 +63,7 @@ function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions):
   return formatFittingTable(isProtected ? COLUMNS : COLUMNS.filter((column) => column !== PROTECTED), sorted);
 }
 
-/** While the first fresh copy is made, it is no news that there is none. */
+/** Lists the domain's copies. Leaves out "no copy" while a protected domain's first copy is being made. */
 export function formatReplicas({ replicas, protection = [] }: DomainRow): string {
   return replicas.map(formatReplica).join(", ") || (protection.length > 0 ? "" : "no copy");
 }

@@ -34,7 +34,9 @@ export async function runCli(given: readonly string[]): Promise<void> {
   }
 }
 
-/** The words of a unit's `drain` and `undrain` come from a file, and a mistake there must not stop these commands. */
+/**
+ * The systemd unit takes the options of `drain` and `undrain` from a file. A mistake there must not stop these commands.
+ */
 async function usable(args: readonly string[]): Promise<readonly string[]> {
   if (args[0] !== "drain" && args[0] !== "undrain") return args;
   return (await import("./unit-words.ts")).usableWords(args);

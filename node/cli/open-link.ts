@@ -7,12 +7,12 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { homeFolder } from "../system/own-user.ts";
 
-/** Even a browser that is not running yet has read a file by then. */
+/** The redirect file is deleted after this time, which is enough for a browser to start and read it. */
 const READ_SECONDS = 30;
 
 /**
- * Opens a secret link. Everybody can read in the list of processes what a browser is told to open. So this is a file
- * that only its owner can read, and that leads the browser to the link. It is removed half a minute later.
+ * Opens a secret link. All users can see a browser's arguments in the process list. So the browser gets a file that only
+ * its owner can read, and that redirects to the link. The file is removed half a minute later.
  */
 export function openSecretLink(url: string): void {
   const file = writeRedirect(url);

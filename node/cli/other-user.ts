@@ -42,7 +42,7 @@ function othersSocket(
 ): string | undefined {
   const { code } = error as { code?: string };
   if (code === "CONTROL_NOT_PERMITTED") return socketPath;
-  // A user without a daemon of his own means the one of the host.
+  // A user without a data folder probably means the host's system daemon.
   const isMeant = code === "CONTROL_NO_DAEMON" && !isNamed && !existsSync(defaultDataDir());
   return isMeant && defaultDataDir() !== systemDir && existsSync(systemDir)
     ? join(systemDir, "api.sock")

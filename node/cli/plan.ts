@@ -66,7 +66,7 @@ export function addPlan(program: Command): void {
         // Daemons of earlier versions refuse the parameter `measure`, so send it only if it is set.
         const params = { domain, ...(options.measure === true && { measure: true }) };
         const rows = await planNearest(client, { ...params, ...(!isForAll && { nearest: NEAREST }) });
-        // The domain's own host is in the list, and not in the plan.
+        // Subtract one for the domain's own host, which `hosts` lists but the plan does not.
         const left =
           isForAll || rows.length < NEAREST ? 0 : (await client.call("hosts", {})).length - 1 - rows.length;
         printResult(options, rows, () => {

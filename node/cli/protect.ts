@@ -97,7 +97,7 @@ function protect(
   return client.call("protect", { domain, host, everyMs, ...more });
 }
 
-/** `--on` names the host for the copy in the same command. */
+/** Handles `--restart` and `--no-restart`. With `--on`, it first protects the domain on that host. */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<void> {
   const { on, off } = options;
   if (off !== undefined) throw new UsageError("--off stands without --restart and --no-restart");

@@ -66,7 +66,7 @@ export function formatRestarting({ name, restart }: Restarting): string {
   return lines.map((line) => `${printable(line)}\n`).join("");
 }
 
-/** For a list: what has to be known beside the domain's state; undefined if all is as it should be. */
+/** The state for `list`, with what is wrong with the restarts; undefined if nothing is wrong. */
 export function formatRestartState({ state, hostName, restart }: DomainRow): string | undefined {
   switch (restart?.state) {
     case "cut-off":

@@ -137,7 +137,7 @@ async function tryNow(client: ControlClient, domain: string, options: TryOptions
 /** Passes the user's keys to the guest. Returns the function that ends that. */
 function typeInto(consoleSocket: string, end: () => void): () => void {
   const { stdin } = process;
-  // The daemon sends what the guest prints, also from before this connection. Ignore errors: the daemon tells the guest's end.
+  // Only write to this socket: the daemon's events carry the guest's output and report its end. So ignore errors, too.
   const socket = connect(consoleSocket)
     .on("error", () => undefined)
     .resume();

@@ -17,7 +17,7 @@ import { SETTINGS_FILE } from "./setup/systemd.ts";
 /** Options that say how to reach the daemon. They are kept if others cannot be used; true: the option has a value. */
 const KEPT: Readonly<Record<string, boolean>> = { "--address": true, "--wait": true, "--json": false };
 
-/** Returns the words with which the command is run: those that were given, unless the unit runs it and they are wrong. */
+/** Returns the arguments to run the command with. Drops wrong ones if the systemd unit runs the command. */
 export async function usableWords(given: readonly string[]): Promise<readonly string[]> {
   const [command = ""] = given;
   const isFromUnit = command === "drain" ? isUnitStopping() : command === "undrain" && isUnitStarting();
@@ -29,7 +29,7 @@ export async function usableWords(given: readonly string[]): Promise<readonly st
   return (await problemOf(kept)) === undefined ? kept : [command];
 }
 
-/** systemd names itself to the process that it starts. A shell in a unit passes this on, but has another process id. */
+/** Whether systemd started this very process. Children of a unit's shell inherit the variable, but have another pid. */
 function isUnitStarting(): boolean {
   return process.env.SYSTEMD_EXEC_PID === String(process.pid);
 }
@@ -46,13 +46,13 @@ async function problemOf(words: readonly string[]): Promise<Error | undefined> {
   try {
     const { host, options } = await readWords(words);
     if (words[0] === "drain") await withClient(options, (client) => refuseOthers(client, host, options));
-    // The daemon may not answer yet, so nobody knows whether this is the host's own name. It needs none.
+    // `undrain` needs no host name, and the daemon may not be up yet to check one. So refuse any name.
     else if (host !== undefined)
       throw new UsageError(`it names a host, ${host}, and this host needs no name`);
     return undefined;
   } catch (cause) {
     const error = cause as Error & { code?: string };
-    // The command itself will say that no daemon answers, unless the words have named a wrong one.
+    // If no daemon answers, the command itself reports that. Blame the options only if they contain `--address`.
     return error.code?.startsWith("CONTROL_") && !words.includes("--address") ? undefined : error;
   }
 }

@@ -7,10 +7,10 @@ import type { Finding } from "./finding.ts";
 
 /** Where `sojourn completion --help` tells users to write the script, and where the package does. */
 const FILES = ["etc/bash_completion.d/sojourn", "usr/share/bash-completion/completions/sojourn"];
-/** Bash expands what these lines of earlier versions get: the names that other hosts have chosen. */
+/** Earlier scripts contain this text. It makes bash expand names that other hosts have chosen. */
 const EXPANDS_NAMES = 'compgen -W "$(sojourn';
 
-/** Reports scripts with which a name that another host chose is run as a command when a user presses Tab. */
+/** Reports old scripts in which pressing Tab can run a command hidden in another host's name. */
 export async function examineCompletion(root = "/"): Promise<Finding[]> {
   const texts = await Promise.all(FILES.map((file) => readFile(join(root, file), "utf8").catch(() => "")));
   return FILES.filter((_, index) => texts[index]!.includes(EXPANDS_NAMES)).map((file) => {

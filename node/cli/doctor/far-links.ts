@@ -1,4 +1,4 @@
-/** Checks what limits data from far hosts. */
+/** Checks whether TCP's receive buffer is large enough for fast links with a long round trip. */
 
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -7,7 +7,7 @@ import type { Finding } from "./finding.ts";
 /** Enough for 1 Gbit/s with a round trip of 100 ms, also before Linux 6.6, which uses only half of the setting. */
 const RECEIVED_AT_ONCE_MIN = 25_000_000;
 const SETTING = "net.ipv4.tcp_rmem";
-/** The smallest and the usual size are the kernel's own; only the largest matters here. */
+/** The minimum and the default are the kernel's own values; only the maximum matters here. */
 const WANTED = "4096 131072 33554432";
 
 /** `isFar`: whether this host belongs to a cluster of several sites. `root`: the folder in which `proc` is. */

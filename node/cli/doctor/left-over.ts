@@ -1,4 +1,4 @@
-/** `sojourn doctor` for the disk space that files of domains take which are not on this host any more. */
+/** `sojourn doctor` for the disk space taken by files of domains that have left this host. */
 
 import { readdir, stat } from "node:fs/promises";
 import { spaceOfFile } from "../../../storage/path-size.ts";

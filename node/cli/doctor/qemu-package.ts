@@ -1,4 +1,4 @@
-/** Says how to install a QEMU that is new enough. Without KVM, the one of some releases is too old. */
+/** Says how to install a QEMU that is new enough. Some Debian releases ship one that is too old for use without KVM. */
 
 import { readFile } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";

@@ -15,7 +15,7 @@ const COSTS = {
   UNDRAIN_OPTIONS: "a boot of this host may start other domains than you want, or none",
 } as const;
 
-/** Checks the host's service where Xen is not: `examineDom0` does it there. `root`: the folder with the host's files. */
+/** Checks the systemd units of a host without Xen (with Xen, `examineDom0` does). `root`: the host's root folder. */
 export async function examineService(unit: UnitOptions, root: string): Promise<Finding[]> {
   const { DAEMON_UNIT, UNIT_FOLDER } = await import("../setup/systemd.ts");
   const isSetUp = isPackaged(root) || existsSync(join(root, UNIT_FOLDER, DAEMON_UNIT));

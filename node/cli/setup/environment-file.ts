@@ -9,7 +9,7 @@ export type Assignment = { line: number; name: string; value: string };
 /** A line that systemd ignores. */
 export type IgnoredLine = { line: number; text: string };
 
-/** Not `\s`: systemd takes a byte-order mark or a non-breaking space for a letter. */
+/** Not `\s`: systemd treats a byte-order mark or a non-breaking space as an ordinary character. */
 const BLANK = /[ \t\r\n]/;
 const NAME = /^[A-Za-z_]\w*$/;
 /** Between double quotes, a backslash before any other character stays. */
@@ -43,7 +43,7 @@ function valueAt(text: string, start: number): { value: string; end: number } {
   /** The length of the value without blanks at its end, which count only between quotes. */
   let length = 0;
   let quote = "";
-  /** Whether a part without quotes has begun. In such a part, quotes are letters. */
+  /** Whether an unquoted part has begun. Quotes inside such a part are ordinary characters. */
   let isPlain = false;
   let end = start;
   for (; end < text.length; end++) {

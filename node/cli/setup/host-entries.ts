@@ -35,8 +35,8 @@ export type Step = {
 export type PlannedStep = Step & { entry: HostEntry };
 
 /**
- * Plans the steps that install all missing or outdated entries, and that remove those which earlier runs have installed and
- * which are `needless` now, unless somebody has changed them. Throws SETUP_FOREIGN.
+ * Plans the steps that install all missing or outdated entries. Also plans the removal of the `needless` entries of earlier
+ * runs, unless an administrator has edited them. Throws SETUP_FOREIGN.
  */
 export function stepsToSetUp(
   entries: readonly HostEntry[],

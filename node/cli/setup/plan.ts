@@ -38,10 +38,9 @@ export async function planSetup(
 }
 
 /**
- * Returns what is not in the package. xl's script would be a configuration file there, and dpkg would ask what to do with
- * the one that the daemon or `setup` has written. The package's units are for its own data folder, so another one needs
- * units in /etc; the package has enabled them by their names. A unit that somebody has changed there, for example with
- * `systemctl edit --full`, stays as it is.
+ * Returns the entries that the Debian package does not contain. xl's script is one: in the package, it would make dpkg ask
+ * about the copy that the daemon or `setup` wrote. Another data folder than the package's also needs units in /etc, which
+ * the package has enabled already by name. A unit that an administrator has edited there is left alone.
  */
 function entriesBesidePackage(unit: UnitOptions, root: string): HostEntry[] {
   const script: HostEntry = { kind: "file", ...blockScriptEntry(), what: "xl's script for Sojourn's disks" };

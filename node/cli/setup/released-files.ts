@@ -1,6 +1,6 @@
 /**
- * Finds out whether somebody has changed a file since `sojourn setup` wrote it. Its files end with a checksum of their
- * text. Those of the first releases have none, so their texts are listed here.
+ * Finds out whether a file was edited since `sojourn setup` wrote it. Such files end with a checksum of their text. The
+ * files of the first releases do not, so their checksums are listed here.
  */
 
 import { checksumOf, hasOwnChecksum } from "../../system/marked-file.ts";

@@ -14,7 +14,7 @@ import { SETTINGS_FILE } from "./systemd.ts";
 const COMMANDS = { DRAIN_OPTIONS: "drain", UNDRAIN_OPTIONS: "undrain" } as const;
 type Setting = keyof typeof COMMANDS;
 
-/** Characters that look like a blank or like nothing, and that systemd takes for letters. */
+/** Invisible or blank-looking characters that systemd does not treat as white space. */
 const INVISIBLE = /[\u00A0\u00AD\u2000-\u200F\u202F\u2060\uFEFF]/;
 
 /** A line that does not do what it seems to say. `setting` is absent if the line is not about the domains. */
@@ -80,7 +80,7 @@ async function remedyFor(setting: Setting, value: string): Promise<string> {
 async function usageOf(setting: Setting, words: readonly string[]): Promise<{ moves: boolean } | undefined> {
   const { host, options } = (await readWords([COMMANDS[setting], ...words]).catch(() => undefined)) ?? {};
   const { to, nearest = false } = options ?? {};
-  // The name of a host alone would be the host that is drained.
+  // A host name without `--to` is wrong here: it names the host to drain, not the destination.
   if (options === undefined || host !== undefined || (to !== undefined && nearest)) return undefined;
   return { moves: to !== undefined || nearest };
 }

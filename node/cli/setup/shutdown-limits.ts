@@ -11,7 +11,7 @@ import { DOMAINS_UNIT, UNIT_FOLDER } from "./systemd.ts";
 
 const TARGETS = ["reboot", "poweroff", "halt", "kexec", "soft-reboot"].map((name) => `${name}.target`);
 const TARGET_FOLDERS = ["/usr/lib/systemd/system", "/lib/systemd/system"];
-/** An administrator's own file, `override.conf`, comes later and counts more. */
+/** This name sorts before an administrator's `override.conf`, so that file's settings win. */
 const DROP_IN = "10-sojourn.conf";
 /** The second limit is longer, so that the daemon can end in order after the domains. */
 const HOURS = { domains: 12, shutdown: 13 } as const;
