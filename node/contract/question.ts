@@ -28,7 +28,7 @@ export type Question = {
   http?: { path: string; summary: string };
 };
 
-/** A question that changes something is open to neither members nor visitors. */
+/** A question that changes something must set neither `isOpenToMembers` nor `http`. */
 type Guarded = { audited: false } | { isOpenToMembers?: never; http?: never };
 
 /** Checks the form of a question, and keeps the exact types of its schemas. */

@@ -14,8 +14,8 @@ const UNITS = `${DAEMON_UNIT} ${DOMAINS_UNIT}`;
 const HAS_SYSTEMD = "[ -d /run/systemd/system ]";
 
 /**
- * dpkg would delete a symbolic link in the place of the data folder when it removes the package. So the link is out of the
- * way meanwhile.
+ * If the data folder is a symbolic link, dpkg would delete it with the package. So the link gets this name during the
+ * removal.
  */
 const LINK_ASIDE = `${PACKAGED_DATA_FOLDER}.link`;
 const RESTORE_LINK = `

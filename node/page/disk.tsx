@@ -13,7 +13,7 @@ import { size, span, when } from "./words.ts";
 
 /** How often the map of a disk is read again. It changes slowly, and the daemon makes a new one only every 10 s. */
 const MAP_EVERY_MS = 10_000;
-/** About this many hosts are asked what a move would send. The user can have all asked. */
+/** By default, about this many hosts are asked what a move would send. A button asks all hosts. */
 const NEAREST = 8;
 const AXIS_MARKS = 4;
 const ZOOM = 8;
@@ -22,7 +22,7 @@ type DiskProps = {
   domain: DomainDetail;
   vbd: { name: string; sizeBytes: number };
   stays: readonly HistoryRow[];
-  /** Whether the domain is on the host that serves this page. If not, that host asks the domain's own one. */
+  /** Whether the domain is on the host that serves this page. If not, the serving host forwards the requests. */
   isHere: boolean;
 };
 

@@ -86,7 +86,7 @@ export const hostQuestions = {
     result: z.array(BrowserSession).readonly(),
     audited: false,
   }),
-  /** Signs out the browser with this session; with `all`, every one, and ends the links that nobody has opened yet. */
+  /** Signs out the browser with this session. `all` signs out every browser, and invalidates the unused sign-in links. */
   "session-end": question({
     params: z.strictObject({ session: z.string().min(1).max(64) }),
     result: z.strictObject({ ended: z.int().min(0) }),

@@ -8,8 +8,8 @@ import { Protected, Protection } from "../schemas/protection.ts";
 
 export const protectionQuestions = {
   /**
-   * Has another host keep a fresh copy of the running domain: it gets a point, the state of all disks at one instant, every
-   * `everyMs`. If the host has such a copy already, replaces its schedule.
+   * Keeps a fresh copy of the running domain on another host. That host gets a point (all disks at one instant) every
+   * `everyMs`. If the host has a schedule already, this replaces it.
    */
   protect: question({
     params: z.strictObject({
@@ -32,7 +32,7 @@ export const protectionQuestions = {
     result: Protected,
     audited: ["host", "everyMs", "bandwidth", "keep", "quiesce"],
   }),
-  /** Ends that for one host; without `host`, for all. The copies stay. */
+  /** Stops sending points to `host`, or to all hosts if it is absent. The copies stay. */
   unprotect: question({
     params: z.strictObject({ domain: reference, host: reference.exactOptional() }),
     result: Protected,

@@ -10,8 +10,8 @@ const PATIENCE = `patience is a whole number from 1 to ${PATIENCE_MAX}`;
 
 export const restartQuestions = {
   /**
-   * Has the domain restart on another host when its own is lost. Chooses a host for a fresh copy if it has none. What is left
-   * out stays as it is, if the domain restarts by itself already.
+   * Turns on automatic restarts: the domain boots on another host when its own is lost. Chooses a host for a fresh copy if
+   * there is none. If restarts are on already, absent parameters keep their values.
    */
   guard: question({
     params: z.strictObject({
@@ -25,6 +25,6 @@ export const restartQuestions = {
     result: Restarting,
     audited: ["witnesses", "patience"],
   }),
-  /** Ends that. The copies go on getting points. */
+  /** Turns automatic restarts off. The copies still get points. */
   unguard: question({ params: domainParams, result: Restarting, audited: [] }),
 };

@@ -18,8 +18,8 @@ const Nothing = z.strictObject({});
 
 export const trialQuestions = {
   /**
-   * Serves the domain's disks over NBD, and sends one event when they can be read. Answers after `end-backup`. Only an answer
-   * says that all reads were of one instant. The backup also ends when the client leaves.
+   * Serves the domain's disks over NBD, and sends one event when they can be read. Answers after `end-backup`. The data
+   * read is valid only if this call succeeds. The backup also ends when the client disconnects.
    */
   backup: question({
     params: z.strictObject({
@@ -48,7 +48,7 @@ export const trialQuestions = {
     audited: ["host", "point", "expect", "bridge"],
   }),
   "end-try": question({ params: z.strictObject({ id, host }), result: Nothing, audited: ["host"] }),
-  /** Has a host try its copy regularly; without `schedule`, no longer. */
+  /** Sets the schedule on which a host boots its copy as a trial. Without `schedule`, removes it. */
   "try-every": question({
     params: z.strictObject({
       ...{ domain: reference, host },
@@ -66,7 +66,7 @@ export const trialQuestions = {
     result: TriedCopy,
     audited: ["host", "schedule"],
   }),
-  /** Lists when the copies on this host were last tried, and those of this host's domains on other hosts. */
+  /** Lists the last trials of the copies on this host, and of the copies of this host's domains on other hosts. */
   tried: question({
     params: noParams,
     result: z.array(TriedCopy).readonly(),
