@@ -85,6 +85,10 @@ export class DestinationDriver {
     await this.#machine.begin(effects);
   }
 
+  guestEnded(failure: DestinationEvent): void {
+    if (["receiving", "loading", "prepared"].includes(this.state.phase)) this.#machine.post(failure);
+  }
+
   /** Begins a new session with the source, in place of the old one. Messages in flight on the old one are lost. */
   attach(session: DestinationSession): void {
     this.#session?.end();

@@ -26,6 +26,7 @@ export type Domain = {
 
 export class SimHypervisor {
   domain: Domain | undefined;
+  endedMemory: Memory | undefined;
   readonly #hooks: { quiet: () => boolean; resumed: () => void };
 
   /** `quiet` returns whether all of the guest's reads and writes were answered. */
@@ -99,8 +100,17 @@ export class SimHypervisor {
     if (this.domain?.incoming !== undefined) this.domain = undefined;
   }
 
+  /** A person ends the guest. Its memory may have left already, and the checks need that. */
+  end(): void {
+    const { memory, outgoing } = this.domain!;
+    outgoing?.cancel();
+    this.destroy();
+    this.endedMemory = memory;
+  }
+
   destroy(): void {
     this.domain = undefined;
+    this.endedMemory = undefined;
   }
 }
 

@@ -79,7 +79,7 @@ export class Invariants {
       this.checkReplica(host, generation);
       return;
     }
-    const memory = domain && { pages: [...domain.memory.pages], steps: domain.memory.steps };
+    const memory = structuredClone(domain?.memory ?? host.hypervisor.endedMemory);
     this.#snapshots.set(generation, { images, memory });
     this.#model.flushedAll();
   }

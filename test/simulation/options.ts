@@ -54,6 +54,8 @@ export type Options = {
     cancelMs: number | undefined;
     /** How often the disk of a host's journal is full for a while. */
     fullMs: number | undefined;
+    /** How often a person types a command of `virsh`. */
+    virshMs?: number | undefined;
   };
   /**
    * The chance, in thousandths, that a process dies at each point where it may die: before each effect and system
@@ -149,11 +151,12 @@ export function drawOptions(prng: Prng, late: Prng): Options {
   const sentInVainMax = late.pick([0, 0.1, 1]);
   const leftSecondsMax = late.pick([0.02, 0.2, Number.POSITIVE_INFINITY]);
   const offPercent = late.chance(25) ? late.pick([30, 100]) : 0;
+  const virshMs = !isCalm && late.chance(20) ? late.between(30, 600) : undefined;
   return {
     ...drawn,
     offPercent,
     machine: { ...drawn.machine, writeSlowdownMax, sentInVainMax, leftSecondsMax },
-    every: { ...drawn.every, fullMs },
+    every: { ...drawn.every, fullMs, virshMs },
   };
 }
 

@@ -99,8 +99,8 @@ export class SourceDriver {
     this.#keepLinked();
   }
 
-  cancel(reason: string): void {
-    this.#machine.post({ type: "cancel", reason });
+  post(event: SourceEvent): void {
+    this.#machine.post(event);
   }
 
   /** Opens a session with the destination whenever there is none, until the migration is over. */

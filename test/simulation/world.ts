@@ -5,25 +5,7 @@
  * These parts are real: both state machines of a migration, the generation log (which says what was written during
  * each stay on a host), the choice of the blocks to send, and the stores that track written and missing blocks, with
  * their logs. These are simulated: network, disks, hypervisors, journals, guest, and the two drivers.
- *
- * These faults may happen:
- *
- * - Messages take long, links stall, and sessions break at any moment.
- * - Disk operations are slow, overlap, and are cut short. Answers come late and in any order.
- * - Daemons are killed, and hosts lose power, between any two effects or system calls.
- * - Disks and hypervisors fail at the destination, and the disk of a journal is full for a while.
- * - The operator cancels a migration.
- *
- * The simulation checks these rules:
- *
- * - At every event: at most one host runs the domain, and only the owner of the highest generation in any journal.
- * - At every answer to a read: the data was written before.
- * - At every handover: all writes are durable, and the domain is resumed with exactly the memory that it had when it
- *   was frozen.
- * - At the end of every migration: the vbds are equal except for later writes, and the replica left behind is intact.
- *   A migration without faults has sent exactly the changed blocks.
- * - After the faults have stopped: everything comes to an end, and the domain runs on one host. Nothing is left of it
- *   on the other hosts, nor in any journal.
+ * README.md lists its faults and its rules.
  */
 
 import * as destinationMachine from "../../protocol/destination.ts";
@@ -46,6 +28,7 @@ import { type Begun, SourceDriver, type SourceSession } from "./source-driver.ts
 import { standingOf } from "./standing.ts";
 import { createDirtyLogs, GuestVbds, imageOf, makeImages } from "./vbds.ts";
 import { Verdict } from "./verdict.ts";
+import { destroyGuest, mayStart } from "./virsh.ts";
 import { checkRead, Workload } from "./workload.ts";
 
 const MS_PER_HOP_MAX = 60_000;
@@ -369,13 +352,19 @@ export class World {
     this.#often(every.powerMs, () => this.#losePower(this.#prng.pick(this.#hosts), "at some time"));
     this.#often(every.cancelMs, () => {
       for (const { daemon } of this.#hosts) {
-        for (const driver of daemon?.sources.values() ?? []) driver.cancel("the operator changed his mind");
+        for (const driver of daemon?.sources.values() ?? [])
+          driver.post({ type: "cancel", reason: "the operator changed his mind" });
       }
     });
     this.#often(every.fullMs, () => {
       const { name } = this.#prng.pick(this.#hosts);
       this.#log(name, () => "✗ the journal's disk is full");
       this.#fullUntilMs.set(name, this.#clock.now + this.#prng.between(10, 1000));
+    });
+    this.#often(every.virshMs, () => {
+      const host = this.#prng.pick(this.#hosts);
+      if (mayStart(host)) this.#bootDomain(host);
+      else if (destroyGuest(host, this.#workload)) this.#log(host.name, () => "✗ virsh ends the guest");
     });
     if (network.stallPercent > 0) {
       this.#often(200, () => {
