@@ -87,8 +87,8 @@ const FAULTS = {
   managedsave: { happen: (moment) => typed(moment, "managedsave"), mayEnd: true },
   migrate: {
     happen: (moment) => {
-      const { cluster, libvirt } = moment.stage;
-      const to = libvirt.uri(cluster.hosts.find((host) => host !== moment.host)!.name);
+      const { hosts, libvirt } = moment.stage;
+      const to = libvirt.uri(hosts.find((host) => host !== moment.host)!.name);
       return typed(moment, "migrate", "--live", "--p2p", "--unsafe", "--desturi", to);
     },
   },

@@ -5,8 +5,11 @@ import { chmod, mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { formatSize } from "../../node/system/sizes.ts";
-import { until } from "../waiting.ts";
-import type { LibvirtStage } from "./stage.ts";
+import type { ClusterHost } from "../cluster.ts";
+import { pause, until } from "../waiting.ts";
+import { type LibvirtStage, WITNESS } from "./stage.ts";
+
+const LOOK_EVERY_MS = 500;
 
 export type Say = (line: string) => void;
 
@@ -95,6 +98,38 @@ export async function afterLoss(stage: LibvirtStage, say: Say): Promise<void> {
   await lost.start();
   strictEqual(await stage.settled(), "running");
   await rejects(stage.virsh(lost, "start"));
+}
+
+/** Kills the daemon of a domain that restarts by itself. The fuse has to end the guest before the other host boots it. */
+export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
+  const [lost, heir, domain] = [stage.at, stage.other, stage.name];
+  const firmware = await stage.firmware();
+  await stage.sojourn(lost, "protect", domain, "--on", heir.name, "--restart", "--witness", WITNESS);
+  await until("a host would take over", async () => {
+    await pause(LOOK_EVERY_MS);
+    return (await lost.call("show", { domain })).restart?.state === "ready" || undefined;
+  });
+  await lost.kill9();
+  const lostAtMs = performance.now();
+  const seconds = (): number => Math.round((performance.now() - lostAtMs) / 1000);
+  const becomes = (host: ClusterHost, state: string): Promise<true> =>
+    until(`${domain} is ${state} on ${host.name}`, async () => {
+      await pause(LOOK_EVERY_MS);
+      return (await stage.virsh(host, "domstate").catch(() => "")) === state || undefined;
+    });
+  await becomes(lost, "shut off");
+  await rejects(stage.virsh(heir, "domstate"), "the other host has begun before the guest had ended");
+  say(`${lost.name} has lost its daemon, and its fuse has ended the guest after ${seconds()} s`);
+  await rejects(stage.virsh(lost, "start"), /lease/);
+  await becomes(heir, "running");
+  say(`${heir.name} has booted the domain after ${seconds()} s`);
+  stage.at = heir;
+  await stage.verify({ hasBooted: true });
+  strictEqual((await stage.firmware()).key, firmware.key, "the TPM's key");
+  await lost.start();
+  strictEqual(await stage.settled(), "running");
+  await rejects(stage.virsh(lost, "start"));
+  say(`back to ${lost.name} under a lease: ${(await stage.hop()).rung}`);
 }
 
 /** Moves the domain by `virsh migrate` with its disks, an even number of times. Returns the pauses. */

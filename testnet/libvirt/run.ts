@@ -13,7 +13,7 @@ import { guestParts } from "../qemu/qemu-cluster.ts";
 import { median } from "../statistics.ts";
 import { breakAll, FAULT_NAMES, type FaultName, STEPS } from "./breaks.ts";
 import { RELEASES, type Release, unpackLibvirt } from "./host-root.ts";
-import { afterLoss, byVirsh, type Say, thereAndBack, whileOff } from "./journeys.ts";
+import { afterLoss, byVirsh, byVotes, type Say, thereAndBack, whileOff } from "./journeys.ts";
 import { libvirtLacks } from "./libvirt-hosts.ts";
 import { LibvirtStage } from "./stage.ts";
 
@@ -25,6 +25,7 @@ type Options = {
   besideVirsh?: boolean;
   off?: boolean;
   protect?: boolean;
+  restart?: boolean;
   break?: (FaultName | "all")[];
   at?: FaultPoint[];
 };
@@ -48,6 +49,10 @@ function parseOptions(): Options {
     .addOption(new Option("--at <step...>", "with --break: only at these steps").choices(STEPS))
     .option("--off", "then move it there and back while it is off")
     .option("--protect", "at last protect it, lose its host, and start the copy")
+    .option(
+      "--restart",
+      "at last let it restart by itself: its daemon is killed, and the other host takes over",
+    )
     .parse()
     .opts<Options>();
 }
@@ -66,6 +71,7 @@ async function travel(stage: LibvirtStage, options: Options, say: Say): Promise<
   await breakAll(stage, { faults, steps: options.at ?? STEPS }, say);
   if (options.off) await whileOff(stage, say);
   if (options.protect) await afterLoss(stage, say);
+  if (options.restart) await byVotes(stage, say);
   await stage.halt();
 }
 
@@ -80,7 +86,10 @@ async function main(): Promise<void> {
   if (lack !== undefined) throw new Error(`this run needs ${lack}`);
   say(`two hosts with Debian ${options.debian} start`);
   const what = { name: "web", image, format: options.format, hasIothread: options.iothread === true };
-  const stage = await LibvirtStage.start(options.debian, what, { hasLinks: options.break !== undefined });
+  const stage = await LibvirtStage.start(options.debian, what, {
+    hasLinks: options.break !== undefined,
+    hasWitness: options.restart === true,
+  });
   try {
     await travel(stage, options, say);
     say("All checks passed.");

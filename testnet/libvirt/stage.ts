@@ -15,6 +15,8 @@ import { LibvirtHosts } from "./libvirt-hosts.ts";
 import { RunWatch } from "./run-watch.ts";
 
 export const NAMES = ["A", "B"] as const;
+/** A host without libvirt, which only votes. */
+export const WITNESS = "witness";
 /** Each look starts programs, which take the processors from the guest. */
 const LOOK_EVERY_MS = 500;
 
@@ -37,7 +39,11 @@ export class LibvirtStage {
   }
 
   /** Resolves when libvirt has started the guest on the first host. Sojourn does not have it yet. */
-  static async start(release: Release, what: Installation, { hasLinks = false } = {}): Promise<LibvirtStage> {
+  static async start(
+    release: Release,
+    what: Installation,
+    { hasLinks = false, hasWitness = false } = {},
+  ): Promise<LibvirtStage> {
     const libvirt = await LibvirtHosts.start(NAMES, release);
     const installing = async (): Promise<void> => {
       await Promise.all(NAMES.map((host) => furnish(libvirt, host)));
@@ -45,16 +51,23 @@ export class LibvirtStage {
       await libvirt.virsh(NAMES[0], `autostart ${what.name}; start ${what.name}`);
     };
     const env = { SOJOURN_LOG: process.env.SOJOURN_LOG ?? "info" };
-    const place = (name: string): ReturnType<LibvirtHosts["place"]> => libvirt.place(name);
+    const place = (name: string): ReturnType<LibvirtHosts["place"]> =>
+      name === WITNESS ? { ip: "127.0.0.1", within: [] } : libvirt.place(name);
+    const [names, config] = [hasWitness ? [...NAMES, WITNESS] : NAMES, { restart: { afterBootMs: 0 } }];
     const [cluster] = await Promise.all([
-      Cluster.start({ names: NAMES, place, env, ...(hasLinks && { links: "data" }) }),
+      Cluster.start({ names, config, place, env, ...(hasLinks && { links: "data" }) }),
       installing(),
     ]);
     return new LibvirtStage(libvirt, cluster, what.name);
   }
 
+  /** The hosts with libvirt. */
+  get hosts(): ClusterHost[] {
+    return NAMES.map((name) => this.cluster.host(name));
+  }
+
   get other(): ClusterHost {
-    return this.cluster.hosts.find((host) => host !== this.at)!;
+    return this.hosts.find((host) => host !== this.at)!;
   }
 
   /** Types a command of Sojourn on the host, as its administrator does. */
@@ -67,7 +80,7 @@ export class LibvirtStage {
   }
 
   async takeOver(): Promise<void> {
-    for (const { name, dataDir } of this.cluster.hosts) {
+    for (const { name, dataDir } of this.hosts) {
       await this.libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
       this.libvirt.reload(name);
     }
@@ -94,7 +107,7 @@ export class LibvirtStage {
   async settled(): Promise<string> {
     let last = "";
     const look = async (): Promise<string | undefined> => {
-      const rows = await Promise.all(this.cluster.hosts.map((host) => this.#look(host)));
+      const rows = await Promise.all(this.hosts.map((host) => this.#look(host)));
       last = JSON.stringify(rows);
       const owners = rows.filter(({ isOwner }) => isOwner);
       const [owner] = owners;
