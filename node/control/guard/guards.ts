@@ -238,10 +238,26 @@ export class Guards {
   }
 
   /** Runs `adopt`, in which an operator makes this host the domain's owner. That ends the guard. */
-  adopting<T>(id: string, adopt: () => Promise<T>): Promise<T> {
+  async adopting<T>(id: string, adopt: () => Promise<T>): Promise<T> {
+    const { feed, data } = this.#parts;
+    if (!this.#domains.get(id)?.isActive && feed.look(id) === undefined) return adopt();
+    const wasHeld = feed.look(id)?.isHeld === true;
+    try {
+      return await this.#withoutMark(id, adopt);
+    } catch (error) {
+      // The new mark does not know why the guest is suspended. A start without a lease makes it go on with the next one.
+      const isMarked = feed.look(id) !== undefined && this.#domains.get(id)?.isHolder === true;
+      if (wasHeld && isMarked)
+        await data()
+          .start(id)
+          .catch(() => undefined);
+      throw error;
+    }
+  }
+
+  #withoutMark<T>(id: string, adopt: () => Promise<T>): Promise<T> {
     const { feed, leases, metadata, self } = this.#parts;
     const domain = this.#domains.get(id);
-    if (!domain?.isActive && feed.look(id) === undefined) return adopt();
     return this.#change(id, () =>
       feed.leavingAlone(id, async () => {
         const before = (await metadata.domains.get(id))?.generation ?? 0;

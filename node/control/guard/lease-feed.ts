@@ -15,12 +15,15 @@ export type LeaseFeedParts = GuardParts & {
 export class LeaseFeed {
   readonly #parts: LeaseFeedParts;
   readonly #turns = new Turns();
+  /** Marks wait for disks and hypervisors. Renewals must not wait for them, or all guests of the host would be suspended. */
+  readonly #markTurns = new Turns();
   /** The domains that need a lease here; undefined until the data process has said that. */
   #looks: ReadonlyMap<string, LeaseLook> | undefined;
   /** `feed` does not change the marks of these domains, because a command is doing that (see `leavingAlone`). */
   readonly #leftAlone = new Set<string>();
   #answeredAtMs: number;
   #next: Promise<void> | undefined;
+  #nextMarks: Promise<void> | undefined;
 
   constructor(parts: LeaseFeedParts) {
     this.#parts = parts;
@@ -53,12 +56,20 @@ export class LeaseFeed {
 
   /** Sends the present leases to the data process, and updates the marks. Never rejects. */
   feed(): Promise<void> {
-    this.#next ??= this.#turns.run(async () => {
+    const renew = (): Promise<void> => {
       this.#next = undefined;
-      await this.#feed().catch((error: unknown) =>
+      return this.#renew();
+    };
+    const fitMarks = (): Promise<void> => {
+      this.#nextMarks = undefined;
+      return this.#fitMarks();
+    };
+    this.#next ??= this.#turns
+      .run(renew)
+      .then(() => (this.#nextMarks ??= this.#markTurns.run(fitMarks)))
+      .catch((error: unknown) =>
         this.#parts.log.debug("the data process takes no leases", { reason: messageOf(error) }),
       );
-    });
     return this.#next;
   }
 
@@ -67,6 +78,7 @@ export class LeaseFeed {
     this.#leftAlone.add(domain);
     try {
       await this.#turns.idle();
+      await this.#markTurns.idle();
       return await work();
     } finally {
       this.#leftAlone.delete(domain);
@@ -75,16 +87,25 @@ export class LeaseFeed {
     }
   }
 
-  async #feed(): Promise<void> {
-    const { domains, leases, nowMs, log } = this.#parts;
-    const leased = [...domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
-    const renewals = leased.flatMap(({ id, state }) => {
+  get #leased(): GuardedDomain[] {
+    return [...this.#parts.domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
+  }
+
+  async #renew(): Promise<void> {
+    const { leases, nowMs } = this.#parts;
+    const renewals = this.#leased.flatMap(({ id, state }) => {
       const lease = leaseOf(state);
       return lease === undefined ? [] : [{ domain: id, ...lease }];
     });
     const looks = await leases().renew(renewals);
     this.#looks = new Map(looks.map((look) => [look.domain, look]));
     this.#answeredAtMs = nowMs();
+  }
+
+  /** Marks the domains that need a lease here, and unmarks the others. */
+  async #fitMarks(): Promise<void> {
+    const { log } = this.#parts;
+    const [leased, looks] = [this.#leased, [...(this.#looks?.values() ?? [])]];
     const needed = new Set(leased.map(({ id }) => id));
     const changes = [
       ...leased
