@@ -111,6 +111,11 @@ async function migrate(client: ControlClient, { domain, to, options }: Wish): Pr
     const differences = await client
       .call("differences", { domain, to }, { signal: leave.signal })
       .catch(() => []);
+    if (leave.signal.aborted) {
+      process.stderr.write("interrupted: no migration has begun\n");
+      process.exitCode = EXIT_INTERRUPTED;
+      return;
+    }
     for (const line of differenceLines(to, differences)) process.stderr.write(`${printable(line)}\n`);
     const report = await callAnywhere(client, "migrate", paramsOf({ domain, to, options }), {
       signal: leave.signal,

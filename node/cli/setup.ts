@@ -5,11 +5,12 @@
 
 import { execFile } from "node:child_process";
 import { existsSync, realpathSync } from "node:fs";
-import { resolve } from "node:path";
+import { join, resolve } from "node:path";
 import { promisify } from "node:util";
 import type { Command } from "commander";
 import { commandLine, toType } from "../../protocol/command-text.ts";
-import { dataFolder, defaultDataDir } from "../config/socket-path.ts";
+import { dataFolder, defaultDataDir, findSocketPath } from "../config/socket-path.ts";
+import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { isPackaged, PACKAGED_PROGRAM } from "../package/places.ts";
 import { addCommand } from "./command.ts";
@@ -61,10 +62,9 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
     throw new UsageError(
       "say what this host is to be set up for: --service, --libvirt, or --xen before Xen is installed",
     );
-  const { stepsToSetUp, takeSteps } = await import("./setup/host-entries.ts");
-  const { awayDomains, hookEntry, reloadLibvirt } = await import("./setup/libvirt.ts");
+  const { stepsToSetUp, stepsToUndo, takeSteps } = await import("./setup/host-entries.ts");
+  const { hookEntry, reloadLibvirt } = await import("./setup/libvirt.ts");
   const { hasXen, packagedDataFolder, planRemoval, planSetup } = await import("./setup/plan.ts");
-  const { attachedDomains } = await import("./setup/xen.ts");
   const root = resolve(options.root);
   const hasPackage = isPackaged(root);
   if (options.undo && hasPackage)
@@ -76,12 +76,12 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
   const isHost = options.xen === true || options.service === true;
   const own = options.undo || !isHost ? [] : await planSetup(unit, { root, forXen });
   const hook = options.libvirt && !options.undo ? stepsToSetUp([hookEntry(dataDir)], root) : [];
-  const steps = options.undo ? planRemoval(unit, root) : [...own, ...hook];
+  const removal = () => (isHost ? planRemoval(unit, root) : stepsToUndo([hookEntry(dataDir)], root));
+  const steps = options.undo ? removal() : [...own, ...hook];
   const isNothing = steps.every(({ action }) => action === "leave");
-  const inUse = [...attachedDomains(root), ...awayDomains(dataDir, root)];
-  if (options.undo && inUse.length > 0) throw new NodeError("SETUP_IN_USE", { domains: inUse });
+  if (options.undo) await refuseInUse(dataDir, root);
   const commands =
-    root === THIS_HOST && !isNothing
+    root === THIS_HOST && !isNothing && (isHost || !options.undo)
       ? commandsOf(options, isHost && forXen && !hasPackage)
       : { before: [], after: [] };
   if (root === THIS_HOST && hook.length > 0) commands.after.push(...reloadLibvirt());
@@ -105,6 +105,30 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
   }
   process.stdout.write(`${isNothing ? nothingLeft(options) : whatNext(options, isDone)}\n`);
   if (advice.length > 0) process.stdout.write(`\nYours to change on this host:\n${formatFindings(advice)}`);
+}
+
+/** Throws SETUP_IN_USE if a domain runs on this host, or if libvirt's hook keeps one from starting here. */
+async function refuseInUse(dataDir: string, root: string): Promise<void> {
+  const { awayDomains } = await import("./setup/libvirt.ts");
+  const { attachedDomains } = await import("./setup/xen.ts");
+  const running = await runningDomains(join(root, dataDir));
+  const domains = [...(running.length > 0 ? running : attachedDomains(root)), ...awayDomains(dataDir, root)];
+  if (domains.length > 0) throw new NodeError("SETUP_IN_USE", { domains });
+}
+
+/** Empty if no daemon answers. Without a daemon, stopping the units shuts no domain down. */
+async function runningDomains(dataDir: string): Promise<string[]> {
+  const socketPath = findSocketPath({ env: { SOJOURN_DATA: dataDir } });
+  const client = await ControlClient.connect({ socketPath }).catch(() => undefined);
+  if (client === undefined) return [];
+  try {
+    const [{ host }, rows] = [await client.call("info", {}), await client.call("list", {})];
+    return rows.flatMap((row) =>
+      row.host === host && ["running", "suspended"].includes(row.state) ? [row.name] : [],
+    );
+  } finally {
+    await client.close();
+  }
 }
 
 /** Finds problems of this host that cannot be solved by installing files, and returns advice for them. */

@@ -331,10 +331,19 @@ const Http = z.strictObject({
 
 export const NodeConfigSchema = z
   .strictObject({
-    name: option(tidy(z.string().min(1).max(NAME_LENGTH_MAX)).default(hostname), {
-      description: "this host's name",
-      reason: "the machine's own name",
-    }),
+    name: option(
+      tidy(
+        z
+          .string()
+          .min(1)
+          .max(NAME_LENGTH_MAX)
+          .refine((name) => !/\p{Cc}/u.test(name), "a name has no tab or line break"),
+      ).default(hostname),
+      {
+        description: "this host's name",
+        reason: "the machine's own name",
+      },
+    ),
     dataDir: option(
       Path.default(() => defaultDataDir()),
       {

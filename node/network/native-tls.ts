@@ -129,7 +129,11 @@ class NativeTls implements ConnectionEncrypter {
     let tls: TLSSocket | undefined;
     try {
       this.#credentials ??= this.#certify(this.#components.privateKey);
-      const credentials = await this.#credentials;
+      const credentials = await this.#credentials.catch((error: unknown) => {
+        // The next connection tries again: the process may only have lacked a file descriptor.
+        this.#credentials = undefined;
+        throw error;
+      });
       const agreed = await this.#agree(raw, role, options);
       await takeOver(raw, socket);
       const muxers = options?.skipStreamMuxerNegotiation === true ? NONE : this.#muxers();

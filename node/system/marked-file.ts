@@ -4,7 +4,7 @@
  */
 
 import { createHash } from "node:crypto";
-import { lstatSync, mkdirSync, readFileSync, renameSync, writeFileSync } from "node:fs";
+import { chmodSync, lstatSync, mkdirSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 
 export const MARK = "Written by Sojourn; changes are overwritten.";
@@ -31,6 +31,8 @@ export function fileState(path: string, { text, mode }: { text: string; mode: nu
 export function writeMarked(path: string, { text, mode }: { text: string; mode: number }): void {
   mkdirSync(dirname(path), { recursive: true });
   writeFileSync(`${path}.new`, text, { mode });
+  // The umask may have taken rights away.
+  chmodSync(`${path}.new`, mode);
   renameSync(`${path}.new`, path);
 }
 

@@ -34,8 +34,11 @@ export function parseSize(text: string): number | undefined {
   const match = /^(\d{1,16}(?:\.\d{1,6})?)\s*([a-z]*)$/i.exec(text.trim());
   const factor = FACTORS[match?.[2]?.toLowerCase() ?? "?"];
   if (match === null || factor === undefined) return undefined;
-  const exactBytes = Number(match[1]) * factor;
-  const sizeBytes = factor >= ROUNDED_FROM ? Math.ceil(exactBytes) : exactBytes;
+  // Count in whole numbers: in floating point, 8.3 * 1e9 is a little too large.
+  const [whole = "", decimals = ""] = match[1]!.split(".");
+  const [scaled, scale] = [BigInt(whole + decimals) * BigInt(factor), 10n ** BigInt(decimals.length)];
+  if (factor < ROUNDED_FROM && scaled % scale !== 0n) return undefined;
+  const sizeBytes = Number((scaled + scale - 1n) / scale);
   return Number.isSafeInteger(sizeBytes) ? sizeBytes : undefined;
 }
 

@@ -11,6 +11,7 @@ import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { removeFuse } from "../../testnet/restarts/fuses.ts";
 import { until } from "../../testnet/waiting.ts";
+import { runSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 
 let cluster: Cluster;
@@ -100,6 +101,9 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
   );
   expect(on.restart).toMatchObject({ patience: 1, term: 1 });
   await refusal(alpha, ["release", "web"], "DOMAIN_GUARDED");
+  await refusal(alpha, ["leave"], "DOMAIN_GUARDED");
+  const undo = ["setup", "--service", "--undo", "--yes", "--program", "/usr/bin/sojourn", "--data-dir", "/"];
+  expect((await runSojourn([...undo, "--root", alpha.dataDir])).stderr).toContain("still has domains: web");
   await refusal(alpha, ["protect", "web", "--restart", "--witness", "gama"], "HOST_UNKNOWN");
   await untilShown(alpha, isReady);
 
@@ -135,6 +139,14 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
   });
   await refusal(gamma, ["protect", "web", "--no-restart"], "DOMAIN_GUARDED");
   await refusal(gamma, ["revoke", "beta"], "DOMAIN_GUARDED");
+
+  // An adoption that fails changes nothing: the guest goes on when a voter returns.
+  const failed = await sojourn(gamma, "recover", "web", "--adopt", "--point", "1.1", "--reason", "a typo");
+  expect(failed.code).not.toBe(0);
+  await alpha.start();
+  await untilShown(gamma, runsOn(gamma));
+  await losePower(alpha);
+  await untilShown(gamma, ({ state }) => state === "suspended");
   await sojournJson(gamma, "recover", "web", "--adopt", "--reason", "the others burnt down");
   expect((await untilShown(gamma, runsOn(gamma))).restart).toBeUndefined();
   await expectUnharmed(gamma, "web");

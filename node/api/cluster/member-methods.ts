@@ -5,6 +5,7 @@ import { placedState } from "../domains/placed-rows.ts";
 import { FarMigrations } from "../migrations/far-migrations.ts";
 import type { BookedMigration } from "../migrations/migration-book.ts";
 import type { ApiParts } from "../parts.ts";
+import { refuseLeaving } from "../restarts/guarded-commands.ts";
 import { hostMaps } from "./host-map.ts";
 import { listedMembers, memberRows, quarrelEvents } from "./member-rows.ts";
 
@@ -22,6 +23,7 @@ export function memberHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
       return watch(parts, call).finally(stop);
     },
     leave: async () => {
+      await refuseLeaving(parts);
       const domains = await parts.domainCount();
       await membership.leave();
       parts.stop();

@@ -16,6 +16,7 @@ import type { HostPlacements } from "../../control/placement/host-placements.ts"
 import type { Recovery } from "../../control/recovery/recovery.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
+import { knownCopies } from "./known-copies.ts";
 
 export type PurgeParts = {
   self: string;
@@ -86,11 +87,9 @@ async function refuseStray({ recovery }: PurgeParts, { id, name: domain }: Domai
 }
 
 /** Returns the names of the other hosts that have a copy of the domain. */
-async function replicasOf({ metadata, peers, self }: PurgeParts, record: DomainRecord): Promise<string[]> {
-  const replicas = await metadata.replicas.list(record.id);
-  return replicas
-    .filter(({ host, generation }) => host !== self && host !== record.owner && generation > 0)
-    .map(({ host }) => peers.nameOf(host));
+async function replicasOf(parts: PurgeParts, record: DomainRecord): Promise<string[]> {
+  const copies = await knownCopies(parts, record.id);
+  return copies.filter(({ host }) => host !== record.owner).map(({ host }) => parts.peers.nameOf(host));
 }
 
 /**

@@ -9,21 +9,18 @@ import { type FileIdentity, fingerprint } from "../../../storage/file-identity.t
 import type { VbdRecord } from "../../../storage/records.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { knownCopies } from "./known-copies.ts";
 
 /** Returns a text for the user for each replaced disk. Call it before the domain starts. */
 export async function replacedDisks(
   parts: Pick<ApiParts, "self" | "hostName" | "peers" | "metadata">,
   domain: string,
 ): Promise<string[]> {
-  const { metadata, self } = parts;
-  const copies = (await metadata.replicas.list(domain)).filter(
-    ({ host, generation }) => host !== self && generation > 0,
-  );
-  const [newest] = copies.toSorted((a, b) => b.generation - a.generation);
+  const [newest] = await knownCopies(parts, domain);
   if (newest === undefined) return [];
   const at = new Date(newest.updatedAt).toISOString();
   const notes: string[] = [];
-  for (const vbd of await metadata.vbds.list(domain)) {
+  for (const vbd of await parts.metadata.vbds.list(domain)) {
     if (!(await isReplaced(vbd).catch(() => false))) continue;
     notes.push(
       `another program wrote the disk ${vbd.name} while the domain was off; if an older state came back, ${hostNameOf(parts, newest.host)} has a copy of generation ${newest.generation}, of ${at}`,

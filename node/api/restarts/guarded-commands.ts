@@ -2,6 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { majorityOf } from "../../../protocol/guard/claim.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { RecoverReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { hostNameOf } from "../names.ts";
@@ -24,12 +25,22 @@ export async function refuseLeaseless(
   if (record === undefined || host === parts.self) return;
   const { obstacle } = await parts.guards.fitness(host, record);
   if (obstacle === undefined) return;
-  const remedy = `choose another host, or type ${toType`sojourn protect ${record.name} --no-restart`} first`;
-  throw new NodeError("DOMAIN_GUARDED", {
-    domain: record.name,
-    reason: `cannot move to ${hostName}: ${obstacle}`,
-    remedy,
-  });
+  const other = `${toType`sojourn protect ${record.name} --no-restart`} lets it go there without a lease`;
+  throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
+}
+
+/** Throws DOMAIN_GUARDED if a guest runs here that the fuse would end without this daemon. */
+export async function refuseLeaving({ guards, metadata, self }: ApiParts): Promise<void> {
+  for (const id of guards.domains) {
+    const record = await metadata.domains.get(id);
+    if (record?.owner !== self || isOffState(record.state)) continue;
+    const remedy = "`sojourn drain` moves it away first";
+    throw new NodeError("DOMAIN_GUARDED", {
+      domain: record.name,
+      reason: "would be ended without this daemon",
+      remedy,
+    });
+  }
 }
 
 /** Throws DOMAIN_GUARDED if a domain would have no majority of living voters without the host. */

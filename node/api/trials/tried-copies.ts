@@ -122,7 +122,8 @@ export function untriedRestarts({ domains, tried = [], triable }: GuardedFacts):
   return domains.flatMap(({ id, name, restart }): Want[] => {
     const host = restart?.state === "ready" ? restart.takesOver : undefined;
     if (host === undefined || triable?.has(id) !== true) return [];
-    if (tried.some((copy) => copy.domain === id && copy.last !== undefined)) return [];
+    if (tried.some((copy) => copy.domain === id && copy.hostName === host && copy.last !== undefined))
+      return [];
     const says = `${name} would restart from its copy on ${host}, which was never tried`;
     const remedy = `${toType`sojourn try ${name} --expect TEXT`} on ${host} boots it, and looks for TEXT on its console`;
     return [{ code: "COPY_NOT_TRIED", isUrgent: false, domain: name, host, says, remedy }];

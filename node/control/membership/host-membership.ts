@@ -408,7 +408,7 @@ export class HostMembership {
   async #describe(): Promise<HostDescription> {
     const { name, addresses, freeBytes, domainCount } = await this.#parts.describe();
     return {
-      name: name.slice(0, HOST_NAME_LENGTH_MAX),
+      name: name.slice(0, HOST_NAME_LENGTH_MAX).toWellFormed(),
       addresses: addresses.filter(({ length }) => length <= ADDRESS_LENGTH_MAX).slice(0, ADDRESSES_MAX),
       freeBytes: Math.max(0, Math.floor(freeBytes)),
       domainCount,

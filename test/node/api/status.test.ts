@@ -48,6 +48,8 @@ describe("when a user asks for the status", () => {
     const last = { at: "2026-01-01T00:00:00Z", point: "1.1", hasBooted: true, reason: "" };
     const tried = [{ domain: domainRow.id, name: "web", hostName: "beta", last }];
     expect(statusOf({ ...facts, triable, tried }).wants).toEqual([]);
+    const elsewhere = [{ ...tried[0]!, hostName: "gamma" }];
+    expect(statusOf({ ...facts, triable, tried: elsewhere }).wants).toMatchObject([{ host: "beta" }]);
     expect(statusOf(facts).wants).toEqual([]);
   });
 
