@@ -1,4 +1,4 @@
-/** Creates and enlarges the files of a copy that gets points. */
+/** Creates and enlarges the files of a copy that gets points, and compares its vbds with the domain's. */
 
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
@@ -6,11 +6,13 @@ import type { DomainDescription } from "../../../protocol/messages.ts";
 import { FileBlockStore } from "../../../storage/file-block-store.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
-import type { VbdRecord } from "../../../storage/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
 import { newFileOf } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { enlarge } from "../domains/resize-vbd.ts";
+
+type Vbds = Pick<DomainDescription, "vbds">;
 
 type Parts = {
   metadata: Pick<Metadata, "vbds">;
@@ -55,4 +57,26 @@ export async function prepareFiles(
     vbds.push({ ...known, sizeBytes });
   }
   return { vbds, created };
+}
+
+/**
+ * Whether one vbd has gone and another has come. It may be the same disk under a new name: the copy's points would then
+ * have an empty file in place of its data.
+ */
+export function hasReplacedVbd(known: Vbds, domain: Vbds): boolean {
+  const hasMore = (one: Vbds, other: Vbds): boolean =>
+    one.vbds.some(({ name }) => other.vbds.every((vbd) => vbd.name !== name));
+  return hasMore(known, domain) && hasMore(domain, known);
+}
+
+/** Whether the record describes the domain as its host does now. */
+export function isDescribed(record: DomainRecord, domain: DomainDescription): boolean {
+  const keys = ["name", "hypervisor", "memoryBytes", "config"] as const;
+  return keys.every((key) => record[key] === domain[key]) && haveSameVbds(record, domain);
+}
+
+export function haveSameVbds(one: Vbds, other: Vbds): boolean {
+  const facts = ({ vbds }: Vbds): string =>
+    JSON.stringify(vbds.map(({ name, sizeBytes }) => [name, sizeBytes]));
+  return facts(one) === facts(other);
 }

@@ -32,7 +32,7 @@ import { type CopiesParts, examineCopies } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import type { ReceptionRoom } from "../migration/destination/reception-room.ts";
-import { prepareFiles } from "./copy-files.ts";
+import { hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
   type CopyStateParts,
   isUntouched,
@@ -116,6 +116,7 @@ export class PointReception {
     const copies = isExpected ? copiesOf(record, domain) : await this.#examined();
     const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#parts.self));
     let whole = record === undefined && isReplica ? wholeOf(copies) : record?.whole;
+    if (known !== undefined && hasReplacedVbd(known, domain)) whole = undefined;
     // After a kill, another program may have written to the copy. The source then compares it.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
     // The source does not see an import, so the copy gets a new state, and the source compares it next time.
@@ -468,18 +469,6 @@ function wholeOf(copies: readonly CopyAtDestination[]): WholeState | undefined {
   const generations = copies.map((copy) => (copy.kind === "replica" ? copy.generation : 0));
   const [generation = 0] = generations;
   return generation > 0 && generations.every((each) => each === generation) ? { generation } : undefined;
-}
-
-/** Whether the record describes the domain as its host does now. */
-function isDescribed(record: DomainRecord, domain: DomainDescription): boolean {
-  const keys = ["name", "hypervisor", "memoryBytes", "config"] as const;
-  return keys.every((key) => record[key] === domain[key]) && haveSameVbds(record, domain);
-}
-
-function haveSameVbds(one: Pick<DomainRecord, "vbds">, other: Pick<DomainDescription, "vbds">): boolean {
-  const facts = ({ vbds }: Pick<DomainDescription, "vbds">): string =>
-    JSON.stringify(vbds.map(({ name, sizeBytes }) => [name, sizeBytes]));
-  return facts(one) === facts(other);
 }
 
 function blocksIn(runs: readonly BlockRun[]): number {

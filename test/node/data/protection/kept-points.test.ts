@@ -1,9 +1,10 @@
 /** Tests the older points of a copy: which ones stay, how they are read, and how the copy goes back to one. */
 
 import { hash } from "node:crypto";
-import { readdirSync, readFileSync, rmSync, truncateSync } from "node:fs";
+import { copyFileSync, readdirSync, readFileSync, rmSync, truncateSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { identified } from "../../../../node/data/domains/vbd-identity.ts";
 import type { PinnedPoint } from "../../../../node/data/protection/point-pins.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { ID, type Snapshot, TwoHosts } from "./two-hosts.ts";
@@ -159,4 +160,43 @@ test("a migration may rely on a copy that went back after a lost link, but not a
   expect(await hosts.points.settle(ID)).toBeUndefined();
   expect(await hosts.points.settle(ID)).toBeUndefined();
   expect(await names()).toEqual(["3.1"]);
+});
+
+/** Gives the domain on alpha these vbds. A new one has the data of the vbd "data". */
+async function setVbds(wanted: readonly string[]): Promise<void> {
+  const { domains, metadata, paths } = hosts.alpha;
+  const before = (await metadata.domains.get(ID))!;
+  const known = await domains.identify(before);
+  const vbds = [];
+  for (const name of wanted) {
+    const path = paths.vbdFile(ID, name);
+    if (known.every((vbd) => vbd.name !== name)) copyFileSync(paths.vbdFile(ID, "data"), path);
+    vbds.push(await identified({ ...known[0]!, name, path, exportToken: name }));
+  }
+  const domain = { ...before, vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })) };
+  await metadata.journal.commit({ domain, vbds });
+  await domains.startGeneration(domain, vbds);
+  await hosts.openDisks();
+}
+
+/** Begins a point, and cuts the link when its first blocks arrive. */
+async function cutShort(): Promise<void> {
+  await hosts.write(0, 9, 90);
+  hosts.beta.steps.on = (step) => void (step === "destination-point-arriving" && hosts.cutLink());
+  await expect(hosts.send({ keep: 3 })).rejects.toThrow();
+  await hosts.points.stop();
+  hosts.beta.steps.on = () => undefined;
+}
+
+test.each([
+  { change: "renamed", vbds: ["root", "archive"], kept: [] },
+  { change: "added", vbds: ["root", "data", "archive"], kept: ["3.2", "3.1"] },
+  { change: "removed", vbds: ["root"], kept: ["3.2", "3.1"] },
+])("after a vbd was $change, the copy keeps the points $kept", async ({ vbds, kept }) => {
+  await send(2, 3);
+  await setVbds(vbds);
+  await cutShort();
+  expect(await names()).toEqual(kept);
+  await hosts.send({ keep: 3 });
+  expect(await names()).toEqual(["3.4", ...kept]);
 });
