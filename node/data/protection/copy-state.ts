@@ -6,7 +6,7 @@
 
 import { existsSync } from "node:fs";
 import type { DomainDescription, Point } from "../../../protocol/messages.ts";
-import { isSameState } from "../../../protocol/points/kept.ts";
+import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { nameOfPoint, stateAt } from "../../../protocol/points/messages.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
@@ -41,11 +41,11 @@ export async function wholeCommit(
 ): Promise<Commit> {
   const labelledAt = clock.wallMs();
   const label = { domain: id, host: self, generation: whole.generation, updatedAt: labelledAt };
-  const replica: ReplicaRecord =
-    whole.point === undefined
-      ? { ...label, state: "whole" }
-      : // Earlier versions only know copies from the end of a generation. They compare this one.
-        { ...label, state: "unknown", reason: "it is from within a generation" };
+  // Earlier versions only know copies from the end of a generation. They compare a copy that is at a point.
+  const reason = whole.point ? "it is from within a generation" : "another program may have written to it";
+  const replica: ReplicaRecord = isAtEnd({ ...record, whole })
+    ? { ...label, state: "whole" }
+    : { ...label, state: "unknown", reason };
   return {
     vbds: await domains.identify({ id, vbds: [...vbds] }),
     replicas: [replica],
@@ -118,14 +118,24 @@ export function namedPoint({ whole, state }: PointRecord): Point | undefined {
   return whole?.point !== undefined && state === stateAt(state, whole.point) ? whole.point : undefined;
 }
 
+/** Returns `state` with the name of `whole`. That name says that nothing but points has changed the copy since `whole`. */
+export function stateFrom(state: string, whole: WholeState): string {
+  return `${state.split("@")[0]}@${nameOfState(whole)}`;
+}
+
+/** Whether the copy's whole state is the end of a generation, and `state` shows that only points have changed it since. */
+function isAtEnd({ whole, state }: Pick<PointRecord, "whole" | "state">): boolean {
+  return whole !== undefined && whole.point === undefined && state === stateFrom(state, whole);
+}
+
 /**
- * Returns the copy's last whole point, if the copy certainly has exactly that point's blocks once an interrupted point is
+ * Returns the copy's last whole state, if the copy certainly has exactly that state's blocks once an interrupted point is
  * undone. No point may arrive during the call.
  */
-export async function exactPoint(
+export async function exactState(
   { metadata, self }: Pick<CopyStateParts, "metadata" | "self">,
   domain: string,
-): Promise<Point | undefined> {
+): Promise<WholeState | undefined> {
   const [record, known] = [
     await presentPoint(metadata, { domain, self }),
     await metadata.domains.get(domain),
@@ -133,7 +143,16 @@ export async function exactPoint(
   if (record === undefined || known === undefined) return undefined;
   // If the daemon was killed while a point arrived, the files have no recorded identity to compare with.
   if (record.arriving !== undefined && record.arriving.left === undefined) return undefined;
-  return (await isUntouched(metadata, known, record.arriving?.left)) ? namedPoint(record) : undefined;
+  if (!(await isUntouched(metadata, known, record.arriving?.left))) return undefined;
+  return namedPoint(record) !== undefined || isAtEnd(record) ? record.whole : undefined;
+}
+
+/** Like `exactState`, but returns undefined for the end of a generation. */
+export async function exactPoint(
+  parts: Pick<CopyStateParts, "metadata" | "self">,
+  domain: string,
+): Promise<Point | undefined> {
+  return (await exactState(parts, domain))?.point;
 }
 
 /** Formats the point's time and name for users. */

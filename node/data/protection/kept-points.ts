@@ -9,7 +9,6 @@
 import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
 import { isSameState, nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
-import { stateAt } from "../../../protocol/points/messages.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
@@ -18,9 +17,10 @@ import { openCopy } from "../attachment/copy-attachment.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import {
   type CopyStateParts,
-  exactPoint,
+  exactState,
   heldStates,
   receivingCommit,
+  stateFrom,
   type WholeState,
   wholeCommit,
   wholeOf,
@@ -128,7 +128,7 @@ export class KeptPoints {
     const { whole, arriving, source } = record;
     const known = await metadata.domains.get(domain);
     if (whole === undefined || known === undefined) return undefined;
-    const exact = await exactPoint(this.#parts, domain);
+    const exact = await exactState(this.#parts, domain);
     // The domain's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
     // them: that host then compares the copy, even if a crash interrupts this rollback.
     const random = randomUUID();
@@ -148,7 +148,7 @@ export class KeptPoints {
         await store.close();
       }
     }
-    const state = exact === undefined ? random : stateAt(random, exact);
+    const state = exact === undefined ? random : stateFrom(random, exact);
     await this.commit(domain, await wholeCommit(this.#parts, known, { source, state, whole }));
     log.info("a copy went back to its last whole state", { domain, whole });
     return whole;

@@ -37,6 +37,7 @@ import {
   type CopyStateParts,
   isUntouched,
   receivingCommit,
+  stateFrom,
   type WholeState,
   wholeCommit,
 } from "./copy-state.ts";
@@ -113,14 +114,16 @@ export class PointReception {
     const isExpected = isOwn && isDescribed(known!, domain);
     // The copy's files exist, so reserve nothing. Registering still makes `room` check the free space as they grow.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
-    const copies = isExpected ? copiesOf(record, domain) : await this.#examined();
     const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#parts.self));
-    let whole = record === undefined && isReplica ? wholeOf(copies) : record?.whole;
+    const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
+    const end = isReplica ? wholeOf(copies) : undefined;
+    let whole = record === undefined ? end : record.whole;
     if (known !== undefined && hasReplacedVbd(known, domain)) whole = undefined;
     // After a kill, another program may have written to the copy. The source then compares it.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
     // The source does not see an import, so the copy gets a new state, and the source compares it next time.
-    this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : randomUUID();
+    const newState = end === undefined ? randomUUID() : stateFrom(randomUUID(), end);
+    this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : newState;
     const held = await kept.held(domain.id);
     const undo = record?.arriving?.undo ?? randomUUID();
     const { vbds, created } = await prepareFiles(this.#parts, domain, () =>
@@ -456,11 +459,15 @@ function withoutLogsOf(
   return lost < 0 ? held : { ...held, older: held.older.slice(0, lost) };
 }
 
-function copiesOf({ whole, arriving }: PointRecord, { vbds }: DomainDescription): CopyAtDestination[] {
-  const isReplica = arriving === undefined && whole !== undefined && whole.point === undefined;
-  const copy: CopyAtDestination = isReplica
-    ? { kind: "replica", generation: whole.generation }
-    : { kind: "unknown", reason: "it is from within a generation" };
+function copiesOf(
+  { whole }: PointRecord,
+  { vbds }: DomainDescription,
+  { isReplica }: { isReplica: boolean },
+): CopyAtDestination[] {
+  const copy: CopyAtDestination =
+    isReplica && whole !== undefined
+      ? { kind: "replica", generation: whole.generation }
+      : { kind: "unknown", reason: "it is from within a generation" };
   return vbds.map(() => copy);
 }
 

@@ -1,7 +1,7 @@
 /** Tests the older points of a copy: which ones stay, how they are read, and how the copy goes back to one. */
 
 import { hash } from "node:crypto";
-import { copyFileSync, readdirSync, readFileSync, rmSync, truncateSync } from "node:fs";
+import { copyFileSync, readdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { identified } from "../../../../node/data/domains/vbd-identity.ts";
@@ -199,4 +199,29 @@ test.each([
   expect(await names()).toEqual(kept);
   await hosts.send({ keep: 3 });
   expect(await names()).toEqual(["3.4", ...kept]);
+});
+
+test.each([
+  { what: "nothing", label: "whole" },
+  { what: "a write by another program", label: "unknown" },
+  { what: "a kill and a second attempt", label: "unknown" },
+])("a replica that goes back from its first point after $what is $label", async ({ what, label }) => {
+  await send(1, 1);
+  // Makes the copy a replica, as a migration leaves it.
+  const replica = { domain: ID, host: "beta", generation: 2, updatedAt: 1, state: "whole" } as const;
+  await hosts.beta.metadata.replicas.put(replica, { sync: true });
+  let killed: Snapshot | undefined;
+  if (what.includes("kill")) {
+    hosts.beta.steps.on = (step) => {
+      if (step === "destination-point-before-whole") killed = hosts.snapshot(step);
+      return undefined;
+    };
+    await send(1, 1);
+    await hosts.startBeta(killed);
+  }
+  await cutShort();
+  if (what.includes("write")) writeFileSync(hosts.beta.paths.vbdFile(ID, "root"), "x", { flag: "r+" });
+  await hosts.points.settle(ID);
+  expect(await hosts.beta.metadata.replicas.get(ID, "beta")).toMatchObject({ state: label, generation: 2 });
+  expect(await names()).toEqual(["2.end"]);
 });
