@@ -262,7 +262,8 @@ export class OutgoingPoint {
     const blocks: BlockBitmap[] = [];
     for (const [vbd, copy] of found.entries()) {
       const store = attachment.store(vbd);
-      if (own !== undefined && untrusted[vbd] === undefined) {
+      // An earlier version sends its own blocks even if its file has gone.
+      if (own !== undefined && copy.kind !== "none" && untrusted[vbd] === undefined) {
         const either = own.blocks[vbd]!;
         either.union(written[vbd]!);
         blocks.push(own.isTight ? either : await this.#compare(talk, vbd, store, either));

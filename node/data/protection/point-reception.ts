@@ -133,7 +133,8 @@ export class PointReception {
     const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
     // With a damaged log the copy cannot go back any more, so it is like a first copy.
     if (whole !== undefined && !(await this.#openLogs(logs))) whole = undefined;
-    if (!isTouched && known !== undefined && haveSameVbds(known, domain)) this.ownBlocks = ownBlocksOf(held);
+    const isAsLeft = record !== undefined && !isTouched && created.length === 0;
+    if (isAsLeft && haveSameVbds(known!, domain)) this.ownBlocks = ownBlocksOf(held);
     await this.#markReceiving({
       known,
       vbds,

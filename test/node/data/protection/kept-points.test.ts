@@ -6,6 +6,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { identified } from "../../../../node/data/domains/vbd-identity.ts";
 import type { PinnedPoint } from "../../../../node/data/protection/point-pins.ts";
+import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { ID, type Snapshot, TwoHosts } from "./two-hosts.ts";
 
@@ -224,4 +225,26 @@ test.each([
   await hosts.points.settle(ID);
   expect(await hosts.beta.metadata.replicas.get(ID, "beta")).toMatchObject({ state: label, generation: 2 });
   expect(await names()).toEqual(["2.end"]);
+});
+
+test("a former owner whose file has gone gets all blocks, not only those that either host wrote", async () => {
+  await send(1, 1);
+  // Alpha has adopted the domain from this point of beta, and neither host has written since.
+  const { alpha, beta, protection } = hosts;
+  const point = protection.point!;
+  const domain = (await alpha.metadata.domains.get(ID))!;
+  const vbds = await alpha.domains.identify(domain);
+  const adopted = { ...domain, generation: 4 };
+  const origin = { generation: 4, source: "beta", point };
+  const terms = { domain: ID, owner: "alpha", generation: 4, schedules: [], origin };
+  await alpha.metadata.journal.commit({ domain: adopted, vbds, terms });
+  await alpha.domains.startGeneration(adopted, vbds);
+  await hosts.openDisks();
+  const none = { blockCount: 64, bitmap: Buffer.from(new BlockBitmap(64).encode()).toString("base64") };
+  const ownBlocks = { since: point, isTight: true, blocks: [none, none] };
+  const kept = (await beta.metadata.keptPoints.get(ID))!;
+  await beta.metadata.journal.commit({ keptPoints: { ...kept, ownBlocks } });
+  rmSync(beta.paths.vbdFile(ID, "root"));
+  await hosts.send();
+  expect(digests(beta.disks())).toEqual(digests(alpha.disks()));
 });
