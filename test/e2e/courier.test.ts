@@ -1,7 +1,7 @@
 /** Tests `export` and `import` with real daemons, as their users type them. */
 
 import { execFile } from "node:child_process";
-import { readFileSync, statSync, truncateSync } from "node:fs";
+import { readFileSync, rmSync, statSync, truncateSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { Exported, HopReport, Imported } from "../../node/contract/api.ts";
@@ -128,6 +128,18 @@ test("a command that needs the disks ends an export, and does not wait for it", 
   await alpha.call("migrate", { domain: "mail", to: "beta" });
   expect(await exporting).toContain("another command needs the domain's disks");
   await expectUnharmed(beta, "mail");
+}, 240_000);
+
+test("a guest that --quiesce may have left frozen does not migrate", async () => {
+  const { id } = await createDomain(alpha, "cold");
+  // This guest has no agent, so the next daemon asks for the thaw until the note has gone.
+  const note = join(alpha.runDir, id, "frozen");
+  writeFileSync(note, "");
+  await alpha.restart();
+  const { message } = await refusal(alpha, ["migrate", "cold", "beta"], "MIGRATION_FAILED");
+  expect(message).toContain("has not confirmed the thaw");
+  rmSync(note);
+  await alpha.call("migrate", { domain: "cold", to: "beta" });
 }, 240_000);
 
 test("an imported copy is adopted when its host is lost, and that host gives the domain up when it returns", async () => {

@@ -15,6 +15,7 @@ import type { Network } from "../../network/network.ts";
 import type { CopiesParts } from "../domains/copies.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
 import { isOff } from "../hypervisor/hypervisor.ts";
+import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingDomainParts } from "./destination/incoming-domain.ts";
 import { IncomingMigrations, type IncomingParts } from "./destination/incoming-migrations.ts";
 import { noteFailure } from "./failures.ts";
@@ -36,6 +37,7 @@ export type MigrationsParts = CopiesParts &
     /** Ends the point or the export that is taken of the domain, and runs `work` before the next one. */
     withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
     points: IncomingParts["points"];
+    freezer: Pick<Freezer, "isThawedSoon">;
   };
 
 export class Migrations {
@@ -281,14 +283,19 @@ export class Migrations {
 
   /** Begins the migration whose turn has come. Throws the error for its caller if it cannot begin. */
   async #begin(place: MigrationPlace): Promise<void> {
-    const { domains, withoutPoints } = this.#parts;
+    const { domains, withoutPoints, freezer, hostName: host } = this.#parts;
     const { domain } = place.record;
     const depart = async (): Promise<OutgoingMigration> => {
       const obstacle = await this.#obstacle(place);
       if (obstacle !== undefined) throw obstacle;
       return this.#depart(place, await this.#movable(domain));
     };
-    const outgoing = await withoutPoints(domain, () => domains.exclusive(domain, depart));
+    const outgoing = await withoutPoints(domain, async () => {
+      // Only this host knows of a freeze, so the guest would stay frozen for good on another one.
+      if (await freezer.isThawedSoon(domain)) return domains.exclusive(domain, depart);
+      const reason = "its guest agent has not confirmed the thaw of its file systems after --quiesce";
+      throw new NodeError("MIGRATION_FAILED", { domain: place.names.domain, host, reason });
+    });
     const stopListening = outgoing.onProgress(() => place.tell());
     void outgoing.settled.then((outcome) => {
       stopListening();

@@ -46,8 +46,8 @@ const AgentInfo = z.object({
 export class Freezer {
   readonly #parts: FreezerParts;
   readonly #times: FreezeTimes;
-  /** The domains whose guests may be frozen now. */
-  readonly #frozen = new Set<string>();
+  /** The domains whose guests may be frozen now. Each promise resolves when the guest is thawed or gone. */
+  readonly #frozen = new Map<string, PromiseWithResolvers<void>>();
 
   constructor(parts: FreezerParts, times: Partial<FreezeTimes> = {}) {
     this.#parts = parts;
@@ -115,6 +115,14 @@ export class Freezer {
     return { result, notFrozen: problem ?? afterwards };
   }
 
+  /** Waits a few seconds for a pending thaw. Returns false if the guest's file systems may still be frozen. */
+  async isThawedSoon(domain: string): Promise<boolean> {
+    const thawed = this.#frozen.get(domain)?.promise;
+    if (thawed !== undefined)
+      await Promise.race([thawed, pause(this.#times.answerMs, undefined, { ref: false })]);
+    return !this.#frozen.has(domain);
+  }
+
   /**
    * Thaws the guests that an earlier daemon has left frozen. Resolves when all are thawed or gone; never rejects. The daemon's
    * start must not wait for this: a guest may need its disks from the daemon before it can answer.
@@ -123,7 +131,7 @@ export class Freezer {
     const { runDir, metadata, log } = this.#parts;
     try {
       const ids = readdirSync(runDir).filter((id) => existsSync(this.#noteOf(id)));
-      for (const id of ids) this.#frozen.add(id);
+      for (const id of ids) this.#frozen.set(id, Promise.withResolvers());
       const thaw = async (id: string): Promise<void> => {
         const domain = await metadata.domains.get(id);
         log.warn("an earlier daemon may have left a guest's file systems frozen", { domain: id });
@@ -150,7 +158,7 @@ export class Freezer {
       agent.close();
       throw error;
     }
-    this.#frozen.add(domain.id);
+    this.#frozen.set(domain.id, Promise.withResolvers());
     return agent;
   }
 
@@ -185,6 +193,7 @@ export class Freezer {
   }
 
   #forget(domain: string): void {
+    this.#frozen.get(domain)?.resolve();
     this.#frozen.delete(domain);
     try {
       rmSync(this.#noteOf(domain), { force: true });

@@ -113,6 +113,17 @@ test("the cut does not wait for a slow freeze, and the thaw follows that", async
   expect([agent.asked.at(-1), agent.isFrozen, isNoted()]).toEqual(["thaw", false, false]);
 });
 
+test("a guest counts as thawed only when the agent has confirmed it, also after the cut has returned", async () => {
+  const slow = Promise.withResolvers<void>();
+  agent.before = (command) => (command === "freeze" ? slow.promise : undefined);
+  const impatient = freezer({ frozenMs: 20, answerMs: 300 });
+  await impatient.around(web, async () => 1);
+  expect(await impatient.isThawedSoon(web.id)).toBe(false);
+  slow.resolve();
+  await expect.poll(() => impatient.isThawedSoon(web.id), { timeout: 60_000 }).toBe(true);
+  expect(agent.isFrozen).toBe(false);
+});
+
 test("a guest that was thawed during the cut does not count as frozen", async () => {
   const { notFrozen } = await freezer().around(web, async () => (agent.isFrozen = false));
   expect(notFrozen).toMatch(/thawed before the cut was over/);
