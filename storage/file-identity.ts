@@ -133,6 +133,17 @@ export function compareIdentity(before: FileIdentity, after: FileIdentity): stri
 }
 
 /**
+ * Whether a device's writes were not counted between the two identities, and nothing else shows a change. The device
+ * number is not compared, because it may change at a reboot.
+ */
+export function isUncountedAndAlike(before: FileIdentity, after: FileIdentity): boolean {
+  if (before.taken === undefined) return false;
+  const isSameBoot = before.taken.bootId === after.taken?.bootId;
+  if (isSameBoot && before.taken.sectors !== UNCOUNTED && after.taken?.sectors !== UNCOUNTED) return false;
+  return before.sizeBytes === after.sizeBytes && before.spotHashes.join() === after.spotHashes.join();
+}
+
+/**
  * Returns a value that changes with every write to the file or device, by any process. Compare two values only within
  * one boot of the host.
  */

@@ -5,7 +5,12 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { compareIdentity, type FileIdentity, fingerprint } from "../../../storage/file-identity.ts";
+import {
+  compareIdentity,
+  type FileIdentity,
+  fingerprint,
+  isUncountedAndAlike,
+} from "../../../storage/file-identity.ts";
 import type { VbdRecord } from "../../../storage/records.ts";
 
 /**
@@ -27,6 +32,14 @@ export async function changeOf({ path, identity }: VbdRecord): Promise<string | 
   const before = identity as unknown as FileIdentity;
   const difference = compareIdentity(before, await asFarAs(before, path));
   return difference === undefined ? undefined : `it was modified by someone else: ${difference}`;
+}
+
+/** Whether nothing shows a change. Unlike `changeOf`, accepts a device whose writes were not counted, as after a reboot. */
+export async function seemsUnchanged({ path, identity }: VbdRecord): Promise<boolean> {
+  if (identity === undefined) return false;
+  const before = identity as unknown as FileIdentity;
+  const after = await asFarAs(before, path);
+  return compareIdentity(before, after) === undefined || isUncountedAndAlike(before, after);
 }
 
 /**

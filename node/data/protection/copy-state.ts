@@ -12,13 +12,13 @@ import type { Metadata } from "../../../storage/metadata.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
-import type { DomainRecord, PointRecord, ReplicaRecord } from "../../../storage/records.ts";
+import type { DomainRecord, PointRecord, ReplicaRecord, VbdRecord } from "../../../storage/records.ts";
 import { isBootable } from "../../../storage/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { changeOf } from "../domains/vbd-identity.ts";
+import { changeOf, seemsUnchanged } from "../domains/vbd-identity.ts";
 
 export type CopyStateParts = {
   self: string;
@@ -97,10 +97,28 @@ export async function heldStates(
  * Whether the copy's files exist, and are unchanged since this host closed them. `left`: the identities to compare with,
  * instead of those in the vbds' records; "unknown" only checks that the files exist.
  */
-export async function isUntouched(
+export function isUntouched(
+  metadata: Pick<Metadata, "vbds">,
+  known: DomainRecord,
+  left?: Left | "unknown",
+): Promise<boolean> {
+  return everyFile(metadata, known, left, async (file) => (await changeOf(file)) === undefined);
+}
+
+/** Like `isUntouched`, but also true for devices that show no change although their writes were not counted. */
+export function seemsUntouched(
+  metadata: Pick<Metadata, "vbds">,
+  known: DomainRecord,
+  left?: Left | "unknown",
+): Promise<boolean> {
+  return everyFile(metadata, known, left, seemsUnchanged);
+}
+
+async function everyFile(
   metadata: Pick<Metadata, "vbds">,
   { id, vbds }: DomainRecord,
-  left?: Left | "unknown",
+  left: Left | "unknown" | undefined,
+  holds: (file: VbdRecord) => Promise<boolean>,
 ): Promise<boolean> {
   const files = await metadata.vbds.list(id);
   for (const [index, { name }] of vbds.entries()) {
@@ -108,7 +126,7 @@ export async function isUntouched(
     if (file === undefined || !existsSync(file.path)) return false;
     if (left === "unknown") continue;
     const identity = left === undefined ? file.identity : left[index];
-    if ((await changeOf({ ...file, ...(identity && { identity }) })) !== undefined) return false;
+    if (!(await holds({ ...file, ...(identity && { identity }) }))) return false;
   }
   return true;
 }

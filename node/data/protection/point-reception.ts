@@ -37,6 +37,7 @@ import {
   type CopyStateParts,
   isUntouched,
   receivingCommit,
+  seemsUntouched,
   stateFrom,
   type WholeState,
   wholeCommit,
@@ -240,7 +241,7 @@ export class PointReception {
       // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair that.
       const isSameBoot = bootId === this.#parts.domains.bootId;
       isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
-      if (isTouched && !isKept) return {};
+      if (isTouched && !isKept && !(await seemsUntouched(metadata, known, left))) return {};
       if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
       await kept.goBackToWhole(known.id).catch(unlessDamaged);
     }
@@ -248,7 +249,8 @@ export class PointReception {
     // A first copy that was cut short has no whole state to go back to.
     if (record?.whole === undefined || record.arriving !== undefined) return {};
     if (!isTouched && (await isUntouched(metadata, known))) return { record };
-    return isKept ? { record, isTouched: true } : {};
+    // A device whose writes were not counted, as after a reboot, keeps its points, but the source compares it.
+    return isKept || (await seemsUntouched(metadata, known)) ? { record, isTouched: true } : {};
   }
 
   /** Whether this source has brought the copy to its present state, within the present generation. */

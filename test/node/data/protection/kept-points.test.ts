@@ -248,3 +248,24 @@ test("a former owner whose file has gone gets all blocks, not only those that ei
   await hosts.send();
   expect(digests(beta.disks())).toEqual(digests(alpha.disks()));
 });
+
+test.each([
+  { what: "no change", kept: ["3.3", "3.2", "3.1"] },
+  { what: "a changed block", kept: ["3.3"] },
+])("after a reboot, a copy on a device with $what is compared, and has $kept", async ({ what, kept }) => {
+  await send(2, 3);
+  const { metadata, paths } = hosts.beta;
+  // The identity of a device has the count of its writes, and the boot in which they were counted.
+  const taken = { bootId: "an earlier boot", sectors: 8 };
+  const vbds = (await metadata.vbds.list(ID)).map((vbd) => ({
+    ...vbd,
+    identity: { ...vbd.identity, taken },
+  }));
+  await metadata.journal.commit({ vbds });
+  if (what !== "no change") writeFileSync(paths.vbdFile(ID, "data"), "x", { flag: "r+" });
+  const [before] = hosts.protection.state!.split("@");
+  await send(1, 3);
+  expect(hosts.protection.state).not.toContain(before);
+  expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.3"));
+  expect(await names()).toEqual(kept);
+});
