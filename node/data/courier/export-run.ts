@@ -49,6 +49,7 @@ const CUT_BYTES = 64 << 20;
 const PASSES_MAX = 30;
 const ASIDE_BYTES_MAX = 2 * 2 ** 30;
 const PIECES_AT_ONCE = 4;
+const PROGRESS_EVERY_MS = 2_000;
 
 export class ExportRun {
   readonly #parts: ExportParts;
@@ -57,6 +58,8 @@ export class ExportRun {
   readonly #signal: AbortSignal;
   /** Per vbd: the blocks whose data is in the file. All other blocks count as zero. */
   readonly #inFile: readonly BlockBitmap[];
+  /** When the command may be told of progress again; never while it has not answered the last call. */
+  #progressAtMs = 0;
 
   constructor(
     parts: ExportParts,
@@ -164,8 +167,9 @@ export class ExportRun {
   /** Returns the blocks in which the file differs from the vbds. */
   async #lacking(stores: readonly BlockStore[]): Promise<readonly BlockBitmap[]> {
     const lacking: BlockBitmap[] = [];
+    const leftBytes = stores.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
     for (const store of stores) {
-      const allocated = await allocatedNonZeroBlocks(this.#abortable(store));
+      const allocated = await allocatedNonZeroBlocks(this.#watched(store, leftBytes));
       lacking.push(allocated ?? BlockBitmap.full(blockCountOf(store.sizeBytes)));
     }
     for (let kept = await this.#file.kept(); kept !== undefined; kept = await this.#file.kept())
@@ -174,16 +178,31 @@ export class ExportRun {
   }
 
   /**
-   * Wraps the store so that it throws once the export is aborted. A migration must not wait for the scan of a large vbd.
+   * Wraps the store for the scan of a large vbd, which takes long. The store shows progress, and throws once the export is
+   * aborted, so that a migration need not wait.
    */
-  #abortable(store: BlockStore): BlockStore {
+  #watched(store: BlockStore, leftBytes: number): BlockStore {
     return new Proxy(store, {
       get: (target, name) => {
         this.#signal.throwIfAborted();
+        this.#showProgress(leftBytes);
         const value: unknown = Reflect.get(target, name);
         return typeof value === "function" ? value.bind(target) : value;
       },
     });
+  }
+
+  /** Call this while nothing is appended: the link to the command ends if it is silent for long (`file-socket.ts`). */
+  #showProgress(leftBytes: number): void {
+    const { clock } = this.#parts;
+    if (clock.nowMs() < this.#progressAtMs) return;
+    // Only one call is open at a time, so the link to a suspended command still falls silent.
+    this.#progressAtMs = Number.POSITIVE_INFINITY;
+    const answered = (): void => {
+      this.#progressAtMs = clock.nowMs() + PROGRESS_EVERY_MS;
+    };
+    // A command of an earlier version answers with an error, which keeps the link alive, too.
+    this.#file.progress(leftBytes).then(answered, answered);
   }
 
   /** Compares a piece of an earlier attempt with the vbd, and updates `lacking`. For each block, the last piece counts. */
@@ -231,10 +250,13 @@ export class ExportRun {
         for (const { start, count } of runs) inFile.addRange(start, count);
         for (const { start, count } of zeroes) inFile.deleteRange(start, count);
         for (const { count } of wanted) leftBytes -= count * BLOCK_SIZE_BYTES;
-        if (runs.length + zeroes.length > 0)
+        if (runs.length + zeroes.length > 0) {
           writing.add(this.#file.append({ vbd, runs, zeroes, data }, leftBytes));
-        // Yield to the guest's requests, because reads from the page cache never do.
-        else await new Promise(setImmediate);
+        } else {
+          this.#showProgress(leftBytes);
+          // Yield to the guest's requests, because reads from the page cache never do.
+          await new Promise(setImmediate);
+        }
         await writing.below(PIECES_AT_ONCE);
       }
     }

@@ -20,6 +20,8 @@ export type ExportTarget = {
   kept(): Promise<readonly PieceHead[] | undefined>;
   /** Pieces are stored in the order of the calls. `leftBytes` is only shown. */
   append(piece: Piece, leftBytes: number): Promise<void>;
+  /** Tells the command that the export goes on, although there is nothing to append. */
+  progress(leftBytes: number): Promise<void>;
   /** Resolves when the file is complete, and on its disk. */
   finish(contents: Contents, ending: Ending): Promise<void>;
 };

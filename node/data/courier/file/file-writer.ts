@@ -180,6 +180,10 @@ export class FileWriter implements ExportTarget {
     });
   }
 
+  async progress(leftBytes: number): Promise<void> {
+    this.#options.onProgress?.(this.sizeBytes, leftBytes);
+  }
+
   finish(contents: Contents, ending: Ending): Promise<void> {
     return this.#run(async () => {
       const file = this.#file!;

@@ -22,11 +22,16 @@ beforeEach(async () => {
 });
 afterEach(() => hosts.stop());
 
-type Steps = { beforePiece?(): Promise<void>; beforeCut?(): Promise<void>; afterCut?(): Promise<void> };
+type Steps = {
+  beforePiece?(): Promise<void>;
+  beforeCut?(): Promise<void>;
+  afterCut?(): Promise<void>;
+  onProgress?(fileBytes: number, leftBytes?: number): void;
+};
 
 /** Returns how many blocks of data were added to the file. */
 async function exportDomain(
-  { beforePiece, beforeCut, afterCut }: Steps = {},
+  { beforePiece, beforeCut, afterCut, onProgress = () => {} }: Steps = {},
   isRunning = true,
 ): Promise<number> {
   const { alpha, copies } = hosts;
@@ -37,8 +42,9 @@ async function exportDomain(
     generation: 3,
     domain: alpha.domains.describe(domain),
   };
-  const writer = await FileWriter.open(path, { isEncrypted: false, passphrase: async () => "" });
+  const writer = await FileWriter.open(path, { isEncrypted: false, passphrase: async () => "", onProgress });
   let blocks = 0;
+  let nowMs = 0;
   const append = writer.append.bind(writer);
   writer.append = async (piece, left) => {
     blocks += piece.data.length / 4096;
@@ -46,6 +52,8 @@ async function exportDomain(
   };
   const parts: ExportParts = {
     ...alpha.parts,
+    // Each step seems to take a minute.
+    clock: { nowMs: () => (nowMs += 60_000), wallMs: Date.now },
     faults: { point: () => beforePiece?.() },
     protections: { without: (_domain, work) => work() },
     freezer: {
@@ -121,6 +129,15 @@ test("an export takes no writes away from the points of the domain", async () =>
   await exportDomain({ beforeCut: () => hosts.write(1, 5, 61) });
   expect(await hosts.send()).toBe(2);
   expectCopy();
+});
+
+test("an export shows progress while it reads only zeroes, so that its link is not silent", async () => {
+  let shown: (number | undefined)[] = [];
+  await exportDomain({
+    beforeCut: () => hosts.write(0, 9, 0).then(() => void (shown = [])),
+    onProgress: (_fileBytes, leftBytes) => void shown.push(leftBytes),
+  });
+  expect(shown).toEqual([0]);
 });
 
 test("a continued export adds only what has changed since, also blocks that have become zero", async () => {
