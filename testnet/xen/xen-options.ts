@@ -47,7 +47,6 @@ const ROUTE = ["A", "B", "C", "A"];
 const FAST_ROUTE = ["A", "B", "A"];
 
 export function parseXenOptions(argv: readonly string[]): XenRunOptions {
-  const rate = integer({ min: 0, max: 1_000_000 });
   const command = new Command("xen")
     .description("takes a running domain with its memory and its disks through nested Xen hosts")
     .addOption(
@@ -102,15 +101,9 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
       "--beside-xl",
       "at the end `xl migrate` alone moves a domain of the same size, to compare the pauses",
     )
-    .option("--memory <size>", "of the guest", size, 144 << 20)
-    .option("--disk-size <size>", "of the vbd with the file system", size, 64 << 20)
-    .option("--second-size <size>", "of the vbd without one", size, 16 << 20)
-    .option("--pages-per-second <n>", "that the guest rewrites", rate, 200)
-    .option("--blocks-per-second <n>", "that it reads and writes", rate, 10)
-    .option("--files-per-second <n>", "that it reads and writes", rate, 2)
     .option("--keep", "leave the hosts running at the end, until Ctrl-C")
-    .option("--json", "one JSON object per hop, then the summary")
-    .parse(argv, { from: "user" });
+    .option("--json", "one JSON object per hop, then the summary");
+  withGuestOptions(command).parse(argv, { from: "user" });
   const options = command.opts<XenRunOptions>();
   const conflict = conflictIn(options);
   if (conflict !== undefined) command.error(`error: ${conflict}`);
@@ -118,6 +111,17 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
   const chosen = isShort ? { ...options, route: FAST_ROUTE } : options;
   hopsOf(chosen);
   return chosen;
+}
+
+function withGuestOptions(command: Command): Command {
+  const rate = integer({ min: 0, max: 1_000_000 });
+  return command
+    .option("--memory <size>", "of the guest; at least 112MiB", size, 144 << 20)
+    .option("--disk-size <size>", "of the vbd with the file system", size, 64 << 20)
+    .option("--second-size <size>", "of the vbd without one", size, 16 << 20)
+    .option("--pages-per-second <n>", "that the guest rewrites", rate, 200)
+    .option("--blocks-per-second <n>", "that it reads and writes", rate, 10)
+    .option("--files-per-second <n>", "that it reads and writes", rate, 2);
 }
 
 /** Whether the domain travels along its route before anything is broken. */
