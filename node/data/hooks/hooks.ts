@@ -8,6 +8,7 @@
 
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { lstat } from "node:fs/promises";
+import type { Socket } from "node:net";
 import { join } from "node:path";
 import { type HookName, strayFiles } from "../../config/hooks-folder.ts";
 import { begun } from "../../system/child-process.ts";
@@ -35,6 +36,8 @@ export type HookResult = { outcome: "absent" | "done" } | { outcome: "failed"; r
 
 /** At most this many characters of a hook's stdout and stderr together are kept; the rest is dropped. */
 const OUTPUT_CHARS_MAX = 4096;
+/** After a hook has ended, wait at most this long for its output: a process that it has started may keep the pipes open. */
+const LAST_OUTPUT_MS = 200;
 
 export class Hooks {
   readonly #log: Log;
@@ -113,8 +116,9 @@ export class Hooks {
         output = (output + text).slice(0, OUTPUT_CHARS_MAX);
       });
     }
-    child.once("close", async (code, signal) => {
+    child.once("exit", async (code, signal) => {
       clearTimeout(timer);
+      await lastOutputOf(child);
       if (isLate) settle(`it did not end within ${timeoutMs} ms`);
       else if (code === null) settle(`it ended with ${signal}`);
       else settle(code === 0 ? undefined : await whyEnded(path, code));
@@ -124,6 +128,19 @@ export class Hooks {
     child.stdin.end(`${JSON.stringify(facts)}\n`);
     return promise;
   }
+}
+
+/**
+ * Waits for the output of a hook that has just ended. Pipes that stay open are still read afterwards, because closing
+ * them would kill the next process that writes to them. They do not keep this process alive.
+ */
+async function lastOutputOf(child: ChildProcessWithoutNullStreams): Promise<void> {
+  const { promise, resolve } = Promise.withResolvers<void>();
+  const timer = setTimeout(resolve, LAST_OUTPUT_MS);
+  child.once("close", () => resolve());
+  await promise;
+  clearTimeout(timer);
+  for (const stream of [child.stdout, child.stderr]) if (!stream.destroyed) (stream as Socket).unref();
 }
 
 /**

@@ -166,6 +166,18 @@ describe("when the daemon runs a hook", () => {
     });
   });
 
+  it.each(["sleep 60", "setsid sleep 60"])(
+    "a hook is done when it ends, and its `%s &` runs on",
+    async (line) => {
+      await install("pre-freeze", `${line} & echo $! > ${folder}/child; echo the tunnel is up`);
+      const result = await hooks(2000).run("pre-freeze", FACTS);
+      // Throws if the process has ended.
+      process.kill(Number(await readFile(join(folder, "child"), "utf8")));
+      expect(result).toEqual({ outcome: "done" });
+      expect(lines.join()).toContain("the tunnel is up");
+    },
+  );
+
   it("a hook may print any amount, and only a little of it is kept", async () => {
     await install("post-migrate", "head -c 1000000 /dev/zero | tr '\\0' x");
     expect(await hooks().run("post-migrate", FACTS)).toEqual({ outcome: "done" });
