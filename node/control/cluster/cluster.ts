@@ -1,6 +1,7 @@
 /**
  * This host's cluster: its members, its secrets and its open invitations. All changes go through this class,
- * one after the other, and each is on the disk before other hosts hear of it.
+ * one after the other, and each is on the disk before other hosts hear of it. Only changes that shut hosts
+ * out do not depend on the disk: see `#enforce`.
  *
  * A host has no cluster until it creates one (`create`) or joins one (`adopt`). Statements from other members
  * (`learnStatements`) are signed; secrets (`learnSecrets`) come only over a member's connection.
@@ -29,8 +30,9 @@ import { Turns } from "../../system/turns.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import { recordMember } from "../audit/member-changes.ts";
 import type { ClusterChange, HeardBy, Learned } from "./cluster-change.ts";
-import { readClusterFile, writeClusterFile } from "./cluster-file.ts";
+import { readClusterFile } from "./cluster-file.ts";
 import { ClusterNotes } from "./cluster-notes.ts";
+import { type ClusterState, ClusterWriter } from "./cluster-writer.ts";
 import {
   type Invitation,
   invitationId,
@@ -40,20 +42,12 @@ import {
   withoutInvitation,
 } from "./invitations.ts";
 import { logStatement } from "./log-statement.ts";
-import { readOperator, writeOperator } from "./operator-file.ts";
+import { readOperator } from "./operator-file.ts";
 import { followed, notAllowedYet, refuseUnsigned } from "./operator-rule.ts";
 import { formatToken } from "./token.ts";
 
 export const NEW_KEY =
   "stop its daemon, move host.key out of its data folder and join again: that makes a new key";
-
-type State = {
-  list: MemberList;
-  secrets: SecretSet;
-  invitations: readonly Invitation[];
-  /** The statements signed with the operator's key; undefined if the cluster has no such key. */
-  operator: OperatorList | undefined;
-};
 
 /** The data that a new member receives from the host that invited it. */
 export type Membership = {
@@ -79,12 +73,14 @@ export class Cluster {
   readonly #parts: ClusterParts;
   readonly #notes: ClusterNotes;
   readonly #turns = new Turns();
+  readonly #writer: ClusterWriter;
   readonly #listeners = new Set<(change: ClusterChange) => void>();
-  #state: State | undefined;
+  #state: ClusterState | undefined;
 
-  private constructor(parts: ClusterParts, notes: ClusterNotes, state: State | undefined) {
+  private constructor(parts: ClusterParts, notes: ClusterNotes, state: ClusterState | undefined) {
     this.#parts = parts;
     this.#notes = notes;
+    this.#writer = new ClusterWriter({ ...parts, notes, turns: this.#turns });
     this.#state = state;
   }
 
@@ -137,13 +133,13 @@ export class Cluster {
     return this.#state?.secrets;
   }
 
-  /** Calls `listener` after every change of the cluster, when the change is safely on the disk. */
+  /** Calls `listener` after every change of the cluster, once the change is in force. */
   onChange(listener: (change: ClusterChange) => void): void {
     this.#listeners.add(listener);
   }
 
-  /** Resolves when all changes so far are on the disk. */
-  readonly idle = (): Promise<void> => this.#turns.idle();
+  /** Resolves when all changes so far are on the disk, or have failed to get there for the last time. */
+  readonly close = (): Promise<void> => this.#writer.close();
 
   /** Which hosts may connect to this one now, and with which keys. */
   admission(): AdmissionSnapshot {
@@ -187,7 +183,7 @@ export class Cluster {
     return this.#turns.run(async () => {
       this.refuseJoining(expected.cluster);
       const refuse = (reason: string) => new NodeError("JOIN_REFUSED", { host: expected.inviter, reason });
-      let state: State;
+      let state: ClusterState;
       try {
         const { list, secrets } = stateOf(given);
         const operator = followed(given.operator, { cluster: list.cluster, self: this.self });
@@ -302,7 +298,8 @@ export class Cluster {
 
   /**
    * Revokes a host for ever. The hosts that the revoked host admitted stay members, unless `withAdmitted` is set.
-   * Throws CLUSTER_NONE, HOST_UNKNOWN, and USAGE when that would revoke this host, too.
+   * Throws CLUSTER_NONE, HOST_UNKNOWN, and USAGE when that would revoke this host, too. After STORAGE_FAILED the
+   * host is revoked all the same.
    */
   revoke(
     host: string,
@@ -325,9 +322,9 @@ export class Cluster {
       list.add([signed.bytes]);
       const isOperated = operator !== undefined && operator.add(options.signed ?? []).added > 0;
       list.follow(operator);
-      await this.#commit(state, {
-        ...{ news: [signed.bytes], from: undefined, secrets: false, operator: isOperated },
-      });
+      const change = { news: [signed.bytes], from: undefined, secrets: false, operator: isOperated };
+      const failure = await this.#enforce(state, change);
+      if (failure !== undefined) throw failure;
     });
   }
 
@@ -350,7 +347,9 @@ export class Cluster {
       if (kept === undefined)
         this.#parts.log.warn("this host follows an operator's key", { key: operator.key, from });
       state.list.follow(operator);
-      await this.#commit({ ...state, operator }, { news: [], from, secrets: false, operator: true });
+      const change = { news: [], from, secrets: false, operator: true };
+      const failure = await this.#enforce({ ...state, operator }, change);
+      if (failure !== undefined && from === undefined) throw failure;
       return { refused };
     });
   }
@@ -364,7 +363,8 @@ export class Cluster {
       const state = this.#needed();
       const next = state.secrets.next(randomBytes(SECRET_SIZE), Math.ceil(this.#now() + overlapMs));
       state.secrets.add(next);
-      await this.#commit(state, { news: [], from: undefined, secrets: true });
+      const failure = await this.#enforce(state, { news: [], from: undefined, secrets: true });
+      if (failure !== undefined) throw failure;
       return { epoch: next.epoch, othersEndAtMs: next.othersEndAtMs };
     });
   }
@@ -410,7 +410,7 @@ export class Cluster {
         // Gossip a revocation at once, also if this host found it when it compared its list with another member's.
         // Otherwise the other members would learn of it only at their next comparison.
         const urgent = by === "gossip" ? [] : added.filter(({ statement }) => statement.kind === "revoke");
-        await this.#commit(state, { news: urgent.map(({ bytes }) => bytes), from, secrets: false });
+        await this.#enforce(state, { news: urgent.map(({ bytes }) => bytes), from, secrets: false });
       }
       return { added: added.length, refused, wrong };
     });
@@ -435,7 +435,7 @@ export class Cluster {
           from,
           epoch: state.secrets.all()[0]?.epoch,
         });
-        await this.#commit(state, { news: [], from, secrets: true });
+        await this.#enforce(state, { news: [], from, secrets: true });
       }
       return { refused };
     });
@@ -459,23 +459,27 @@ export class Cluster {
     return signStatement(this.#parts.identity.privateKey, statement);
   }
 
-  #needed(): State {
+  #needed(): ClusterState {
     if (this.#state === undefined) throw new NodeError("CLUSTER_NONE", {});
     return this.#state;
   }
 
-  async #commit(state: State, change: ClusterChange): Promise<void> {
-    const { list, secrets, invitations } = state;
-    const now = this.#now();
-    for (const host of list.members().keys()) this.#notes.heard(host, now);
-    await this.#notes.write(invitations);
-    if (change.operator && state.operator !== undefined)
-      await writeOperator(this.#parts.file, state.operator);
-    await writeClusterFile(this.#parts.file, {
-      ...{ genesis: list.genesis, statements: list.statements() },
-      secrets: [...secrets.all()],
-      invitations: [...invitations],
-    });
+  async #commit(state: ClusterState, change: ClusterChange): Promise<void> {
+    await this.#writer.write(state, change);
+    this.#apply(state, change);
+  }
+
+  /**
+   * Like `#commit`, but the change takes effect even if it cannot be written yet: a full disk must not let a revoked
+   * host in. Returns the write's error, which is logged already.
+   */
+  async #enforce(state: ClusterState, change: ClusterChange): Promise<NodeError | undefined> {
+    const failure = await this.#writer.writeOrRetry(state, change);
+    this.#apply(state, change);
+    return failure;
+  }
+
+  #apply(state: ClusterState, change: ClusterChange): void {
     this.#state = state;
     for (const listener of this.#listeners) listener(change);
   }

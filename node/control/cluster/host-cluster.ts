@@ -171,7 +171,7 @@ export class HostCluster {
   async stop(): Promise<void> {
     clearTimeout(this.#renewal);
     await this.#gossip?.stop();
-    await this.cluster.idle();
+    await this.cluster.close();
     // Clear the timer again, because the last change may have started it anew.
     clearTimeout(this.#renewal);
   }

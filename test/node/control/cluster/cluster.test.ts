@@ -2,10 +2,11 @@
  * Tests joining, revoking and changing the secret between real networks, also after crashes and with hostile members.
  */
 
-import { chmod, readFile, writeFile } from "node:fs/promises";
+import { chmod, mkdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { afterEach, expect, test } from "vitest";
+import { readClusterFile } from "../../../../node/control/cluster/cluster-file.ts";
 import { ALL_INVITATIONS, invitationId } from "../../../../node/control/cluster/invitations.ts";
 import { parseToken } from "../../../../node/control/cluster/token.ts";
 import { MEMBERS_PROTOCOL, SECRETS_PROTOCOL } from "../../../../node/network/cluster-keys.ts";
@@ -13,6 +14,7 @@ import type { Connection } from "../../../../node/network/network.ts";
 import { signStatement } from "../../../../node/network/signing.ts";
 import { encodeExchange } from "../../../../protocol/members/exchange.ts";
 import type { SignedStatement } from "../../../../protocol/members/statement.ts";
+import { until } from "../../../../testnet/waiting.ts";
 import { ClusterNode, changed } from "./hosts.ts";
 
 const nodes: ClusterNode[] = [];
@@ -178,6 +180,32 @@ test("a revoked host is cut off by every member, and cannot come back with its k
   ]);
   await expect(evil.join(await alpha.invite())).rejects.toMatchObject({ code: "JOIN_REFUSED" });
   expect(names(alpha)).toEqual(["alpha", "beta"]);
+});
+
+test("members that cannot write their files cut a revoked host off, and store the revocation later", async () => {
+  const alpha = await founded();
+  const beta = await member(alpha, "beta");
+  const evil = await member(alpha, "evil");
+  await dial(alpha, beta);
+  await changed(beta, () => names(beta).includes("evil"));
+  const cut = Promise.all([closed(await dial(evil, alpha)), closed(await dial(evil, beta))]);
+  const files = [alpha, beta].map(({ folder }) => join(folder, "cluster.json"));
+  // A folder cannot be replaced by a file.
+  for (const file of files) await rm(file).then(() => mkdir(file));
+  await expect(
+    alpha.cluster.revoke(evil.id, { reason: "stolen", withAdmitted: false }),
+  ).rejects.toMatchObject({
+    code: "STORAGE_FAILED",
+    message: expect.stringContaining("is in force"),
+  });
+  await cut;
+  for (const node of [alpha, beta])
+    await expect(dial(evil, node)).rejects.toMatchObject({ code: "NETWORK_REFUSED" });
+  for (const file of files) await rm(file, { recursive: true });
+  for (const file of files) {
+    const { statements } = await until("the file is written", () => readClusterFile(file));
+    expect(statements).toContainEqual(new Uint8Array(alpha.cluster.list()!.revocationOf(evil.id)!));
+  }
 });
 
 test("a host knows whom another one has admitted and since when, and can revoke them all together", async () => {

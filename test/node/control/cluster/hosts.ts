@@ -120,7 +120,7 @@ export class ClusterNode {
 
   async stop(): Promise<void> {
     await this.network.stop();
-    await this.cluster.idle();
+    await this.cluster.close();
   }
 
   async remove(): Promise<void> {
