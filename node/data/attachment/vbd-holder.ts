@@ -19,8 +19,13 @@ export type Harvest = { written: readonly BlockBitmap[]; forget(): Promise<void>
 export interface VbdHolder {
   /** False while switching the vbds would disturb what the hypervisor is doing, such as a migration. */
   isSettled(): Promise<boolean>;
-  /** Moves the guest's I/O to our exports. If it rejects, nothing has changed. */
+  /** Moves the guest's I/O to our exports. If it rejects, nothing has changed, but see `usesExports`. */
   toExports(): Promise<void>;
+  /**
+   * True if the guest's I/O to some vbd goes to our export. That may be so although `toExports` has rejected, if the
+   * connection broke before the answer came. This method is missing if there is no such connection.
+   */
+  usesExports?(): Promise<boolean>;
   /**
    * Lets the guest use the vbds' files or devices directly. Calls `flush` when no more requests can reach our
    * exports, to make their writes durable.

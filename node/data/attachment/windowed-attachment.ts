@@ -312,7 +312,7 @@ export abstract class WindowedAttachment implements Attachment {
     const { native } = this.#mode;
     const holder = await this.connect();
     if (holder === undefined) return;
-    if (!(await holder.isTracking(native.tracker))) {
+    if ((await holder.usesExports?.()) || !(await holder.isTracking(native.tracker))) {
       await this.openWindow();
       return this.#endWindow();
     }

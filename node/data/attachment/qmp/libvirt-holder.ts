@@ -39,12 +39,14 @@ export function libvirtHolding(options: LibvirtHolderOptions): Holding {
     hold: (qmp) => new LibvirtHolder(qmp, options),
     look: async (qmp) => {
       const disks = await libvirtDisks(qmp, options.vbds);
-      // Take `file` from the node that the guest uses: it shows whether the writes go to the disk or to our export.
-      return disks.map(({ node, upper, isOnUpper, format }): BlockNodeInfo => {
-        return { ...node, file: (format ?? (isOnUpper ? upper : undefined) ?? node).file };
-      });
+      return disks.map((disk): BlockNodeInfo => ({ ...disk.node, file: usedFile(disk) }));
     },
   };
+}
+
+/** The `file` of the node that the guest uses: it shows whether the writes go to the disk or to our export. */
+function usedFile({ node, upper, isOnUpper, format }: LibvirtDisk): string {
+  return (format ?? (isOnUpper ? upper : undefined) ?? node).file;
 }
 
 class LibvirtHolder implements VbdHolder {
@@ -75,6 +77,11 @@ class LibvirtHolder implements VbdHolder {
         .catch(() => undefined);
       throw error;
     }
+  }
+
+  async usesExports(): Promise<boolean> {
+    const { vbds } = this.#options;
+    return (await this.#disks()).some((disk, index) => usedFile(disk).includes(vbds[index]!.exportName));
   }
 
   async toNative(): Promise<void> {

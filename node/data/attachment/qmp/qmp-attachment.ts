@@ -164,14 +164,18 @@ export class QmpAttachment extends WindowedAttachment {
 
   /**
    * Handles a lost connection to QEMU. If QEMU has ended too, exports the vbds, so that the next QEMU can start on
-   * them.
+   * them. If the connection broke while QEMU moved the guest to our exports, the guest waits for exports that were
+   * closed again: opens them, and moves the guest back.
    */
   async #lost(): Promise<void> {
     const { tracker } = this;
     if (tracker === undefined || this.isClosing) return;
     const holder = await this.connect();
     if (holder === undefined) await this.windowAfterDeath();
-    else if (!(await holder.isTracking(tracker))) await this.openWindow();
+    else if (await holder.usesExports?.()) {
+      await this.openWindow();
+      this.relax();
+    } else if (!(await holder.isTracking(tracker))) await this.openWindow();
   }
 }
 

@@ -105,6 +105,11 @@ export class QmpHolder implements VbdHolder {
     await pivot(this.#qmp, pivots);
   }
 
+  async usesExports(): Promise<boolean> {
+    const nodes = await nodesOf(this.#qmp, this.#nodes);
+    return this.#options.vbds.some(({ exportName }, index) => nodes[index]!.file.includes(exportName));
+  }
+
   /**
    * Lets QEMU use the vbds' files or devices directly. There is no need to flush first: what our server has written
    * is in the page cache, and QEMU uses the same cache and flushes it itself.
