@@ -97,13 +97,33 @@ class LibvirtHolder implements VbdHolder {
     await takeUpperNodes(this.#qmp, disks, formats);
   }
 
-  /** Reconnects qcow2 images that are on our exports, because an NBD connection keeps the export's old size. */
+  async isSmaller(): Promise<boolean> {
+    return this.#smaller(await this.#disks()).length > 0;
+  }
+
   async grow(): Promise<void> {
     const { vbds } = this.#options;
-    if (!vbds.some(({ isQcow2 }) => isQcow2)) return;
     const disks = await this.#disks();
-    if (disks.some(({ format }, index) => format?.file.includes(vbds[index]!.exportName)))
-      await (await this.#upper(await this.#qcow2(disks))).toExports();
+    const smaller = this.#smaller(disks);
+    const isOutdated = (disk: LibvirtDisk, index: number): boolean =>
+      usedFile(disk).includes(vbds[index]!.exportName) &&
+      (disk.format !== undefined || smaller.some((each) => each.disk === disk));
+    // An NBD connection keeps the size that the export had when it was opened, so let QEMU connect again.
+    if (disks.some(isOutdated)) await (await this.#upper(await this.#qcow2(disks))).toExports();
+    for (const { disk, node, size } of smaller) {
+      if (node === disk.node["node-name"]) await activate(this.#qmp, [disk]);
+      await this.#qmp.execute("block_resize", { "node-name": node, size });
+    }
+  }
+
+  /** The nodes of raw disks that still have an old size. libvirt's node comes before ours: it has the dirty bitmaps. */
+  #smaller(disks: readonly LibvirtDisk[]): { disk: LibvirtDisk; node: string; size: number }[] {
+    return disks.flatMap((disk, index) => {
+      const { sizeBytes: size, isQcow2 } = this.#options.vbds[index]!;
+      const nodes = isQcow2 ? [] : [disk.node, ...(disk.upper ? [disk.upper] : [])];
+      const smaller = nodes.filter(({ image }) => image["virtual-size"] < size);
+      return smaller.map((info) => ({ disk, node: info["node-name"]!, size }));
+    });
   }
 
   async track(): Promise<string> {

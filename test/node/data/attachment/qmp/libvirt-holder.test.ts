@@ -1,11 +1,14 @@
 /** Tests the attachment of libvirt's domains with a real QEMU, whose block nodes are named as libvirt names them. */
 
+import { truncateSync } from "node:fs";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { libvirtHolding } from "../../../../../node/data/attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
 import type { QmpClient } from "../../../../../node/data/qmp/qmp-client.ts";
 import { nativeOptions } from "../../../../../node/data/qmp/vbd-nodes.ts";
+import { blockCountOf } from "../../../../../protocol/units.ts";
 import { until } from "../../../../../testnet/waiting.ts";
+import { VBD_BYTES } from "../../../../contract/attachment.contract.ts";
 import { hasQemu } from "../../qmp/qemu.ts";
 import { QemuStage } from "./qemu-stage.ts";
 
@@ -69,5 +72,18 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     );
     await stage.io(1, "write -P 2 4096 4096");
     expect(await writtenBlocks()).toEqual([[0], [1]]);
+  });
+
+  test.each(["its files", "the exports"])("sees a raw disk grow while it uses %s", async (way) => {
+    if (way === "the exports") await attachment.beginWindow();
+    const sizes = [2 * VBD_BYTES, VBD_BYTES];
+    truncateSync(stage.folder.vbds[0]!.path, sizes[0]);
+    await attachment.grow(sizes);
+    expect((await devices()).map(({ bytes }) => bytes)).toEqual(sizes);
+    await attachment.endWindow();
+    expect((await devices())[0]).toEqual({ node: "libvirt-1-storage", bytes: sizes[0] });
+    await stage.beginGeneration();
+    await stage.io(0, `write -P 1 ${VBD_BYTES} 4096`);
+    expect(await writtenBlocks()).toEqual([[blockCountOf(VBD_BYTES)], []]);
   });
 });
