@@ -1,18 +1,37 @@
 /**
- * Enlarges the log of written blocks when the vbd of a qcow2 image grows. New blocks beyond the file's end are zero in
+ * Enlarges the records of written blocks when the vbd of a qcow2 image grows. New blocks beyond the file's end are zero in
  * every copy. So they do not count as written, unlike the new blocks of a raw disk.
  */
 
 import { existsSync, renameSync, rmSync } from "node:fs";
-import { blockCountOf, type Generation } from "../../../protocol/units.ts";
+import type { VbdIndex } from "../../../protocol/messages.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import { FdByteFile, syncDirectoryOf } from "../../../storage/byte-file.ts";
 import { DirtyLog } from "../../../storage/dirty-log.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
-import type { NbdVbd } from "./nbd-attachment.ts";
+import type { WritesSince } from "./writes-since.ts";
+
+type Vbd = { path: string; sizeBytes: number; isQcow2?: true; dirtyLogPath: string };
+
+/**
+ * Adapts the writes since the last point to a vbd's new size; `vbd` has the old one. New blocks within a qcow2 image's
+ * file count as written, because the tracker's marks beyond the old size were cut off.
+ */
+export function growWritesSince(
+  since: WritesSince | undefined,
+  vbd: Vbd,
+  { index, sizeBytes }: { index: VbdIndex; sizeBytes: number },
+): void {
+  if (since === undefined || sizeBytes === vbd.sizeBytes) return;
+  const start = Math.floor(vbd.sizeBytes / BLOCK_SIZE_BYTES);
+  const end = blockCountOf(Math.min(sizeOfPath(vbd.path), sizeBytes));
+  if (vbd.isQcow2) since.grow(index, blockCountOf(sizeBytes), { start, count: Math.max(0, end - start) });
+  else since.lose();
+}
 
 /** The log must be closed. `vbd` has the old size. Leaves an untrusted log as it is: all of its blocks count as written. */
 export async function growQcow2Log(
-  { path, sizeBytes: oldBytes, dirtyLogPath }: Pick<NbdVbd, "path" | "sizeBytes" | "dirtyLogPath">,
+  { path, sizeBytes: oldBytes, dirtyLogPath }: Vbd,
   { sizeBytes, generation, bootId }: { sizeBytes: number; generation: Generation; bootId: string },
 ): Promise<void> {
   if (sizeBytes === oldBytes || !existsSync(dirtyLogPath)) return;

@@ -11,8 +11,8 @@ import { DirtyLog } from "../../../storage/dirty-log.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { openCopy } from "./copy-attachment.ts";
-import { growQcow2Log } from "./grown-log.ts";
-import type { NbdAttachment, NbdVbd } from "./nbd-attachment.ts";
+import { growQcow2Log, growWritesSince } from "./grown-log.ts";
+import type { NbdAttachment, NbdAttachmentOptions, NbdVbd } from "./nbd-attachment.ts";
 
 export class NativeVbds {
   /** The id of the tracker (in QEMU or in the kernel) that records the guest's writes. */
@@ -65,12 +65,13 @@ export async function addHarvest(
 
 /** Sets the new sizes of vbds that the guest uses directly, and enlarges the (closed) logs of qcow2 images. */
 export async function growNative(
-  { vbds, generation, bootId }: { vbds: readonly NbdVbd[]; generation: Generation; bootId: string },
+  { vbds, generation, bootId, since }: Pick<NbdAttachmentOptions, "vbds" | "generation" | "bootId" | "since">,
   sizesBytes: readonly number[],
 ): Promise<void> {
   for (const [index, vbd] of vbds.entries()) {
     const sizeBytes = sizesBytes[index]!;
     if (vbd.isQcow2) await growQcow2Log(vbd, { sizeBytes, generation, bootId });
+    growWritesSince(since, vbd, { index, sizeBytes });
     vbd.sizeBytes = sizeBytes;
   }
 }

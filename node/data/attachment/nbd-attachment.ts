@@ -31,6 +31,7 @@ import { type Clock, systemClock } from "../../system/clock.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
 import { openCopy } from "./copy-attachment.ts";
 import { type AsideFile, DomainCut, type PointAccess } from "./domain-cut.ts";
+import { growWritesSince } from "./grown-log.ts";
 import { SupersedingStore } from "./superseding-store.ts";
 import { ThrottledStore, WriteThrottle } from "./write-throttle.ts";
 import type { WritesSince } from "./writes-since.ts";
@@ -298,7 +299,7 @@ export class NbdAttachment implements Attachment {
       const sizeBytes = sizesBytes[index]!;
       if (sizeBytes === vbd.sizeBytes) continue;
       await tracked.grow(sizeBytes);
-      this.#since?.lose();
+      growWritesSince(this.#since, vbd, { index, sizeBytes });
       vbd.sizeBytes = sizeBytes;
     }
   }

@@ -147,7 +147,6 @@ export abstract class WindowedAttachment implements Attachment {
       if (this.#mode.kind === "window") await this.#growWindow(this.#mode.window, sizesBytes);
       else {
         await growNative(this.#options, sizesBytes);
-        this.#options.since?.lose();
         // Tell QEMU the new size first, so that its tracker also covers the new blocks.
         await (await this.connect())?.grow?.();
         await this.openWindow();

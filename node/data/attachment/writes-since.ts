@@ -7,6 +7,7 @@
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
+import type { BlockRun } from "../../../protocol/units.ts";
 
 export class WritesSince {
   /** Undefined until the first `take`, and while some writes may not be known. */
@@ -29,7 +30,15 @@ export class WritesSince {
     }
   }
 
-  /** Marks the writes since the last `take` as unknown. Call this if writes were missed, or a vbd is resized. */
+  /** Enlarges a vbd's set. Only the new blocks in `used` may differ from zero; they count as written. */
+  grow(vbd: VbdIndex, blockCount: number, used: BlockRun): void {
+    const blocks = this.#written?.[vbd];
+    if (blocks === undefined) return;
+    if (blockCount > blocks.blockCount) blocks.grow(blockCount, { isSet: false });
+    this.add(vbd, used.start, used.count);
+  }
+
+  /** Marks the writes since the last `take` as unknown. Call this if writes were missed, or a raw vbd is resized. */
   lose(): void {
     this.#written = undefined;
   }

@@ -72,7 +72,7 @@ export class LackingCopies {
     if (found === undefined || uncollected === undefined) return undefined;
     return found.blocks.map((bitmap, vbd) => {
       const blocks = bitmap.clone();
-      blocks.union(uncollected[vbd]!);
+      addTo(blocks, uncollected[vbd]!);
       return blocks;
     });
   }
@@ -93,7 +93,13 @@ export class LackingCopies {
     }
     const since = [...this.#since.values()].flatMap((each) => Object.values(each));
     for (const { blocks } of [...this.#copies.values(), ...since])
-      for (const [vbd, bitmap] of blocks.entries()) bitmap.union(written[vbd]!);
+      for (const [vbd, bitmap] of blocks.entries()) addTo(bitmap, written[vbd]!);
     return true;
   }
+}
+
+/** `written` is the larger set after the vbd of a qcow2 image has grown. It then has all new blocks that a copy lacks. */
+function addTo(blocks: BlockBitmap, written: BlockBitmap): void {
+  if (written.blockCount > blocks.blockCount) blocks.grow(written.blockCount, { isSet: false });
+  blocks.union(written);
 }

@@ -147,7 +147,7 @@ export class OutgoingPoint {
           await this.#sendBlocks(talk, lacking.blocks.map(cloned), readNow, (vbd, run) => {
             lacking.blocks[vbd]!.deleteRange(run.start, run.count);
           });
-          collect(copies);
+          collect(copies, lacking, domain);
         }
         const point = await this.#sendCut(talk, copies, { lacking, number });
         const state = stateAt(accepted.session, point);
@@ -172,7 +172,7 @@ export class OutgoingPoint {
     let blocks: readonly BlockBitmap[] = [];
     const point = { generation, number, atMs: 0 };
     const atTheInstant = (): readonly BlockBitmap[] => {
-      collect(copies);
+      collect(copies, lacking, domain);
       blocks = lacking.blocks.map(cloned);
       point.atMs = Math.round(clock.wallMs());
       copies.noteCut(
@@ -372,8 +372,13 @@ function sizeOf({ blocks }: LackingCopy): number {
   return blocks.reduce((sum, { population }) => sum + population, 0) * BLOCK_SIZE_BYTES;
 }
 
-function collect(copies: LackingCopies): void {
+function collect(copies: LackingCopies, lacking: LackingCopy, { vbds }: DomainRecord): void {
   if (!copies.collect()) throw new Error("the guest's last writes are not known, so the copies are compared");
+  // A vbd may have grown since the point began. The point is still whole if the copy lacks none of the new blocks.
+  for (const [vbd, { name, sizeBytes }] of vbds.entries()) {
+    if (lacking.blocks[vbd]!.next(blockCountOf(sizeBytes)) !== undefined)
+      throw new Error(`${name} has grown while the point was sent, so the point begins again`);
+  }
 }
 
 /** Splits a set of blocks into lists of runs, one for each message. */

@@ -71,13 +71,15 @@ async function takeCut(
   { copies, domain, since }: { copies: LackingCopies; domain: DomainRecord; since: string | undefined },
 ): Promise<Omit<Instant, "close"> & { cut: DomainCut }> {
   const { attachment } = copies;
-  const sizes = domain.vbds.map((_, vbd) => attachment.store(vbd).sizeBytes);
-  const maxBytes = Math.max(0, Math.floor((await room.spareBytes()) / sizes.length));
+  let sizes: number[] = [];
+  const maxBytes = Math.max(0, Math.floor((await room.spareBytes()) / domain.vbds.length));
   const slots = Array.from({ length: MARKS_MAX }, (_, slot) => `backup ${slot}`);
   const now: Pick<Instant, "name" | "atMs" | "changed"> = { name: "", atMs: 0 };
   const cut = await attachment.points!.cut(
     () => {
       Object.assign(now, nameNow(clock));
+      // Read the sizes at the instant: a vbd may grow until then.
+      sizes = domain.vbds.map((_, vbd) => attachment.store(vbd).sizeBytes);
       copies.collect();
       const earlier =
         since === undefined ? undefined : slots.map((slot) => copies.of(slot, since)).find(Boolean);
