@@ -3,7 +3,7 @@
 import { execFileSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { existsSync, readdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync, statSync, truncateSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
@@ -266,6 +266,17 @@ describe("try", () => {
       expect(statSync(join(folder, "root.qcow2")).size).toBeLessThan(DISK_BYTES);
       await alpha.call("protect", { domain: "pc", host: "beta", everyMs: 10_000 });
       await untilPoint(0, "pc");
+
+      // A backup gives the vbd of a grown file more room, and still reads only the changes. Points go on, too.
+      const roomOf = async (): Promise<number> =>
+        (await alpha.call("show", { domain: "pc" })).vbds[0]!.sizeBytes;
+      const roomBefore = await roomOf();
+      truncateSync(inFolder("pc.qcow2"), statSync(inFolder("pc.qcow2")).size + (128 << 20));
+      expect(await sojournJson<Written>(alpha, "backup", "pc", "--to", folder)).toHaveProperty("since");
+      expect(await roomOf()).toBeGreaterThan(roomBefore);
+      await qemuImg("check", "-r", "leaks", join(folder, "root.qcow2"));
+      await untilPoint(Date.now(), "pc");
+
       const { code, stdout, stderr } = await sojourn(beta, "try", "pc", "--expect", "...", "--json");
       expect({ code, stderr }).toEqual({ code: 0, stderr: expect.stringMatching(/^B/) });
       expect(JSON.parse(stdout) as TrialReport).toMatchObject({

@@ -114,6 +114,25 @@ describe.skipIf(LACK !== undefined)(
     );
 
     it(
+      "is backed up with its present XML, and not while libvirt gives it other disks",
+      async () => {
+        const backUp = (): Promise<string> =>
+          sojourn(alpha, "backup", "vm", "--to", join(folder, "backup"), "--address", alpha.socketPath);
+        await virsh(alpha, "desc", "vm", "--live", "--config", "changed-in-libvirt");
+        await backUp();
+        expect(await libvirt.run("alpha", "cat", join(folder, "backup", "backup.json"))).toContain(
+          "changed-in-libvirt",
+        );
+        await libvirt.run("alpha", "truncate", "-s", "1M", `${DISK}.more`);
+        await virsh(alpha, "attach-disk", "vm", `${DISK}.more`, "vdb", "--subdriver", "raw", "--config");
+        await expect(backUp()).rejects.toThrow("its disks in libvirt are others now");
+        await virsh(alpha, "detach-disk", "vm", "vdb", "--config");
+        await works(alpha);
+      },
+      PATIENCE_MS,
+    );
+
+    it(
       "moves with its snapshots, and back by changed blocks although the image grew",
       async () => {
         await virsh(alpha, "snapshot-create-as", "vm", "before the move");

@@ -1,9 +1,10 @@
-/** Detects virtual disks (vbds) that were enlarged by hand, and updates records, guests and other hosts. */
+/** Detects virtual disks (vbds) that were enlarged by hand or need more room, and updates records, guests and other hosts. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import { sizeOfPath } from "../../../storage/path-size.ts";
+import { roomOf } from "../../../storage/qcow2-layout.ts";
 import type { VbdRecord } from "../../../storage/records.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "./host-domains.ts";
@@ -33,7 +34,7 @@ async function lookAtSizes(
 ): Promise<void> {
   const resized = new Set<string>();
   for (const vbd of await metadata.vbds.list().catch(() => [])) {
-    if (await isResized(vbd, metadata).catch(() => false)) resized.add(vbd.domain);
+    if (await isResized(vbd, { metadata, domains }).catch(() => false)) resized.add(vbd.domain);
   }
   for (const domain of reported.keys()) if (!resized.has(domain)) reported.delete(domain);
   for (const id of resized) {
@@ -53,10 +54,15 @@ async function lookAtSizes(
 }
 
 /** Rejects if the file is missing; its next use reports that. */
-async function isResized({ domain, name, path, sizeBytes }: VbdRecord, metadata: Metadata): Promise<boolean> {
-  const foundBytes = sizeOfPath(path);
-  if (foundBytes >= sizeBytes) return foundBytes > sizeBytes;
-  // The file of a qcow2 image is shorter than its vbd.
+async function isResized(
+  { domain, name, path, sizeBytes }: VbdRecord,
+  { metadata, domains }: Pick<SizeWatchParts, "metadata" | "domains">,
+): Promise<boolean> {
   const record = await metadata.domains.get(domain);
-  return record !== undefined && !qcow2Names(record).includes(name);
+  if (record === undefined) return false;
+  if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
+  // `sojourn export` copies in rounds, and fails if the vbd grows. So wait as long as the file fits.
+  if (domains.attachment(domain)?.roundOf(0) !== undefined) return sizeOfPath(path) > sizeBytes;
+  // The vbd of a qcow2 image must grow before its file reaches its end, because our export refuses writes beyond that.
+  return (roomOf(path, sizeBytes) ?? sizeBytes) > sizeBytes;
 }

@@ -15,11 +15,13 @@ import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
 import { NbdServer } from "../../../storage/nbd/server.ts";
 import { ReadOnlyStore } from "../../../storage/read-only-store.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { BackupSide, BackupWish, ServedPoint } from "../../ipc/reader-side.ts";
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
+import { HypervisorError } from "../hypervisor/errors.ts";
 import { isOff } from "../hypervisor/hypervisor.ts";
 import type { BackupMarks } from "./backup-marks.ts";
 import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
@@ -32,7 +34,7 @@ export type BackupsParts = CopyInstantParts &
     self: string;
     hostName: string;
     metadata: Metadata;
-    domains: Pick<HostDomains, "hypervisor">;
+    domains: Pick<HostDomains, "hypervisor" | "promptly" | "mine" | "survey" | "fit">;
     marks: BackupMarks;
     /** True while a migration of the domain to or from this host is not over. */
     isMoving(domain: string): boolean;
@@ -118,13 +120,31 @@ export class Backups implements BackupSide {
         "the domain's own host keeps no earlier points",
         "leave out --point, or type this on the host with the copy",
       );
+    const present = await this.#present(domain).catch((error: unknown) => {
+      if (!(error instanceof HypervisorError) || error.detail.code !== "HYPERVISOR_IMMOVABLE") throw error;
+      return refuse(error.detail.reason, error.detail.remedy);
+    });
     const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
     if (isOff(state) && !isSilent)
-      return { instant: await restingInstant(this.#parts, domain), source: "off" };
-    const instant = await cutInstant(this.#parts, domain, { since, onEnd }).catch((error: unknown) =>
+      return { instant: await restingInstant(this.#parts, present), source: "off" };
+    const instant = await cutInstant(this.#parts, present, { since, onEnd }).catch((error: unknown) =>
       refuse(messageOf(error), "try again when that is over"),
     );
     return { instant, source: "running" };
+  }
+
+  /**
+   * Returns the record of this host's domain with its present sizes and settings. Throws HYPERVISOR_IMMOVABLE if libvirt
+   * has given the domain other disks. Domains of other hypervisors are not surveyed: that only checks whether they can
+   * migrate, and a backup does not need that.
+   */
+  #present(known: DomainRecord): Promise<DomainRecord> {
+    const { domains } = this.#parts;
+    return domains.promptly(known, async () => {
+      const record = await domains.mine(known.id);
+      const { isTheirs } = domains.hypervisor(record.hypervisor);
+      return domains.fit(isTheirs === true ? await domains.survey(record) : record);
+    });
   }
 
   /** Exports the vbds under their names. Returns the path of the socket. */
