@@ -24,4 +24,13 @@ export const LONG_TESTS = [
   "test/simulation/churn/*.test.ts",
   "test/simulation/membership/scenarios.test.ts",
   "test/node/control/placement/hostile.test.ts",
+  "test/node/control/placement/host-placements.test.ts",
+  "test/model/model.test.ts",
+  "test/page/page.test.ts",
+  "test/node/network/{keyed-admission,libp2p-network,gossip,native-tls,strangers}.test.ts",
+  "test/node/api/http/feed.test.ts",
+  "test/node/api/scale.test.ts",
+  "test/node/data/courier/file.test.ts",
+  "test/simulation/guard/guard.test.ts",
+  "test/storage/dirty-log.test.ts",
 ];
