@@ -19,7 +19,7 @@ import { makeDomainFolder } from "../../config/host-paths.ts";
 import type { CreateParams } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../hypervisor/errors.ts";
-import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
+import { type Hypervisor, hasEnded, isOff } from "../hypervisor/hypervisor.ts";
 import { boot, isTheirs } from "./boot.ts";
 import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
@@ -122,8 +122,8 @@ export class HostDomains extends HostVbds {
         const { state, isSilent } = await this.hypervisor(record.hypervisor).status(record.id);
         if (state !== "shutoff") await this.#openLeft(record);
         // Record the guest's end now, because other hosts get this record as soon as this host reconnects.
-        const hasEnded = isOff(state) && isSilent !== true;
-        if (hasEnded && (record.state === "running" || record.state === "suspended"))
+        const isOver = isOff(state) && isSilent !== true;
+        if (isOver && (record.state === "running" || record.state === "suspended"))
           await this.#setState(record, "crashed");
       } catch (error) {
         log.error("a domain's vbds could not be exported", {
@@ -382,7 +382,9 @@ export class HostDomains extends HostVbds {
    */
   async purge(record: DomainRecord): Promise<string[]> {
     const hypervisor = this.hypervisor(record.hypervisor);
-    const { state } = await hypervisor.status(record.id);
+    const { state, isSilent } = await hypervisor.status(record.id);
+    if (isSilent && hypervisor.isTheirs)
+      throw new NodeError("HYPERVISOR_FAILED", { reason: `${hypervisor.kind} does not answer` });
     if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "shutoff" });
     await hypervisor.destroy(record.id);
     await this.close(record.id);
@@ -487,8 +489,7 @@ export class HostDomains extends HostVbds {
   async closeLeft(record: DomainRecord): Promise<void> {
     const left = this.attachment(record.id);
     if (left === undefined) return;
-    const { state } = await this.hypervisor(record.hypervisor).status(record.id);
-    if (!isOff(state)) return;
+    if (!hasEnded(await this.hypervisor(record.hypervisor).status(record.id))) return;
     const isKnown = await this.#beginLastWindow(record.id);
     if (isKnown) await left.distrustChanged();
     await this.#closeEnded(record, { isKnown });

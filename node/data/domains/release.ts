@@ -69,7 +69,13 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
   const vbds = await domains.vbdsOf(record);
   await domains.endWindow(id);
   const hypervisor = domains.hypervisor(record.hypervisor);
-  const isRunning = !isOff((await hypervisor.status(id)).state);
+  const { state, isSilent } = await hypervisor.status(id);
+  if (isSilent) {
+    const reason = `${hypervisor.kind} does not answer, so its guest may still use Sojourn's exports`;
+    const remedy = `start ${hypervisor.kind}, and try again`;
+    throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
+  }
+  const isRunning = !isOff(state);
   if (isRunning && domains.attachment(id)?.isNative !== true) {
     const reason = "its disks are still connected to Sojourn";
     const remedy = `${toType`sojourn logs ${name}`} says why; try again`;

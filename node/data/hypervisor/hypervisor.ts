@@ -52,6 +52,11 @@ export function isOff(state: DomainState): boolean {
   return state === "shutoff" || state === "crashed";
 }
 
+/** True if the guest is known to have ended. A hypervisor that does not answer may still run it. */
+export function hasEnded({ state, isSilent }: DomainStatus): boolean {
+  return isOff(state) && isSilent !== true;
+}
+
 /** `isSilent`: the process exists but does not answer, perhaps only for a moment. */
 export type DomainStatus = {
   state: DomainState;

@@ -6,7 +6,6 @@
 import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import { messageOf } from "../../../../protocol/errors.ts";
 import type { HostDifference } from "../../../ipc/data-side.ts";
 import type { Log } from "../../../system/log.ts";
 import { connectVbds, removeTrackers } from "../../qmp/libvirt-disks.ts";
@@ -21,6 +20,7 @@ import {
   type DomainSpec,
   type DomainStatus,
   type Hypervisor,
+  hasEnded,
   type IncomingMemory,
   isOff,
   type OutgoingMemory,
@@ -34,6 +34,7 @@ import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
 import type { LibvirtConnections } from "./connections.ts";
 import { Definitions } from "./definitions.ts";
 import { formatOptionsIn } from "./disks.ts";
+import { answered, askStatus, endGuest } from "./domain-state.ts";
 import { readDomain } from "./domain-xml.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
@@ -45,7 +46,7 @@ import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
 import type { LibvirtSockets } from "./sockets.ts";
 import { checkHere, surveyed } from "./survey.ts";
-import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
+import type { Virsh } from "./virsh.ts";
 
 export type LibvirtHypervisorOptions = {
   runDir: string;
@@ -131,7 +132,7 @@ export class LibvirtHypervisor implements Hypervisor {
   /** Takes over a running domain as it is, or starts one that is off. */
   async adopt(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
-    const { state } = await this.#ask(uuid);
+    const { state } = answered(await this.#ask(uuid));
     if (isOff(state)) return this.#startFirst(spec, uuid);
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
     try {
@@ -165,7 +166,7 @@ export class LibvirtHypervisor implements Hypervisor {
   async start(spec: DomainSpec): Promise<void> {
     const { virsh, sockets } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
-    const { state } = await this.#ask(uuid);
+    const { state } = answered(await this.#ask(uuid));
     if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
     this.#parts.arriving.delete(uuid);
@@ -196,13 +197,8 @@ export class LibvirtHypervisor implements Hypervisor {
     return join(this.#parts.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
   }
 
-  async #ask(uuid: string): Promise<DomainStatus> {
-    try {
-      return statusOf(await this.#parts.virsh.run("domstate", uuid, "--reason"));
-    } catch (error) {
-      if (error instanceof VirshError && isNoDomain(error.text)) return { state: "shutoff" };
-      return { state: "crashed", isSilent: true, detail: messageOf(error) };
-    }
+  #ask(uuid: string): Promise<DomainStatus> {
+    return askStatus(this.#parts.virsh, uuid);
   }
 
   async suspend(id: string): Promise<void> {
@@ -258,7 +254,7 @@ export class LibvirtHypervisor implements Hypervisor {
     const file = await this.#folder(domain.id).domain();
     const { uuid } = parseLibvirtConfig(domain.config);
     // A guest that has ended between the handover and its resume leaves a domain that is off, and needs a definition too.
-    if (file?.mode === "incoming" && isOff((await this.#ask(uuid)).state)) await this.#arrived(file.spec);
+    if (file?.mode === "incoming" && hasEnded(await this.#ask(uuid))) await this.#arrived(file.spec);
     await this.#arrivals.isWhole(domain);
   }
 
@@ -268,14 +264,15 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   async shutdown(id: string): Promise<void> {
-    const { state } = await this.status(id);
+    const { state } = answered(await this.status(id));
     if (state === "shutoff") return;
     if (state !== "running") throw badState("shutdown", state);
     const uuid = await this.#uuidOf(id);
     await this.#parts.virsh.run("shutdown", uuid!);
     const deadline = performance.now() + SHUTDOWN_TIMEOUT_MS;
-    while (!isOff((await this.status(id)).state)) {
+    for (let status = await this.status(id); !hasEnded(status); status = await this.status(id)) {
       if (performance.now() > deadline) {
+        answered(status);
         const reason = `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
         throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
       }
@@ -323,12 +320,8 @@ export class LibvirtHypervisor implements Hypervisor {
     await folder.remove();
   }
 
-  async #end(uuid: string): Promise<void> {
-    try {
-      await this.#parts.virsh.run("destroy", uuid);
-    } catch (error) {
-      if (!(error instanceof VirshError) || !isNoDomain(error.text)) throw error;
-    }
+  #end(uuid: string): Promise<void> {
+    return endGuest(this.#parts.virsh, uuid);
   }
 
   async migrateOut(id: string): Promise<OutgoingMemory> {
@@ -358,7 +351,7 @@ export class LibvirtHypervisor implements Hypervisor {
     const { virsh, elsewhere, arriving } = this.#parts;
     const { uuid, xml } = parseLibvirtConfig(spec.config);
     const folder = this.#folder(spec.id);
-    if (!isOff((await this.#ask(uuid)).state))
+    if (!isOff(answered(await this.#ask(uuid)).state))
       throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
     this.#arrivals.forget(spec.id);
     await folder.create(spec.id, { mode: "incoming", spec });
@@ -452,15 +445,4 @@ export class LibvirtHypervisor implements Hypervisor {
   #folder(id: string): DomainFolder {
     return new DomainFolder({ runDir: this.#parts.runDir, id });
   }
-}
-
-/** Translates `virsh domstate --reason`, such as "shut off (crashed)". */
-export function statusOf(text: string): DomainStatus {
-  const [, state = "", reason = ""] = /^(.*?)(?: \((.*)\))?$/.exec(text.trim()) ?? [];
-  if (state === "paused") return { state: "suspended" };
-  if (state === "crashed" || (state === "shut off" && reason === "crashed"))
-    return { state: "crashed", detail: `libvirt says: ${text.trim()}` };
-  if (state === "shut off") return { state: "shutoff" };
-  // Any other state belongs to a living guest.
-  return { state: "running" };
 }

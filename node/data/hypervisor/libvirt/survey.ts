@@ -43,6 +43,7 @@ export function checkHere({ config, memoryBytes }: Pick<DomainSpec, "config" | "
  * move.
  */
 export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: DomainStatus): Promise<string> {
+  if (status.isSilent) throw immovable("libvirt does not say whether it runs", "start libvirt");
   try {
     return JSON.stringify(await settingsOf(parts, spec, status));
   } catch (error) {

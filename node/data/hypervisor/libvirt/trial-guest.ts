@@ -19,7 +19,7 @@ import { HypervisorError } from "../errors.ts";
 import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { unpacked } from "./firmware-state.ts";
-import { statusOf } from "./libvirt-hypervisor.ts";
+import { statusOf } from "./domain-state.ts";
 import { LibvirtSockets } from "./sockets.ts";
 import { trialXml } from "./trial-xml.ts";
 import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";

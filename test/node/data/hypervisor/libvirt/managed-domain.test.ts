@@ -1,0 +1,136 @@
+/** Tests how a host starts, stops, guards and removes a domain of libvirt, on libvirt's recorded answers. */
+
+import { existsSync, mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, test } from "vitest";
+import { type HostPaths, hostPaths } from "../../../../../node/config/host-paths.ts";
+import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
+import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
+import { releaseDomain } from "../../../../../node/data/domains/release.ts";
+import { DomainFolder } from "../../../../../node/data/hypervisor/domain-folder.ts";
+import type { DomainSpec } from "../../../../../node/data/hypervisor/hypervisor.ts";
+import { LibvirtConnections } from "../../../../../node/data/hypervisor/libvirt/connections.ts";
+import { Elsewhere } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
+import { LibvirtHypervisor } from "../../../../../node/data/hypervisor/libvirt/libvirt-hypervisor.ts";
+import { LibvirtSockets } from "../../../../../node/data/hypervisor/libvirt/sockets.ts";
+import { systemClock } from "../../../../../node/system/clock.ts";
+import { NO_LOG } from "../../../../../node/system/log.ts";
+import { ExportRegistry } from "../../../../../storage/nbd/export-registry.ts";
+import type { DomainRecord } from "../../../../../storage/records.ts";
+import { until } from "../../../../../testnet/waiting.ts";
+import { MemoryMetadata } from "../../../../storage/memory-metadata.ts";
+import { RecordedHost } from "./recorded-host.ts";
+
+const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
+const VBD = { name: "vda", sizeBytes: 1 << 20 };
+const record: DomainRecord = {
+  ...{ id: ID, name: "web", hypervisor: "libvirt", memoryBytes: 256 << 20, vbds: [VBD] },
+  ...{ config: JSON.stringify({ uuid: UUID }), generation: 3, owner: "A", state: "running", createdAt: 0 },
+};
+
+let host: RecordedHost;
+let paths: HostPaths;
+let metadata: MemoryMetadata;
+let elsewhere: Elsewhere;
+let hypervisor: LibvirtHypervisor;
+let domains: HostDomains;
+let spec: DomainSpec;
+let folder: DomainFolder;
+let disk: string;
+
+function parts() {
+  const hypervisors = new Map([["libvirt", hypervisor]]);
+  const common = { self: "A", hostName: "alpha", log: NO_LOG, clock: systemClock };
+  return { ...common, paths, metadata, domains, hypervisors, changed: () => {}, isMoving: () => false };
+}
+
+beforeEach(async () => {
+  const root = mkdtempSync(join(tmpdir(), "lv-"));
+  host = new RecordedHost(root, "9.0", join(root, "images"));
+  const { virsh, states, imageFolder } = host;
+  paths = hostPaths(join(root, "data"));
+  metadata = new MemoryMetadata();
+  elsewhere = new Elsewhere(paths.dataDir);
+  hypervisor = new LibvirtHypervisor({
+    ...{ virsh, states, elsewhere, runDir: paths.runDir, host: { virsh: "", imageFolder } },
+    ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, async () => {}, root) },
+    ...{ arriving: new Map(), endWindow: async () => {} },
+  });
+  domains = new HostDomains({
+    ...{ ...parts(), exports: new ExportRegistry(), refuseBusy: () => {} },
+    attach: async (domain, options) => {
+      await hypervisor.hasAllBlocks(domain);
+      return NbdAttachment.open(options);
+    },
+  });
+  mkdirSync(paths.domainFolder(ID), { recursive: true });
+  await putDisk(hypervisor.arrivingFile(ID, "vda"));
+  await metadata.journal.commit({ domain: record });
+  await domains.startGeneration(record, await domains.vbdsOf(record));
+  spec = domains.spec(record, await domains.vbdsOf(record));
+  folder = new DomainFolder({ runDir: paths.runDir, id: ID });
+  await folder.create(ID, { mode: "boot", spec });
+  host.put("answers/asked", "");
+  says("shut off (unknown)");
+});
+
+afterEach(async () => {
+  await domains.stopAll();
+  rmSync(host.root, { recursive: true, maxRetries: 3 });
+});
+
+async function putDisk(path: string): Promise<void> {
+  disk = host.put(path.slice(host.root.length), Buffer.alloc(VBD.sizeBytes));
+  await metadata.journal.commit({ vbds: [{ domain: ID, ...VBD, path, exportToken: "t" }] });
+}
+
+/** Sets libvirt's answer to `virsh domstate`. */
+function says(state: string): void {
+  host.put("answers/domstate", state);
+  rmSync(join(host.root, "answers/domstate.fails"), { force: true });
+}
+
+function fallsSilent(): void {
+  host.fail("domstate", "error: End of file while reading data: Input/output error");
+}
+
+/** Returns the commands of these kinds that libvirt has got. */
+function asked(...kinds: string[]): string[] {
+  const commands = host.answer("asked").match(/^\S+/gm) ?? [];
+  return commands.filter((command) => kinds.includes(command));
+}
+
+function sees(what: string, holds: () => unknown): Promise<unknown> {
+  return until(what, async () => (await holds()) || undefined, { timeoutMs: 15_000 });
+}
+
+test("a shutdown waits while libvirt does not answer", async () => {
+  says("running (booted)");
+  const ended = hypervisor.shutdown(ID).then(() => "ended");
+  await sees("the power button", () => asked("shutdown").length > 0);
+  fallsSilent();
+  const before = asked("domstate").length;
+  const waits = sees("further questions", () => asked("domstate").length > before + 2).then(() => "waits");
+  expect(await Promise.race([ended, waits])).toBe("waits");
+  says("shut off (shutdown)");
+  await ended;
+});
+
+test("nothing is started, closed or removed while libvirt does not answer", async () => {
+  await domains.open(record);
+  fallsSilent();
+  for (const refused of [
+    () => hypervisor.start(spec),
+    () => hypervisor.adopt(spec),
+    () => hypervisor.migrateIn(spec),
+    () => releaseDomain(parts(), record),
+    () => domains.purge(record),
+  ])
+    await expect(refused()).rejects.toThrow("libvirt does not answer");
+  await domains.closeLeft(record);
+  expect(domains.attached).toEqual([ID]);
+  expect(asked("start", "destroy")).toEqual([]);
+  expect(existsSync(disk)).toBe(true);
+});
