@@ -133,7 +133,7 @@ export class LibvirtHypervisor implements Hypervisor {
   async adopt(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = answered(await this.#ask(uuid));
-    if (isOff(state)) return this.#startFirst(spec, uuid);
+    if (isOff(state)) return this.#startFirst(spec);
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
     try {
       await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
@@ -144,11 +144,10 @@ export class LibvirtHypervisor implements Hypervisor {
     this.#parts.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
   }
 
-  async #startFirst(spec: DomainSpec, uuid: string): Promise<void> {
+  async #startFirst(spec: DomainSpec): Promise<void> {
     try {
       await this.start(spec);
     } catch (error) {
-      await this.#end(uuid).catch(() => undefined);
       await this.disown(spec.id);
       throw error;
     }
@@ -164,20 +163,40 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   async start(spec: DomainSpec): Promise<void> {
-    const { virsh, sockets } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
-    const { state } = answered(await this.#ask(uuid));
-    if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
+    await this.#makeRoom(spec.id, uuid);
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
     this.#parts.arriving.delete(uuid);
-    await this.#arrivals.starting(spec, async () => {
-      await this.#definitions.give(spec, { isNew: false });
-      await virsh.run("start", uuid, "--paused");
-    });
+    let isStarted = false;
+    try {
+      await this.#arrivals.starting(spec, async () => {
+        await this.#definitions.give(spec, { isNew: false });
+        await this.#parts.virsh.run("start", uuid, "--paused");
+        isStarted = true;
+      });
+      await this.#letRun(spec, uuid);
+    } catch (error) {
+      // End the paused guest, or the next start would resume it without our exports.
+      this.#release(spec.id);
+      if (isStarted) await this.#end(uuid).catch(() => undefined);
+      throw error;
+    }
+  }
+
+  /** Throws HYPERVISOR_DOMAIN_EXISTS if the domain has a guest. Ends a crashed one that `<on_crash>` has preserved. */
+  async #makeRoom(id: string, uuid: string): Promise<void> {
+    const { state } = answered(await this.#ask(uuid));
+    if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: id });
+    if (state !== "crashed") return;
+    this.#release(id);
+    await this.#end(uuid);
+  }
+
+  async #letRun(spec: DomainSpec, uuid: string): Promise<void> {
     const client = await this.#client(spec.id);
     await refuseOldQemu(client, "libvirt's QEMU");
     // Connect the guest to our exports before it runs, so that its first writes are tracked.
-    const { exports: socketPath } = await sockets.of(uuid);
+    const { exports: socketPath } = await this.#parts.sockets.of(uuid);
     await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(await this.#xmlOf(uuid)) });
     await client.execute("cont");
   }
@@ -351,8 +370,7 @@ export class LibvirtHypervisor implements Hypervisor {
     const { virsh, elsewhere, arriving } = this.#parts;
     const { uuid, xml } = parseLibvirtConfig(spec.config);
     const folder = this.#folder(spec.id);
-    if (!isOff(answered(await this.#ask(uuid)).state))
-      throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
+    await this.#makeRoom(spec.id, uuid);
     this.#arrivals.forget(spec.id);
     await folder.create(spec.id, { mode: "incoming", spec });
     const machine = await this.#definitions.settle(spec, "xml");

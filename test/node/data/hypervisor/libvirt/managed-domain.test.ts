@@ -134,3 +134,10 @@ test("nothing is started, closed or removed while libvirt does not answer", asyn
   expect(asked("start", "destroy")).toEqual([]);
   expect(existsSync(disk)).toBe(true);
 });
+
+test("a start ends a preserved crashed guest first, and leaves no paused guest if it fails", async () => {
+  says("crashed (panicked)");
+  // The recorded host has no QEMU to connect to.
+  await expect(hypervisor.start(spec)).rejects.toThrow();
+  expect(asked("start", "destroy")).toEqual(["destroy", "start", "destroy"]);
+});
