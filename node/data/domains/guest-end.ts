@@ -107,7 +107,7 @@ async function note(
       log.error("the domain could not be booted again", { domain: id, reason: messageOf(error) });
     }
   }
-  const ended = state === "crashed" || isRebooting ? "crashed" : "stopped";
+  const ended = state === "crashed" || isRebooting || domains.startUp.isPending(id) ? "crashed" : "stopped";
   await metadata.journal.commit({ domain: { ...record, state: ended } });
   changed(id);
   return true;

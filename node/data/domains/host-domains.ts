@@ -28,7 +28,8 @@ import { newVbds, qcow2Among } from "./new-vbd.ts";
 import { removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 import { sparingConfig } from "./sparing-config.ts";
-import { fitRecord, tellSizes } from "./vbd-growth.ts";
+import { StartUpChecks } from "./start-up-checks.ts";
+import { fitRecord } from "./vbd-growth.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
 export type HostDomainsParts = HostVbdsParts & {
@@ -55,11 +56,13 @@ export class HostDomains extends HostVbds {
   readonly #areOwnedOpen = Promise.withResolvers<void>();
   readonly #drained: DrainNotes;
   readonly #shutdowns = new Shutdowns();
+  readonly startUp: StartUpChecks;
 
   constructor(parts: HostDomainsParts) {
     super(parts);
     this.#parts = parts;
     this.#drained = new DrainNotes(parts.paths.drained, parts.log);
+    this.startUp = new StartUpChecks(this, parts);
   }
 
   /** Runs `work` when no other operation on the domain is in progress. */
@@ -110,38 +113,16 @@ export class HostDomains extends HostVbds {
    * vbds.
    */
   async openOwned(): Promise<void> {
-    const { metadata, self, log } = this.#parts;
+    const { metadata, self } = this.#parts;
     const incoming = new Set(
       (await metadata.journal.list()).flatMap(({ role, domain, record }) =>
         role === "destination" && record.phase === "owner" ? [domain] : [],
       ),
     );
     for (const record of await metadata.domains.list()) {
-      if (record.owner !== self || incoming.has(record.id)) continue;
-      try {
-        const { state, isSilent } = await this.hypervisor(record.hypervisor).status(record.id);
-        if (state !== "shutoff") await this.#openLeft(record);
-        // Record the guest's end now, because other hosts get this record as soon as this host reconnects.
-        const isOver = isOff(state) && isSilent !== true;
-        if (isOver && (record.state === "running" || record.state === "suspended"))
-          await this.#setState(record, "crashed");
-      } catch (error) {
-        log.error("a domain's vbds could not be exported", {
-          domain: record.id,
-          reason: messageOf(error),
-        });
-      }
+      if (record.owner === self && !incoming.has(record.id)) await this.startUp.begin(record);
     }
     this.#areOwnedOpen.resolve();
-  }
-
-  /** Opens the vbds of a domain that ran on while the daemon was down. The vbds may have grown meanwhile. */
-  async #openLeft(record: DomainRecord): Promise<void> {
-    const fitting = await this.fitIfPossible(record);
-    await this.open(fitting);
-    // The earlier process may have died before it told the guest a vbd's new size, so tell it now. Ignore the error:
-    // a vbd is never enlarged under a guest that cannot be told, so that guest knows the size since its start.
-    await tellSizes(this, fitting, await this.vbdsOf(fitting)).catch(() => undefined);
   }
 
   // The next methods handle vbds that have grown.

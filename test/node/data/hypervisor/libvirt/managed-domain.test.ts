@@ -6,6 +6,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { type HostPaths, hostPaths } from "../../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
+import { noteEnd } from "../../../../../node/data/domains/guest-end.ts";
 import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
 import { releaseDomain } from "../../../../../node/data/domains/release.ts";
 import { DomainFolder } from "../../../../../node/data/hypervisor/domain-folder.ts";
@@ -14,6 +15,7 @@ import { LibvirtConnections } from "../../../../../node/data/hypervisor/libvirt/
 import { Elsewhere } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
 import { LibvirtHypervisor } from "../../../../../node/data/hypervisor/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../../../../../node/data/hypervisor/libvirt/sockets.ts";
+import type { Migrations } from "../../../../../node/data/migration/migrations.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import { ExportRegistry } from "../../../../../storage/nbd/export-registry.ts";
@@ -29,6 +31,9 @@ const record: DomainRecord = {
   ...{ id: ID, name: "web", hypervisor: "libvirt", memoryBytes: 256 << 20, vbds: [VBD] },
   ...{ config: JSON.stringify({ uuid: UUID }), generation: 3, owner: "A", state: "running", createdAt: 0 },
 };
+
+/** A host without migrations. */
+const migrations = { outgoing: () => {}, recheck: async () => {}, forsake: async () => {} } as unknown as Migrations;
 
 let host: RecordedHost;
 let paths: HostPaths;
@@ -141,3 +146,15 @@ test("a start ends a preserved crashed guest first, and leaves no paused guest i
   await expect(hypervisor.start(spec)).rejects.toThrow();
   expect(asked("start", "destroy")).toEqual(["destroy", "start", "destroy"]);
 });
+
+test.each(["the start-up check", "the check for ended guests"])(
+  "a guest that has ended with its host has crashed, if libvirt answers late and %s comes first",
+  async (first) => {
+    fallsSilent();
+    await domains.openOwned();
+    expect(await domains.mine(ID)).toMatchObject({ state: "running" });
+    says("shut off (unknown)");
+    if (first !== "the start-up check") await noteEnd(ID, { ...parts(), migrations });
+    await sees("the crash", async () => (await domains.mine(ID)).state === "crashed");
+  },
+);

@@ -1,0 +1,80 @@
+/** Finds out, when the daemon starts, what has become of this host's guests while it was down. */
+
+import { setTimeout as pause } from "node:timers/promises";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
+import { hasEnded } from "../hypervisor/hypervisor.ts";
+import type { HostDomains, HostDomainsParts } from "./host-domains.ts";
+import { tellSizes } from "./vbd-growth.ts";
+
+type Parts = Pick<HostDomainsParts, "self" | "metadata" | "log" | "isMoving">;
+
+/** Delay before libvirt is asked again. After a power cut it may start later than the daemon. */
+const AGAIN_MS = 2_000;
+
+export class StartUpChecks {
+  readonly #domains: HostDomains;
+  readonly #parts: Parts;
+  readonly #pending = new Set<string>();
+
+  constructor(domains: HostDomains, parts: Parts) {
+    this.#domains = domains;
+    this.#parts = parts;
+  }
+
+  /** True until the domain's hypervisor has answered. A guest that is found off until then has crashed. */
+  isPending(id: string): boolean {
+    return this.#pending.has(id);
+  }
+
+  /** Opens the vbds of a guest that has run on, or records its end. Repeats that later if libvirt does not answer. */
+  async begin(record: DomainRecord): Promise<void> {
+    await this.#check(record);
+    // Ignore the error: the metadata has been closed, because the daemon stops.
+    if (this.isPending(record.id)) this.#repeat(record).catch(() => undefined);
+  }
+
+  async #repeat({ id, generation }: DomainRecord): Promise<void> {
+    const { self, metadata, isMoving } = this.#parts;
+    while (this.isPending(id)) {
+      await pause(AGAIN_MS, undefined, { ref: false });
+      const known = await metadata.domains.get(id);
+      // Ask without the domain's lock: the question may take long.
+      if (known && (await this.#domains.hypervisor(known.hypervisor).status(id)).isSilent) continue;
+      await this.#domains.exclusive(id, async () => {
+        const record = await metadata.domains.get(id);
+        if (record?.owner !== self || record.generation !== generation) this.#pending.delete(id);
+        else if (!isMoving(id)) await this.#check(record);
+      });
+    }
+  }
+
+  /** Never rejects. */
+  async #check(record: DomainRecord): Promise<void> {
+    const domains = this.#domains;
+    const { id } = record;
+    try {
+      const hypervisor = domains.hypervisor(record.hypervisor);
+      const status = await hypervisor.status(id);
+      if (status.isSilent && hypervisor.isTheirs) this.#pending.add(id);
+      else this.#pending.delete(id);
+      if (status.state !== "shutoff") await this.#openLeft(record);
+      // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the record
+      // again: its vbds may have grown.
+      if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
+        await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
+    } catch (error) {
+      this.#parts.log.error("a domain's vbds could not be exported", { domain: id, reason: messageOf(error) });
+    }
+  }
+
+  /** Opens the vbds of a domain that ran on while the daemon was down. The vbds may have grown meanwhile. */
+  async #openLeft(record: DomainRecord): Promise<void> {
+    const domains = this.#domains;
+    const fitting = await domains.fitIfPossible(record);
+    await domains.open(fitting);
+    // The earlier process may have died before it told the guest a vbd's new size, so tell it now. Ignore the error:
+    // a vbd is never enlarged under a guest that cannot be told, so that guest knows the size since its start.
+    await tellSizes(domains, fitting, await domains.vbdsOf(fitting)).catch(() => undefined);
+  }
+}
