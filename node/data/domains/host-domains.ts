@@ -361,7 +361,7 @@ export class HostDomains extends HostVbds {
    * files that it did not delete (see `removeDomain`). The caller holds the domain's lock, and no migration uses the
    * domain. Throws DOMAIN_STATE if the domain is not off.
    */
-  async purge(record: DomainRecord): Promise<string[]> {
+  async purge(record: DomainRecord, spared: readonly string[] = []): Promise<string[]> {
     const hypervisor = this.hypervisor(record.hypervisor);
     const { state, isSilent } = await hypervisor.status(record.id);
     if (isSilent && hypervisor.isTheirs)
@@ -371,7 +371,7 @@ export class HostDomains extends HostVbds {
     await this.close(record.id);
     await this.#drained.remove(record.id);
     await hypervisor.forget?.(record.id);
-    const left = await removeDomain(this.#parts, record.id);
+    const left = await removeDomain(this.#parts, record.id, spared);
     this.#parts.changed(record.id);
     return left;
   }

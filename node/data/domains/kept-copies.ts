@@ -10,7 +10,6 @@ import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import type { Metadata } from "../../../storage/metadata.ts";
 import type { KeptCopy, VbdRecord } from "../../../storage/records.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
 
 /**
  * At most this many old copies of one vbd are kept. Without a limit, a source that proves nothing could fill the disk
@@ -21,9 +20,12 @@ export const KEPT_MAX = 4;
 /** When and why old copies are kept. These fields of `KeptCopy` are the same for all vbds of the domain. */
 export type Keeping = Pick<KeptCopy, "generation" | "keptAt" | "migration" | "reason">;
 
-/** Returns the record of a vbd that gets a new file, while its old copy at `path` is kept. */
+/**
+ * Returns the record of a vbd that gets a new file, while its old copy at `path` is kept. The new file is `wanted`, with
+ * a number after it if that exists.
+ */
 export function besideKept(
-  paths: HostPaths,
+  wanted: string,
   known: VbdRecord | undefined,
   {
     domain,
@@ -43,7 +45,7 @@ export function besideKept(
     };
   }
   const exportToken = randomBytes(16).toString("hex");
-  const own = freePath(paths.vbdFile(domain, name), keeping.keptAt);
+  const own = freePath(wanted, keeping.keptAt);
   return { domain, name, path: own, sizeBytes, exportToken, kept: [...(known?.kept ?? []), kept] };
 }
 

@@ -83,7 +83,8 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
   }
   await domains.close(id);
   await hypervisor.disown?.(id);
-  await domains.purge(record);
+  const disks = vbds.map(({ path }) => path);
+  await domains.purge(record, disks);
   return {
     vbds: vbds.map(({ name: vbd, path }) => ({ name: vbd, path })),
     lines: isRunning ? ["it runs on"] : [],

@@ -128,10 +128,11 @@ export class DomainReception {
     const vbds: VbdRecord[] = [];
     for (const { name, sizeBytes } of domain.vbds) {
       const known = await metadata.vbds.get(domain.id, name);
-      const path = known?.path ?? newFileOf({ hypervisor, paths }, domain, name);
+      const newFile = newFileOf({ hypervisor, paths }, domain, name);
+      const path = known?.path ?? newFile;
       if (this.doubt !== undefined && existsSync(path)) {
         const vbd = { domain: domain.id, name, path, sizeBytes };
-        vbds.push(besideKept(paths, known, { ...vbd, ...(await this.#reasonToKeep(this.doubt)) }));
+        vbds.push(besideKept(newFile, known, { ...vbd, ...(await this.#reasonToKeep(this.doubt)) }));
         continue;
       }
       if (!existsSync(path)) await FileBlockStore.create(path, { sizeBytes }).close();

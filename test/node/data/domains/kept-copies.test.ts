@@ -24,7 +24,7 @@ test("after an aborted migration the old copy is the vbd again, and the new file
   const shape = { domain: "d", name: "root", path, sizeBytes: 4096 };
   const replica = { ...shape, exportToken: "t", identity: { seed: "s" } };
   const keeping = { generation: 3, keptAt: 7, migration: "m", reason: "no proof" };
-  const beside = besideKept(paths, replica, { ...shape, ...keeping });
+  const beside = besideKept(path, replica, { ...shape, ...keeping });
   expect(beside.path).not.toBe(path);
   await metadata.journal.commit({ vbds: [beside] });
   writeFileSync(beside.path, "what M sent");
@@ -34,6 +34,13 @@ test("after an aborted migration the old copy is the vbd again, and the new file
   expect(await metadata.vbds.list("d")).toEqual([replica]);
   expect([existsSync(beside.path), existsSync(path)]).toEqual([false, true]);
   expect(await restoreKept(metadata, { domain: "d", migration: "m" })).toBeUndefined();
+});
+
+test("the new file is where the hypervisor wants it", () => {
+  const wanted = join(dataDir, "images", "root.img");
+  const vbd = { domain: "d", name: "root", path: "/dev/old", sizeBytes: 4096 };
+  const keeping = { generation: 3, keptAt: 7, migration: "m", reason: "no proof" };
+  expect(besideKept(wanted, undefined, { ...vbd, ...keeping }).path).toBe(wanted);
 });
 
 test("a host that only the aborted migration named does not count as one that had the domain", async () => {

@@ -158,3 +158,10 @@ test.each(["the start-up check", "the check for ended guests"])(
     await sees("the crash", async () => (await domains.mine(ID)).state === "crashed");
   },
 );
+
+test.each(["the image folder", "the data folder"])("a release keeps a disk in %s", async (place) => {
+  if (place === "the data folder") await putDisk(paths.vbdFile(ID, "vda"));
+  expect((await releaseDomain(parts(), record)).vbds).toEqual([{ name: "vda", path: disk }]);
+  expect(existsSync(disk)).toBe(true);
+  expect(await metadata.domains.get(ID)).toBeUndefined();
+});
