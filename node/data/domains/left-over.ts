@@ -10,47 +10,57 @@ import { rm } from "node:fs/promises";
 import { dirname } from "node:path";
 import type { Metadata } from "../../../storage/metadata.ts";
 import { occupiedBytes } from "../../../storage/path-size.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
+import type { DomainRecord, KeptCopy, VbdRecord } from "../../../storage/records.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
-import { removeDomain } from "./purge.ts";
+import { isOwnFile, type PurgeParts, removeDomain } from "./purge.ts";
 
 /** The name of the lock under which a domain's files here are created and deleted. */
 export function filesOf(domain: string): string {
   return `files of ${domain}`;
 }
 
-type LeftOverParts = { self: string; metadata: Metadata; paths: HostPaths };
+type LeftOverParts = PurgeParts & { self: string };
 
-export async function leftOverOf({ metadata, self, paths }: LeftOverParts): Promise<LeftOver[]> {
+/** True if Sojourn has created the file of an old copy. Outside the data folder, it must have had a record of it. */
+function isOwnCopy(parts: PurgeParts, { domain, name }: VbdRecord, { path, before }: KeptCopy): boolean {
+  const isRecorded = before !== undefined || dirname(path) === parts.paths.domainFolder(domain);
+  return isRecorded && isOwnFile(parts, { domain, name, path });
+}
+
+export async function leftOverOf(parts: LeftOverParts): Promise<LeftOver[]> {
+  const { metadata, self } = parts;
   const arriving = await arrivingDomains(metadata);
-  const found: Omit<LeftOver, "bytes">[] = [];
-  for (const { domain, name, path, kept = [] } of await metadata.vbds.list()) {
+  const found: (Omit<LeftOver, "bytes"> & { isOwn: boolean })[] = [];
+  for (const vbd of await metadata.vbds.list()) {
+    const { domain, name, path, kept = [] } = vbd;
     if (arriving.has(domain)) continue;
-    for (const { path: former, generation, reason } of kept) {
+    const isOwn = isOwnFile(parts, vbd);
+    for (const copy of kept) {
+      const { path: former, generation, reason } = copy;
       found.push({
         domain,
         path: former,
+        isOwn: isOwnCopy(parts, vbd, copy),
         generation,
         reason: `kept, because a source did not prove that it had the domain: ${reason}`,
       });
     }
     const record = await metadata.domains.get(domain);
     if (record !== undefined) {
-      if (!record.vbds.some((vbd) => vbd.name === name))
-        found.push({ domain, path, generation: 0, reason: `${record.name} has no vbd ${name}` });
+      if (!record.vbds.some((each) => each.name === name))
+        found.push({ domain, path, isOwn, generation: 0, reason: `${record.name} has no vbd ${name}` });
       continue;
     }
     const { reason = "a migration to this host was cut short" } =
       (await metadata.replicas.get(domain, self)) ?? {};
-    found.push({ domain, path, generation: 0, reason });
+    found.push({ domain, path, isOwn, generation: 0, reason });
   }
   return found
     .filter(({ path }) => existsSync(path))
-    .map((each) => ({
+    .map(({ isOwn, ...each }) => ({
       ...each,
       bytes: occupiedBytes(each.path),
-      ...(dirname(each.path) !== paths.domainFolder(each.domain) && { stays: true }),
+      ...(!isOwn && { stays: true }),
     }));
 }
 
@@ -59,13 +69,13 @@ export async function leftOverOf({ metadata, self, paths }: LeftOverParts): Prom
  * paths of those. The caller holds the domain's lock and `filesOf`.
  */
 export async function removeLeftOver(parts: LeftOverParts, domain: string): Promise<string[]> {
-  const { metadata, paths } = parts;
+  const { metadata } = parts;
   if ((await arrivingDomains(metadata)).has(domain)) return [];
-  const folder = paths.domainFolder(domain);
   const left: string[] = [];
   for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
-    for (const { path } of kept) {
-      if (dirname(path) === folder) await rm(path, { force: true });
+    for (const copy of kept) {
+      const { path } = copy;
+      if (isOwnCopy(parts, vbd, copy)) await rm(path, { force: true });
       else if (existsSync(path)) left.push(path);
     }
     if (kept.length > 0) await metadata.journal.commit({ vbds: [vbd satisfies VbdRecord] });
@@ -76,12 +86,13 @@ export async function removeLeftOver(parts: LeftOverParts, domain: string): Prom
 }
 
 /** Deletes this host's old copies of vbds that the domain no longer has. */
-async function removeFormerVbds({ metadata, paths }: LeftOverParts, record: DomainRecord): Promise<string[]> {
+async function removeFormerVbds(parts: LeftOverParts, record: DomainRecord): Promise<string[]> {
+  const { metadata, paths } = parts;
   const { id, vbds } = record;
   const left: string[] = [];
   for (const { name, path } of await metadata.vbds.list(id)) {
     if (vbds.some((vbd) => vbd.name === name)) continue;
-    if (dirname(path) === paths.domainFolder(id)) await rm(path, { force: true });
+    if (isOwnFile(parts, { domain: id, name, path })) await rm(path, { force: true });
     else if (existsSync(path)) left.push(path);
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
     await metadata.vbds.remove(id, name, { sync: true });

@@ -4,8 +4,29 @@ import { existsSync } from "node:fs";
 import { readdir, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import type { Metadata } from "../../../storage/metadata.ts";
+import type { VbdRecord } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
+import type { Hypervisor } from "../hypervisor/hypervisor.ts";
 import { removeUndoLogs } from "../protection/undo-files.ts";
+
+export type PurgeParts = {
+  metadata: Metadata;
+  paths: HostPaths;
+  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "arrivingFile">>;
+};
+
+/**
+ * True if Sojourn has created the vbd's file: in the domain's folder, or where a hypervisor wants arriving vbds. A file
+ * beside an older copy has a number after its name. Needs no record of the domain, which a first migration writes late.
+ */
+export function isOwnFile(
+  { paths, hypervisors }: PurgeParts,
+  { domain, name, path }: Pick<VbdRecord, "domain" | "name" | "path">,
+): boolean {
+  if (dirname(path) === paths.domainFolder(domain)) return true;
+  const plain = path.replace(/\.\d+$/, "");
+  return [...hypervisors.values()].some((hypervisor) => hypervisor.arrivingFile?.(domain, name) === plain);
+}
 
 /**
  * Returns the files and devices that it did not delete: vbds that the user provided, and files that were set aside
@@ -13,15 +34,17 @@ import { removeUndoLogs } from "../protection/undo-files.ts";
  * `spared`: files that stay in any case.
  */
 export async function removeDomain(
-  { metadata, paths }: { metadata: Metadata; paths: HostPaths },
+  parts: PurgeParts,
   id: string,
   spared: readonly string[] = [],
 ): Promise<string[]> {
+  const { metadata, paths } = parts;
   const folder = paths.domainFolder(id);
   const left: string[] = [];
-  for (const { name, path } of await metadata.vbds.list(id)) {
-    if (dirname(path) === folder && !spared.includes(path)) await rm(path, { force: true });
+  for (const { name, path, kept = [] } of await metadata.vbds.list(id)) {
+    if (isOwnFile(parts, { domain: id, name, path }) && !spared.includes(path)) await rm(path, { force: true });
     else if (existsSync(path)) left.push(path);
+    left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }
   await rm(paths.keptMemory(id), { force: true });

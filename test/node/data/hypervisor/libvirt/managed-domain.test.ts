@@ -8,6 +8,7 @@ import { type HostPaths, hostPaths } from "../../../../../node/config/host-paths
 import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
 import { noteEnd } from "../../../../../node/data/domains/guest-end.ts";
 import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
+import { leftOverOf, removeLeftOver } from "../../../../../node/data/domains/left-over.ts";
 import { releaseDomain } from "../../../../../node/data/domains/release.ts";
 import { DomainFolder } from "../../../../../node/data/hypervisor/domain-folder.ts";
 import type { DomainSpec } from "../../../../../node/data/hypervisor/hypervisor.ts";
@@ -164,4 +165,23 @@ test.each(["the image folder", "the data folder"])("a release keeps a disk in %s
   expect((await releaseDomain(parts(), record)).vbds).toEqual([{ name: "vda", path: disk }]);
   expect(existsSync(disk)).toBe(true);
   expect(await metadata.domains.get(ID)).toBeUndefined();
+});
+
+test.each([
+  ["", false],
+  [".7", false],
+  [".of-the-user", true],
+])("a purge of a copy that never ran here deletes only Sojourn's file (ending %j)", async (ending, stays) => {
+  await folder.remove();
+  await putDisk(`${disk}${ending}`);
+  expect(await domains.purge(record)).toEqual(stays ? [disk] : []);
+  expect(existsSync(disk)).toBe(stays);
+});
+
+test("the file of a first migration that was cancelled can be removed", async () => {
+  await metadata.domains.remove(ID, { sync: true });
+  await putDisk(disk);
+  expect((await leftOverOf(parts())).map(({ path, stays }) => [path, stays])).toEqual([[disk, undefined]]);
+  expect(await removeLeftOver(parts(), ID)).toEqual([]);
+  expect(existsSync(disk)).toBe(false);
 });
