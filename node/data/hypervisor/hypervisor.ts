@@ -255,6 +255,11 @@ export interface Hypervisor {
   /** True while this hypervisor reports each guest's end at once, so that the daemon need not poll for it. */
   readonly tellsEnds?: boolean;
   status(id: string): Promise<DomainStatus>;
+  /**
+   * Asks the other program for the guest with its `uuid`. `status` goes by the domain's folder, and may say `incoming` or
+   * `shutoff` of a guest that runs. Missing if only Sojourn starts the domains.
+   */
+  guestStatus?(id: string, uuid: string): Promise<DomainStatus>;
   suspend(id: string): Promise<void>;
   resume(id: string): Promise<void>;
   /**

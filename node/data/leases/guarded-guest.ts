@@ -19,7 +19,7 @@ import type { FuseLink } from "./fuse-link.ts";
 export type GuardedGuestParts = {
   id: string;
   /** The hypervisor itself, which asks for no lease. Undefined if this host no longer has it. */
-  hypervisor: Pick<Hypervisor, "status" | "suspend" | "resume"> | undefined;
+  hypervisor: Pick<Hypervisor, "status" | "guestStatus" | "suspend" | "resume"> | undefined;
   fuse: FuseLink;
   log: Log;
   /** False until the daemon has opened its guests' vbds. */
@@ -180,6 +180,14 @@ export class GuardedGuest {
       status = await hypervisor!.status(id);
       if (!wasHeld) log.warn("a guarded guest is suspended: it has no lease", { domain: id });
       changed();
+    }
+    const { guest } = this.#wick;
+    if (guest.kind === "libvirt" && (status.state === "incoming" || status.state === "shutoff"))
+      status = (await hypervisor?.guestStatus?.(id, guest.uuid)) ?? status;
+    if (status.state === "running" && !this.mayRun) {
+      // This guest cannot be suspended, so the fuse must not spare it.
+      this.#quiet = undefined;
+      if (this.#wick.isStill) void this.tell({ isStill: false });
     }
     if (status.state === "running" || status.isSilent || begun !== this.#begun || this.mayRun) return;
     this.#quiet = { atMs: uptimeMs(), isOff: isOff(status.state) };

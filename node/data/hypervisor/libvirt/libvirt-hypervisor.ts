@@ -211,6 +211,12 @@ export class LibvirtHypervisor implements Hypervisor {
     return file.mode === "incoming" && status.state === "running" ? { state: "incoming" } : status;
   }
 
+  async guestStatus(id: string, uuid: string): Promise<DomainStatus> {
+    // libvirt takes no commands while it restores a guest, and the guest is not resumed before it is ready.
+    const isRestoring = this.#parts.arriving.has(uuid) && !this.#ready.has(id);
+    return isRestoring ? { state: "incoming" } : this.#ask(uuid);
+  }
+
   /** The file's name has Sojourn and the domain in it, because users see it in libvirt's storage pools. */
   arrivingFile(domain: string, vbd: string): string {
     return join(this.#parts.host.imageFolder, `sojourn-${domain}-${vbd}.img`);

@@ -4,6 +4,7 @@ import { existsSync, mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { parseConfig } from "../../../../../node/config/config.ts";
 import { type HostPaths, hostPaths } from "../../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
 import { noteEnd } from "../../../../../node/data/domains/guest-end.ts";
@@ -16,11 +17,17 @@ import { LibvirtConnections } from "../../../../../node/data/hypervisor/libvirt/
 import { Elsewhere } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
 import { LibvirtHypervisor } from "../../../../../node/data/hypervisor/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../../../../../node/data/hypervisor/libvirt/sockets.ts";
+import { fuseFolder } from "../../../../../node/data/leases/fuse-launch.ts";
+import { hostLeases } from "../../../../../node/data/leases/host-leases.ts";
+import type { Leases } from "../../../../../node/data/leases/leases.ts";
+import { writeMark } from "../../../../../node/data/leases/marks.ts";
 import type { Migrations } from "../../../../../node/data/migration/migrations.ts";
+import { readSaved } from "../../../../../node/fuse/orders.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import { ExportRegistry } from "../../../../../storage/nbd/export-registry.ts";
 import type { DomainRecord } from "../../../../../storage/records.ts";
+import { removeFuse } from "../../../../../testnet/restarts/fuses.ts";
 import { until } from "../../../../../testnet/waiting.ts";
 import { MemoryMetadata } from "../../../../storage/memory-metadata.ts";
 import { RecordedHost } from "./recorded-host.ts";
@@ -45,6 +52,7 @@ let domains: HostDomains;
 let spec: DomainSpec;
 let folder: DomainFolder;
 let disk: string;
+let leases: Leases | undefined;
 
 function parts() {
   const hypervisors = new Map([["libvirt", hypervisor]]);
@@ -83,6 +91,9 @@ beforeEach(async () => {
 });
 
 afterEach(async () => {
+  leases?.stop();
+  if (leases !== undefined) await removeFuse(fuseFolder(paths.dataDir));
+  leases = undefined;
   await domains.stopAll();
   rmSync(host.root, { recursive: true, maxRetries: 3 });
 });
@@ -185,3 +196,25 @@ test("the file of a first migration that was cancelled can be removed", async ()
   expect(await removeLeftOver(parts(), ID)).toEqual([]);
   expect(existsSync(disk)).toBe(false);
 });
+
+/** Starts the leases of a host on which the domain is guarded, and has no lease. */
+async function guarded(): Promise<Leases> {
+  await writeMark(paths.dataDir, ID, { hypervisor: "libvirt", uuid: UUID });
+  const config = parseConfig({}, "a test");
+  leases = hostLeases({ ...parts(), config, outgoing: () => undefined, ended: () => {} });
+  leases.vbdsAreOpen();
+  return leases;
+}
+
+test.each(["says that it arrives", "is gone"])(
+  "the fuse does not spare a running guest whose folder %s",
+  async (how) => {
+    await (how === "is gone" ? folder.remove() : folder.write({ mode: "incoming", spec }));
+    says("paused (user)");
+    await guarded();
+    const isStill = (): boolean | undefined => readSaved(fuseFolder(paths.dataDir)).order.wicks[ID]?.isStill;
+    await sees("the fuse spares the paused guest", isStill);
+    says("running (unpaused)");
+    await sees("the fuse no longer spares it", () => isStill() === false);
+  },
+);
