@@ -194,6 +194,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     migrations.outgoing(domain) !== undefined || migrations.incoming(domain) !== undefined;
   const leases = hostLeases({
     ...{ ...host, config, isMoving, hypervisors: unleased },
+    domains: (): HostDomains => domains,
     outgoing: (domain) => migrations.outgoing(domain),
     ended: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
   });

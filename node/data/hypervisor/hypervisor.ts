@@ -166,6 +166,8 @@ export type ChangedSettings = { config: string; notes: readonly string[] };
 export type RestingDomains = {
   /** The domain may be on another host from now on: keeps the program from starting it here. */
   leaves(spec: DomainSpec): Promise<void>;
+  /** Like `leaves`, but changes nothing if the domain has left already. */
+  staysAway(spec: DomainSpec): Promise<void>;
   /** Undoes `leaves`: the domain stays here after all. */
   stays(spec: DomainSpec): Promise<void>;
   /** The domain is this host's: gives the program its definition. Idempotent. */

@@ -3,16 +3,18 @@
 import { isBeforeHandover } from "../../../protocol/source.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
 import type { OutgoingMigration } from "../migration/source/outgoing-migration.ts";
 import { Leases, type LeasesParts } from "./leases.ts";
 
-export type HostLeasesParts = Omit<LeasesParts, "ownGeneration" | "refuseLeaving" | "cancelMigration"> & {
+export type HostLeasesParts = Omit<LeasesParts, "ownGeneration" | "keepAway" | "refuseLeaving" | "cancelMigration"> & {
   self: string;
   metadata: Metadata;
+  domains(): Pick<HostDomains, "exclusive" | "spec">;
   outgoing(id: string): OutgoingMigration | undefined;
 };
 
-export function hostLeases({ self, metadata, outgoing, ...parts }: HostLeasesParts): Leases {
+export function hostLeases({ self, metadata, domains, outgoing, ...parts }: HostLeasesParts): Leases {
   const cancelled = new WeakSet<OutgoingMigration>();
   return new Leases({
     ...parts,
@@ -20,6 +22,13 @@ export function hostLeases({ self, metadata, outgoing, ...parts }: HostLeasesPar
       const record = await metadata.domains.get(id);
       return record?.owner === self ? record.generation : undefined;
     },
+    keepAway: (id) =>
+      domains().exclusive(id, async () => {
+        const record = await metadata.domains.get(id);
+        if (record === undefined || record.owner === self || parts.isMoving(id)) return;
+        const spec = domains().spec(record, await metadata.vbds.list(id));
+        await parts.hypervisors.get(record.hypervisor)?.resting?.staysAway(spec);
+      }),
     refuseLeaving: ({ id, name }) => {
       const migration = outgoing(id)?.context.migration;
       if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration });

@@ -25,6 +25,8 @@ export type LeasesParts = HostFacts & {
   /** Returns the domain's generation if the journal gives it to this host. */
   ownGeneration(id: string): Promise<number | undefined>;
   isMoving(id: string): boolean;
+  /** Keeps libvirt from starting the domain, unless the domain is this host's or migrates. */
+  keepAway(id: string): Promise<void>;
   /** Throws MIGRATION_BUSY if the domain is leaving this host. */
   refuseLeaving(domain: Guardable): void;
   /** Cancels the domain's migration. Returns true if the domain is handed over already. */
@@ -131,9 +133,16 @@ export class Leases implements LeaseSide {
       const known = this.#guarded.get(id);
       if (known === undefined) return true;
       if (!this.#isStarted || isMoving(id)) return false;
-      const status = await hypervisors.get(known.mark.hypervisor)?.status(id);
+      const { hypervisor: kind, uuid } = known.mark;
+      const hypervisor = hypervisors.get(kind);
+      const status = await (uuid === undefined ? hypervisor?.status(id) : hypervisor?.guestStatus?.(id, uuid));
       if (status !== undefined && (!isOff(status.state) || status.isSilent)) return false;
       if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
+      if (uuid !== undefined) {
+        // After a repair, only the mark keeps libvirt from starting a domain that another host may run.
+        await this.#parts.keepAway(id);
+        if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
+      }
       await this.#unguard(id, { staysSuspended: true });
       return true;
     });

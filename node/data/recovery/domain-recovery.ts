@@ -369,11 +369,14 @@ export class DomainRecovery {
     record: DomainRecord,
     history: (figures: object) => HistoryRecord,
   ): Promise<string | undefined> {
-    const { metadata, protections, log } = this.#parts;
+    const { metadata, domains, protections, log } = this.#parts;
     const { id } = known;
     const end = await protections.ownEnd(known, record.owner).catch((error: unknown) => {
       log.warn("a fenced domain's vbds cannot stay as a copy", { domain: id, error });
     });
+    // `ownEnd` may have opened the vbds as their owner, which lets libvirt start the domain again.
+    const { resting } = domains.hypervisor(known.hypervisor);
+    await resting?.leaves(domains.spec(known, await domains.vbdsOf(known)));
     if (end === undefined) return undefined;
     const point = nameOfPoint(end.point);
     const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);

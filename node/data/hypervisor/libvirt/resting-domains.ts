@@ -31,6 +31,10 @@ export class LibvirtRestingDomains implements RestingDomains {
     await elsewhere.leaves(parseLibvirtConfig(spec.config).uuid, disks);
   }
 
+  async staysAway(spec: DomainSpec): Promise<void> {
+    if (!(await this.#parts.elsewhere.hasLeft(parseLibvirtConfig(spec.config).uuid))) await this.leaves(spec);
+  }
+
   async stays({ config }: DomainSpec): Promise<void> {
     await this.#parts.elsewhere.isHere(parseLibvirtConfig(config).uuid);
   }

@@ -69,7 +69,7 @@ function open(parts: Partial<LeasesParts> = {}, restart = {}): void {
     ...{ paths: hostPaths(vbds.dir), config: parseConfig({ restart }, "a test"), log: NO_LOG },
     hypervisors: new Map([[kind, bare]]),
     ...{ ownGeneration: async () => 1, isMoving: () => false, cancelMigration: () => false },
-    ...{ refuseLeaving: () => {}, changed: () => {}, ended: () => {} },
+    ...{ refuseLeaving: () => {}, changed: () => {}, ended: () => {}, keepAway: async () => {} },
     ...parts,
   });
   leases.vbdsAreOpen();

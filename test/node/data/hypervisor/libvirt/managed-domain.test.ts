@@ -6,6 +6,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { parseConfig } from "../../../../../node/config/config.ts";
 import { type HostPaths, hostPaths } from "../../../../../node/config/host-paths.ts";
+import { disown } from "../../../../../node/control/recovery/repair.ts";
 import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
 import { noteEnd } from "../../../../../node/data/domains/guest-end.ts";
 import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
@@ -22,6 +23,7 @@ import { hostLeases } from "../../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../../node/data/leases/leases.ts";
 import { writeMark } from "../../../../../node/data/leases/marks.ts";
 import type { Migrations } from "../../../../../node/data/migration/migrations.ts";
+import { DomainRecovery, type DomainRecoveryParts } from "../../../../../node/data/recovery/domain-recovery.ts";
 import { readSaved } from "../../../../../node/fuse/orders.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
@@ -201,7 +203,7 @@ test("the file of a first migration that was cancelled can be removed", async ()
 async function guarded(): Promise<Leases> {
   await writeMark(paths.dataDir, ID, { hypervisor: "libvirt", uuid: UUID });
   const config = parseConfig({}, "a test");
-  leases = hostLeases({ ...parts(), config, outgoing: () => undefined, ended: () => {} });
+  leases = hostLeases({ ...parts(), config, domains: () => domains, outgoing: () => undefined, ended: () => {} });
   leases.vbdsAreOpen();
   return leases;
 }
@@ -218,3 +220,24 @@ test.each(["says that it arrives", "is gone"])(
     await sees("the fuse no longer spares it", () => isStill() === false);
   },
 );
+
+test("libvirt refuses a guarded domain after a repair, also when its mark is gone", async () => {
+  await disown(metadata, record, { host: "A", reason: "a repair" });
+  expect(await (await guarded()).forget(ID)).toBe(true);
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+});
+
+test("libvirt refuses and forgets a protected domain that is off, when another host has adopted it", async () => {
+  // `ownEnd` reads the writes of a protected domain that is off.
+  const protections = {
+    without: (_id: string, work: () => unknown) => work(),
+    ownEnd: async (known: DomainRecord) => void (await domains.writesNow(known)),
+  };
+  const recovery = new DomainRecovery({ ...parts(), migrations, protections } as unknown as DomainRecoveryParts);
+  const mine = await recovery.testify(ID);
+  const theirs = { ...mine, host: "B", claim: { owner: "B", generation: 4 }, guest: "running" } as const;
+  await recovery.carryOut(ID, { asked: mine, theirs, description: undefined });
+  expect(await metadata.domains.get(ID)).toMatchObject({ owner: "B" });
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  expect(asked("undefine")).toHaveLength(1);
+});
