@@ -24,12 +24,15 @@ export async function statusOf(client: QmpClient, folder: DomainFolder): Promise
   const runState = await client.execute("query-status");
   if (runState.status !== "io-error") return stateOf(runState);
   const spec = (await folder.domain())?.spec;
-  const fullVbds = spec === undefined ? [] : await fullVbdsOf(client, spec);
+  const fullVbds = spec === undefined ? [] : await fullVbdsOf(client, folder, spec);
   return fullVbds.length === 0 ? stateOf(runState) : { state: "running", fullVbds };
 }
 
-async function fullVbdsOf(client: QmpClient, { config, vbds }: DomainSpec): Promise<number[]> {
-  const nodes = parseQemuConfig(config).nodes ?? vbds.map((_, index) => vbdNode(index));
+async function fullVbdsOf(client: QmpClient, folder: DomainFolder, spec: DomainSpec): Promise<number[]> {
+  // The setting `nodes` holds only for a QEMU that another program has started. It stays when the domain moves.
+  const isAdopted = (await folder.process()) === undefined;
+  const named = isAdopted ? parseQemuConfig(spec.config).nodes : undefined;
+  const nodes = named ?? spec.vbds.map((_, index) => vbdNode(index));
   const devices = await client.execute("query-block");
   return nodes.flatMap((node, vbd) => {
     const device = devices.find(({ inserted }) => inserted?.["node-name"] === node);
