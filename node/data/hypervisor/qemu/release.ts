@@ -13,14 +13,16 @@ const NOWHERE = { pidPath: "", controlPath: "", serialPath: "", consoleLogPath: 
 
 export function releaseToQemu(spec: DomainSpec, host: QemuHostOptions): Release {
   const config = parseQemuConfig(spec.config);
-  const args = qemuArguments(spec, config, { folder: NOWHERE, host, mode: "boot" });
+  const all = qemuArguments(spec, config, { folder: NOWHERE, host, mode: "boot" });
+  // The domain's own arguments come last, and stay as they are.
+  const args = all.slice(0, all.length - config.arguments.length);
   const kept = args.filter((arg, index) => !OURS.has(arg) && !OURS.has(args[index - 1] ?? ""));
   const paths = spec.vbds.map(({ path = "" }) => path);
   const own = kept
     .filter((arg) => arg !== "-no-shutdown")
     .map((arg) => (arg.endsWith(AGENT_LINK) ? arg.slice(0, -AGENT_LINK.length) : arg))
     .map((arg) => (arg.startsWith('{"driver":"nbd"') ? ownDisk(arg, paths.shift()!) : arg));
-  const command = commandLine`${[host.executable, ...own, "-serial", "mon:stdio"]}`;
+  const command = commandLine`${[host.executable, ...own, "-serial", "mon:stdio", ...config.arguments]}`;
   return { lines: [`this starts it: ${command}`] };
 }
 

@@ -49,7 +49,7 @@ beforeEach(() => {
   writeFileSync(xl, "#!/bin/sh\n", { mode: 0o755 });
   const host = { xl, kernelFolder: paths.kernels, configFolder: join(folder, "xen", "sojourn") };
   mkdirSync(host.configFolder, { recursive: true });
-  const qemu = { executable: "qemu-system-x86_64", acceleration: "kvm", extraArguments: false } as const;
+  const qemu = { executable: "qemu-system-x86_64", acceleration: "kvm", extraArguments: true } as const;
   const qmp = new QmpConnections();
   domains = new HostDomains({
     ...{ self: "A", hostName: "alpha", paths, metadata, exports: new ExportRegistry(), clock: systemClock },
@@ -136,6 +136,12 @@ test("a released QEMU domain gets a QEMU command line with its own disks", async
   expect(lines[0]).toMatch(/^this starts it: qemu-system-x86_64 -name guest=web,.*-serial mon:stdio$/);
   for (const { path } of vbds) expect(lines[0]).toContain(`"filename":"${path}"`);
   expect(lines[0]).not.toMatch(/nbd|-qmp|pidfile|no-shutdown/);
+});
+
+test("a released QEMU domain keeps its own arguments, and its console stays the first serial port", async () => {
+  const own = ["-chardev", "null,id=mine", "-serial", "chardev:mine", "-no-shutdown"];
+  const { lines } = await release(await recordOf("qemu", JSON.stringify({ arguments: own })));
+  expect(lines[0]).toContain(`-serial mon:stdio ${own.join(" ")}`);
 });
 
 test("a test guest cannot be released, because no other program can run it", async () => {
