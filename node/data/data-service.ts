@@ -59,7 +59,7 @@ import { resizeVbd } from "./domains/resize-vbd.ts";
 import { VbdMaps } from "./domains/vbd-maps.ts";
 import { planVbds } from "./domains/vbd-plans.ts";
 import type { Forecasts } from "./forecast/forecasts.ts";
-import { isOff } from "./hypervisor/hypervisor.ts";
+import { type Hypervisor, isOff } from "./hypervisor/hypervisor.ts";
 import { isMachineOpen, withMachine } from "./hypervisor/qemu/new-machine.ts";
 import type { ReceptionRoom } from "./migration/destination/reception-room.ts";
 import type { Migrations } from "./migration/migrations.ts";
@@ -69,6 +69,7 @@ import type { DomainRecovery } from "./recovery/domain-recovery.ts";
 
 export type DataServiceParts = CopiesParts & {
   metadata: Metadata;
+  hypervisors: ReadonlyMap<string, Hypervisor>;
   domains: HostDomains;
   forecasts: Forecasts;
   migrations: Migrations;

@@ -42,7 +42,8 @@ export async function removeDomain(
   const folder = paths.domainFolder(id);
   const left: string[] = [];
   for (const { name, path, kept = [] } of await metadata.vbds.list(id)) {
-    if (isOwnFile(parts, { domain: id, name, path }) && !spared.includes(path)) await rm(path, { force: true });
+    if (isOwnFile(parts, { domain: id, name, path }) && !spared.includes(path))
+      await rm(path, { force: true });
     else if (existsSync(path)) left.push(path);
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });

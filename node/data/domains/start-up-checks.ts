@@ -4,20 +4,28 @@ import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { hasEnded } from "../hypervisor/hypervisor.ts";
-import type { HostDomains, HostDomainsParts } from "./host-domains.ts";
+import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
 import { tellSizes } from "./vbd-growth.ts";
 
-type Parts = Pick<HostDomainsParts, "self" | "metadata" | "log" | "isMoving">;
+type Parts = Pick<HostVbdsParts, "self" | "metadata" | "log"> & { isMoving(id: string): boolean };
+
+/** The methods of `HostDomains` that the checks need. */
+type Domains = HostVbds & {
+  exclusive<T>(id: string, work: () => Promise<T>): Promise<T>;
+  mine(id: string): Promise<DomainRecord>;
+  fitIfPossible(record: DomainRecord): Promise<DomainRecord>;
+  store(changes: { domain: DomainRecord }): Promise<void>;
+};
 
 /** Delay before libvirt is asked again. After a power cut it may start later than the daemon. */
 const AGAIN_MS = 2_000;
 
 export class StartUpChecks {
-  readonly #domains: HostDomains;
+  readonly #domains: Domains;
   readonly #parts: Parts;
   readonly #pending = new Set<string>();
 
-  constructor(domains: HostDomains, parts: Parts) {
+  constructor(domains: Domains, parts: Parts) {
     this.#domains = domains;
     this.#parts = parts;
   }
@@ -64,7 +72,10 @@ export class StartUpChecks {
       if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
         await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
     } catch (error) {
-      this.#parts.log.error("a domain's vbds could not be exported", { domain: id, reason: messageOf(error) });
+      this.#parts.log.error("a domain's vbds could not be exported", {
+        domain: id,
+        reason: messageOf(error),
+      });
     }
   }
 

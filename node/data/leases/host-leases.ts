@@ -7,7 +7,10 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import type { OutgoingMigration } from "../migration/source/outgoing-migration.ts";
 import { Leases, type LeasesParts } from "./leases.ts";
 
-export type HostLeasesParts = Omit<LeasesParts, "ownGeneration" | "keepAway" | "refuseLeaving" | "cancelMigration"> & {
+export type HostLeasesParts = Omit<
+  LeasesParts,
+  "ownGeneration" | "keepAway" | "refuseLeaving" | "cancelMigration"
+> & {
   self: string;
   metadata: Metadata;
   domains(): Pick<HostDomains, "exclusive" | "spec">;

@@ -135,7 +135,9 @@ export class Leases implements LeaseSide {
       if (!this.#isStarted || isMoving(id)) return false;
       const { hypervisor: kind, uuid } = known.mark;
       const hypervisor = hypervisors.get(kind);
-      const status = await (uuid === undefined ? hypervisor?.status(id) : hypervisor?.guestStatus?.(id, uuid));
+      const status = await (uuid === undefined
+        ? hypervisor?.status(id)
+        : hypervisor?.guestStatus?.(id, uuid));
       if (status !== undefined && (!isOff(status.state) || status.isSilent)) return false;
       if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       if (uuid !== undefined) {

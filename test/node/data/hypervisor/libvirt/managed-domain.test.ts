@@ -23,7 +23,10 @@ import { hostLeases } from "../../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../../node/data/leases/leases.ts";
 import { writeMark } from "../../../../../node/data/leases/marks.ts";
 import type { Migrations } from "../../../../../node/data/migration/migrations.ts";
-import { DomainRecovery, type DomainRecoveryParts } from "../../../../../node/data/recovery/domain-recovery.ts";
+import {
+  DomainRecovery,
+  type DomainRecoveryParts,
+} from "../../../../../node/data/recovery/domain-recovery.ts";
 import { readSaved } from "../../../../../node/fuse/orders.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
@@ -43,7 +46,11 @@ const record: DomainRecord = {
 };
 
 /** A host without migrations. */
-const migrations = { outgoing: () => {}, recheck: async () => {}, forsake: async () => {} } as unknown as Migrations;
+const migrations = {
+  outgoing: () => {},
+  recheck: async () => {},
+  forsake: async () => {},
+} as unknown as Migrations;
 
 let host: RecordedHost;
 let paths: HostPaths;
@@ -203,7 +210,13 @@ test("the file of a first migration that was cancelled can be removed", async ()
 async function guarded(): Promise<Leases> {
   await writeMark(paths.dataDir, ID, { hypervisor: "libvirt", uuid: UUID });
   const config = parseConfig({}, "a test");
-  leases = hostLeases({ ...parts(), config, domains: () => domains, outgoing: () => undefined, ended: () => {} });
+  leases = hostLeases({
+    ...parts(),
+    config,
+    domains: () => domains,
+    outgoing: () => undefined,
+    ended: () => {},
+  });
   leases.vbdsAreOpen();
   return leases;
 }
@@ -233,7 +246,11 @@ test("libvirt refuses and forgets a protected domain that is off, when another h
     without: (_id: string, work: () => unknown) => work(),
     ownEnd: async (known: DomainRecord) => void (await domains.writesNow(known)),
   };
-  const recovery = new DomainRecovery({ ...parts(), migrations, protections } as unknown as DomainRecoveryParts);
+  const recovery = new DomainRecovery({
+    ...parts(),
+    migrations,
+    protections,
+  } as unknown as DomainRecoveryParts);
   const mine = await recovery.testify(ID);
   const theirs = { ...mine, host: "B", claim: { owner: "B", generation: 4 }, guest: "running" } as const;
   await recovery.carryOut(ID, { asked: mine, theirs, description: undefined });

@@ -39,7 +39,11 @@ test.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(
     await until("QEMU listens", () => existsSync(folder.controlPath) || undefined);
     const { client, release } = await new QmpConnections().acquire(folder.controlPath);
     onTestFinished(release);
-    await until("a write fails", async () => (await client.execute("query-status")).status === "io-error" || undefined, { timeoutMs: 20_000 });
+    await until(
+      "a write fails",
+      async () => (await client.execute("query-status")).status === "io-error" || undefined,
+      { timeoutMs: 20_000 },
+    );
     expect(await statusOf(client, folder)).toEqual({ state: "running", fullVbds: [0] });
   },
 );
