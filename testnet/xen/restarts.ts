@@ -38,9 +38,18 @@ export async function restarts(
   await freshPoint(scene, second);
   checks.push(...(await hang(scene, second, first)));
   checks.push(oneAtATime([...ports.values()]));
-  await first.call("unguard", { domain });
   await cluster.up(second);
-  return { at: first.name, checks };
+  await freshPoint(scene, first);
+  say(`${domain} migrates under its lease`);
+  await second.must(`rm -f ${consolesOf(domain)}`);
+  const { rung } = await first.call("migrate", { domain, to: second.name });
+  const errors = await run.verify(second);
+  checks.push(
+    check("a migration under a lease", rung === "bitmaps" && errors === 0, `${rung}, ${errors} errors`),
+  );
+  await second.call("unguard", { domain });
+  await second.call("unprotect", { domain });
+  return { at: second.name, checks };
 }
 
 async function losePower(scene: Scene, lost: XenHost, next: XenHost): Promise<Check[]> {

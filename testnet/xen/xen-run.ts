@@ -427,7 +427,7 @@ export class XenRun {
       const lines = text.split("\n").slice(0, -1);
       const found = lines.flatMap(lineOf).find((line) => line.type === type);
       if (found !== undefined) return found;
-      if (performance.now() > deadline)
+      if (performance.now() > deadline || text.includes("Kernel panic"))
         throw new Error(`the guest does not say "${type}": ${text.slice(-1000)}`);
       await pause(POLL_MS);
     }

@@ -222,6 +222,16 @@ describe("after a fault", () => {
     expect(hosts.of("gamma").record.promised).toBe(5);
   });
 
+  it("a late grant of an earlier claim does not confirm the present one", () => {
+    const hosts = new Hosts();
+    const request: Request = { type: "ask", claim: hosts.of("alpha").record.claim, sentAtMs: 0 };
+    hosts.cutOff.add("alpha");
+    hosts.take("alpha", { type: "end" });
+    const answer = { isYes: true, promised: 1, isBlank: false };
+    hosts.take("alpha", { type: "answered", from: "beta", request, answer });
+    expect(hosts.of("alpha").record.isReleased).toBeUndefined();
+  });
+
   it("a vote that comes later than a lease lasts does not count", () => {
     const hosts = new Hosts();
     const { claim } = hosts.of("beta").record;

@@ -21,6 +21,9 @@ type Make = ReturnType<typeof inFile>;
 /** The simulated host stands for the driver, the data process and the fuse. Their own tests are in `test/node`. */
 const host = inFile("test/simulation/guard/host.ts");
 
+const IN_MODEL = "it needs a rare order of messages; `npm run model:guard` finds it";
+const IN_UNIT_TEST = "test/protocol/guard/guard.test.ts finds it";
+
 export const GUARD_MUTANTS: readonly Mutant[] = [
   host("there is no fuse", "untilMs(endAtMs) + this.fuseLateMs", "Infinity"),
   host("a guest boots without a lease", "!isGuarded(state!) || !this.mayRun() ||", "!isGuarded(state!) ||"),
@@ -52,21 +55,31 @@ export const GUARD_MUTANTS: readonly Mutant[] = [
     "const isFree = nowMs >= boundUntilMs;",
     "const isFree = true;",
   ),
-  voter("only the poll waits for the promise", "if (!goesOn && !isFree) return undefined;", ""),
+  voter("only the poll waits for the promise", "if (!goesOn && !isFree) return undefined;", "", IN_MODEL),
   voter(
     "a voter grants an earlier term than it has voted in",
     "if (claim.term < record.promised) return undefined;",
     "",
   ),
-  voter("a voter votes twice in a term", "request.term <= record.promised", "request.term < record.promised"),
-  voter("a voter agrees to an old claim", "isOutdated || isBlank ?", "isBlank ?"),
+  voter(
+    "a voter votes twice in a term",
+    "request.term <= record.promised",
+    "request.term < record.promised",
+    IN_MODEL,
+  ),
+  voter("a voter agrees to an old claim", "isOutdated || isBlank ?", "isBlank ?", IN_MODEL),
   voter("a voter that has lost its journal grants leases", "isOutdated || isBlank ?", "isOutdated ?"),
   guard(
     "a restarted voter forgets its promise",
     "boundUntilMs: nowMs + timesOf(record?.claim.guard ?? { patience: 1 }, times).promiseMs",
     "boundUntilMs: 0",
   ),
-  guard("a grant of another claim counts", "if (!isPresent(state, request)) return idle(state);", ""),
+  guard(
+    "a grant of another claim counts",
+    "if (!isPresent(state, request)) return idle(state);",
+    "",
+    IN_UNIT_TEST,
+  ),
   guard(
     "a refused owner asks for no later term",
     "if (state.refusedFor > 0) return goOn(state, moment);",
@@ -81,8 +94,9 @@ export const GUARD_MUTANTS: readonly Mutant[] = [
     "a new voter does not wait for the first lease",
     "boundUntilMs: nowMs + timesOf(claim.guard, times).promiseMs",
     "boundUntilMs: 0",
+    IN_MODEL,
   ),
   election("a copy that was left behind takes over", " && copy >= claim.since", ""),
   election("a takeover leaves the other copies valid", "since: generation,", "since: record.claim.since,"),
-  election("a host takes over after the guard has ended", 'claim.wish === "on" && ', ""),
+  election("a host takes over after the guard has ended", 'claim.wish === "on" && ', "", IN_UNIT_TEST),
 ];
