@@ -74,7 +74,7 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   {
     name: "a migration does not get the writes since the last cut",
     file: `${FOLDER}/lacking-copies.ts`,
-    find: "blocks.union(uncollected[vbd]!);",
+    find: "addTo(blocks, uncollected[vbd]!);",
     replace: "",
   },
   {
