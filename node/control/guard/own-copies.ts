@@ -11,7 +11,10 @@ import type { GuardParts } from "./guard-parts.ts";
 /** The generation of the state that this host would start, or why it would start none. */
 export type OwnCopy = { generation: number } | { obstacle: string };
 
-type OwnCopiesParts = GuardParts & { link: Pick<GuardLink, "outlook">; restarts: { look(domain: string): { isUnable: boolean } } };
+type OwnCopiesParts = GuardParts & {
+  link: Pick<GuardLink, "outlook">;
+  restarts: { look(domain: string): { isUnable: boolean } };
+};
 
 const OWNER_WITHIN_MS = 1_500;
 const LOOK_EVERY_MS = 2_000;
@@ -48,8 +51,7 @@ export class OwnCopies {
 
   async fitness(domain: Guardable): Promise<Fitness> {
     const { leases, data, restarts } = this.#parts;
-    if (restarts.look(domain.id).isUnable)
-      return { obstacle: "it has lately failed to boot the domain" };
+    if (restarts.look(domain.id).isUnable) return { obstacle: "it has lately failed to boot the domain" };
     const obstacle = await leases().obstacle(domain);
     if (obstacle !== undefined) return { obstacle };
     const freeMemoryBytes = await data().freeMemory(domain.hypervisor);
