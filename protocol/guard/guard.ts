@@ -43,7 +43,7 @@ export type GuardEvent =
 
 export type Lease = { readonly suspendAtMs: number; readonly endAtMs: number };
 
-/** The state of a new process. It does not know when it last granted a lease, so it assumes that it just did. */
+/** A daemon that starts does not know when it last granted a lease, so it assumes that it just did. */
 export function start(
   self: HostId,
   record: GuardRecord | undefined,

@@ -15,7 +15,7 @@ export type LeaseFeedParts = GuardParts & {
 export class LeaseFeed {
   readonly #parts: LeaseFeedParts;
   readonly #turns = new Turns();
-  /** Marks wait for disks and hypervisors. Renewals must not wait for them, or all guests of the host would be suspended. */
+  /** Marks wait for disks and hypervisors. Renewals must not wait for marks, or all guests of the host would be suspended. */
   readonly #markTurns = new Turns();
   /** The domains that need a lease here; undefined until the data process has said that. */
   #looks: ReadonlyMap<string, LeaseLook> | undefined;

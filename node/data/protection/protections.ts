@@ -56,7 +56,7 @@ type Schedule = {
   notFrozen?: string | undefined;
 };
 
-/** What uses the domain's disks now: an attempt to send a point, or a caller of `lend` (then without `schedule`). */
+/** The present user of the domain's disks. A point has a `schedule`; a caller of `lend` has none. */
 type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
 
 /**

@@ -19,7 +19,7 @@ import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
 /** `root`: the folder with the host's files. */
 export type CheckedHost = { virsh: Pick<Virsh, "run">; imageFolder: string; root?: string };
 
-/** What a running domain needs of its next host. `isHostsCpu`: the CPU is passed through, so libvirt does not check it. */
+/** The next host must meet these needs. `isHostsCpu`: the guest has its host's CPU, which libvirt does not check. */
 const Needs = z.object({
   machine: z.object({ type: z.string(), emulator: z.string(), machine: z.string() }),
   cpu: z.string(),
