@@ -58,6 +58,8 @@ import { Readers } from "./trials/readers.ts";
  * noticeable. The figures of `plan` are at most this old.
  */
 const HARVEST_EVERY_MS = 60_000;
+/** With `wan` timings a handshake may take this long: on a full line, each of its round trips waits behind disk data. */
+const FAR_DIAL_MS = 45_000;
 
 const served: { service?: DataService; leases?: Leases } = {};
 /** Parts of this process that are told when a domain's record has changed. */
@@ -280,7 +282,7 @@ async function startDomains(parts: HostParts & DomainParts): Promise<void> {
 }
 
 function bulkNetwork(
-  { data }: NodeConfig,
+  { data, membership }: NodeConfig,
   { keys, ...parts }: { privateKey: Identity["privateKey"]; log: Log; keys: KeyRing },
 ): Libp2pNetwork {
   const announce = data.announce === undefined ? {} : { announce: data.announce };
@@ -289,6 +291,7 @@ function bulkNetwork(
     keys,
     listen: listenMultiaddrs(data.listen),
     ...announce,
+    ...(membership.timings === "wan" && { dialTimeoutMs: FAR_DIAL_MS }),
   });
 }
 

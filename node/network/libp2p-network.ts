@@ -75,6 +75,7 @@ export type Libp2pNetworkOptions = AdmissionOptions & {
    */
   mdns?: { onFound(peer: HostId, addresses: readonly string[]): void };
   channel?: StreamChannelOptions;
+  /** How long a handshake may take, whichever host has dialled. */
   dialTimeoutMs?: number;
   closeTimeoutMs?: number;
   /** If true, never use small TCP segments, not even on a path that loses large packets. The probe sets this. */
@@ -403,6 +404,9 @@ export class Libp2pNetwork implements KeyedNetwork {
         maxIncomingPendingConnections: Number.POSITIVE_INFINITY,
         dialTimeout: this.#dialTimeoutMs,
         addressDialTimeout: this.#dialTimeoutMs,
+        inboundUpgradeTimeout: this.#dialTimeoutMs,
+        inboundStreamProtocolNegotiationTimeout: this.#dialTimeoutMs,
+        outboundStreamProtocolNegotiationTimeout: this.#dialTimeoutMs,
       },
       services: {
         identify: identify(),
