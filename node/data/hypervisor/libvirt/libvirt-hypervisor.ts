@@ -80,6 +80,8 @@ export class LibvirtHypervisor implements Hypervisor {
   readonly #parts: LibvirtHypervisorOptions;
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #ready = new Set<string>();
+  /** The restores in `arriving` that have succeeded. */
+  readonly #restored = new WeakSet<Promise<unknown>>();
   readonly #definitions: Definitions;
   readonly #host: CheckedHost;
   readonly #frozen: FrozenGuests;
@@ -205,7 +207,8 @@ export class LibvirtHypervisor implements Hypervisor {
     const file = await this.#folder(id).domain();
     if (file === undefined) return { state: "shutoff" };
     const { uuid } = parseLibvirtConfig(file.spec.config);
-    if (this.#parts.arriving.has(uuid)) return { state: "incoming" };
+    const restore = this.#parts.arriving.get(uuid);
+    if (restore !== undefined) return { state: this.#restored.has(restore) ? "suspended" : "incoming" };
     const status = await this.#ask(uuid);
     // A received guest may run already: a user resumed it, or the daemon died in `resume`. The journal decides if it may.
     return file.mode === "incoming" && status.state === "running" ? { state: "incoming" } : status;
@@ -385,7 +388,7 @@ export class LibvirtHypervisor implements Hypervisor {
       ...{ virsh, uuid, name: readDomain(xml).name, pipePath: join(folder.path, "memory") },
       ...{ xml: machine, frozen: this.#frozen },
       began: (restored) => {
-        restored.catch(() => undefined);
+        restored.then(() => this.#restored.add(restored)).catch(() => undefined);
         arriving.set(uuid, restored);
         this.#ready.delete(spec.id);
         this.#release(spec.id);

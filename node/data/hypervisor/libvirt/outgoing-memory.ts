@@ -20,6 +20,8 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   readonly #memory: QemuOutgoingMemory;
   readonly #parts: LeavingParts;
   #isFrozen = false;
+  /** The write with which a freeze begins. A thaw or a cancel must not overtake it. */
+  #recording: Promise<void> | undefined;
 
   constructor(memory: QemuOutgoingMemory, parts: LeavingParts) {
     this.#memory = memory;
@@ -40,7 +42,8 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   async freeze(): Promise<void> {
     // `migrateOut` has recorded this already, but an earlier stream that ended late may have undone it.
-    await this.#parts.leaves();
+    this.#recording = this.#parts.leaves();
+    await this.#recording;
     await this.#memory.freeze();
     this.#isFrozen = true;
     void this.#parts.frozen.watch(this.#parts.uuid);
@@ -59,12 +62,14 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   }
 
   async thaw(): Promise<void> {
+    await this.#recording?.catch(() => undefined);
     this.#isFrozen = false;
     this.#parts.frozen.release(this.#parts.uuid);
     await this.#memory.thaw();
   }
 
   async cancel(options = { mayRun: false }): Promise<void> {
+    await this.#recording?.catch(() => undefined);
     // A frozen guest that may not run on is about to end: the domain is on the other host.
     const stays = !this.#isFrozen || options.mayRun;
     // QEMU itself may resume the guest for a moment when its migration is cancelled.

@@ -1,7 +1,15 @@
 /** Runs the tests that every hypervisor adapter must pass, between two real libvirt hosts. */
 
 import { type ChildProcess, spawn } from "node:child_process";
-import { chmodSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  chmodSync,
+  existsSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe } from "vitest";
@@ -91,11 +99,11 @@ class Heard extends LibvirtHypervisor {
   }
 }
 
-function adapter(side: string, vbds: NbdVbds, virsh: Virsh): Heard {
+function adapter(side: string, listen: NbdVbds["listen"], virsh: Virsh): Heard {
   const dataDir = join(folder, side);
   const hypervisor = new Heard({
     ...{ virsh, runDir: join(dataDir, "run"), host: { virsh: "", imageFolder: "" } },
-    ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, vbds.listen, rootOf(side)) },
+    ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, listen, rootOf(side)) },
     ...{ elsewhere: new Elsewhere(dataDir), states: new FirmwareStates(dataDir, rootOf(side)) },
     ...{ arriving: new Map(), endWindow: async () => undefined },
   });
@@ -132,6 +140,8 @@ describe.skipIf(LACK !== undefined)(
       const vbds = await serveVbds([DISK_BYTES]);
       await vbds.stores[0]!.write(0, await bootSector());
       const opened: { hypervisor: Heard; virsh: MortalVirsh }[] = [];
+      // A daemon's sockets end with it. Here one server outlives all adapters.
+      const listen = async (path: string): Promise<unknown> => existsSync(path) || vbds.listen(path);
       const heard = (hypervisor: Hypervisor): Heard => hypervisor as Heard;
       return {
         spec: {
@@ -146,7 +156,7 @@ describe.skipIf(LACK !== undefined)(
         open: (side) => {
           for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.virsh.die();
           const virsh = new MortalVirsh(join(folder, `virsh-${side}`));
-          opened.push({ virsh, hypervisor: adapter(side, vbds, virsh) });
+          opened.push({ virsh, hypervisor: adapter(side, listen, virsh) });
           return opened.at(-1)!.hypervisor;
         },
         works: () => vbds.stores[0]!.further(20),
