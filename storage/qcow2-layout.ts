@@ -59,7 +59,10 @@ export function otherFileOf(path: string): "backing file" | "data file" | undefi
   return withFile(path, "r", (fd) => otherFileIn(headOf(fd)));
 }
 
-/** As `otherFileOf`, for the first `HEAD_BYTES` of a file. Ignores the magic number, because a later write may add it. */
+/**
+ * Like `otherFileOf`, for a file's first `HEAD_BYTES`. Also checks bytes without qcow2's magic number: a sender could write
+ * a backing file's name first, and the magic number afterwards.
+ */
 export function otherFileIn(head: Buffer): "backing file" | "data file" | undefined {
   if (head.readBigUInt64BE(8) !== 0n) return "backing file";
   const isV2 = head.readUInt32BE(4) === 2;

@@ -166,6 +166,7 @@ function fullDisk({ site, host, seconds }: Drawn): Fault {
 function update({ site }: Drawn): Fault {
   return {
     name: "the package is updated on all hosts",
+    isHarmless: true,
     happen: async () => {
       const { owner } = site;
       const before = site.pidsOf(owner, "fuse").join();

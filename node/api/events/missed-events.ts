@@ -27,7 +27,7 @@ const ANSWER_TIMEOUT_MS = 10_000;
 const EVENTS_MAX = 250;
 /** Most hosts asked about one period. All hosts see the same events, but each knows most about its own migrations. */
 const HOSTS_MAX = 16;
-/** Two periods count as the same if their starts and their ends differ by at most this much. */
+/** A request for missed events covers a period even if it begins this much later, or ends this much earlier. */
 const SAME_MS = 2 * 60_000;
 /** How many answered periods are remembered. */
 const TOLD_MAX = 256;

@@ -36,7 +36,7 @@ export class GuardUpkeep {
     void this.ask(domain).then(() => this.#replaceLost(domain));
   }
 
-  /** Asks the hosts with a copy now. Never rejects. */
+  /** Asks each host with a copy whether it could run the domain, and keeps the answers. Never rejects. */
   async ask({ id, state, read }: GuardedDomain): Promise<void> {
     const { nowMs } = this.#parts;
     const record = read?.record;

@@ -282,7 +282,7 @@ export class HostPlacements {
     const lost = lostPlacement(record, { known, self, isReturned: this.#returned.has(domain) });
     if (lost !== undefined) return isSameWord(lost, known!) ? undefined : this.#publish(lost);
     // According to this host's journal, the domain belongs to another host now. That host publishes where the domain
-    // is, so this host only withdraws its objection, if it has published one.
+    // is, so this host only withdraws its dispute of that host's claim, if it has published one.
     if (record !== undefined && record.owner !== self) return this.#giveIn(known);
     if (record === undefined && (known === undefined || known.state === "gone")) return;
     const rival = this.#rivalOf(domain, record?.generation);

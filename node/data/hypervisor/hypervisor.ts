@@ -3,8 +3,7 @@
  * adapter passes `test/contract/hypervisor.contract.ts`.
  *
  * A domain has one or more processes of its own that outlive the daemon. So an adapter keeps no state that it cannot
- * find again in the domain's folder. Two processes of the daemon may have adapters at once (control creates and
- * lists, data migrates); the caller must ensure that only one of them acts on a domain.
+ * find again in the domain's folder. Only the data process has adapters.
  */
 
 import type { HostDifference } from "../../ipc/data-side.ts";

@@ -8,11 +8,11 @@ import { chmod, mkdir } from "node:fs/promises";
 import { basename, join } from "node:path";
 import type { NbdServer } from "../../../storage/nbd/server.ts";
 
-/** Each guarded QEMU inherits the descriptor of the folder with the sockets for guests under this number. */
+/** Each sandboxed QEMU inherits the descriptor of the folder with the sockets for guests under this number. */
 export const GUEST_SOCKETS_FD = 3;
 
 /**
- * Returns the path by which a guarded QEMU reaches the socket with the file name of `socketPath`. The path stays
+ * Returns the path by which a sandboxed QEMU reaches the socket with the file name of `socketPath`. The path stays
  * valid when the daemon is replaced and listens there again.
  */
 export function guestSocketPath(socketPath: string): string {
@@ -20,7 +20,7 @@ export function guestSocketPath(socketPath: string): string {
 }
 
 /**
- * Opens the socket on which guarded QEMUs reach our NBD exports. Any of these QEMUs may connect to it, so the name of
+ * Opens the socket on which sandboxed QEMUs reach our NBD exports. Any of these QEMUs may connect to it, so the name of
  * an export is a secret that only its own domain's QEMU gets. Other users of this host cannot reach the socket,
  * because they cannot enter the data folder.
  */

@@ -1,6 +1,6 @@
 /**
  * Decides under which user id, and in which sandbox, this host's QEMUs run. A guest that takes over its QEMU process
- * then has no more than its own disks and network. Such a guarded QEMU opens nothing itself: see opened-parts.ts.
+ * then has no more than its own disks and network. Such a sandboxed QEMU opens nothing itself: see opened-parts.ts.
  */
 
 import { execFile } from "node:child_process";

@@ -24,7 +24,7 @@ export type LaunchParts = {
   args: readonly string[];
   host: QemuHostOptions;
   qmp: QmpConnections;
-  /** The folder with the sockets to which guarded QEMUs may connect. If undefined, QEMU runs as the daemon's user. */
+  /** The folder with the sockets to which sandboxed QEMUs may connect. If undefined, QEMU runs as the daemon's user. */
   guestSockets: string | undefined;
   log: { warn(message: string, fields?: Record<string, unknown>): void } | undefined;
   /** Ends QEMU after this time. */
@@ -70,7 +70,7 @@ export async function launchDomain(
   }
 }
 
-/** Returns the vbds with the path by which a guarded QEMU reaches their socket. */
+/** Returns the vbds with the path by which a sandboxed QEMU reaches their socket. */
 export function asGuestsSee(vbds: readonly VbdAttachment[]): VbdAttachment[] {
   return vbds.map((vbd) => ({ ...vbd, socketPath: guestSocketPath(vbd.socketPath) }));
 }

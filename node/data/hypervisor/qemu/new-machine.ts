@@ -25,7 +25,7 @@ export async function machinesOf(executable: string): Promise<string[]> {
     .filter((name) => VERSIONED.test(name));
 }
 
-/** True if a machine type must still be chosen for a new domain. With `qmp`, the domain runs already, and has one. */
+/** True if a machine type must still be chosen. False if the settings name one, or the socket of a QEMU that runs already. */
 export function isMachineOpen(text: string): boolean {
   const { qmp } = parseQemuConfig(text);
   return qmp === undefined && !("machine" in settingsIn(text));
