@@ -120,7 +120,7 @@ export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
   await becomes(lost, "shut off");
   await rejects(stage.virsh(heir, "domstate"), "the other host has begun before the guest had ended");
   say(`${lost.name} has lost its daemon, and its fuse has ended the guest after ${seconds()} s`);
-  await rejects(stage.virsh(lost, "start"), /lease/);
+  await rejects(stage.virsh(lost, "start"), /restarts by itself/);
   await becomes(heir, "running");
   say(`${heir.name} has booted the domain after ${seconds()} s`);
   stage.at = heir;
@@ -129,7 +129,8 @@ export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
   await lost.start();
   strictEqual(await stage.settled(), "running");
   await rejects(stage.virsh(lost, "start"));
-  say(`back to ${lost.name} under a lease: ${(await stage.hop()).rung}`);
+  await rejects(stage.hop(), /keeps its own last state/);
+  say(`back to ${lost.name} under a lease: ${(await stage.hop({ dropPoints: true })).rung}`);
 }
 
 /** Moves the domain by `virsh migrate` with its disks, an even number of times. Returns the pauses. */
