@@ -86,7 +86,8 @@ async function inWorkers(): Promise<Report> {
         ...range,
       ]);
       add(report, JSON.parse(stdout) as Report);
-      if (count > size * WORKERS) console.error(`${report.seeds} seeds, ${report.failures.length} failures`);
+      const failed = report.failures.map(({ seed }) => seed).join(" ") || "none";
+      if (count > size * WORKERS) console.error(`${report.seeds} seeds; failed: ${failed}`);
       if (values["until-failure"] && report.failures.length > 0) return;
     }
   };
