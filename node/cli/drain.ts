@@ -1,7 +1,8 @@
 /**
  * `sojourn drain`: empties this host before its shutdown, or another host that allows this one to command it. The
  * running domains are moved away or shut down, and the daemon notes which ones it shut down: `undrain` starts these
- * again. With `--all`, no domain stays on the host.
+ * again. With `--all`, no domain stays on the host. If no destination is named, a domain that restarts by itself moves
+ * to the host that would take it over: once it is shut down, no other host restarts it.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -128,12 +129,12 @@ function isOff({ state }: DomainRow): boolean {
 type Work = Plan & { given: Map<string, number>; moves: Lanes; ends: Lanes };
 
 async function empty(work: Work, row: DomainRow): Promise<Row> {
-  const { to, options, moves, ends } = work;
+  const { options, moves, ends } = work;
   const domain = { domain: row.id, name: row.name };
-  const isMoved = to !== undefined || options.nearest === true;
+  const isMoved = options.nearest === true || destinationOf(work, row) !== undefined;
   const refusal = isMoved ? await attempt(() => moves.run(() => moveAway(work, row))) : undefined;
   if (isMoved && refusal === undefined) return { ...domain, outcome: "moved" };
-  if (refusal !== undefined && (isOff(row) || !mayEnd(refusal)))
+  if (refusal !== undefined && (isOff(row) || !mayEnd(work, refusal)))
     return { ...domain, outcome: "failed", reason: refusal.message };
   let outcome: Row["outcome"] = "failed";
   const failure = await attempt(async () => {
@@ -155,13 +156,19 @@ async function empty(work: Work, row: DomainRow): Promise<Row> {
   return { ...domain, outcome, ...(reason.length > 0 && { reason: reason.join("; ") }) };
 }
 
+/** Returns the host that the user has named, or else the one that would restart the domain. Undefined with `--nearest`. */
+function destinationOf({ to, options }: Plan, { restart }: DomainRow): string | undefined {
+  return options.nearest ? undefined : (to?.query ?? restart?.takesOver);
+}
+
 /**
  * Whether to shut down a domain whose migration failed. Never if it runs at the destination already. Unless the host is
- * shutting down, also not if the destination's name is wrong or the domain's host is undecided.
+ * shutting down, also not if the user has named a wrong destination or the domain's host is undecided.
  */
-function mayEnd({ code, exitCode }: ApiError): boolean {
+function mayEnd({ to }: Plan, { code, exitCode }: ApiError): boolean {
   if (exitCode === EXIT_UNFINISHED) return false;
-  return isUnitStopping() || (exitCode !== EXIT_UNDECIDED && !NO_SUCH_HOST.has(code));
+  const isMistyped = to !== undefined && NO_SUCH_HOST.has(code);
+  return isUnitStopping() || (exitCode !== EXIT_UNDECIDED && !isMistyped);
 }
 
 /** Moves the domain away, or waits for a migration that an earlier command has begun. */
@@ -181,9 +188,10 @@ async function moveAway(work: Work, row: DomainRow): Promise<void> {
 }
 
 async function move(work: Work, row: DomainRow): Promise<void> {
-  const { client, from, to } = work;
+  const { client, from } = work;
   const { id: domain, name, migration } = row;
-  if (to !== undefined) await client.call("migrate", { ...from.wish(row), to: to.query });
+  const to = destinationOf(work, row);
+  if (to !== undefined) await client.call("migrate", { ...from.wish(row), to });
   else if (migration === undefined) await moveToNearest(work, row);
   else throw new NodeError("MIGRATION_BUSY", { domain: name, migration: migration.migration ?? domain });
 }

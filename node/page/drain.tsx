@@ -96,7 +96,8 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
       </p>
       {value.to === "nowhere" && (
         <p>
-          <code>sojourn undrain</code> starts them again.
+          <code>sojourn undrain</code> starts them again. A domain that restarts by itself moves to the host
+          that would take it over instead.
         </p>
       )}
       {value.to !== "nowhere" && (
@@ -146,7 +147,7 @@ export function LastDrain({ hostName }: { hostName: string }) {
 
 function Outcome({ moved: { outcome, to, migration, reason } }: { moved: Drain["domains"][number] }) {
   if (outcome === "failed") return <>stays: {reason}</>;
-  if (outcome === "stopped") return <>shut down</>;
+  if (outcome === "stopped") return <>shut down{reason === undefined ? "" : `: ${reason}`}</>;
   if (outcome === "moved") return <>moved to {to}</>;
   if (migration === undefined) return <>waits</>;
   return <a href={linkTo("migrations", migration)}>on its way to {to}</a>;

@@ -174,6 +174,14 @@ test("a renamed domain with a larger disk restarts on the next host if the elect
   await untilShown(beta, runsOn(gamma));
 }, 480_000);
 
+test("`drain` moves a guarded domain to the host that would take over", async () => {
+  const [alpha, beta] = await threeHosts();
+  await sojournJson(alpha, "protect", "web", "--restart", "--witness", "gamma");
+  await untilShown(alpha, isReady);
+  expect(await sojourn(alpha, "drain")).toMatchObject({ code: 0, stdout: "moved   web\n" });
+  await expectUnharmed(beta, "web");
+}, 120_000);
+
 test("hosts without a guarded domain have no fuse, and store nothing of a guard", async () => {
   const [alpha] = await threeHosts();
   await sojournJson(alpha, "protect", "web", "--on", "beta");

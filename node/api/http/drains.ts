@@ -1,6 +1,7 @@
 /**
  * Empties a host before maintenance: each of its running domains moves to another host, or is shut down until the
- * host boots again. With `all`, the domains that are off move, too.
+ * host boots again. With `all`, the domains that are off move, too. If no destination is named, a domain that restarts
+ * by itself moves to the host that would take it over.
  */
 
 import { randomUUID } from "node:crypto";
@@ -21,6 +22,9 @@ type Wish = { domain: string; generation?: number; anywhere?: boolean };
 /** For each domain, by its id: the parameters with which a command names the domain. */
 type Wishes = ReadonlyMap<string, Wish>;
 
+/** `successors` has, for each domain that restarts by itself, the name of the host that would take it over. */
+type Prepared = { drain: Drain; wishes: Wishes; successors: ReadonlyMap<string, string | undefined> };
+
 const KEPT_MAX = 100;
 /**
  * How many migrations and shutdowns are requested at a time. The daemon puts them into a queue, so requesting more
@@ -35,7 +39,9 @@ const DrainWish = z.strictObject({
   to: PathPart.describe("where the domains go").exactOptional(),
   nearest: z
     .literal(true)
-    .describe("each goes to the host that lacks least of it; without this and `to`, they are shut down")
+    .describe(
+      "each goes to the host that lacks least of it; without this and `to`, they are shut down, except those that restart by themselves",
+    )
     .exactOptional(),
   all: z
     .literal(true)
@@ -56,10 +62,10 @@ export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
       summary: "Move all running domains of a host to another one, or shut them down",
       body: DrainWish,
       run: async ({ body, call }) => {
-        const { drain, wishes } = await drainFor(body, { call, now });
+        const { drain, wishes, successors } = await drainFor(body, { call, now });
         drains.set(drain.id, { drain, wishes });
         for (const old of drains.keys()) if (drains.size > KEPT_MAX) drains.delete(old);
-        void carryOut({ drain, wishes }, call);
+        void carryOut({ drain, wishes, successors }, call);
         return { status: 202, body: drain, headers: { location: `${apiPath}/drains/${drain.id}` } };
       },
     }),
@@ -104,7 +110,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
 async function drainFor(
   { host, to, nearest, all }: z.output<typeof DrainWish>,
   { call, now }: { call: Asked["call"]; now(): number },
-): Promise<{ drain: Drain; wishes: Wishes }> {
+): Promise<Prepared> {
   const members = (await call("members", {})).filter(({ state }) => state !== "revoked");
   const drained = host === undefined ? members.find(({ self }) => self)! : memberCalled(members, host);
   // With `nearest`, each domain goes to the host that already has most of its data. Only the domain's present host
@@ -134,7 +140,7 @@ async function drainFor(
     domains,
   };
   const wishes: Wishes = new Map(rows.map((row) => [row.id, wishFor(row, drained)]));
-  return { drain, wishes };
+  return { drain, wishes, successors: new Map(rows.map(({ id, restart }) => [id, restart?.takesOver])) };
 }
 
 function memberCalled(members: readonly MemberRow[], query: string): MemberRow {
@@ -154,15 +160,18 @@ function wishFor({ id, generation }: DomainRow, { self }: MemberRow): Wish {
   return self ? { domain: id } : { domain: id, generation, anywhere: true };
 }
 
-async function carryOut(
-  { drain, wishes }: { drain: Drain; wishes: Wishes },
-  call: Asked["call"],
-): Promise<void> {
+async function carryOut({ drain, wishes, successors }: Prepared, call: Asked["call"]): Promise<void> {
   const left = [...drain.domains];
   const given = new Map<string, number>();
   const work = async (): Promise<void> => {
     for (let part = left.shift(); part !== undefined; part = left.shift())
-      await carryOutPart(drain, { part, wish: wishes.get(part.domain)!, call, given });
+      await carryOutPart(drain, {
+        part,
+        wish: wishes.get(part.domain)!,
+        successor: successors.get(part.domain),
+        call,
+        given,
+      });
   };
   await Promise.all(Array.from({ length: AT_ONCE }, work));
   if (drain.state === "running") drain.state = "completed";
@@ -172,21 +181,47 @@ async function carryOut(
  * The data with which one domain is moved. `given` counts, for each host, how many domains of this drain were sent
  * there.
  */
-type Work = { part: Part; wish: Wish; call: Asked["call"]; given: Map<string, number> };
+type Work = {
+  part: Part;
+  wish: Wish;
+  successor: string | undefined;
+  call: Asked["call"];
+  given: Map<string, number>;
+};
 
 async function carryOutPart(drain: Drain, work: Work): Promise<void> {
-  const { part, wish, call } = work;
+  const { part } = work;
   const { to } = drain;
   try {
     if (drain.state === "cancelled") throw new Error("the drain was cancelled");
     if (drain.nearest) await moveToNearest(drain, work);
     else if (to !== undefined) await move({ host: to, hostName: to }, work);
-    else await call("stop", { ...wish, drain: true }, { isDetached: true });
-    part.outcome = drain.nearest || to !== undefined ? "moved" : "stopped";
+    else return await moveOrStop(drain, work);
+    part.outcome = "moved";
   } catch (error) {
     part.outcome = "failed";
-    part.reason = (error as Error).message;
+    part.reason = [part.reason ?? [], (error as Error).message].flat().join("; ");
   }
+}
+
+/** Moves the domain to the host that would take it over. Shuts it down if there is none, or if the migration fails. */
+async function moveOrStop(drain: Drain, work: Work): Promise<void> {
+  const { part, wish, successor, call } = work;
+  if (successor !== undefined) {
+    try {
+      await move({ host: successor, hostName: successor }, work);
+      part.outcome = "moved";
+      return;
+    } catch (error) {
+      if (drain.state === "cancelled") throw error;
+      part.reason = (error as Error).message;
+      delete part.to;
+      delete part.migration;
+    }
+  }
+  // The daemon refuses this if the failed migration has handed the domain over.
+  await call("stop", { ...wish, drain: true }, { isDetached: true });
+  part.outcome = "stopped";
 }
 
 type Destination = { host: string; hostName: string };

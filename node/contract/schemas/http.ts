@@ -65,7 +65,10 @@ export const Drain = z.strictObject({
       outcome: z.enum(["waiting", "moved", "stopped", "failed"]),
       to: z.string().describe("the host to which it goes").exactOptional(),
       migration: z.string().exactOptional(),
-      reason: z.string().describe("why it failed; the domain runs on").exactOptional(),
+      reason: z
+        .string()
+        .describe("why it failed, and the domain runs on; with `stopped`, why it could not move")
+        .exactOptional(),
     }),
   ),
 });

@@ -230,3 +230,8 @@ export const custodyReport: CustodyReport = {
   },
   ...{ seenBy: "alpha", ageSeconds: 0 },
 };
+
+export const readyRestart: NonNullable<DomainRow["restart"]> = {
+  ...{ state: "ready", says: "beta would take over", takesOver: "beta" },
+  ...{ voters: [], patience: 1, term: 1 },
+};

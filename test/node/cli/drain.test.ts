@@ -10,7 +10,7 @@ import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { environmentOf } from "../../../testnet/executable.ts";
-import { domainDetail, domainRow, progress } from "../api/samples.ts";
+import { domainDetail, domainRow, progress, readyRestart } from "../api/samples.ts";
 import { startTestDaemon, type TestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE, runSojourn } from "./run-sojourn.ts";
 
@@ -39,6 +39,8 @@ let bothWait: PromiseWithResolvers<void>;
 let whenStopped: (domain: string) => void;
 /** If true, no domain ends before all have been asked to. */
 let endTogether: boolean;
+/** If true, `web` restarts by itself, and beta would take over. */
+let isGuarded: boolean;
 
 const record: DomainRecord = {
   ...{ id: domainRow.id, name: "web", hypervisor: "wasm", memoryBytes: 1, config: "{}", vbds: [] },
@@ -57,6 +59,7 @@ beforeEach(async () => {
   isOld = false;
   hasQueue = false;
   endTogether = false;
+  isGuarded = false;
   whenStopped = () => undefined;
   bothWait = Promise.withResolvers();
   asked = [];
@@ -75,7 +78,7 @@ beforeEach(async () => {
       ...{ dataDir: daemon.folder, addresses: [], hypervisors: [], domains: 4 },
       ...(hasQueue && { migrationsAtOnceMax: 1 }),
     }),
-    list: () => OWN,
+    list: () => OWN.map((row) => (isGuarded && row === domainRow ? { ...row, restart: readyRestart } : row)),
     stop: async ({ domain, drain }) => {
       if (drain !== undefined && isOld) throw badParams("stop");
       const done = act("stop", domain);
@@ -134,6 +137,29 @@ describe("with `sojourn drain`", () => {
     expect(asked).toEqual([`stop ${domainRow.id}`, "stop id-of-mail"]);
     expect({ code, stdout }).toEqual({ code: 0, stdout: "stopped web\nstopped mail\n" });
     expect(noted()).toEqual(["web", "mail"]);
+  });
+
+  test("`drain` moves a domain that restarts by itself to the host that would take over, unless another is named", async () => {
+    isGuarded = true;
+    expect(await runSojourn(["drain"], daemon)).toMatchObject({
+      code: 0,
+      stdout: "moved   web\nstopped mail\n",
+    });
+    expect(asked.toSorted()).toEqual([`migrate to beta ${domainRow.id}`, "stop id-of-mail"]);
+    expect(noted()).toEqual(["mail"]);
+    await runSojourn(["drain", "--to", "gamma"], daemon);
+    expect(asked).toContain(`migrate to gamma ${domainRow.id}`);
+  });
+
+  test.each([
+    new NodeError("DESTINATION_FULL", { host: "beta", neededBytes: 2, freeBytes: 1 }),
+    new NodeError("HOST_UNKNOWN", { query: "beta" }),
+  ])("`drain` shuts a domain that restarts by itself down if it cannot move ($code)", async (refusal) => {
+    isGuarded = true;
+    refusals.set(`migrate to beta ${domainRow.id}`, refusal);
+    const stdout = `stopped web: ${refusal.message}\nstopped mail\n`;
+    expect(await runSojourn(["drain"], daemon)).toMatchObject({ code: 0, stdout });
+    expect(noted().toSorted()).toEqual(["mail", "web"]);
   });
 
   test("`drain --to` moves the domains that the other host can take, and stops the rest", async () => {

@@ -1,7 +1,7 @@
 import { describe, expect, test } from "vitest";
 import type { ApiCall } from "../../../../node/contract/api.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
-import { domainDetail, domainRow, hopReport, hostRows, progress } from "../samples.ts";
+import { domainDetail, domainRow, hopReport, hostRows, progress, readyRestart } from "../samples.ts";
 import { type Ask, startTestHttp, type TestHttp } from "./test-http.ts";
 
 const operate = { role: "operate" } as const;
@@ -159,6 +159,34 @@ describe("when a drain is requested over HTTP", () => {
       ],
     });
     expect(await http.ask("/api/v1/drains", post({ host: "gamma" }))).toMatchObject({ status: 404 });
+  });
+
+  test("a drain without a destination moves the domains that restart by themselves, and stops those that cannot move", async () => {
+    const stopped: string[] = [];
+    await using http = await startTestHttp({
+      members: () => hostRows,
+      list: () => [
+        ...["web", "db"].map((name) => ({ ...domainRow, id: name, name, restart: readyRestart })),
+        { ...domainRow, id: "mail", name: "mail" },
+      ],
+      migrate: ({ domain, to }) => {
+        if (domain === "web") return hopReport;
+        throw new NodeError("DESTINATION_FULL", { host: to, neededBytes: 2, freeBytes: 1 });
+      },
+      stop: ({ domain }) => {
+        stopped.push(domain);
+        return { domain, name: domain, state: "shutoff" };
+      },
+    });
+    const { headers } = await http.ask("/api/v1/drains", post({}));
+    expect((await http.ask(headers.location!)).json).toMatchObject({
+      domains: [
+        { name: "web", outcome: "moved", to: "beta" },
+        { name: "db", outcome: "stopped", reason: "beta needs 2 bytes and has 1 free" },
+        { name: "mail", outcome: "stopped" },
+      ],
+    });
+    expect(stopped.toSorted()).toEqual(["db", "mail"]);
   });
 
   test("a drain with `all` also moves the domains that are off, and has to say where", async () => {
