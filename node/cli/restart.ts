@@ -56,11 +56,13 @@ export function changeRestart(
 export function formatRestarting({ name, restart }: Restarting): string {
   if (restart === undefined)
     return `${printable(name)} does not restart by itself, and runs without a lease\n`;
-  const { voters, says, state } = restart;
+  const { voters, says, state, remedy } = restart;
   const seconds = timesOf(restart).suspendMs / 1000;
   const lines = [
-    `${name} restarts by itself. ${voters.map(({ hostName }) => hostName).join(", ")} vote; ${says}.`,
-    ...(state === "no-copy" ? [`${toType`sojourn show ${name}`} says when a copy is ready.`] : []),
+    `${name} restarts by itself. ${voters.map(({ hostName }) => hostName).join(", ")} vote; ${says}${remedy === undefined ? "" : `; ${remedy}`}.`,
+    ...(state === "no-copy" && remedy === undefined
+      ? [`${toType`sojourn show ${name}`} says when a copy is ready.`]
+      : []),
     `From now on ${name} runs only while its host reaches a majority of them: cut off, it is suspended after ${seconds} s.`,
   ];
   return lines.map((line) => `${printable(line)}\n`).join("");

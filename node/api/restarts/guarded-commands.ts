@@ -72,7 +72,12 @@ export async function recoverGuarded(parts: ApiParts, query: string): Promise<Re
     record !== undefined && isHeld
       ? { domain: record.id, name: record.name, found: [], did: [], decision: "wait", where: parts.hostName }
       : await parts.recovery.recover(query, {});
-  const { restart } = withRestart(parts, { id: report.domain, name: report.name, state: "unknown" });
+  const { restart } = withRestart(parts, {
+    id: report.domain,
+    name: report.name,
+    state: "unknown",
+    memoryBytes: record?.memoryBytes ?? 0,
+  });
   if (restart === undefined || report.decision !== "wait") return report;
   if (restart.state === "waits") return { ...report, advice: `${restart.says}. ${report.advice}` };
   const { adoption: _adoption, ...rest } = report;

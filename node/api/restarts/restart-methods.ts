@@ -4,6 +4,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { VOTERS_MAX } from "../../../protocol/guard/claim.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import type { Api, ApiHandlers, Restarting } from "../../contract/api.ts";
+import { lackOfMemory } from "../../control/guard/own-copies.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { looksOf } from "../domains/domain-looks.ts";
@@ -69,6 +70,7 @@ async function guard(
 
 /**
  * Returns a host that gets points and could take over. If the domain is not protected yet, protects it on a suitable host.
+ * A host with too little free memory is the last choice: it can take over only when some of its guests have ended.
  */
 async function copyHost(
   parts: ApiParts,
@@ -81,17 +83,24 @@ async function copyHost(
   const free = (host: string): number => membership.view(host)?.freeBytes ?? 0;
   const others = livingOf(parts).toSorted((a, b) => rank(a) - rank(b) || free(b) - free(a));
   const reasons: string[] = [];
-  for (const host of scheduled.length > 0 ? scheduled : others.slice(0, ASKED_MAX)) {
+  const accepts = async (host: string): Promise<boolean> => {
     const name = hostNameOf(parts, host);
-    const { obstacle } = await guards.fitness(host, record);
     try {
-      if (obstacle !== undefined) throw new Error(obstacle);
       if (scheduled.length === 0) await parts.data().protect(record.id, { host, name, everyMs: EVERY_MS });
-      return host;
+      return true;
     } catch (error) {
-      reasons.push(obstacle ?? nodeErrorOf(error).message);
+      reasons.push(nodeErrorOf(error).message);
+      return false;
     }
+  };
+  const shortOfMemory: string[] = [];
+  for (const host of scheduled.length > 0 ? scheduled : others.slice(0, ASKED_MAX)) {
+    const fitness = await guards.fitness(host, record);
+    if (fitness.obstacle !== undefined) reasons.push(fitness.obstacle);
+    else if (lackOfMemory(fitness, record) !== undefined) shortOfMemory.push(host);
+    else if (await accepts(host)) return host;
   }
+  for (const host of shortOfMemory) if (await accepts(host)) return host;
   const reason = `no host could take over: ${reasons.join("; ") || "no other one is up"}`;
   throw refused(
     record,

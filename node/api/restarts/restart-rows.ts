@@ -4,13 +4,14 @@ import { toType } from "../../../protocol/command-text.ts";
 import { type Claim, successorsOf } from "../../../protocol/guard/claim.ts";
 import type { DomainRow, Restart } from "../../contract/api.ts";
 import type { HolderLook, WatcherLook } from "../../control/guard/guard-look.ts";
+import { lackOfMemory } from "../../control/guard/own-copies.ts";
 import { BOOTS_MAX, BOOTS_WITHIN_MS } from "../../control/guard/restarts.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { named, roughly } from "../status/status-words.ts";
 
 type Parts = Pick<ApiParts, "self" | "hostName" | "peers" | "guards" | "membership">;
-type Row = Pick<DomainRow, "id" | "name" | "state" | "protection">;
+type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;
 type Told = Omit<Restart, "voters" | "patience" | "term">;
 type About = { row: Row; claim: Claim; nameOf(host: string): string };
 
@@ -70,12 +71,18 @@ function atHolder(look: HolderLook, about: About): Told {
 
 function successorOf({ fitness }: HolderLook, { row, claim, nameOf }: About): Told {
   const reasons: string[] = [];
+  let lacksMemory: string | undefined;
   for (const host of claim.copies) {
     const takesOver = nameOf(host);
-    const { obstacle, freeMemoryBytes } = fitness.get(host) ?? {};
+    const answer = fitness.get(host) ?? {};
+    const { obstacle, freeMemoryBytes } = answer;
+    const lack = lackOfMemory(answer, row);
     const point = row.protection?.find((copy) => copy.host === host)?.point;
     if (obstacle !== undefined) reasons.push(obstacle);
-    else if (point === undefined || Number.parseInt(point.name, 10) < claim.since)
+    else if (lack !== undefined) {
+      reasons.push(`${takesOver} ${lack}`);
+      lacksMemory ??= takesOver;
+    } else if (point === undefined || Number.parseInt(point.name, 10) < claim.since)
       reasons.push(`${takesOver} has no point yet`);
     else {
       const says = `${takesOver} would take over, and the last ${roughly(point.ageSeconds)} would be lost`;
@@ -88,8 +95,16 @@ function successorOf({ fitness }: HolderLook, { row, claim, nameOf }: About): To
       };
     }
   }
-  if (reasons.length > 0)
-    return { state: "no-copy", says: `no host could take over now: ${reasons.join("; ")}` };
+  if (reasons.length > 0) {
+    const another = toType`sojourn protect ${row.name} --on HOST`;
+    return {
+      state: "no-copy",
+      says: `no host could take over now: ${reasons.join("; ")}`,
+      ...(lacksMemory !== undefined && {
+        remedy: `end a guest on ${lacksMemory}, or give the domain another copy: ${another}`,
+      }),
+    };
+  }
   const remedy = `${toType`sojourn protect ${row.name} --restart`} chooses a host for one`;
   return { state: "no-copy", says: "no host could take over, because none keeps a fresh copy", remedy };
 }

@@ -89,14 +89,21 @@ export class OwnCopies {
       return {
         obstacle: `it has just booted, and waits ${Math.ceil((afterBootMs - nowMs()) / 1000)} s more`,
       };
-    const { obstacle, freeMemoryBytes = Infinity } = await this.fitness(found.description);
-    if (obstacle !== undefined) return { obstacle };
-    const { memoryBytes } = found.description;
-    if (mine.guest !== "none" || freeMemoryBytes >= memoryBytes) return { generation };
-    return {
-      obstacle: `it has ${formatSize(freeMemoryBytes)} of memory free, and the domain needs ${formatSize(memoryBytes)}`,
-    };
+    const fitness = await this.fitness(found.description);
+    if (fitness.obstacle !== undefined) return { obstacle: fitness.obstacle };
+    // A guest that is here already has its memory.
+    const lack = mine.guest === "none" ? lackOfMemory(fitness, found.description) : undefined;
+    return lack === undefined ? { generation } : { obstacle: `it ${lack}` };
   }
+}
+
+/** Returns the words that follow a host's name if it has too little memory to boot the domain; undefined if it has enough. */
+export function lackOfMemory(
+  { freeMemoryBytes = Infinity }: Fitness,
+  { memoryBytes }: { memoryBytes: number },
+): string | undefined {
+  if (freeMemoryBytes >= memoryBytes) return undefined;
+  return `has ${formatSize(freeMemoryBytes)} of memory free, and the domain needs ${formatSize(memoryBytes)}`;
 }
 
 /** Returns a host that publishes a later generation than the claim's, and is neither the claim's owner nor its heir. */
