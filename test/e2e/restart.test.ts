@@ -178,6 +178,8 @@ test("`drain` moves a guarded domain to the host that would take over", async ()
   const [alpha, beta] = await threeHosts();
   await sojournJson(alpha, "protect", "web", "--restart", "--witness", "gamma");
   await untilShown(alpha, isReady);
+  const untried = (await alpha.call("metrics", {})).find(({ name }) => name.endsWith("restart_copy_untried"));
+  expect(untried?.samples).toEqual([{ labels: { domain: "web", host: "beta" }, value: 1 }]);
   expect(await sojourn(alpha, "drain")).toMatchObject({ code: 0, stdout: "moved   web\n" });
   await expectUnharmed(beta, "web");
 }, 120_000);

@@ -12,19 +12,23 @@ import { domainRow } from "../domains/domain-rows.ts";
 import { newestMigrations } from "../migrations/migration-rows.ts";
 import type { ApiParts } from "../parts.ts";
 import { lostDomains } from "../status/lost-hosts.ts";
+import type { TriedCopies } from "../trials/tried-copies.ts";
 import { domainFamilies, type MeasuredDomain } from "./domain-metrics.ts";
 import { byLabel, counter, gauge } from "./family.ts";
 import { MigrationCounts } from "./migration-counts.ts";
+import { takeoverFamilies } from "./restart-metrics.ts";
 
 const DOMAINS_MAX = 2000;
 const PEERS_MAX = 64;
 
 export class Metrics {
   readonly #parts: ApiParts;
+  readonly #tried: TriedCopies;
   readonly #migrations: MigrationCounts;
 
-  constructor(parts: ApiParts) {
+  constructor(parts: ApiParts, tried: TriedCopies) {
     this.#parts = parts;
+    this.#tried = tried;
     this.#migrations = new MigrationCounts(parts.migrations, parts);
   }
 
@@ -61,6 +65,7 @@ export class Metrics {
       counter("offences", "what members sent and should not have", byLabel("kind", offenceCounts())),
       ...this.#links(peers),
       ...domainFamilies(domains),
+      ...(await takeoverFamilies(this.#parts, { domains, tried: this.#tried })),
       ...this.#migrations.families(running),
       gauge(
         "series_omitted",

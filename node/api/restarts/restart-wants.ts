@@ -50,14 +50,23 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
   return wants;
 }
 
-/** Reports hosts with too little memory for all domains that they would take over: these restart at the same time. */
-function withoutRoom(domains: readonly DomainRow[]): Want[] {
+type MemoryNeed = { host: string; names: string[]; neededBytes: number; freeBytes: number };
+
+/** Returns, for each host that would take domains over, the memory for all of them: they restart at the same time. */
+export function memoryNeeds(domains: readonly DomainRow[]): MemoryNeed[] {
   const measured = domains.filter(({ restart }) => restart?.freeMemoryBytes !== undefined);
-  return [...Map.groupBy(measured, ({ restart }) => restart!.takesOver!)].flatMap(([host, all]): Want[] => {
-    const neededBytes = all.reduce((sum, { memoryBytes }) => sum + memoryBytes, 0);
-    const freeBytes = Math.min(...all.map(({ restart }) => restart!.freeMemoryBytes!));
+  return [...Map.groupBy(measured, ({ restart }) => restart!.takesOver!)].map(([host, all]) => ({
+    host,
+    names: all.map(({ name }) => name),
+    neededBytes: all.reduce((sum, { memoryBytes }) => sum + memoryBytes, 0),
+    freeBytes: Math.min(...all.map(({ restart }) => restart!.freeMemoryBytes!)),
+  }));
+}
+
+/** Reports hosts with too little memory for all domains that they would take over. */
+function withoutRoom(domains: readonly DomainRow[]): Want[] {
+  return memoryNeeds(domains).flatMap(({ host, names, neededBytes, freeBytes }): Want[] => {
     if (neededBytes <= freeBytes) return [];
-    const names = all.map(({ name }) => name);
     return [
       {
         ...{ code: "RESTART_NO_ROOM", isUrgent: false, host, domains: names.slice(0, 100) },

@@ -18,7 +18,7 @@ type Methods = "status" | "put-away" | "events" | "migrations" | "rates" | "metr
 
 export function statusHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHandlers, Methods> {
   const since = new StateClock(parts);
-  const metrics = new Metrics(parts);
+  const metrics = new Metrics(parts, tried);
   const asked = new AskedMigrations(parts);
   return {
     status: () => status(parts, since, tried),

@@ -57,6 +57,27 @@ groups:
         annotations:
           summary: The loss of one more host would stop {{ $labels.domain }}
           remedy: "`sojourn show NAME` says why"
+      - alert: RestartWaits
+        expr: max by (domain) (sojourn_restart_waits) == 1
+        for: 1m
+        labels: { severity: page, code: RESTART_STUCK }
+        annotations:
+          summary: The host of {{ $labels.domain }} is silent, and no other host may take over
+          remedy: "`sojourn show NAME` on a host with a copy says why"
+      - alert: RestartNoRoom
+        expr: sojourn_restart_memory_lacks_bytes > 0
+        for: 15m
+        labels: { severity: ticket, code: RESTART_NO_ROOM }
+        annotations:
+          summary: The host {{ $labels.host }} lacks the memory to restart all domains that it would take over from {{ $labels.instance }}
+          remedy: "`sojourn status` names them; end a guest on that host, or give a domain another copy"
+      - alert: CopyNotTried
+        expr: sojourn_restart_copy_untried == 1
+        for: 1d
+        labels: { severity: ticket, code: COPY_NOT_TRIED }
+        annotations:
+          summary: The domain {{ $labels.domain }} would restart from its copy on {{ $labels.host }}, which was never tried
+          remedy: "`sojourn try NAME --expect TEXT` on that host boots the copy"
       - alert: CopyMissing
         expr: sojourn_domain_copies == 0
         for: 1d

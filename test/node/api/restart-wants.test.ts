@@ -1,8 +1,13 @@
-/** Tests what `status` says about domains that restart by themselves. */
+/** Tests what `status` and the metrics say about domains that restart by themselves. */
 
 import { expect, it } from "vitest";
+import { takeoverFamilies } from "../../../node/api/metrics/restart-metrics.ts";
+import type { ApiParts } from "../../../node/api/parts.ts";
 import { stuckRestarts, unreadyRestarts } from "../../../node/api/restarts/restart-wants.ts";
+import { TriedCopies } from "../../../node/api/trials/tried-copies.ts";
 import type { DomainRow, Restart } from "../../../node/contract/api.ts";
+import { domainRecord } from "../../contract/metadata-records.ts";
+import { MemoryMetadata } from "../../storage/memory-metadata.ts";
 
 const GIB = 2 ** 30;
 
@@ -69,4 +74,29 @@ it("only a domain that will not run by itself is urgent", () => {
   const domains = states.map((state) => row(state, { state }));
   expect(stuckRestarts({ domains }).map(({ domain }) => domain)).toEqual(["cut-off", "waits", "gave-up"]);
   expect(unreadyRestarts({ domains })).toMatchObject([{ domain: "no-copy", isUrgent: false }]);
+});
+
+it("the metrics have the memory that a host lacks, the untried copies, and other hosts' domains that wait", async () => {
+  const metadata = new MemoryMetadata();
+  for (const [id, hypervisor] of Object.entries({ web: "qemu", db: "xen" }))
+    await metadata.domains.put(domainRecord({ id, name: id, owner: "alpha", hypervisor }), { sync: false });
+  const guard = { voters: ["alpha", "beta", "gamma"], patience: 1 };
+  const claim = { guard, owner: "gamma", copies: ["beta"], wish: "on" };
+  const silentMs: Record<string, number | undefined> = { lost: 120_000, heard: undefined };
+  const parts = {
+    ...{ self: "alpha", hostName: "alpha", metadata, membership: { statusOf: () => "dead" } },
+    peers: { views: () => [], nameOf: (host: string) => host },
+    placements: { view: (id: string) => ({ claim: { name: `${id}-shop` } }) },
+    guards: {
+      domains: Object.keys(silentMs),
+      look: (id: string) => ({ role: "watcher", claim, silentMs: silentMs[id], freeInMs: 0 }),
+    },
+  } as unknown as ApiParts;
+  const domains = ["web", "db"].map((name) => row(name, { freeMemoryBytes: 3 * GIB }));
+  const families = await takeoverFamilies(parts, { domains, tried: new TriedCopies(parts) });
+  expect(Object.fromEntries(families.map(({ name, samples }) => [name, samples]))).toEqual({
+    sojourn_restart_memory_lacks_bytes: [{ labels: { host: "beta" }, value: GIB }],
+    sojourn_restart_copy_untried: [{ labels: { domain: "web", host: "beta" }, value: 1 }],
+    sojourn_restart_waits: [{ labels: { domain: "lost-shop" }, value: 1 }],
+  });
 });
