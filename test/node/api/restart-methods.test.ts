@@ -74,3 +74,15 @@ test.each([
   const { restart } = withRestart(await alphaWith(free, copies), { ...WEB, state: "running", protection });
   expect([restart?.state, restart?.takesOver]).toEqual(expected);
 });
+
+test.each([{}, { beta: 8 }])(
+  "`protect --restart` is refused if the other hosts are only %j, and makes no copy",
+  async (free) => {
+    const copies: string[] = [];
+    await expect(guardWeb(await alphaWith(free, copies))).rejects.toMatchObject({
+      code: "RESTART_REFUSED",
+      message: expect.stringContaining("that takes three hosts"),
+    });
+    expect(copies).toEqual([]);
+  },
+);
