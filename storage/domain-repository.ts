@@ -27,6 +27,15 @@ export interface Domains {
 export class DomainRepository implements Domains {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<DomainRecord>;
+  /**
+   * The index of `find`: for each id, the names that its record may have. A name is added before it is written, so the
+   * index may have too many names, but lacks none. It is not stored, because earlier versions would not update it.
+   */
+  readonly #names = new Map<string, Set<string>>();
+  /** Whether the index also has the records that were stored before this repository was made. */
+  #isIndexComplete = false;
+  /** Counts the calls of `#index`. */
+  #indexed = 0;
 
   constructor(store: KeyValueStore) {
     this.#store = store;
@@ -64,7 +73,25 @@ export class DomainRepository implements Domains {
         offered: record.owner,
       });
     }
+    this.#index(record);
     return [operation];
+  }
+
+  #index({ id, name }: DomainRecord): void {
+    this.#indexed += 1;
+    this.#names.set(id, (this.#names.get(id) ?? new Set<string>()).add(name));
+  }
+
+  /** Reads the records that have or had `query` as their name, or whose id begins with it. */
+  async #candidates(query: string): Promise<DomainRecord[]> {
+    if (!this.#isIndexComplete) {
+      for (const record of await this.list()) this.#index(record);
+      this.#isIndexComplete = true;
+    }
+    const ids: string[] = [];
+    for (const [id, names] of this.#names) if (names.has(query) || id.startsWith(query)) ids.push(id);
+    const records = await Promise.all(ids.sort().map((id) => this.get(id)));
+    return records.filter((record) => record !== undefined);
   }
 
   async get(id: string): Promise<DomainRecord | undefined> {
@@ -73,10 +100,9 @@ export class DomainRepository implements Domains {
 
   async find(query: string): Promise<DomainRecord | undefined> {
     if (query === "") return undefined;
-    // Programs ask by id, and often: this must not cost more when there are more domains.
     const exact = await this.get(query);
     if (exact !== undefined) return exact;
-    const domains = await this.list();
+    const domains = await this.#candidates(query);
     const named = domains.filter((domain) => domain.name === query);
     const living = named.filter((domain) => domain.state !== "gone");
     const byName = living.length > 0 ? living : named;
@@ -103,7 +129,10 @@ export class DomainRepository implements Domains {
       const keys = await Promise.all(prefixes.map((prefix) => this.#store.keys({ prefix })));
       const single = (["point", "keptPoints", "trial", "terms"] as const).map((space) => keyOf(space, id));
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
+      const indexed = this.#indexed;
       await this.#store.write([this.#records.remove(id), ...rest], durability);
+      // The journal prepares commits outside `exclusive`. One that it has prepared meanwhile may store the domain again.
+      if (this.#indexed === indexed) this.#names.delete(id);
     });
   }
 

@@ -54,7 +54,11 @@ async function meantDomain(
   query: string,
   isChanging: boolean,
 ): Promise<string> {
-  const records = await metadata.domains.list();
+  // Read all records only if `find` fails, which it does if several fit.
+  const records = await metadata.domains.find(query).then(
+    (record) => (record === undefined ? [] : [record]),
+    () => metadata.domains.list(),
+  );
   if (records.some(({ id, name }) => id === query || name === query)) return query;
   const named = placements.views().filter(({ claim }) => claim.name === query);
   const matches = named.map(({ claim }) => claim.domain);

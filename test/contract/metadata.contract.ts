@@ -155,6 +155,20 @@ function domainTests(metadata: () => Metadata): void {
     expect(await metadata().domains.find("")).toBeUndefined();
   });
 
+  test("a domain is found by its present name only, also if the journal wrote it", async () => {
+    const { domains, journal } = metadata();
+    const idsOf = (...names: string[]) =>
+      Promise.all(names.map(async (name) => (await domains.find(name))?.id));
+    await domains.put(domainRecord({ id: "1", name: "web" }), NO_SYNC);
+    expect(await idsOf("web", "shop")).toEqual(["1", undefined]);
+    await journal.commit({ domain: domainRecord({ id: "1", name: "shop" }) });
+    await journal.rehearse({ domain: domainRecord({ id: "2", name: "web" }) });
+    expect(await idsOf("web", "shop")).toEqual([undefined, "1"]);
+    await domains.remove("1", NO_SYNC);
+    await domains.put(domainRecord({ id: "3", name: "web" }), NO_SYNC);
+    expect(await idsOf("web", "shop")).toEqual(["3", undefined]);
+  });
+
   test("an exact id takes precedence over a name, and a name over the beginning of an id", async () => {
     const byId = domainRecord({ id: "web", name: "one" });
     const byName = domainRecord({ id: "other", name: "web" });

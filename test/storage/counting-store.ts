@@ -7,15 +7,19 @@ export class CountingStore extends MemoryStore {
   reads = 0;
   /** The reads of whole ranges among them. */
   scans = 0;
+  /** The records that those ranges had. */
+  scanned = 0;
 
   override get(key: string): ReturnType<MemoryStore["get"]> {
     this.reads += 1;
     return super.get(key);
   }
 
-  override entries(scan: Scan): ReturnType<MemoryStore["entries"]> {
+  override async entries(scan: Scan): ReturnType<MemoryStore["entries"]> {
     this.reads += 1;
     this.scans += 1;
-    return super.entries(scan);
+    const entries = await super.entries(scan);
+    this.scanned += entries.length;
+    return entries;
   }
 }

@@ -24,6 +24,14 @@ test("in the memory metadata, a synced write survives a crash and an unsynced on
   expect(await metadata.afterCrash().domains.get(domainRecord().id)).toMatchObject({ generation: 1 });
 });
 
+test("a domain that an earlier run has stored is found by its name", async () => {
+  const before = new MemoryMetadata();
+  await before.domains.put(domainRecord({ id: "1", name: "web" }), { sync: true });
+  const { domains } = before.afterCrash();
+  await domains.put(domainRecord({ id: "2", name: "db" }), { sync: false });
+  expect([await domains.find("web"), await domains.find("db")]).toMatchObject([{ id: "1" }, { id: "2" }]);
+});
+
 test("closing the memory metadata loses no write", async () => {
   const metadata = new MemoryMetadata();
   await metadata.placements.put(placementRecord(), { sync: false });

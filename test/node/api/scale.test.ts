@@ -1,13 +1,17 @@
 /** Tests clusters and hosts ten times as large as usual, with real records. */
 
 import { afterAll, describe, expect, test } from "vitest";
+import { showDomain } from "../../../node/api/domains/domain-detail.ts";
 import { domainRows } from "../../../node/api/domains/domain-rows.ts";
 import { likelyFirst } from "../../../node/api/migrations/likely-hosts.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { plan } from "../../../node/api/migrations/plan.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
+import { withTypedNames } from "../../../node/api/typed-names.ts";
+import type { ApiHandlers } from "../../../node/contract/api.ts";
 import type { LookedAt } from "../../../node/ipc/data-side.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
+import { CountingStore } from "../../storage/counting-store.ts";
 import { MemoryMetadata } from "../../storage/memory-metadata.ts";
 import { GossipHosts } from "../control/peers/gossip-hosts.ts";
 import { crowdHandlers } from "./crowd.ts";
@@ -84,6 +88,38 @@ test.each(["own", "away"])(
       return asked;
     };
     expect(await questionsFor(500)).toEqual(await questionsFor(5));
+  },
+);
+
+// `db` could also be the beginning of an id.
+test.each(["web", "db"])(
+  "`show %s` reads as many records among 1000 other domains as among 10",
+  async (name) => {
+    const readsAmong = async (count: number): Promise<number> => {
+      const store = new CountingStore();
+      const metadata = new MemoryMetadata(store);
+      const put = (id: string, named = id) =>
+        metadata.domains.put(domainRecord({ id, name: named, owner: "alpha" }), { sync: false });
+      await put("meant", name);
+      for (let number = 0; number < count; number++) await put(`other-${number}`);
+      const parts = {
+        ...{ self: "alpha", hostName: "alpha", dataDir: ".", metadata, putAway: new Set() },
+        ...{ peers: { nameOf: (host: string) => host }, cluster: { list: () => undefined } },
+        placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
+        ...{ guards: { look: () => undefined }, recovery: { cameFrom: async () => undefined } },
+        data: () => ({ lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }] }),
+      } as unknown as ApiParts;
+      const show: ApiHandlers["show"] = ({ domain }) => showDomain(parts, domain);
+      const handlers = withTypedNames(parts, { show } as ApiHandlers);
+      const ask = () => handlers.show({ domain: name }, undefined as never);
+      await ask();
+      // A write ends the cache of the list of all domains.
+      await put("other-0");
+      Object.assign(store, { reads: 0, scanned: 0 });
+      expect(await ask()).toMatchObject({ id: "meant" });
+      return store.reads + store.scanned;
+    };
+    expect(await readsAmong(1000)).toBe(await readsAmong(10));
   },
 );
 
