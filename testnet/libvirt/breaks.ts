@@ -25,6 +25,8 @@ type Fault = {
   at?: readonly FaultPoint[];
   /** The command may end the guest, as a power cut does. */
   mayEnd?: boolean;
+  /** QEMU may pause the guest, as it does with any domain whose disk is full. */
+  mayPause?: boolean;
   /** libvirt has no hook against the command, so a second guest may run until the daemon has ended it. */
   mayRunTwice?: boolean;
 };
@@ -39,6 +41,7 @@ const TWICE_MS_MAX = 5_000;
 const FAULTS = {
   disk: {
     at: ["destination-receiving", "destination-prepared", "destination-postcopy"],
+    mayPause: true,
     async happen({ stage, host, goOn }) {
       const filler = `${IMAGES}/filler`;
       await stage.libvirt.run(host.name, "sh", "-c", `cat /dev/zero >${filler} || true`);
@@ -131,6 +134,9 @@ async function breakOne(stage: LibvirtStage, fault: Fault, point: FaultPoint): P
   const state = await stage.settled();
   const { twiceMs } = stage.watch.look();
   if (twiceMs > (fault.mayRunTwice ? TWICE_MS_MAX : 0)) throw new Error(`two guests ran for ${twiceMs} ms`);
+  const isPaused = state === "paused";
+  if (isPaused && !fault.mayPause) throw new Error(`the guest is paused on ${stage.at.name}`);
+  if (isPaused) await stage.virsh(stage.at, "resume");
   const isOff = state === "shut off";
   if (isOff && !fault.mayEnd) throw new Error(`the guest has ended on ${stage.at.name}`);
   if (isOff) await stage.sojourn(stage.at, "start", stage.name);
@@ -139,6 +145,7 @@ async function breakOne(stage: LibvirtStage, fault: Fault, point: FaultPoint): P
   return [
     where,
     isOff && "and was started again",
+    isPaused && "and was resumed",
     twiceMs > 0 && `(two ran for ${Math.ceil(twiceMs)} ms)`,
     said && `(${said})`,
   ]

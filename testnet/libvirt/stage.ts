@@ -128,11 +128,14 @@ export class LibvirtStage {
     const row = await host.call("show", { domain: this.name }).catch(() => undefined);
     const libvirt = await this.virsh(host, "domstate").catch(() => "none");
     const ways = row?.vbdFiles?.map(({ attachment }) => attachment) ?? [];
+    const isLive =
+      libvirt === "running" ||
+      (libvirt === "paused" &&
+        (await this.virsh(host, "domstate", "--reason").catch(() => "")).includes("I/O"));
     return {
       ...{ name: host.name, libvirt, state: row?.state, phase: row?.migration?.phase, way: ways[0] },
       isOwner: row?.host === host.hostId,
-      isDirect:
-        libvirt === "shut off" || (libvirt === "running" && ways.every((it) => it.includes("native"))),
+      isDirect: libvirt === "shut off" || (isLive && ways.every((it) => it.includes("native"))),
     };
   }
 

@@ -132,7 +132,9 @@ export class KeptPoints {
     // The domain's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
     // them: that host then compares the copy, even if a crash interrupts this rollback.
     const random = randomUUID();
-    await metadata.journal.commit({ point: { ...record, state: random } });
+    // Drop the files' identities: after a crash, the rollback's own writes would look like those of another program.
+    const { left: _left, ...undoing } = arriving;
+    await metadata.journal.commit({ point: { ...record, state: random, arriving: undoing } });
     for (const vbd of withFormats(known, await domains.vbdsOf(known))) {
       const { name, sizeBytes } = vbd;
       const file = paths.undoLog(domain, name, arriving.undo);
