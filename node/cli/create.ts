@@ -57,7 +57,7 @@ export function addCreate(program: Command): void {
     )
     .option(
       "--from-libvirt <domain>",
-      "take over this domain of libvirt, also while it runs; it stays libvirt's",
+      "take over this domain of libvirt as it is, running or off; it stays libvirt's",
     )
     .addOption(
       new Option(

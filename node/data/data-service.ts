@@ -103,7 +103,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
     return this.#parts.courier;
   }
 
-  /** Creates and starts a domain. `notes` tell the user what differs from the request. */
+  /** Creates and starts a domain; one of libvirt stays off if it is. `notes` tell the user what differs from the request. */
   async create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }> {
     const notes: string[] = [];
     const record = await this.#parts.domains.create(params, (text) => void notes.push(text));

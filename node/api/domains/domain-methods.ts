@@ -2,6 +2,7 @@
  * The control API's methods that act on a domain on its present host, such as `create`, `start` and `stop`.
  */
 
+import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
 import { domainHere } from "../names.ts";
@@ -41,8 +42,10 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
       await parts.checkKernels(params);
       const config = await settingsOfNew(parts, params);
       const { record, notes: told } = await parts.data().create({ ...params, config });
-      const notes = [...told, ...(await protectNew(parts, record))];
-      return { ...done(record, "running"), ...(notes.length > 0 && { notes }) };
+      const isOff = record.state === "stopped";
+      const off = isOff ? [`it stays off: ${toType`sojourn start ${record.name}`} boots it`] : [];
+      const notes = [...told, ...off, ...(await protectNew(parts, record))];
+      return { ...done(record, isOff ? "shutoff" : "running"), ...(notes.length > 0 && { notes }) };
     },
     start: async ({ domain, generation }) => {
       const id = await domainHere(parts, domain, generation);

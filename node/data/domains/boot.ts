@@ -4,7 +4,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Attachment } from "../attachment/attachment.ts";
-import type { DomainSpec, Hypervisor } from "../hypervisor/hypervisor.ts";
+import { type DomainSpec, type Hypervisor, hasEnded } from "../hypervisor/hypervisor.ts";
 
 /**
  * True if another program, not Sojourn, starts the domain's process whenever it has ended. That holds only until the
@@ -26,14 +26,37 @@ export async function boot(
   hypervisor: Hypervisor,
   { record, spec, attachment }: { record: DomainRecord; spec: DomainSpec; attachment: Attachment },
 ): Promise<void> {
-  if (!isTheirs(hypervisor, record)) return hypervisor.start(spec);
+  // A domain of libvirt is taken over only once, by `takeOver`. Sojourn must go on seeing it if a later start fails.
+  if (hypervisor.isTheirs || !isTheirs(hypervisor, record)) return hypervisor.start(spec);
   await hypervisor.adopt?.(spec);
   try {
-    await attachment.beginWindow();
-  } catch (cause) {
+    await moveToExports(attachment);
+  } catch (error) {
     // Our exports would track the domain's writes. Without them, give the domain back to the program that started it,
     // and do not end it.
     await hypervisor.disown?.(spec.id);
+    throw error;
+  }
+}
+
+/**
+ * Takes over a new domain that another program manages all the time. Returns false if the domain is off: it stays off,
+ * and its vbds stay closed. If this rejects, the caller must disown the domain.
+ */
+export async function takeOver(
+  hypervisor: Hypervisor,
+  { spec, open }: { spec: DomainSpec; open(): Promise<Attachment> },
+): Promise<boolean> {
+  await hypervisor.adopt?.(spec);
+  if (hasEnded(await hypervisor.status(spec.id))) return false;
+  await moveToExports(await open());
+  return true;
+}
+
+async function moveToExports(attachment: Attachment): Promise<void> {
+  try {
+    await attachment.beginWindow();
+  } catch (cause) {
     const reason = `its vbds cannot be taken over: ${messageOf(cause)}`;
     throw new NodeError("HYPERVISOR_FAILED", { reason }, { cause });
   }

@@ -20,7 +20,7 @@ import type { CreateParams } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../hypervisor/errors.ts";
 import { type Hypervisor, hasEnded, isOff } from "../hypervisor/hypervisor.ts";
-import { boot, isTheirs } from "./boot.ts";
+import { boot, isTheirs, takeOver } from "./boot.ts";
 import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
 import { HostVbds, type HostVbdsParts } from "./host-vbds.ts";
@@ -198,13 +198,17 @@ export class HostDomains extends HostVbds {
         await refuseOtherDomains(metadata, vbds);
         await metadata.journal.commit({ domain: record, vbds });
       });
-      await boot(hypervisor, { record, spec: this.spec(record, vbds), attachment: await this.open(record) });
+      const spec = this.spec(record, vbds);
+      const open = () => this.open(record);
+      if (!hypervisor.isTheirs) await boot(hypervisor, { record, spec, attachment: await open() });
+      else if (!(await takeOver(hypervisor, { spec, open }))) return await this.#setState(record, "stopped");
       await this.endWindow(id);
       this.#parts.changed(id);
       return record;
     } catch (error) {
       await this.close(id);
-      await hypervisor.destroy(id).catch(() => undefined);
+      // Never end a guest that another program manages.
+      await (hypervisor.isTheirs ? hypervisor.disown?.(id) : hypervisor.destroy(id))?.catch(() => undefined);
       // The folder was created just now for this domain, so nothing else is in it.
       rmSync(paths.domainFolder(id), { recursive: true, force: true });
       await metadata.domains.remove(id, { sync: true });

@@ -225,7 +225,10 @@ export interface Hypervisor {
   survey?(spec: DomainSpec): Promise<string>;
   /** Returns the memory that these settings give a domain, if another program can change it. */
   memoryBytesOf?(config: string): number | undefined;
-  /** Takes over a domain that another program has started. The domain itself is not changed, and runs on. */
+  /**
+   * Takes over a domain that another program has started. The domain itself is not changed, and runs on. With `isTheirs`, this
+   * is called only once, the domain may be off, and the caller calls `disown` after a failure.
+   */
   adopt?(spec: DomainSpec): Promise<void>;
   /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
   disown?(id: string): Promise<void>;

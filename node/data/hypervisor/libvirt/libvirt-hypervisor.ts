@@ -60,6 +60,8 @@ export type LibvirtHypervisorOptions = {
   arriving: Map<string, Promise<unknown>>;
   /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
   endWindow(domain: string): Promise<void>;
+  /** The folder with the host's files, in which libvirt's hook is looked for. */
+  root?: string;
   log?: Pick<Log, "info" | "warn">;
   onEnd?(domain: string): void;
 };
@@ -106,7 +108,7 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   check(domain: Pick<DomainSpec, "config" | "memoryBytes">): void {
-    checkHere(domain);
+    checkHere(domain, this.#parts.root);
   }
 
   tryOut({ config }: ArrivingDomain): Promise<void> {
@@ -131,28 +133,14 @@ export class LibvirtHypervisor implements Hypervisor {
     return xml === "" ? undefined : readDomain(xml).memoryBytes;
   }
 
-  /** Takes over a running domain as it is, or starts one that is off. */
+  /** Takes over the domain as it is. A domain that is off stays off. */
   async adopt(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = answered(await this.#ask(uuid));
-    if (isOff(state)) return this.#startFirst(spec);
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
-    try {
+    if (!isOff(state))
       await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
-    } catch (error) {
-      await this.disown(spec.id);
-      throw error;
-    }
     this.#parts.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
-  }
-
-  async #startFirst(spec: DomainSpec): Promise<void> {
-    try {
-      await this.start(spec);
-    } catch (error) {
-      await this.disown(spec.id);
-      throw error;
-    }
   }
 
   async disown(id: string): Promise<void> {

@@ -18,8 +18,11 @@ type SurveyParts = { virsh: Virsh; states: FirmwareStates };
 const SETUP = "`sojourn setup --libvirt` installs it";
 const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
 
-/** See `Hypervisor.check`. */
-export function checkHere({ config, memoryBytes }: Pick<DomainSpec, "config" | "memoryBytes">): void {
+/** See `Hypervisor.check`. `root`: the folder with the host's files. */
+export function checkHere(
+  { config, memoryBytes }: Pick<DomainSpec, "config" | "memoryBytes">,
+  root = "/",
+): void {
   const { uuid, xml, definition, qcow2 } = parseLibvirtConfig(config);
   for (const text of [xml, definition, ...snapshotMachines(config)].filter((each) => each !== "")) {
     const domain = readDomain(text);
@@ -31,7 +34,7 @@ export function checkHere({ config, memoryBytes }: Pick<DomainSpec, "config" | "
     if (!EMULATOR.test(domain.emulator) || !existsSync(domain.emulator))
       throw badSpec("config", `this host has no emulator ${domain.emulator}`);
   }
-  if (!hasHook())
+  if (!hasHook(root))
     throw badSpec(
       "config",
       `this host lacks libvirt's hook, without which a domain could run twice: ${SETUP}`,

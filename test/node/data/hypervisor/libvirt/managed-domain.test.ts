@@ -1,6 +1,6 @@
 /** Tests how a host starts, stops, guards and removes a domain of libvirt, on libvirt's recorded answers. */
 
-import { existsSync, mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
@@ -15,7 +15,7 @@ import { releaseDomain } from "../../../../../node/data/domains/release.ts";
 import { DomainFolder } from "../../../../../node/data/hypervisor/domain-folder.ts";
 import type { DomainSpec } from "../../../../../node/data/hypervisor/hypervisor.ts";
 import { LibvirtConnections } from "../../../../../node/data/hypervisor/libvirt/connections.ts";
-import { Elsewhere } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
+import { Elsewhere, HOOK_PATH } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
 import { LibvirtHypervisor } from "../../../../../node/data/hypervisor/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../../../../../node/data/hypervisor/libvirt/sockets.ts";
 import { fuseFolder } from "../../../../../node/data/leases/fuse-launch.ts";
@@ -79,7 +79,7 @@ beforeEach(async () => {
   hypervisor = new LibvirtHypervisor({
     ...{ virsh, states, elsewhere, runDir: paths.runDir, host: { virsh: "", imageFolder } },
     ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, async () => {}, root) },
-    ...{ arriving: new Map(), endWindow: async () => {} },
+    ...{ root, arriving: new Map(), endWindow: async () => {} },
   });
   domains = new HostDomains({
     ...{ ...parts(), exports: new ExportRegistry(), refuseBusy: () => {} },
@@ -131,6 +131,42 @@ function asked(...kinds: string[]): string[] {
 function sees(what: string, holds: () => unknown): Promise<unknown> {
   return until(what, async () => (await holds()) || undefined, { timeoutMs: 15_000 });
 }
+
+/** Takes the domain over anew, as `create --from-libvirt` does. Its definition has 64 MiB, and its guest 32 MiB. */
+async function takeOver(): Promise<DomainRecord> {
+  await metadata.domains.remove(ID, { sync: true });
+  host.put(HOOK_PATH, "");
+  const recorded = readFileSync(join(import.meta.dirname, "recorded-domain.xml"), "utf8");
+  const xml = recorded.replace("/srv/vm.img", disk);
+  host.put("answers/dumpxml--migratable", xml);
+  host.put("answers/dumpxml--inactive", xml.replaceAll("32768", "65536"));
+  const { name, config } = record;
+  const vbds = [{ name: "vda", path: disk }];
+  return domains.create({ name, config, vbds, hypervisor: "libvirt", memoryBytes: 64 << 20 });
+}
+
+test("a domain that is off stays off when it is taken over", async () => {
+  const { id } = await takeOver();
+  expect(await domains.mine(id)).toMatchObject({ state: "stopped" });
+  expect(asked("start")).toEqual([]);
+  expect(domains.attached).toEqual([]);
+});
+
+test("a start by `virsh` is seen after a start by Sojourn has failed", async () => {
+  const { id } = await takeOver();
+  host.fail("start", "error: Requested operation is not valid: network 'default' is not active");
+  await expect(domains.start(id)).rejects.toThrow("is not active");
+  says("running (booted)");
+  expect(await hypervisor.status(id)).toEqual({ state: "running" });
+});
+
+test("a takeover that fails leaves the guest running, and no record", async () => {
+  says("running (booted)");
+  // The recorded host has no QEMU to connect to.
+  await expect(takeOver()).rejects.toThrow("HYPERVISOR_NO_SUCH_DOMAIN");
+  expect(asked("destroy")).toEqual([]);
+  expect(await metadata.domains.list()).toEqual([]);
+});
 
 test("a shutdown waits while libvirt does not answer", async () => {
   says("running (booted)");

@@ -7,6 +7,7 @@ import { chmodSync, cpSync, mkdirSync, readdirSync, readFileSync, rmSync, writeF
 import { dirname, join } from "node:path";
 import { FirmwareStates } from "../../../../../node/data/hypervisor/libvirt/firmware-state.ts";
 import { Virsh } from "../../../../../node/data/hypervisor/libvirt/virsh.ts";
+import { standInVirsh } from "./stand-in-virsh.ts";
 
 export const VERSIONS = ["9.0", "11.3"] as const;
 
@@ -28,6 +29,7 @@ export class RecordedHost {
       this.change(name, (text) => text.replaceAll("/var/lib/libvirt/images", imageFolder));
     const program = `#!/bin/sh
 cd '${this.#answers}'; shift 3; echo "$*" >>asked
+[ $# = 0 ] && [ -e qemu/virsh ] && exec qemu/virsh
 case $1 in dumpxml) name=$1$3 ;; define | hypervisor-cpu-compare) name=$1; cp "$2" "$1.given" ;; *) name=$1 ;; esac
 if [ -e "$name.fails" ]; then cat "$name.fails" >&2; exit 1; fi
 [ ! -e "$name" ] || cat "$name"
@@ -43,6 +45,14 @@ if [ -e "$name.fails" ]; then cat "$name.fails" >&2; exit 1; fi
 
   change(name: string, how: (text: string) => string): void {
     writeFileSync(join(this.#answers, name), how(this.answer(name)));
+  }
+
+  /** Gives the domain a QEMU 10.0 that has these answers to its commands. */
+  giveQemu(uuid: string, answers: Readonly<Record<string, object>> = {}): void {
+    const folder = join(this.#answers, "qemu");
+    mkdirSync(folder, { recursive: true });
+    const version = { return: { qemu: { major: 10, minor: 0, micro: 2 }, package: "" } };
+    standInVirsh(folder, { "query-version": version, ...answers }, uuid);
   }
 
   /** Lets a command fail from now on. */

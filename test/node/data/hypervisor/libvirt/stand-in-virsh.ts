@@ -7,7 +7,11 @@ import { join } from "node:path";
  * Writes the program into the folder. `answers`: QEMU's recorded answer for each command. The program tells an event for each
  * `stop`, and those of a copy for each `blockdev-backup`.
  */
-export function standInVirsh(folder: string, answers: Readonly<Record<string, object>>): string {
+export function standInVirsh(
+  folder: string,
+  answers: Readonly<Record<string, object>>,
+  domain = "vm",
+): string {
   writeFileSync(join(folder, "events"), "");
   writeFileSync(join(folder, "asked"), "");
   for (const [command, answer] of Object.entries(answers))
@@ -21,8 +25,8 @@ while IFS= read -r line; do
   printf 'virsh # %s\\n' "$line"
   case $line in
     pwd) echo / ;;
-    "qemu-monitor-event vm --loop") exec tail -f -n +1 events ;;
-    "qemu-monitor-command vm "*)
+    "qemu-monitor-event ${domain} --loop") exec tail -f -n +1 events ;;
+    "qemu-monitor-command ${domain} "*)
       echo "$line" >>asked
       [[ $line =~ '"execute":"'([a-z-]*)'"' ]]; name=\${BASH_REMATCH[1]}
       [[ $line =~ '"job-id":"'([^\\"]*)'"' ]] && echo "event JOB_STATUS_CHANGE at 17.000001 for domain 'vm': {\\"status\\":\\"created\\",\\"id\\":\\"\${BASH_REMATCH[1]}\\"}" >>events
