@@ -190,7 +190,7 @@ export class HostDomains extends HostVbds {
         createdAt: clock.wallMs(),
       };
       const config = mayBeOpen ? await hypervisor.survey?.(this.spec(requested, vbds)) : undefined;
-      const record = config === undefined ? requested : { ...requested, config };
+      const record = config === undefined ? requested : withSurvey(hypervisor, requested, config);
       await this.startGeneration(record, vbds);
       // Store the record first: a running domain without a record could be started twice. Create one domain at a time: two
       // could want the same file.
@@ -228,8 +228,7 @@ export class HostDomains extends HostVbds {
     try {
       const config = await hypervisor.survey(spec);
       if (config === record.config) return record;
-      const memoryBytes = hypervisor.memoryBytesOf?.(config) ?? record.memoryBytes;
-      const completed = { ...record, config, memoryBytes };
+      const completed = withSurvey(hypervisor, record, config);
       await this.#parts.metadata.journal.commit({ domain: completed });
       return completed;
     } catch (error) {
@@ -479,6 +478,11 @@ export class HostDomains extends HostVbds {
     if (isKnown) await left.distrustChanged();
     await this.#closeEnded(record, { isKnown });
   }
+}
+
+/** Returns the record with the settings that a survey has found, and with the memory that they give the domain. */
+function withSurvey(hypervisor: Hypervisor, record: DomainRecord, config: string): DomainRecord {
+  return { ...record, config, memoryBytes: hypervisor.memoryBytesOf?.(config) ?? record.memoryBytes };
 }
 
 function after(ms: number): Promise<undefined> {

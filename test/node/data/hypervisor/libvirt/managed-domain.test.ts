@@ -160,6 +160,14 @@ test("a start by `virsh` is seen after a start by Sojourn has failed", async () 
   expect(await hypervisor.status(id)).toEqual({ state: "running" });
 });
 
+test("a running domain is taken over with its present memory, not with that of its next start", async () => {
+  says("running (booted)");
+  host.giveQemu(UUID);
+  const surveyed = await domains.survey(await takeOver());
+  await hypervisor.disown(surveyed.id);
+  expect(surveyed).toMatchObject({ state: "running", memoryBytes: 32 << 20 });
+});
+
 test("a takeover that fails leaves the guest running, and no record", async () => {
   says("running (booted)");
   // The recorded host has no QEMU to connect to.
