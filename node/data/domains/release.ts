@@ -76,7 +76,7 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
     throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
   }
   const isRunning = !isOff(state);
-  if (isRunning && domains.attachment(id)?.isNative !== true) {
+  if (isRunning && (await mayUseExports(domains, record))) {
     const reason = "its disks are still connected to Sojourn";
     const remedy = `${toType`sojourn logs ${name}`} says why; try again`;
     throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
@@ -89,6 +89,16 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
     vbds: vbds.map(({ name: vbd, path }) => ({ name: vbd, path })),
     lines: isRunning ? ["it runs on"] : [],
   };
+}
+
+/** True if the running guest uses our exports, or if its hypervisor does not say. */
+async function mayUseExports(domains: ReleaseParts["domains"], record: DomainRecord): Promise<boolean> {
+  const attachment = domains.attachment(record.id);
+  if (attachment !== undefined) return attachment.isNative !== true;
+  // The vbds could not be opened, for example because the guest has other disks now.
+  const spec = domains.spec(record, await domains.vbdsOf(record));
+  const hypervisor = domains.hypervisor(record.hypervisor);
+  return (await hypervisor.usesExports?.(spec).catch(() => true)) ?? true;
 }
 
 async function removeFormerNames(folder: string, vbds: readonly VbdRecord[]): Promise<void> {

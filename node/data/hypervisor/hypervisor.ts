@@ -230,6 +230,8 @@ export interface Hypervisor {
    * is called only once, the domain may be off, and the caller calls `disown` after a failure.
    */
   adopt?(spec: DomainSpec): Promise<void>;
+  /** For `isTheirs`: asks the running guest's process whether it is connected to one of the exports in `spec`. */
+  usesExports?(spec: DomainSpec): Promise<boolean>;
   /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
   disown?(id: string): Promise<void>;
   /**

@@ -143,6 +143,11 @@ export class LibvirtHypervisor implements Hypervisor {
     this.#parts.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
   }
 
+  async usesExports({ id, vbds }: DomainSpec): Promise<boolean> {
+    const nodes = await (await this.#client(id)).execute("query-named-block-nodes", { flat: true });
+    return nodes.some(({ file }) => vbds.some(({ exportName }) => file.includes(exportName)));
+  }
+
   async disown(id: string): Promise<void> {
     // Ignore the error: dirty bitmaps that are left behind do no harm, and end with QEMU.
     await this.#client(id)

@@ -231,6 +231,17 @@ test.each(["the image folder", "the data folder"])("a release keeps a disk in %s
   expect(await metadata.domains.get(ID)).toBeUndefined();
 });
 
+test("a running domain whose vbds are not open is released, unless its QEMU uses one of our exports", async () => {
+  const uses = (file: string): void =>
+    host.giveQemu(UUID, { "query-named-block-nodes": { return: [{ file }] } });
+  says("running (booted)");
+  uses(`nbd+unix:///${spec.vbds[0]!.exportName}?socket=sojourn`);
+  await expect(releaseDomain(parts(), record)).rejects.toThrow("still connected");
+  uses("/srv/another.img");
+  expect((await releaseDomain(parts(), record)).lines).toEqual(["it runs on"]);
+  expect(asked("destroy")).toEqual([]);
+});
+
 test.each([
   ["", false],
   [".7", false],
