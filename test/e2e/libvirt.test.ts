@@ -194,6 +194,21 @@ describe.skipIf(LACK !== undefined)(
       expect(await whereIsIt()).toEqual({ running: ["beta"], defined: ["beta"] });
     }, 600_000);
 
+    it("is taken over again while it is off, and runs on when its old copy is purged", async () => {
+      await libvirt.virsh("beta", "destroy", "vm");
+      const takeOver = ["create", "again", "--from-libvirt", "vm", "--address", beta.socketPath];
+      expect(await sojourn(beta, ...takeOver)).toContain("it stays off");
+      expect(await whereIsIt()).toEqual({ running: [], defined: ["beta"] });
+      await beta.call("start", { domain: "again" });
+      await works(beta);
+      await beta.call("migrate", { domain: "again", to: "alpha" });
+      await alpha.call("purge", { domain: "vm", onlyCopy: true });
+      await works(alpha);
+      await alpha.call("migrate", { domain: "again", to: "beta" });
+      await works(beta);
+      await beta.call("release", { domain: "again" });
+    }, 600_000);
+
     it.skipIf(!existsSync("/dev/loop-control"))(
       "moves from a block device into a file, and back",
       async () => {

@@ -25,10 +25,11 @@ import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
 import { HostVbds, type HostVbdsParts } from "./host-vbds.ts";
 import { newVbds, qcow2Among } from "./new-vbd.ts";
-import { removeDomain } from "./purge.ts";
+import { refuseUnlessOff, removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 import { sparingConfig } from "./sparing-config.ts";
 import { StartUpChecks } from "./start-up-checks.ts";
+import { sharedFiles, twinsOf } from "./twins.ts";
 import { fitRecord } from "./vbd-growth.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
@@ -365,16 +366,17 @@ export class HostDomains extends HostVbds {
    * domain. Throws DOMAIN_STATE if the domain is not off.
    */
   async purge(record: DomainRecord, spared: readonly string[] = []): Promise<string[]> {
+    const { metadata, self } = this.#parts;
     const hypervisor = this.hypervisor(record.hypervisor);
-    const { state, isSilent } = await hypervisor.status(record.id);
-    if (isSilent && hypervisor.isTheirs)
-      throw new NodeError("HYPERVISOR_FAILED", { reason: `${hypervisor.kind} does not answer` });
-    if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "shutoff" });
-    await hypervisor.destroy(record.id);
+    // The guest, the definition and the firmware's state of a copy may be those of a twin: leave them alone.
+    const twins = record.owner === self ? [] : await twinsOf(metadata, hypervisor, record);
+    const shared = twins.length === 0 ? undefined : await sharedFiles(metadata, record, twins);
+    if (!twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);
+    if (shared === undefined) await hypervisor.destroy(record.id);
     await this.close(record.id);
     await this.#drained.remove(record.id);
-    await hypervisor.forget?.(record.id);
-    const left = await removeDomain(this.#parts, record.id, spared);
+    await hypervisor.forget?.(record.id, shared && { files: shared });
+    const left = await removeDomain(this.#parts, record.id, [...spared, ...(shared ?? [])]);
     this.#parts.changed(record.id);
     return left;
   }

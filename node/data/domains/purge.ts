@@ -4,9 +4,10 @@ import { existsSync } from "node:fs";
 import { readdir, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import type { Metadata } from "../../../storage/metadata.ts";
-import type { VbdRecord } from "../../../storage/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
-import type { Hypervisor } from "../hypervisor/hypervisor.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
 import { removeUndoLogs } from "../protection/undo-files.ts";
 
 export type PurgeParts = {
@@ -14,6 +15,14 @@ export type PurgeParts = {
   paths: HostPaths;
   hypervisors: ReadonlyMap<string, Pick<Hypervisor, "arrivingFile">>;
 };
+
+/** Throws DOMAIN_STATE if the domain has a guest, and HYPERVISOR_FAILED if libvirt does not say. */
+export async function refuseUnlessOff(hypervisor: Hypervisor, { id, name }: DomainRecord): Promise<void> {
+  const { state, isSilent } = await hypervisor.status(id);
+  if (isSilent && hypervisor.isTheirs)
+    throw new NodeError("HYPERVISOR_FAILED", { reason: `${hypervisor.kind} does not answer` });
+  if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "shutoff" });
+}
 
 /**
  * True if Sojourn has created the vbd's file: in the domain's folder, or where a hypervisor wants arriving vbds. A file

@@ -223,6 +223,8 @@ export interface Hypervisor {
    * if no other host could continue it. Called before a domain is adopted, and before anything is copied.
    */
   survey?(spec: DomainSpec): Promise<string>;
+  /** Returns the UUID by which another program knows the domain. Missing if only Sojourn starts the domains. */
+  uuidOf?(config: string): string;
   /** Returns the memory that these settings give a domain, if another program can change it. */
   memoryBytesOf?(config: string): number | undefined;
   /**
@@ -294,8 +296,11 @@ export interface Hypervisor {
   shutdown(id: string): Promise<void>;
   /** Ends the domain at once. Idempotent. */
   destroy(id: string): Promise<void>;
-  /** Removes what is left here of a domain that is off and is being purged, also the files that `arrivingFile` has named. */
-  forget?(id: string): Promise<void>;
+  /**
+   * Removes what is left here of a domain that is off and is being purged, also the files that `arrivingFile` has named.
+   * `twin`: another domain here has the same UUID. Then `twin.files` stay, and so does all that is kept by UUID.
+   */
+  forget?(id: string, twin?: { files: readonly string[] }): Promise<void>;
   migrateOut(id: string): Promise<OutgoingMemory>;
   migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /** The hypervisor's figures for `show`, such as counters of the workload and errors that the guest found. */

@@ -128,6 +128,10 @@ export class LibvirtHypervisor implements Hypervisor {
     return surveyed(this.#parts, spec, await this.#ask(uuid));
   }
 
+  uuidOf(config: string): string {
+    return parseLibvirtConfig(config).uuid;
+  }
+
   memoryBytesOf(config: string): number | undefined {
     const { xml } = parseLibvirtConfig(config);
     return xml === "" ? undefined : readDomain(xml).memoryBytes;
@@ -326,17 +330,20 @@ export class LibvirtHypervisor implements Hypervisor {
     await this.#parts.elsewhere.leaves(uuid, pathsOf(spec));
   }
 
-  async forget(id: string): Promise<void> {
+  async forget(id: string, twin?: { files: readonly string[] }): Promise<void> {
     const folder = this.#folder(id);
     const spec = (await folder.domain())?.spec;
     if (spec === undefined) return;
     for (const { name, path } of spec.vbds) {
-      if (path === this.arrivingFile(id, name)) await rm(path, { force: true });
+      if (path === this.arrivingFile(id, name) && !twin?.files.includes(path))
+        await rm(path, { force: true });
     }
     const { virsh, elsewhere, states } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
-    if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
-    await elsewhere.isHere(uuid);
+    if (twin === undefined) {
+      if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
+      await elsewhere.isHere(uuid);
+    }
     await refreshPools(virsh, spec);
     await folder.remove();
   }

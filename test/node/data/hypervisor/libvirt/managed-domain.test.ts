@@ -253,6 +253,42 @@ test.each([
   expect(existsSync(disk)).toBe(stays);
 });
 
+/** Makes the domain an old copy from before a release. Adds the domain that a second takeover has made. */
+async function withTwin(owner: string, path: string): Promise<DomainRecord> {
+  const old = { ...record, generation: 4, owner: "B", state: "away" } as const;
+  const id = ID.replace(/.$/, "2");
+  await metadata.journal.commit({ domain: old });
+  await metadata.journal.commit({
+    domain: { ...record, id, name: "shop", owner, state: owner === "A" ? "running" : "away" },
+    vbds: [{ domain: id, ...VBD, path, exportToken: "u" }],
+  });
+  return old;
+}
+
+test.each([
+  ["its own file", false],
+  ["the copy's file", true],
+])("an old copy is purged while a new domain with its UUID runs on %s", async (_, isShared) => {
+  const old = await withTwin("A", isShared ? disk : host.put("images/new.img", ""));
+  says("running (migrated)");
+  await domains.purge(old);
+  expect([existsSync(disk), existsSync(folder.path)]).toEqual([isShared, false]);
+  expect(asked("destroy", "undefine")).toEqual([]);
+});
+
+test("a purge of an old copy keeps the refusal and the UEFI variables of a new domain that has left", async () => {
+  const path = host.put("images/new.img", "");
+  const old = await withTwin("B", path);
+  const variables = host.put(host.states.nvramOf(UUID), "variables");
+  await elsewhere.leaves(UUID, [path]);
+  says("running (booted)");
+  await expect(domains.purge(old)).rejects.toMatchObject({ code: "DOMAIN_STATE" });
+  says("shut off (unknown)");
+  await domains.purge(old);
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  expect([disk, path, variables].map((file) => existsSync(file))).toEqual([false, true, true]);
+});
+
 test("the file of a first migration that was cancelled can be removed", async () => {
   await metadata.domains.remove(ID, { sync: true });
   await putDisk(disk);

@@ -1,0 +1,33 @@
+/**
+ * Twins are domains of Sojourn that are the same domain for the program that manages it, such as libvirt. A domain that is
+ * released and taken over again gets a new id, and other hosts may still have a copy under the old one.
+ */
+
+import { nodeOfPath } from "../../../storage/file-identity.ts";
+import type { Metadata } from "../../../storage/metadata.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
+import type { Hypervisor } from "../hypervisor/hypervisor.ts";
+
+export async function twinsOf(
+  { domains }: Pick<Metadata, "domains">,
+  hypervisor: Pick<Hypervisor, "uuidOf">,
+  record: DomainRecord,
+): Promise<DomainRecord[]> {
+  const uuid = hypervisor.uuidOf?.(record.config);
+  if (uuid === undefined) return [];
+  const others = (await domains.list()).filter(
+    (other) => other.id !== record.id && other.hypervisor === record.hypervisor,
+  );
+  return others.filter(({ config }) => hypervisor.uuidOf?.(config) === uuid);
+}
+
+/** Returns the paths of the domain's files that one of its twins has too, under any name. */
+export async function sharedFiles(
+  { vbds }: Pick<Metadata, "vbds">,
+  { id }: DomainRecord,
+  twins: readonly DomainRecord[],
+): Promise<string[]> {
+  const twinVbds = (await Promise.all(twins.map((twin) => vbds.list(twin.id)))).flat();
+  const nodes = new Set(twinVbds.map(({ path }) => nodeOfPath(path)));
+  return (await vbds.list(id)).map(({ path }) => path).filter((path) => nodes.has(nodeOfPath(path)));
+}
