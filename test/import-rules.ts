@@ -81,6 +81,7 @@ export const CLI_MAY_IMPORT = [
   "node/control/recovery/chain-report.ts",
   // For `repair`, which works on a folder that no daemon can use.
   "node/control/recovery/repair.ts",
+  "node/data/hypervisor/libvirt/elsewhere.ts",
   // For `export` and `import`, which have a file and a passphrase that the daemon never sees.
   "node/data/courier/file-link.ts",
   "node/data/courier/file/file-reader.ts",

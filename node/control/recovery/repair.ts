@@ -34,9 +34,13 @@ const REASON = "the journal was repaired, and may be older than the truth";
 
 /**
  * Repairs the metadata in the data folder. Run it only while no daemon runs. Throws HOST_KEY_…,
- * DATA_FOLDER_…, and USAGE for a folder that holds no host.
+ * DATA_FOLDER_…, and USAGE for a folder that holds no host. `beforeDisown` gets each domain that this host gives up, and
+ * the paths of its disks.
  */
-export async function repairHost(dataDir: string): Promise<RepairReport> {
+export async function repairHost(
+  dataDir: string,
+  beforeDisown?: (record: DomainRecord, disks: readonly string[]) => Promise<void>,
+): Promise<RepairReport> {
   const identity = await loadIdentity(keyFile(dataDir));
   if (identity === undefined)
     throw new NodeError("USAGE", { reason: `${dataDir} holds no host: it has no key` });
@@ -52,7 +56,13 @@ export async function repairHost(dataDir: string): Promise<RepairReport> {
       const unreadable = (await metadata.verify()).map(({ key }) => key);
       const owned = (await metadata.domains.list()).filter(({ owner }) => owner === identity.hostId);
       const whose = { host: identity.hostId, reason: REASON };
-      for (const record of owned) await disown(metadata, record, whose);
+      for (const record of owned) {
+        // A damaged record of a vbd must not stop the repair: `unreadable` names it.
+        const vbds = await metadata.vbds.list(record.id).catch(() => []);
+        const disks = vbds.map(({ path }) => path);
+        await beforeDisown?.(record, disks);
+        await disown(metadata, record, whose);
+      }
       return { copy, domains: owned.map(({ name }) => name), unreadable };
     } finally {
       await metadata.close();

@@ -13,6 +13,7 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
+import { NOBODY } from "../../../protocol/recovery.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
@@ -122,6 +123,7 @@ export class HostDomains extends HostVbds {
     );
     for (const record of await metadata.domains.list()) {
       if (record.owner === self && !incoming.has(record.id)) await this.startUp.begin(record);
+      else if (record.owner === NOBODY) await this.startUp.keepAway(record);
     }
     this.#areOwnedOpen.resolve();
   }

@@ -5,9 +5,12 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { hasEnded } from "../hypervisor/hypervisor.ts";
 import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
+import { twinsOf } from "./twins.ts";
 import { tellSizes } from "./vbd-growth.ts";
 
-type Parts = Pick<HostVbdsParts, "self" | "metadata" | "log"> & { isMoving(id: string): boolean };
+type Parts = Pick<HostVbdsParts, "self" | "metadata" | "hypervisors" | "log"> & {
+  isMoving(id: string): boolean;
+};
 
 /** The methods of `HostDomains` that the checks need. */
 type Domains = HostVbds & {
@@ -40,6 +43,20 @@ export class StartUpChecks {
     await this.#check(record);
     // Ignore the error: the metadata has been closed, because the daemon stops.
     if (this.isPending(record.id)) this.#repeat(record).catch(() => undefined);
+  }
+
+  /** Keeps libvirt from starting a domain that no host owns, as after a repair or with a new key. Never rejects. */
+  async keepAway(record: DomainRecord): Promise<void> {
+    const { self, metadata, hypervisors, log } = this.#parts;
+    const hypervisor = hypervisors.get(record.hypervisor);
+    if (hypervisor?.resting === undefined) return;
+    try {
+      if ((await twinsOf(metadata, hypervisor, record)).some(({ owner }) => owner === self)) return;
+      await hypervisor.resting.staysAway(this.#domains.spec(record, await metadata.vbds.list(record.id)));
+    } catch (error) {
+      const reason = messageOf(error);
+      log.error("libvirt may start a domain that no host owns", { domain: record.id, reason });
+    }
   }
 
   async #repeat({ id, generation }: DomainRecord): Promise<void> {

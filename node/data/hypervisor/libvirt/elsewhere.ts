@@ -13,6 +13,7 @@ import { mkdir, open, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { guardedLines } from "../../leases/libvirt-starts.ts";
 import { startTimeOf } from "../domain-folder.ts";
+import { parseLibvirtConfig } from "./config.ts";
 
 export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
 
@@ -99,6 +100,15 @@ export class Elsewhere {
     const folder = await open(this.#folder, "r");
     await folder.sync().finally(() => folder.close());
   }
+}
+
+/** Keeps libvirt from starting the domain, if it is one of libvirt's. Call this only while no daemon runs. */
+export async function forbidStart(
+  dataDir: string,
+  { hypervisor, config }: { hypervisor: string; config: string },
+  disks: readonly string[],
+): Promise<void> {
+  if (hypervisor === "libvirt") await new Elsewhere(dataDir).leaves(parseLibvirtConfig(config).uuid, disks);
 }
 
 /** The folder with a file for each domain of libvirt that has left this host. */

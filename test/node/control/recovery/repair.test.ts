@@ -3,17 +3,19 @@
  * operator says so.
  */
 
-import { mkdtemp, rm } from "node:fs/promises";
+import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { keyFile } from "../../../../node/config/data-folder.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { repairHost } from "../../../../node/control/recovery/repair.ts";
+import { elsewhereFolder } from "../../../../node/data/hypervisor/libvirt/elsewhere.ts";
 import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
 import { decide, NOBODY, type Testimony } from "../../../../protocol/recovery.ts";
 import { LevelMetadata } from "../../../../storage/metadata.ts";
 import type { DomainRecord } from "../../../../storage/records.ts";
+import { runSojourn } from "../../cli/run-sojourn.ts";
 
 let dataDir: string;
 let self: string;
@@ -71,6 +73,19 @@ test("after `repair` this host's domains have no owner, others keep theirs, and 
     expect(await opened.journal.list()).toEqual([]);
     expect(await opened.replicas.get("mine", self)).toMatchObject({ generation: 3, state: "whole" });
   });
+});
+
+test("after `repair` libvirt refuses this host's domains, before any daemon has run", async () => {
+  const uuid = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
+  await metadata(async ({ journal }) => {
+    await journal.commit({ domain: record("other", {}) });
+    await journal.commit({
+      domain: record("web", { hypervisor: "libvirt", config: JSON.stringify({ uuid }) }),
+      vbds: [{ domain: "web", name: "root", sizeBytes: 4096, path: "/srv/web.img", exportToken: "t" }],
+    });
+  });
+  expect(await runSojourn(["repair", "--data-dir", dataDir])).toMatchObject({ code: 0 });
+  expect(await readFile(join(elsewhereFolder(dataDir), uuid), "utf8")).toBe("away\n/srv/web.img\n");
 });
 
 test("`repair` refuses a folder without a host, and one whose daemon runs", async () => {

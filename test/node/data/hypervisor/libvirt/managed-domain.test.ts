@@ -331,6 +331,15 @@ test("libvirt refuses a guarded domain after a repair, also when its mark is gon
   expect(await elsewhere.hasLeft(UUID)).toBe(true);
 });
 
+test("libvirt refuses a domain that no host owns from the daemon's start until its adoption", async () => {
+  await disown(metadata, record, { host: "A", reason: "a new key" });
+  await domains.openOwned();
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  // An adoption opens the vbds as their owner.
+  await domains.open(record);
+  expect(await elsewhere.hasLeft(UUID)).toBe(false);
+});
+
 test("libvirt refuses and forgets a protected domain that is off, when another host has adopted it", async () => {
   // `ownEnd` reads the writes of a protected domain that is off.
   const protections = {
