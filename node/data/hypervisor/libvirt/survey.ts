@@ -110,7 +110,7 @@ async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<Libvi
   return Object.keys(found).length === 0 ? undefined : found;
 }
 
-function refuseOtherDisks({ vbds }: DomainSpec, { name, disks }: LibvirtDomain): void {
+function refuseOtherDisks({ name, vbds }: DomainSpec, { name: libvirtName, disks }: LibvirtDomain): void {
   const isSame =
     vbds.length === disks.length &&
     vbds.every((vbd) =>
@@ -120,7 +120,7 @@ function refuseOtherDisks({ vbds }: DomainSpec, { name, disks }: LibvirtDomain):
     );
   if (isSame) return;
   const theirs = disks.map((disk) => `${disk.name} (${disk.path})`).join(", ");
-  const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create --from-libvirt ${name}`}`;
+  const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create ${name} --from-libvirt ${libvirtName}`}`;
   throw immovable(`its disks in libvirt are others now: ${theirs}`, remedy);
 }
 

@@ -228,6 +228,15 @@ describe("a domain that runs here before its last blocks have arrived", () => {
   });
 });
 
+describe("a domain cannot move", () => {
+  beforeEach(() => furnish("9.0"));
+
+  it("with other disks than at its takeover, and each command of the remedy has the right name", async () => {
+    spec = { ...spec, name: "shop", vbds: spec.vbds.slice(1) };
+    await expect(survey()).rejects.toThrow(/sojourn release shop.*sojourn create shop --from-libvirt web/);
+  });
+});
+
 describe("the CD drive of a domain", () => {
   beforeEach(() => furnish("9.0"));
 
