@@ -235,6 +235,16 @@ describe("a domain cannot move", () => {
     spec = { ...spec, name: "shop", vbds: spec.vbds.slice(1) };
     await expect(survey()).rejects.toThrow(/sojourn release shop.*sojourn create shop --from-libvirt web/);
   });
+
+  it("while libvirt has saved its memory to a file", async () => {
+    here.change("dominfo", (text) => text.replace(/(?<=Managed save: +)no/, "yes"));
+    await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*virsh managedsave-remove web/);
+  });
+
+  it("with a checkpoint", async () => {
+    here.put("answers/checkpoint-list", "monday\ntuesday\n");
+    await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*virsh checkpoint-delete web monday/);
+  });
 });
 
 describe("the CD drive of a domain", () => {

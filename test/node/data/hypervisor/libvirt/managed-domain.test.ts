@@ -212,6 +212,14 @@ test("a start ends a preserved crashed guest first, and leaves no paused guest i
   expect(asked("start", "destroy")).toEqual(["destroy", "start", "destroy"]);
 });
 
+test("a domain with a qcow2 image does not start while it lacks blocks", async () => {
+  await elsewhere.lacksBlocks(UUID, [disk]);
+  const vbds = spec.vbds.map((vbd) => ({ ...vbd, isQcow2: true as const }));
+  await expect(hypervisor.start({ ...spec, vbds })).rejects.toThrow("still lack blocks");
+  expect(asked("start")).toEqual([]);
+  expect(elsewhere.isLacking(UUID)).toBe(true);
+});
+
 test.each(["the start-up check", "the check for ended guests"])(
   "a guest that has ended with its host has crashed, if libvirt answers late and %s comes first",
   async (first) => {
