@@ -441,7 +441,8 @@ const REFUSALS = {
   HYPERVISOR_FAILED: entry<{ reason: string }>(
     1,
     "The hypervisor, or the kernel for it, refused or failed.",
-    ({ reason }) => `the hypervisor failed: ${reason}`,
+    // A guest that ignores a shutdown is no failure of its hypervisor.
+    ({ reason }) => (reason.startsWith("the guest did not ") ? reason : `the hypervisor failed: ${reason}`),
     () => "the daemon's log, and guest.log in the domain's folder below `run/`, say more",
   ),
   DOMAIN_IMMOVABLE: entry<{ reason: string; remedy: string }>(

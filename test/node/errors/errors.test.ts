@@ -315,3 +315,8 @@ test("the remedy for an enlarged vbd never suggests truncating it, because the g
   expect(remedyOf(4096)).toContain("8192 bytes again");
   expect(remedyOf(16384)).not.toContain("8192");
 });
+
+test("a guest that ignores its power button is not called a failure of the hypervisor", () => {
+  const reason = "the guest did not answer its power button for 120 s";
+  expect(new NodeError("HYPERVISOR_FAILED", { reason }).message).toBe(reason);
+});
