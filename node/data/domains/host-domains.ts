@@ -13,6 +13,7 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
+import { NOBODY } from "../../../protocol/recovery.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
@@ -20,15 +21,16 @@ import type { CreateParams } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../hypervisor/errors.ts";
 import { type Hypervisor, hasEnded, isOff } from "../hypervisor/hypervisor.ts";
-import { boot, isTheirs } from "./boot.ts";
+import { boot, isTheirs, takeOver } from "./boot.ts";
 import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
 import { HostVbds, type HostVbdsParts } from "./host-vbds.ts";
 import { newVbds, qcow2Among } from "./new-vbd.ts";
-import { removeDomain } from "./purge.ts";
+import { refuseUnlessOff, removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 import { sparingConfig } from "./sparing-config.ts";
 import { StartUpChecks } from "./start-up-checks.ts";
+import { sharedFiles, twinsOf } from "./twins.ts";
 import { fitRecord } from "./vbd-growth.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
@@ -121,6 +123,7 @@ export class HostDomains extends HostVbds {
     );
     for (const record of await metadata.domains.list()) {
       if (record.owner === self && !incoming.has(record.id)) await this.startUp.begin(record);
+      else if (record.owner === NOBODY) await this.startUp.keepAway(record);
     }
     this.#areOwnedOpen.resolve();
   }
@@ -190,7 +193,7 @@ export class HostDomains extends HostVbds {
         createdAt: clock.wallMs(),
       };
       const config = mayBeOpen ? await hypervisor.survey?.(this.spec(requested, vbds)) : undefined;
-      const record = config === undefined ? requested : { ...requested, config };
+      const record = config === undefined ? requested : withSurvey(hypervisor, requested, config);
       await this.startGeneration(record, vbds);
       // Store the record first: a running domain without a record could be started twice. Create one domain at a time: two
       // could want the same file.
@@ -198,13 +201,17 @@ export class HostDomains extends HostVbds {
         await refuseOtherDomains(metadata, vbds);
         await metadata.journal.commit({ domain: record, vbds });
       });
-      await boot(hypervisor, { record, spec: this.spec(record, vbds), attachment: await this.open(record) });
+      const spec = this.spec(record, vbds);
+      const open = () => this.open(record);
+      if (!hypervisor.isTheirs) await boot(hypervisor, { record, spec, attachment: await open() });
+      else if (!(await takeOver(hypervisor, { spec, open }))) return await this.#setState(record, "stopped");
       await this.endWindow(id);
       this.#parts.changed(id);
       return record;
     } catch (error) {
       await this.close(id);
-      await hypervisor.destroy(id).catch(() => undefined);
+      // Never end a guest that another program manages.
+      await (hypervisor.isTheirs ? hypervisor.disown?.(id) : hypervisor.destroy(id))?.catch(() => undefined);
       // The folder was created just now for this domain, so nothing else is in it.
       rmSync(paths.domainFolder(id), { recursive: true, force: true });
       await metadata.domains.remove(id, { sync: true });
@@ -224,8 +231,7 @@ export class HostDomains extends HostVbds {
     try {
       const config = await hypervisor.survey(spec);
       if (config === record.config) return record;
-      const memoryBytes = hypervisor.memoryBytesOf?.(config) ?? record.memoryBytes;
-      const completed = { ...record, config, memoryBytes };
+      const completed = withSurvey(hypervisor, record, config);
       await this.#parts.metadata.journal.commit({ domain: completed });
       return completed;
     } catch (error) {
@@ -362,16 +368,17 @@ export class HostDomains extends HostVbds {
    * domain. Throws DOMAIN_STATE if the domain is not off.
    */
   async purge(record: DomainRecord, spared: readonly string[] = []): Promise<string[]> {
+    const { metadata, self } = this.#parts;
     const hypervisor = this.hypervisor(record.hypervisor);
-    const { state, isSilent } = await hypervisor.status(record.id);
-    if (isSilent && hypervisor.isTheirs)
-      throw new NodeError("HYPERVISOR_FAILED", { reason: `${hypervisor.kind} does not answer` });
-    if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "shutoff" });
-    await hypervisor.destroy(record.id);
+    // The guest, the definition and the firmware's state of a copy may be those of a twin: leave them alone.
+    const twins = record.owner === self ? [] : await twinsOf(metadata, hypervisor, record);
+    const shared = twins.length === 0 ? undefined : await sharedFiles(metadata, record, twins);
+    if (!twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);
+    if (shared === undefined) await hypervisor.destroy(record.id);
     await this.close(record.id);
     await this.#drained.remove(record.id);
-    await hypervisor.forget?.(record.id);
-    const left = await removeDomain(this.#parts, record.id, spared);
+    await hypervisor.forget?.(record.id, shared && { files: shared });
+    const left = await removeDomain(this.#parts, record.id, [...spared, ...(shared ?? [])]);
     this.#parts.changed(record.id);
     return left;
   }
@@ -475,6 +482,11 @@ export class HostDomains extends HostVbds {
     if (isKnown) await left.distrustChanged();
     await this.#closeEnded(record, { isKnown });
   }
+}
+
+/** Returns the record with the settings that a survey has found, and with the memory that they give the domain. */
+function withSurvey(hypervisor: Hypervisor, record: DomainRecord, config: string): DomainRecord {
+  return { ...record, config, memoryBytes: hypervisor.memoryBytesOf?.(config) ?? record.memoryBytes };
 }
 
 function after(ms: number): Promise<undefined> {

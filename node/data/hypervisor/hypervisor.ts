@@ -222,10 +222,17 @@ export interface Hypervisor {
    * if no other host could continue it. Called before a domain is adopted, and before anything is copied.
    */
   survey?(spec: DomainSpec): Promise<string>;
+  /** Returns the UUID by which another program knows the domain. Missing if only Sojourn starts the domains. */
+  uuidOf?(config: string): string;
   /** Returns the memory that these settings give a domain, if another program can change it. */
   memoryBytesOf?(config: string): number | undefined;
-  /** Takes over a domain that another program has started. The domain itself is not changed, and runs on. */
+  /**
+   * Takes over a domain that another program has started. The domain itself is not changed, and runs on. With `isTheirs`, this
+   * is called only once, the domain may be off, and the caller calls `disown` after a failure.
+   */
   adopt?(spec: DomainSpec): Promise<void>;
+  /** For `isTheirs`: asks the running guest's process whether it is connected to one of the exports in `spec`. */
+  usesExports?(spec: DomainSpec): Promise<boolean>;
   /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
   disown?(id: string): Promise<void>;
   /**
@@ -288,8 +295,11 @@ export interface Hypervisor {
   shutdown(id: string): Promise<void>;
   /** Ends the domain at once. Idempotent. */
   destroy(id: string): Promise<void>;
-  /** Removes what is left here of a domain that is off and is being purged, also the files that `arrivingFile` has named. */
-  forget?(id: string): Promise<void>;
+  /**
+   * Removes what is left here of a domain that is off and is being purged, also the files that `arrivingFile` has named.
+   * `twin`: another domain here has the same UUID. Then `twin.files` stay, and so does all that is kept by UUID.
+   */
+  forget?(id: string, twin?: { files: readonly string[] }): Promise<void>;
   migrateOut(id: string): Promise<OutgoingMemory>;
   migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /** The hypervisor's figures for `show`, such as counters of the workload and errors that the guest found. */

@@ -60,6 +60,8 @@ export type LibvirtHypervisorOptions = {
   arriving: Map<string, Promise<unknown>>;
   /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
   endWindow(domain: string): Promise<void>;
+  /** The folder with the host's files, in which libvirt's hook is looked for. */
+  root?: string;
   log?: Pick<Log, "info" | "warn">;
   onEnd?(domain: string): void;
 };
@@ -106,7 +108,7 @@ export class LibvirtHypervisor implements Hypervisor {
   }
 
   check(domain: Pick<DomainSpec, "config" | "memoryBytes">): void {
-    checkHere(domain);
+    checkHere(domain, this.#parts.root);
   }
 
   tryOut({ config }: ArrivingDomain): Promise<void> {
@@ -126,33 +128,28 @@ export class LibvirtHypervisor implements Hypervisor {
     return surveyed(this.#parts, spec, await this.#ask(uuid));
   }
 
+  uuidOf(config: string): string {
+    return parseLibvirtConfig(config).uuid;
+  }
+
   memoryBytesOf(config: string): number | undefined {
     const { xml } = parseLibvirtConfig(config);
     return xml === "" ? undefined : readDomain(xml).memoryBytes;
   }
 
-  /** Takes over a running domain as it is, or starts one that is off. */
+  /** Takes over the domain as it is. A domain that is off stays off. */
   async adopt(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = answered(await this.#ask(uuid));
-    if (isOff(state)) return this.#startFirst(spec);
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
-    try {
+    if (!isOff(state))
       await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
-    } catch (error) {
-      await this.disown(spec.id);
-      throw error;
-    }
     this.#parts.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
   }
 
-  async #startFirst(spec: DomainSpec): Promise<void> {
-    try {
-      await this.start(spec);
-    } catch (error) {
-      await this.disown(spec.id);
-      throw error;
-    }
+  async usesExports({ id, vbds }: DomainSpec): Promise<boolean> {
+    const nodes = await (await this.#client(id)).execute("query-named-block-nodes", { flat: true });
+    return nodes.some(({ file }) => vbds.some(({ exportName }) => file.includes(exportName)));
   }
 
   async disown(id: string): Promise<void> {
@@ -333,17 +330,20 @@ export class LibvirtHypervisor implements Hypervisor {
     await this.#parts.elsewhere.leaves(uuid, pathsOf(spec));
   }
 
-  async forget(id: string): Promise<void> {
+  async forget(id: string, twin?: { files: readonly string[] }): Promise<void> {
     const folder = this.#folder(id);
     const spec = (await folder.domain())?.spec;
     if (spec === undefined) return;
     for (const { name, path } of spec.vbds) {
-      if (path === this.arrivingFile(id, name)) await rm(path, { force: true });
+      if (path === this.arrivingFile(id, name) && !twin?.files.includes(path))
+        await rm(path, { force: true });
     }
     const { virsh, elsewhere, states } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
-    if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
-    await elsewhere.isHere(uuid);
+    if (twin === undefined) {
+      if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
+      await elsewhere.isHere(uuid);
+    }
     await refreshPools(virsh, spec);
     await folder.remove();
   }

@@ -18,8 +18,11 @@ type SurveyParts = { virsh: Virsh; states: FirmwareStates };
 const SETUP = "`sojourn setup --libvirt` installs it";
 const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
 
-/** See `Hypervisor.check`. */
-export function checkHere({ config, memoryBytes }: Pick<DomainSpec, "config" | "memoryBytes">): void {
+/** See `Hypervisor.check`. `root`: the folder with the host's files. */
+export function checkHere(
+  { config, memoryBytes }: Pick<DomainSpec, "config" | "memoryBytes">,
+  root = "/",
+): void {
   const { uuid, xml, definition, qcow2 } = parseLibvirtConfig(config);
   for (const text of [xml, definition, ...snapshotMachines(config)].filter((each) => each !== "")) {
     const domain = readDomain(text);
@@ -31,7 +34,7 @@ export function checkHere({ config, memoryBytes }: Pick<DomainSpec, "config" | "
     if (!EMULATOR.test(domain.emulator) || !existsSync(domain.emulator))
       throw badSpec("config", `this host has no emulator ${domain.emulator}`);
   }
-  if (!hasHook())
+  if (!hasHook(root))
     throw badSpec(
       "config",
       `this host lacks libvirt's hook, without which a domain could run twice: ${SETUP}`,
@@ -107,7 +110,7 @@ async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<Libvi
   return Object.keys(found).length === 0 ? undefined : found;
 }
 
-function refuseOtherDisks({ vbds }: DomainSpec, { name, disks }: LibvirtDomain): void {
+function refuseOtherDisks({ name, vbds }: DomainSpec, { name: libvirtName, disks }: LibvirtDomain): void {
   const isSame =
     vbds.length === disks.length &&
     vbds.every((vbd) =>
@@ -117,7 +120,7 @@ function refuseOtherDisks({ vbds }: DomainSpec, { name, disks }: LibvirtDomain):
     );
   if (isSame) return;
   const theirs = disks.map((disk) => `${disk.name} (${disk.path})`).join(", ");
-  const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create --from-libvirt ${name}`}`;
+  const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create ${name} --from-libvirt ${libvirtName}`}`;
   throw immovable(`its disks in libvirt are others now: ${theirs}`, remedy);
 }
 

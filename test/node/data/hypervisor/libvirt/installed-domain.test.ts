@@ -228,6 +228,25 @@ describe("a domain that runs here before its last blocks have arrived", () => {
   });
 });
 
+describe("a domain cannot move", () => {
+  beforeEach(() => furnish("9.0"));
+
+  it("with other disks than at its takeover, and each command of the remedy has the right name", async () => {
+    spec = { ...spec, name: "shop", vbds: spec.vbds.slice(1) };
+    await expect(survey()).rejects.toThrow(/sojourn release shop.*sojourn create shop --from-libvirt web/);
+  });
+
+  it("while libvirt has saved its memory to a file", async () => {
+    here.change("dominfo", (text) => text.replace(/(?<=Managed save: +)no/, "yes"));
+    await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*virsh managedsave-remove web/);
+  });
+
+  it("with a checkpoint", async () => {
+    here.put("answers/checkpoint-list", "monday\ntuesday\n");
+    await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*virsh checkpoint-delete web monday/);
+  });
+});
+
 describe("the CD drive of a domain", () => {
   beforeEach(() => furnish("9.0"));
 

@@ -1,6 +1,6 @@
 /** Tests how a host starts, stops, guards and removes a domain of libvirt, on libvirt's recorded answers. */
 
-import { existsSync, mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
@@ -15,7 +15,7 @@ import { releaseDomain } from "../../../../../node/data/domains/release.ts";
 import { DomainFolder } from "../../../../../node/data/hypervisor/domain-folder.ts";
 import type { DomainSpec } from "../../../../../node/data/hypervisor/hypervisor.ts";
 import { LibvirtConnections } from "../../../../../node/data/hypervisor/libvirt/connections.ts";
-import { Elsewhere } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
+import { Elsewhere, HOOK_PATH } from "../../../../../node/data/hypervisor/libvirt/elsewhere.ts";
 import { LibvirtHypervisor } from "../../../../../node/data/hypervisor/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../../../../../node/data/hypervisor/libvirt/sockets.ts";
 import { fuseFolder } from "../../../../../node/data/leases/fuse-launch.ts";
@@ -79,7 +79,7 @@ beforeEach(async () => {
   hypervisor = new LibvirtHypervisor({
     ...{ virsh, states, elsewhere, runDir: paths.runDir, host: { virsh: "", imageFolder } },
     ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, async () => {}, root) },
-    ...{ arriving: new Map(), endWindow: async () => {} },
+    ...{ root, arriving: new Map(), endWindow: async () => {} },
   });
   domains = new HostDomains({
     ...{ ...parts(), exports: new ExportRegistry(), refuseBusy: () => {} },
@@ -132,6 +132,50 @@ function sees(what: string, holds: () => unknown): Promise<unknown> {
   return until(what, async () => (await holds()) || undefined, { timeoutMs: 15_000 });
 }
 
+/** Takes the domain over anew, as `create --from-libvirt` does. Its definition has 64 MiB, and its guest 32 MiB. */
+async function takeOver(): Promise<DomainRecord> {
+  await metadata.domains.remove(ID, { sync: true });
+  host.put(HOOK_PATH, "");
+  const recorded = readFileSync(join(import.meta.dirname, "recorded-domain.xml"), "utf8");
+  const xml = recorded.replace("/srv/vm.img", disk);
+  host.put("answers/dumpxml--migratable", xml);
+  host.put("answers/dumpxml--inactive", xml.replaceAll("32768", "65536"));
+  const { name, config } = record;
+  const vbds = [{ name: "vda", path: disk }];
+  return domains.create({ name, config, vbds, hypervisor: "libvirt", memoryBytes: 64 << 20 });
+}
+
+test("a domain that is off stays off when it is taken over", async () => {
+  const { id } = await takeOver();
+  expect(await domains.mine(id)).toMatchObject({ state: "stopped" });
+  expect(asked("start")).toEqual([]);
+  expect(domains.attached).toEqual([]);
+});
+
+test("a start by `virsh` is seen after a start by Sojourn has failed", async () => {
+  const { id } = await takeOver();
+  host.fail("start", "error: Requested operation is not valid: network 'default' is not active");
+  await expect(domains.start(id)).rejects.toThrow("is not active");
+  says("running (booted)");
+  expect(await hypervisor.status(id)).toEqual({ state: "running" });
+});
+
+test("a running domain is taken over with its present memory, not with that of its next start", async () => {
+  says("running (booted)");
+  host.giveQemu(UUID);
+  const surveyed = await domains.survey(await takeOver());
+  await hypervisor.disown(surveyed.id);
+  expect(surveyed).toMatchObject({ state: "running", memoryBytes: 32 << 20 });
+});
+
+test("a takeover that fails leaves the guest running, and no record", async () => {
+  says("running (booted)");
+  // The recorded host has no QEMU to connect to.
+  await expect(takeOver()).rejects.toThrow("HYPERVISOR_NO_SUCH_DOMAIN");
+  expect(asked("destroy")).toEqual([]);
+  expect(await metadata.domains.list()).toEqual([]);
+});
+
 test("a shutdown waits while libvirt does not answer", async () => {
   says("running (booted)");
   const ended = hypervisor.shutdown(ID).then(() => "ended");
@@ -168,6 +212,14 @@ test("a start ends a preserved crashed guest first, and leaves no paused guest i
   expect(asked("start", "destroy")).toEqual(["destroy", "start", "destroy"]);
 });
 
+test("a domain with a qcow2 image does not start while it lacks blocks", async () => {
+  await elsewhere.lacksBlocks(UUID, [disk]);
+  const vbds = spec.vbds.map((vbd) => ({ ...vbd, isQcow2: true as const }));
+  await expect(hypervisor.start({ ...spec, vbds })).rejects.toThrow("still lack blocks");
+  expect(asked("start")).toEqual([]);
+  expect(elsewhere.isLacking(UUID)).toBe(true);
+});
+
 test.each(["the start-up check", "the check for ended guests"])(
   "a guest that has ended with its host has crashed, if libvirt answers late and %s comes first",
   async (first) => {
@@ -187,6 +239,17 @@ test.each(["the image folder", "the data folder"])("a release keeps a disk in %s
   expect(await metadata.domains.get(ID)).toBeUndefined();
 });
 
+test("a running domain whose vbds are not open is released, unless its QEMU uses one of our exports", async () => {
+  const uses = (file: string): void =>
+    host.giveQemu(UUID, { "query-named-block-nodes": { return: [{ file }] } });
+  says("running (booted)");
+  uses(`nbd+unix:///${spec.vbds[0]!.exportName}?socket=sojourn`);
+  await expect(releaseDomain(parts(), record)).rejects.toThrow("still connected");
+  uses("/srv/another.img");
+  expect((await releaseDomain(parts(), record)).lines).toEqual(["it runs on"]);
+  expect(asked("destroy")).toEqual([]);
+});
+
 test.each([
   ["", false],
   [".7", false],
@@ -196,6 +259,42 @@ test.each([
   await putDisk(`${disk}${ending}`);
   expect(await domains.purge(record)).toEqual(stays ? [disk] : []);
   expect(existsSync(disk)).toBe(stays);
+});
+
+/** Makes the domain an old copy from before a release. Adds the domain that a second takeover has made. */
+async function withTwin(owner: string, path: string): Promise<DomainRecord> {
+  const old = { ...record, generation: 4, owner: "B", state: "away" } as const;
+  const id = ID.replace(/.$/, "2");
+  await metadata.journal.commit({ domain: old });
+  await metadata.journal.commit({
+    domain: { ...record, id, name: "shop", owner, state: owner === "A" ? "running" : "away" },
+    vbds: [{ domain: id, ...VBD, path, exportToken: "u" }],
+  });
+  return old;
+}
+
+test.each([
+  ["its own file", false],
+  ["the copy's file", true],
+])("an old copy is purged while a new domain with its UUID runs on %s", async (_, isShared) => {
+  const old = await withTwin("A", isShared ? disk : host.put("images/new.img", ""));
+  says("running (migrated)");
+  await domains.purge(old);
+  expect([existsSync(disk), existsSync(folder.path)]).toEqual([isShared, false]);
+  expect(asked("destroy", "undefine")).toEqual([]);
+});
+
+test("a purge of an old copy keeps the refusal and the UEFI variables of a new domain that has left", async () => {
+  const path = host.put("images/new.img", "");
+  const old = await withTwin("B", path);
+  const variables = host.put(host.states.nvramOf(UUID), "variables");
+  await elsewhere.leaves(UUID, [path]);
+  says("running (booted)");
+  await expect(domains.purge(old)).rejects.toMatchObject({ code: "DOMAIN_STATE" });
+  says("shut off (unknown)");
+  await domains.purge(old);
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  expect([disk, path, variables].map((file) => existsSync(file))).toEqual([false, true, true]);
 });
 
 test("the file of a first migration that was cancelled can be removed", async () => {
@@ -238,6 +337,15 @@ test("libvirt refuses a guarded domain after a repair, also when its mark is gon
   await disown(metadata, record, { host: "A", reason: "a repair" });
   expect(await (await guarded()).forget(ID)).toBe(true);
   expect(await elsewhere.hasLeft(UUID)).toBe(true);
+});
+
+test("libvirt refuses a domain that no host owns from the daemon's start until its adoption", async () => {
+  await disown(metadata, record, { host: "A", reason: "a new key" });
+  await domains.openOwned();
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  // An adoption opens the vbds as their owner.
+  await domains.open(record);
+  expect(await elsewhere.hasLeft(UUID)).toBe(false);
 });
 
 test("libvirt refuses and forgets a protected domain that is off, when another host has adopted it", async () => {
