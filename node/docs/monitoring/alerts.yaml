@@ -37,7 +37,7 @@ groups:
           summary: The migration of {{ $labels.domain }} waits for its link, or gets no nearer to its end
           remedy: "`sojourn cancel NAME` ends it; then `sojourn migrate NAME HOST --slow-writes 80` slows the guest's writes"
       - alert: CopyLate
-        expr: sojourn_copy_late == 1 and on (domain, instance) sojourn_domain_running == 1
+        expr: sojourn_copy_late == 1
         for: 10m
         labels: { severity: ticket, code: COPY_LATE }
         annotations:
