@@ -4,7 +4,8 @@
  */
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import type { DomainRecord, ReplicaRecord } from "../../../storage/records.ts";
+import { copiesOf, type KnownCopy } from "../../../storage/known-copies.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
 import type { DomainRow, ReplicaSummary } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { DomainLook, LookedAt, WholeLook } from "../../ipc/data-side.ts";
@@ -18,7 +19,7 @@ export type SeenDomain = {
   /** The data process's answer about the domain; undefined if it gave none. */
   look: DomainLook | undefined;
   /** The copies that this host knows of, except the one that the domain runs on. `host` is the id of the copy's host. */
-  copies: readonly { host: string; summary: ReplicaSummary }[];
+  copies: readonly { host: string; summary: ReplicaSummary; isPoint: boolean }[];
   /** Set if this host has had a later state of the domain. */
   older: Pick<DomainRow, "older">;
   /** How many blocks the guest has written since the domain came to this host; undefined if that is not known. */
@@ -34,10 +35,12 @@ export async function looksOf(
   const { metadata, placements, self } = parts;
   const [only] = records.length === 1 ? records : [];
   const replicas = Map.groupBy(await metadata.replicas.list(only?.id), ({ domain }) => domain);
-  const copiesOf = ({ id, owner }: DomainRecord): ReplicaRecord[] =>
-    (replicas.get(id) ?? []).filter(({ generation, host }) => generation > 0 && host !== owner);
-  const asked = records.map((record) => {
-    const generations = copiesOf(record).map(({ generation }) => generation);
+  const protections = Map.groupBy(await metadata.protections.list(only?.id), ({ domain }) => domain);
+  const known = records.map(({ id, owner }) =>
+    copiesOf(replicas.get(id) ?? [], protections.get(id) ?? []).filter(({ host }) => host !== owner),
+  );
+  const asked = records.map((record, index) => {
+    const generations = known[index]!.map(({ generation }) => generation);
     // Only the domain's own host can tell what the copies lack.
     return {
       record,
@@ -48,10 +51,11 @@ export async function looksOf(
   const looks = await lookAtAll(parts, asked);
   const seen = records.map(async (record, index): Promise<SeenDomain> => {
     const look = looks[index];
-    const left = copiesOf(record).map((replica, copy) => {
-      return { host: replica.host, summary: summaryOf(parts, replica, look?.lacking[copy]) };
+    const left = known[index]!.map((copy, at) => {
+      const { host, isPoint = false } = copy;
+      return { host, isPoint, summary: summaryOf(parts, copy, isPoint ? undefined : look?.lacking[at]) };
     });
-    const fresh = freshCopies(parts, record, look);
+    const fresh = freshCopies(parts, look);
     const copies = [...fresh, ...left.filter(({ host }) => fresh.every((copy) => copy.host !== host))];
     const isSaidHere = record.owner === self || placements.view(record.id)?.claim.host === self;
     const older = isSaidHere ? await olderRow(parts, record) : {};
@@ -63,14 +67,13 @@ export async function looksOf(
 /** Returns the copies that get points of the domain. */
 function freshCopies(
   parts: ApiParts,
-  { id: domain }: DomainRecord,
   look: DomainLook | undefined,
 ): SeenDomain["copies"] {
   return (look?.protection ?? []).flatMap(({ host, point, isLast, behindBytes }) => {
     if (point === undefined) return [];
     const blocks = isLast ? 0 : behindBytes && behindBytes / BLOCK_SIZE_BYTES;
-    const replica = { domain, host, generation: point.generation, updatedAt: point.atMs };
-    return [{ host, summary: summaryOf(parts, replica, blocks) }];
+    const replica = { host, generation: point.generation, updatedAt: point.atMs };
+    return [{ host, isPoint: true, summary: summaryOf(parts, replica, blocks) }];
   });
 }
 
@@ -92,7 +95,7 @@ async function lookAtAll(
 
 function summaryOf(
   parts: ApiParts,
-  { host, generation, updatedAt }: ReplicaRecord,
+  { host, generation, updatedAt }: KnownCopy,
   dirtyBlocks: number | undefined,
 ): ReplicaSummary {
   return {

@@ -28,9 +28,9 @@ export async function vbdMap(
       return { ...lane, cells: base64Of(cells), ...(stay && { hostName: stay.hostName, ...startedAt }) };
     }),
     ...(missing && { missing: { bytes: missing.bytes, cells: base64Of(missing.cells) } }),
-    copies: seen!.copies.map(({ summary: { hostName, generation } }) => {
+    copies: seen!.copies.map(({ isPoint, summary: { hostName, generation } }) => {
       const above = lanes.filter(({ first }) => first > generation);
-      const isBorder = above.at(-1)?.first === generation + 1;
+      const isBorder = !isPoint && above.at(-1)?.first === generation + 1;
       const lacksBytes = above.reduce((sum, { bytes }) => sum + bytes, 0);
       return { hostName, generation, ...(isBorder && { lacksBytes }) };
     }),

@@ -4,6 +4,7 @@
  */
 
 import { createHash } from "node:crypto";
+import { copiesOf } from "../../../storage/known-copies.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import type { ApiParts } from "../parts.ts";
 
@@ -16,9 +17,8 @@ export async function likelyFirst(
   { id, bytesNeeded }: { id: string; bytesNeeded: number },
 ): Promise<PeerView[]> {
   const members = new Map(membership.views().map((view) => [view.host, view]));
-  const copies = new Map(
-    (await metadata.replicas.list(id)).map(({ host, generation }) => [host, generation]),
-  );
+  const known = copiesOf(await metadata.replicas.list(id), await metadata.protections.list(id));
+  const copies = new Map(known.map(({ host, generation }) => [host, generation]));
   const ranked = peers.views().map((peer) => {
     const { status, freeBytes = 0 } = members.get(peer.host) ?? {};
     return {

@@ -1,7 +1,8 @@
 /** Makes the record with which this host tells the others about one of its domains. */
 
 import { type Placement, type PlacementState, REPLICAS_MAX } from "../../../protocol/placement.ts";
-import type { DomainRecord, ReplicaRecord } from "../../../storage/records.ts";
+import type { KnownCopy } from "../../../storage/known-copies.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
 
 export type Word = Omit<Placement, "seq" | "timeMs">;
 
@@ -10,7 +11,7 @@ export type OwnPlacementParts = {
   hostName: string;
   /** The domain as this host's journal has it; undefined when it no longer exists. */
   record: DomainRecord | undefined;
-  replicas: readonly ReplicaRecord[];
+  replicas: readonly KnownCopy[];
   /**
    * For each replica (a copy on another host), how many blocks a migration to that host would have to send now. The
    * keys are the replicas' generations: each is the number of the last stay that is complete in the copy. A replica
@@ -56,7 +57,7 @@ export function ownPlacement(parts: OwnPlacementParts): Word | undefined {
         host: replica.host,
         generation: replica.generation,
         atMs: Math.floor(replica.updatedAt),
-        ...dirtyOf(dirtyBlocks.get(replica.generation)),
+        ...dirtyOf(replica.isPoint ? undefined : dirtyBlocks.get(replica.generation)),
       })),
     ...(rival === undefined ? {} : { disputes: { host: rival.host, generation: rival.generation } }),
   };

@@ -1,7 +1,8 @@
 /** Reads what this host's journal has on its domains, to tell the other hosts where they are. */
 
+import { copiesOf } from "../../../storage/known-copies.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord, ProtectionRecord, ReplicaRecord } from "../../../storage/records.ts";
+import type { ProtectionRecord } from "../../../storage/records.ts";
 import type { OwnPlacementParts } from "./own-placement.ts";
 
 /**
@@ -29,7 +30,7 @@ export async function ownRecords(
   if (record === undefined) return { record, replicas: [] };
   return {
     record,
-    replicas: withFresh(record, await replicas.list(domain), await protections.list(domain)),
+    replicas: copiesOf(await replicas.list(domain), rounded(await protections.list(domain))),
   };
 }
 
@@ -49,22 +50,14 @@ export async function allOwnRecords({
     ids: [...records.keys()],
     of: (id) => {
       const record = records.get(id);
-      return { record, replicas: withFresh(record, copies.get(id) ?? [], kept.get(id) ?? []) };
+      return { record, replicas: copiesOf(copies.get(id) ?? [], rounded(kept.get(id) ?? [])) };
     },
   };
 }
 
-/** Adds the copies that get points of the domain's present generation. They count as copies of that generation. */
-function withFresh(
-  record: DomainRecord | undefined,
-  replicas: readonly ReplicaRecord[],
-  protections: readonly ProtectionRecord[],
-): readonly ReplicaRecord[] {
-  const fresh = protections.flatMap(({ domain, host, point }): ReplicaRecord[] => {
-    if (point === undefined || point.generation !== record?.generation) return [];
-    const updatedAt = Math.floor(point.atMs / FRESH_UNIT_MS) * FRESH_UNIT_MS;
-    return [{ domain, host, generation: point.generation, updatedAt }];
-  });
-  const hosts = new Set(fresh.map(({ host }) => host));
-  return [...fresh, ...replicas.filter(({ host }) => !hosts.has(host))];
+function rounded(protections: readonly ProtectionRecord[]): ProtectionRecord[] {
+  return protections.map(({ point, ...record }) => ({
+    ...record,
+    ...(point && { point: { ...point, atMs: Math.floor(point.atMs / FRESH_UNIT_MS) * FRESH_UNIT_MS } }),
+  }));
 }

@@ -63,6 +63,9 @@ test.each(["own", "away"])(
           { domain: id, host: "gamma", generation: 2, updatedAt: 1 },
           { sync: false },
         );
+        // This protection has ended, and its copy remains.
+        const point = { generation: 1, number: 4, atMs: 1 };
+        await metadata.protections.put({ domain: id, host: "delta", point }, { sync: false });
       }
       const data = {
         lookAtAll: async (all: readonly LookedAt[]) =>
@@ -80,7 +83,10 @@ test.each(["own", "away"])(
       const rows = await domainRows(parts);
       expect(rows).toHaveLength(count);
       const lacking = where === "own" ? { dirtyBlocks: 7 } : {};
-      expect(rows[0]).toMatchObject({ replicas: [{ hostName: "gamma", generation: 2, ...lacking }] });
+      expect(rows[0]!.replicas).toEqual([
+        { hostName: "gamma", generation: 2, ageSeconds: expect.any(Number), ...lacking },
+        { hostName: "delta", generation: 1, ageSeconds: expect.any(Number) },
+      ]);
       return asked;
     };
     expect(await questionsFor(500)).toEqual(await questionsFor(5));
@@ -162,6 +168,16 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
 
   test("without a number, all hosts are asked", async () => {
     expect((await planWith(undefined)).asked).toHaveLength(59);
+  });
+
+  test("a host that only got points counts as a host with a copy", async () => {
+    const views = Array.from({ length: 59 }, (_, number) => ({ host: `host-${number}`, freeBytes: number }));
+    const metadata = new MemoryMetadata();
+    const point = { generation: 1, number: 4, atMs: 1 };
+    await metadata.protections.put({ domain: "web", host: "host-0", point }, { sync: false });
+    const parts = { metadata, membership: { views: () => views }, peers: { views: () => views } };
+    const [first] = await likelyFirst(parts as unknown as ApiParts, { id: "web", bytesNeeded: 1 });
+    expect(first!.host).toBe("host-0");
   });
 
   test("the domains of a drained host are spread over the hosts", async () => {

@@ -55,6 +55,15 @@ it("every host learns where a domain is, and after a handover the new host repla
   expect(gamma.placements.view("web")?.others).toEqual([]);
 });
 
+it("a copy at a point of an earlier generation is published, with a rounded time", async () => {
+  const [alpha, beta] = (await met(2)) as [GossipHost, GossipHost];
+  const point = { generation: 1, number: 4, atMs: 601_000 };
+  await alpha.metadata.protections.put({ domain: "web", host: beta.id, point }, { sync: false });
+  await has(alpha, "web", 2);
+  await hears(beta, "web", alpha, 2);
+  expect(beta.placements.view("web")?.claim.replicas).toEqual([{ host: beta.id, generation: 1, atMs: 600_000 }]);
+});
+
 it("a restarted host still knows where domains are, and then learns what it has missed", async () => {
   const [alpha, beta, gamma] = (await met(3)) as [GossipHost, GossipHost, GossipHost];
   await has(alpha, "kept", 1);
