@@ -8,7 +8,7 @@ import { type ApiOptions, addApiCommand, printResult, withClient } from "./comma
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatSeen } from "./format.ts";
 import { type Column, printable } from "./output.ts";
-import { formatFreshness } from "./points.ts";
+import { formatFreshness, formatSeconds } from "./points.ts";
 import { formatPhase, formatShare } from "./progress.ts";
 import { formatRestartState } from "./restart.ts";
 
@@ -85,7 +85,12 @@ function formatState(row: DomainRow): string {
   return `${state}, ${formatPhase(migration)}${formatShare(migration)} to ${migration.toName}`;
 }
 
-/** Describes a copy on another host, and how much a migration to that host would send: "beta 3MiB". */
-export function formatReplica({ hostName, dirtyBlocks }: ReplicaSummary): string {
-  return `${hostName} ${dirtyBlocks === undefined ? "?" : formatSize(dirtyBlocks * BLOCK_SIZE_BYTES)}`;
+/**
+ * Describes a copy on another host, and how much a migration to that host would send: "beta 3MiB". If that is not
+ * known, gives the copy's age: "beta 12 min old".
+ */
+export function formatReplica({ hostName, dirtyBlocks, ageSeconds }: ReplicaSummary): string {
+  if (dirtyBlocks !== undefined) return `${hostName} ${formatSize(dirtyBlocks * BLOCK_SIZE_BYTES)}`;
+  if (ageSeconds === undefined) return `${hostName} ?`;
+  return `${hostName} ${formatSeconds(Math.max(1, Math.ceil(ageSeconds / 60)) * 60)} old`;
 }

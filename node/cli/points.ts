@@ -102,6 +102,6 @@ function ageOf({ ageSeconds }: NonNullable<Protection["point"]>): string {
   return formatSeconds(ageSeconds);
 }
 
-function formatSeconds(seconds: number): string {
+export function formatSeconds(seconds: number): string {
   return formatDuration(Math.round(seconds) * 1000).replace(/ 0 (s|min)$/, "");
 }

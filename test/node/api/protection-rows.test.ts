@@ -2,6 +2,7 @@
 
 import { expect, test } from "vitest";
 import { protections } from "../../../node/api/protection/protection-rows.ts";
+import { formatReplica } from "../../../node/cli/list.ts";
 import { formatFreshness, formatPoints, formatProtection } from "../../../node/cli/points.ts";
 import type { Known } from "../../../node/data/forecast/known-figures.ts";
 import { outrunOf } from "../../../node/data/forecast/outrun-points.ts";
@@ -30,6 +31,12 @@ test("the last point of a domain that is off is never late", () => {
   const row = rowOf(86_400, { isLast: true });
   expect(row).not.toHaveProperty("late");
   expect(formatFreshness(row)).toBe("beta up to date");
+});
+
+test("`list` gives the age of a copy if it is not known what the copy lacks", () => {
+  const copy = { hostName: "beta", generation: 7, ageSeconds: 700 };
+  expect(formatReplica(copy)).toBe("beta 12 min old");
+  expect(formatReplica({ ...copy, dirtyBlocks: 256 })).toBe("beta 1MiB");
 });
 
 test("`points` has a line for each point", () => {
