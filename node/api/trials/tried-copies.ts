@@ -9,13 +9,14 @@ import type { ApiParts } from "../parts.ts";
 const KEPT_MS = 30_000;
 const ANSWER_MS = 2_000;
 
-/** Lists the copies on this host that were tried, or will be. */
+/** Lists the copies on this host that were tried, or will be, and the schedules of domains that have moved here. */
 export async function triedHere({ metadata, self, hostName }: ApiParts): Promise<TriedCopy[]> {
   const rows: TriedCopy[] = [];
-  for (const { domain, schedule, last, problem } of await metadata.trials.list()) {
+  for (const { domain, schedule, ...stored } of await metadata.trials.list()) {
     const record = await metadata.domains.get(domain);
-    if (record === undefined || record.owner === self || record.state === "gone" || !(schedule ?? last))
-      continue;
+    const isHere = record?.owner === self;
+    const { last, problem } = isHere ? { last: undefined, problem: "the domain itself is there" } : stored;
+    if (record === undefined || record.state === "gone" || !(schedule ?? last)) continue;
     const { atMs = 0, ...outcome } = last ?? { point: "", hasBooted: false, reason: "" };
     rows.push({
       ...{ domain, name: record.name, hostName },
@@ -80,8 +81,11 @@ export class TriedCopies {
 }
 
 /** Copies that did not boot at their last trial, and those whose scheduled trial could not be made. */
-export function untrustedCopies({ tried = [] }: { tried?: readonly TriedCopy[] }): Want[] {
-  return tried.flatMap(({ name, hostName: host, schedule, last, problem }): Want[] => {
+export function untrustedCopies({ domains, tried = [] }: GuardedFacts): Want[] {
+  const rows = new Map(tried.length === 0 ? [] : domains.map((row) => [row.id, row]));
+  return tried.flatMap(({ domain, name, hostName: host, schedule, last, problem }): Want[] => {
+    const row = rows.get(domain);
+    if (schedule !== undefined && row?.hostName === host) return endedTrials(row, schedule, tried);
     const copy = `The copy of ${name} on ${host}`;
     if (last?.hasBooted === false) {
       const says = `${copy} did not boot on ${last.at.slice(0, 10)}: ${last.reason}`;
@@ -101,6 +105,20 @@ export function untrustedCopies({ tried = [] }: { tried?: readonly TriedCopy[] }
       },
     ];
   });
+}
+
+/** The domain has moved to the host that tried its copy. Reports that, unless another host has a schedule. */
+function endedTrials(
+  { id, name, hostName: host, protection = [], replicas }: DomainRow,
+  { everySeconds, expect, forSeconds }: NonNullable<TriedCopy["schedule"]>,
+  tried: readonly TriedCopy[],
+): Want[] {
+  if (tried.some((copy) => copy.domain === id && copy.hostName !== host && copy.schedule)) return [];
+  const other = (protection[0] ?? replicas[0])?.hostName ?? "HOST";
+  const again = toType`sojourn try ${name} --on ${other} --expect=${expect} --every ${everySeconds}s --for ${forSeconds}s`;
+  const says = `No copy of ${name} is tried any more: the domain has moved to ${host}, which tried its copy`;
+  const remedy = `${again} tries another copy; ${toType`sojourn try ${name} --off`} on ${host} ends this`;
+  return [{ code: "COPY_NOT_TRIED", isUrgent: false, domain: name, host, says, remedy }];
 }
 
 type GuardedFacts = {

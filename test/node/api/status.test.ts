@@ -1,10 +1,14 @@
 import { describe, expect, test } from "vitest";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
+import type { ApiParts } from "../../../node/api/parts.ts";
 import { lostDomains } from "../../../node/api/status/lost-hosts.ts";
 import { type StatusFacts, statusOf } from "../../../node/api/status/status.ts";
+import { triedHere } from "../../../node/api/trials/tried-copies.ts";
 import type { DomainRow, HostRow, MemberRow, Migration, WantCode } from "../../../node/contract/api.ts";
 import { QUESTIONS } from "../../../node/contract/questions.ts";
 import { ApiError } from "../../../node/errors/control-errors.ts";
+import { domainRecord } from "../../contract/metadata-records.ts";
+import { MemoryMetadata } from "../../storage/memory-metadata.ts";
 import { runSojourn } from "../cli/run-sojourn.ts";
 import { domainRow, hopReport, hostRows, progress } from "./samples.ts";
 import { startTestDaemon } from "./test-daemon.ts";
@@ -51,6 +55,20 @@ describe("when a user asks for the status", () => {
     const elsewhere = [{ ...tried[0]!, hostName: "gamma" }];
     expect(statusOf({ ...facts, triable, tried: elsewhere }).wants).toMatchObject([{ host: "beta" }]);
     expect(statusOf(facts).wants).toEqual([]);
+  });
+
+  test("the status says that scheduled trials have ended because the domain has moved to the copy's host", async () => {
+    const metadata = new MemoryMetadata();
+    const schedule = { everyMs: 3_600_000, expect: "web login:", forMs: 60_000 };
+    await metadata.journal.commit({
+      domain: domainRecord({ id: domainRow.id, name: "web", owner: "alpha" }),
+      trial: { domain: domainRow.id, schedule },
+    });
+    const tried = await triedHere({ metadata, self: "alpha", hostName: "alpha" } as unknown as ApiParts);
+    const remedy = expect.stringContaining("try web --on beta --expect='web login:' --every 3600s --for 60s");
+    expect(statusOf({ ...fine, tried }).wants).toMatchObject([{ code: "COPY_NOT_TRIED", remedy }]);
+    const { problem: _problem, ...onBeta } = { ...tried[0]!, hostName: "beta" };
+    expect(statusOf({ ...fine, tried: [...tried, onBeta] }).wants).toEqual([]);
   });
 
   const stuck = { ...migration, linkLostAt: "2026-01-02T03:02:05Z" };
