@@ -156,3 +156,14 @@ test("a protected domain migrates to its copy by changed blocks, and its protect
   // An earlier stay's schedule does not come back.
   expect((await beta.call("show", { domain: "web" })).protection).toBeUndefined();
 }, 240_000);
+
+test("the protection of a domain that is off can be ended after the copy's host was revoked", async () => {
+  await alpha.call("stop", { domain: "web" });
+  await untilShown(alpha, ({ protection }) => protection?.[0]?.isLast === true);
+
+  await alpha.call("revoke", { host: "beta", force: true });
+  await alpha.call("start", { domain: "web" });
+  const { protection } = await untilShown(alpha, (seen) => seen.protection?.[0]?.isFailing === true);
+  expect(protection?.[0]?.late).toMatch(/^beta was revoked.*`sojourn protect web --off beta`/);
+  expect(await sojournJson(alpha, "protect", "web", "--off", "beta")).toMatchObject({ protection: [] });
+}, 240_000);

@@ -4,6 +4,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/records.ts";
 import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
+import { namedHost } from "../../contract/named-host.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HeldPoint } from "../../ipc/held-points.ts";
 import { untilAborted } from "../../system/turns.ts";
@@ -20,7 +21,7 @@ export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect"
     unprotect: async ({ domain: query, host }) => {
       const domain = await domainHere(parts, query);
       const { name } = (await parts.metadata.domains.get(domain))!;
-      const one = host === undefined ? undefined : hostCalled(parts, host);
+      const one = host === undefined ? undefined : await keeperCalled(parts, domain, host);
       // Without any copy, a lease could only stop the domain.
       if (one === undefined) await parts.guards.end(domain);
       const ended = await parts.data().unprotect(domain, one?.host);
@@ -30,6 +31,23 @@ export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect"
     },
     points: ({ domain }) => points(parts, domain),
   };
+}
+
+/** Looks first among the hosts that get points of the domain, because those may not be members any more. */
+async function keeperCalled(
+  parts: ApiParts,
+  domain: string,
+  query: string,
+): Promise<{ host: string; hostName: string }> {
+  const keepers = (await parts.metadata.protections.list(domain)).flatMap(({ host, everyMs }) =>
+    everyMs === undefined ? [] : [{ host, hostName: parts.peers.nameOf(host) }],
+  );
+  try {
+    return namedHost(keepers, query);
+  } catch (error) {
+    if ((error as NodeError).code !== "HOST_UNKNOWN") throw error;
+    return hostCalled(parts, query);
+  }
 }
 
 async function protect(

@@ -8,10 +8,8 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
 import type { Point, Schedule as ToldSchedule } from "../../../protocol/messages.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import type { DomainRecord, ProtectionRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { wordsOf } from "../../errors/peer-words.ts";
 import type { ProtectionLook, ProtectionWish } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -22,7 +20,7 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointParts } from "./outgoing-point.ts";
 import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
-import { PointRefused } from "./point-talk.ts";
+import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
 import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
 
 export type ProtectionsParts = OutgoingPointParts & {
@@ -35,25 +33,6 @@ export type ProtectionsParts = OutgoingPointParts & {
   isMoving(domain: string): boolean;
   /** Called when another host has got its first point of the domain's present generation. */
   changed(domain: string): void;
-};
-
-type ScheduledRecord = ProtectionRecord & { everyMs: number };
-
-type Schedule = {
-  record: ScheduledRecord;
-  more: Pick<ToldSchedule, "keep" | "quiesce">;
-  limiter: RateLimiter;
-  /** When the next point is due. */
-  dueAtMs: number;
-  /** Why the last attempt failed, or why there was none; undefined if the last one succeeded. */
-  problem?: string | undefined;
-  /** How many attempts in a row have failed. */
-  failures: number;
-  /** The domain is off, and the copy lacks nothing. */
-  isLast?: boolean;
-  /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
-  sentBytesPerSecond?: number | undefined;
-  notFrozen?: string | undefined;
 };
 
 /** The present user of the domain's disks. A point has a `schedule`; a caller of `lend` has none. */
@@ -175,25 +154,9 @@ export class Protections {
   /** What is known of the copies that are kept fresh. Empty for a domain without protection. */
   look(domain: string): readonly ProtectionLook[] {
     const running = this.#running.get(domain);
-    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) => {
-      const { record, more, problem, isLast, notFrozen } = schedule;
-      const { host, everyMs, point } = record;
-      const sending = running?.schedule === schedule ? running.point : undefined;
-      const leftBytes = sending?.leftBytes;
-      const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
-      const since = this.#sources.running(domain)?.since(host, point);
-      const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
-      return {
-        ...{ host, everyMs, ...more },
-        ...(point && { point }),
-        ...(problem !== undefined && { problem }),
-        ...(isLast && { isLast }),
-        ...(notFrozen !== undefined && { notFrozen }),
-        ...(leftBytes !== undefined && { leftBytes }),
-        ...(behindBytes !== undefined && { behindBytes }),
-        ...(sentBytesPerSecond !== undefined && { sentBytesPerSecond }),
-      };
-    });
+    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) =>
+      lookOf(schedule, running?.schedule === schedule ? running.point : undefined, this.#sources.running(domain)),
+    );
   }
 
   /** Tries once to send each point of the domain that is due, and resolves when these attempts have ended. */
@@ -383,7 +346,7 @@ export class Protections {
     try {
       schedule.problem = await this.#send(schedule, running);
     } catch (error) {
-      schedule.problem = await this.#reasonOf(error, host);
+      schedule.problem = await this.#reasonOf(error, schedule.record);
       if (!running.stop.signal.aborted)
         log.info("a point was cut short", { domain, host, reason: schedule.problem });
     }
@@ -465,15 +428,9 @@ export class Protections {
     return number;
   }
 
-  async #reasonOf(error: unknown, host: string): Promise<string> {
-    const name = await this.#parts.nameOf(host).catch(() => host);
-    if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
-      return `${name} runs an earlier version of Sojourn, which keeps no points`;
-    const reason = messageOf(error);
-    return error instanceof PointRefused ? `${name} says: ${wordsOf(name, reason)}` : reason;
+  async #reasonOf(error: unknown, { domain, host }: ScheduledRecord): Promise<string> {
+    const { metadata, nameOf } = this.#parts;
+    const record = await metadata.domains.get(domain).catch(() => undefined);
+    return problemOf(error, { domain: record?.name ?? domain, host: await nameOf(host).catch(() => host) });
   }
-}
-
-function isScheduled(record: ProtectionRecord): record is ScheduledRecord {
-  return record.everyMs !== undefined;
 }
