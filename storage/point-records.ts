@@ -14,8 +14,13 @@ export const HeldState = z.strictObject({
   atMs: z.number().min(0),
   /** The guest's file systems were frozen when the point was taken. */
   isFrozen: z.exactOptional(z.literal(true)),
-  /** Set only on this host's last state as owner, before another host adopted the domain: until when it is kept. */
+  /**
+   * Until when the state is kept, whatever `keep` says. Set on this host's last state as owner, before another host
+   * adopted the domain, and on a state with `isLaterState`.
+   */
   ownEndUntilMs: z.exactOptional(z.number().min(0)),
+  /** The domain's host went back to an earlier state after this point, as a host does that is restored from a backup. */
+  isLaterState: z.exactOptional(z.literal(true)),
 });
 export type HeldState = z.infer<typeof HeldState>;
 
@@ -66,6 +71,8 @@ export const TermsRecord = z.strictObject({
       }),
     )
     .max(SCHEDULES_MAX),
+  /** The highest number that this host has given to a point. Stored before the point is sent. */
+  number: z.exactOptional(z.int().min(1)),
   /** This host has adopted the domain as `generation`, from exactly this point of `source`. */
   origin: z.exactOptional(z.strictObject({ generation: z.int().min(1), source: Id, point: PointName })),
   /** The points that hosts got while the domain was off. They are up to date as long as its files have these identities. */

@@ -13,6 +13,8 @@ const HeldPoint = z.object({
   bytes: z.number().min(0),
   /** Set if this point is the host's own last state before another host adopted the domain: until when it is kept. */
   ownEndUntilMs: z.exactOptional(z.number().min(0).max(8e15)),
+  /** The point is kept until then for another reason: the domain's host went back to an earlier state after it. */
+  isLaterState: z.exactOptional(z.literal(true)),
 });
 export type HeldPoint = z.infer<typeof HeldPoint>;
 

@@ -6,7 +6,7 @@ import { nameOfPoint } from "./messages.ts";
 
 /**
  * A state of a copy: a point, or else the end of `generation`. `ownEndUntilMs` is set if this host wrote the state as
- * the domain's owner, and says until when the state is kept.
+ * the domain's owner, or if the owner has lost the state, and says until when the state is kept.
  */
 export type State = { generation: Generation; point?: Point; ownEndUntilMs?: number };
 
@@ -22,6 +22,11 @@ export function nameOfState({ generation, point }: State): string {
 export function isSamePoint(one: Point | undefined, other: Point | undefined): boolean {
   if (one === undefined || other === undefined) return false;
   return one.generation === other.generation && one.number === other.number && one.atMs === other.atMs;
+}
+
+/** Whether `next` shows that its sender has forgotten `held`: within a generation, a host never uses a number again. */
+export function isSetBack(held: Point | undefined, next: Point): boolean {
+  return held?.generation === next.generation && held.number >= next.number && !isSamePoint(held, next);
 }
 
 export function isSameState(one: State, other: State): boolean {

@@ -4,9 +4,7 @@
  * that another host has a newer copy.
  */
 
-import { stat } from "node:fs/promises";
-import { type FileIdentity, fingerprint } from "../../../storage/file-identity.ts";
-import type { VbdRecord } from "../../../storage/records.ts";
+import { isReplaced } from "../../../storage/replaced-vbd.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { knownCopies } from "./known-copies.ts";
@@ -27,17 +25,4 @@ export async function replacedDisks(
     );
   }
   return notes;
-}
-
-/** Whether the disk's contents changed since it was closed. A larger size does not count: operators enlarge disks. */
-async function isReplaced({ path, identity }: VbdRecord): Promise<boolean> {
-  // A running domain's disks have no identity, and neither have those of a crashed one.
-  if (identity === undefined) return false;
-  const before = identity as unknown as FileIdentity;
-  const info = await stat(path, { bigint: true });
-  // This is the usual case, and it needs no read.
-  if (info.isFile() && String(info.mtimeNs) === before.mtimeNs) return false;
-  const { seed, sizeBytes, spotHashes } = before;
-  const now = await fingerprint(path, { seed, sizeBytes });
-  return spotHashes.some((hash, index) => hash !== now.spotHashes[index]);
 }

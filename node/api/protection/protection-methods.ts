@@ -136,11 +136,13 @@ function keptOf({
   bytes,
   isFrozen,
   ownEndUntilMs,
+  isLaterState,
   ...point
 }: HeldPoint): NonNullable<Protection["kept"]>[number] {
+  const until = ownEndUntilMs === undefined ? undefined : new Date(ownEndUntilMs).toISOString();
   return {
     ...{ ...pointOf(point), bytes, isFrozen },
-    ...(ownEndUntilMs !== undefined && { ownEndUntil: new Date(ownEndUntilMs).toISOString() }),
+    ...(until !== undefined && (isLaterState ? { laterStateUntil: until } : { ownEndUntil: until })),
   };
 }
 

@@ -10,6 +10,7 @@ import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
 import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { laterStates } from "../protection/later-states.ts";
 import { type TriedCopies, triableDomains } from "../trials/tried-copies.ts";
 import type { ClockFacts } from "./clock-wants.ts";
 import { statusOf } from "./status.ts";
@@ -51,6 +52,7 @@ async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): P
     disk: { freeBytes: bavail * bsize, sizeBytes: blocks * bsize },
     doubts: await parts.doubts(),
     clock: clockFacts(parts),
+    later: await laterStates(parts),
     tried: await tried.all(),
     triable: await triableDomains(parts),
     narrowPaths: parts.narrowPaths(),

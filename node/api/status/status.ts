@@ -6,6 +6,7 @@ import type { Doubt } from "../../config/config-doubts.ts";
 import type { DomainRow, MemberRow, Migration, Status, TriedCopy, Want } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
+import { type LaterState, newerCopies } from "../protection/later-states.ts";
 import { stuckRestarts, unreadyRestarts } from "../restarts/restart-wants.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
 import { type ClockFacts, wrongClocks } from "./clock-wants.ts";
@@ -33,6 +34,8 @@ export type StatusFacts = {
   narrowPaths?: readonly string[];
   /** This host's settings that most likely do not say what the user means. */
   doubts?: readonly Doubt[];
+  /** The points on this host that are later than their domain's own state. */
+  later?: readonly LaterState[];
   /** The copies that were booted as a trial. */
   tried?: readonly TriedCopy[];
   /** The ids of this host's domains whose copies could be tried. */
@@ -98,6 +101,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       };
     }),
   olderStates,
+  newerCopies,
   stuckRestarts,
   ({ domains, stateSeconds }) =>
     domains.flatMap(({ id, name, state, hostName, migration, restart }) => {

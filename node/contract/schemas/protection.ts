@@ -15,6 +15,9 @@ const KeptPoint = Point.extend({
   ownEndUntil: Time.describe(
     "only for what the host had when another one adopted the domain: until when it is kept",
   ).exactOptional(),
+  laterStateUntil: Time.describe(
+    "only for the last point before the domain's host went back to an earlier state: until when it is kept",
+  ).exactOptional(),
 });
 
 export const Protection = z.strictObject({

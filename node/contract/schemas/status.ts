@@ -22,6 +22,7 @@ export const WantCode = z.enum([
   "TRACKER_NOT_TRUSTED",
   "COPY_DOES_NOT_BOOT",
   "COPY_NOT_TRIED",
+  "COPY_NEWER",
   "COPY_LATE",
   "COPY_MISSING",
   "RESTART_STUCK",

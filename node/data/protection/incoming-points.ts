@@ -66,10 +66,11 @@ export class IncomingPoints {
     const held = await this.#parts.kept.held(domain);
     if (held === undefined) return [];
     return [{ ...held.newest, logs: [] }, ...held.older].map(
-      ({ atMs, isFrozen, ownEndUntilMs, logs, ...state }) => ({
+      ({ atMs, isFrozen, ownEndUntilMs, isLaterState, logs, ...state }) => ({
         ...{ name: nameOfState(state), atMs, isFrozen: isFrozen === true },
         bytes: logs.reduce((sum, { blocks }) => sum + blocks * BLOCK_SIZE_BYTES, 0),
         ...(ownEndUntilMs !== undefined && { ownEndUntilMs }),
+        ...(isLaterState && { isLaterState }),
       }),
     );
   }
@@ -97,9 +98,11 @@ export class IncomingPoints {
     const { kept, hostName: host } = this.#parts;
     const precious = await kept.precious(id);
     const older = precious.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length;
+    const later = precious.filter(({ isLaterState }) => isLaterState).length;
     const what = [
       ...(older > 0 ? [older === 1 ? "an older point" : `${older} older points`] : []),
-      ...(older < precious.length ? ["its own last state from before the adoption"] : []),
+      ...(later > 0 ? ["a later state"] : []),
+      ...(older + later < precious.length ? ["its own last state from before the adoption"] : []),
     ].join(" and ");
     if (what !== "") throw new NodeError("POINTS_KEPT", { domain: name, host, what });
   }

@@ -8,7 +8,7 @@
 
 import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
-import { isSameState, nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
+import { isSameState, isSetBack, nameOfState, OWN_END_KEPT_MS, wantedOf } from "../../../protocol/points/kept.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
@@ -77,7 +77,8 @@ export class KeptPoints {
 
   /**
    * Stores that the copy is whole at a newer state. `undo` and `logs` name the undo logs that lead back to the previous
-   * state. `keep`: how many states to keep; undefined leaves that number unchanged.
+   * state. `keep`: how many states to keep; undefined leaves that number unchanged. If the domain's host has gone back to an
+   * earlier state, the previous state may exist nowhere else, and stays for a week.
    */
   async advance(
     domain: string,
@@ -90,7 +91,10 @@ export class KeptPoints {
   ): Promise<void> {
     await this.#change(domain, async () => {
       const held = await heldStates(this.#parts, domain);
-      const all = held === undefined ? [] : [{ ...held.newest, ...back }, ...held.older];
+      const isLater = isSetBack(held?.newest.point, newest.point!) && back.logs.some(({ blocks }) => blocks > 0);
+      const ownEndUntilMs = this.#parts.clock.wallMs() + OWN_END_KEPT_MS;
+      const later = isLater && { ownEndUntilMs, isLaterState: true as const };
+      const all = held === undefined ? [] : [{ ...held.newest, ...back, ...later }, ...held.older];
       const record = { domain, keep: keep ?? held?.keep ?? 1, newest, older: all };
       // Drop unwanted states at the old end right away: no older state needs their logs.
       const older = all.slice(0, all.findLastIndex(this.#staying(record)) + 1);
@@ -103,7 +107,7 @@ export class KeptPoints {
     await this.#change(domain, async () => {
       const held = await heldStates(this.#parts, domain);
       if (held === undefined) return undefined;
-      const { ownEndUntilMs, ...ordinary } = held.newest;
+      const { ownEndUntilMs, isLaterState: _isLater, ...ordinary } = held.newest;
       const isEndGivenUp = ownEndUntilMs !== undefined && isGivenUp(held.newest);
       const stays = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
       if (held.older.every(stays) && !isEndGivenUp) return undefined;
@@ -194,7 +198,9 @@ export class KeptPoints {
     const { metadata, hostName: host } = this.#parts;
     const held = await heldStates(this.#parts, domain);
     const all = held === undefined ? [] : [held.newest, ...held.older];
-    const state = all.find((each) => name === undefined || nameOfState(each) === name);
+    const named = all.filter((each) => nameOfState(each) === name);
+    // A restored host uses names again. Prefer the state that it has lost, because nothing else leads to that one.
+    const state = name === undefined ? all[0] : (named.find(({ isLaterState }) => isLaterState) ?? named[0]);
     if (held !== undefined && state !== undefined) return { held, state };
     throw new NodeError("POINT_UNKNOWN", {
       ...{ domain: (await metadata.domains.get(domain))?.name ?? domain, host, points: all.map(nameOfState) },

@@ -20,12 +20,12 @@ export async function unscheduled(
 
 export async function leftOverPoints(parts: Parts, { domain, older }: KeptPointsRecord): Promise<LeftOver[]> {
   return older.filter(await unscheduled(parts, domain)).flatMap((state) => {
-    const { generation, point, ownEndUntilMs, undo, logs } = state;
+    const { generation, point, ownEndUntilMs, isLaterState, undo, logs } = state;
     const until = new Date(ownEndUntilMs ?? 0).toISOString().slice(0, 10);
-    const why =
-      ownEndUntilMs === undefined
-        ? "of a protection that has ended"
-        : `what this host had when another one adopted the domain, kept until ${until}`;
+    const what = isLaterState
+      ? "from before the domain's host went back to an earlier state"
+      : "what this host had when another one adopted the domain";
+    const why = ownEndUntilMs === undefined ? "of a protection that has ended" : `${what}, kept until ${until}`;
     return logs.map(({ vbd }) => {
       const path = parts.paths.undoLog(domain, vbd, undo);
       const reason = `point ${nameOfState(state)}, ${why}`;

@@ -126,10 +126,11 @@ export class OutgoingPoint {
   }
 
   /**
-   * Sends the point, which gets this number. Resolves with the point and the copy's state when the other host has it durably.
+   * Sends the point. Resolves with the point and the copy's state when the other host has it durably. `nextNumber` is
+   * called just before the cut, so that attempts which do not reach the other host use no numbers.
    * Throws PointRefused, NetworkError, and errors of the disks.
    */
-  async send(copies: LackingCopies, number: number): Promise<{ point: Point; state: string }> {
+  async send(copies: LackingCopies, nextNumber: () => Promise<number>): Promise<{ point: Point; state: string }> {
     const { host } = this.#wish.protection;
     return this.#connected(async (talk, accepted) => {
       const { attachment, points } = copies;
@@ -149,7 +150,7 @@ export class OutgoingPoint {
           });
           collect(copies, lacking, domain);
         }
-        const point = await this.#sendCut(talk, copies, { lacking, number });
+        const point = await this.#sendCut(talk, copies, { lacking, number: await nextNumber() });
         const state = stateAt(accepted.session, point);
         copies.note(host, { state, blocks: lacking.blocks });
         copies.noteWhole(host);

@@ -20,6 +20,7 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointParts } from "./outgoing-point.ts";
 import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
+import { replacedProblem } from "./resting-checks.ts";
 import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
 import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
 
@@ -127,7 +128,11 @@ export class Protections {
     };
     // No await between these two lines: a point that ended in between would store the old schedule again.
     const stored = metadata.protections.put(record, { sync: true });
-    this.#schedule(record, more);
+    const schedule = this.#schedule(record, more);
+    if (isOffState(domain.state)) {
+      Object.assign(schedule, { isAsked: true, dueAtMs: this.#parts.clock.nowMs() });
+      this.#plan(id);
+    }
     await stored;
     await this.#tell(domain);
     return domain;
@@ -297,7 +302,7 @@ export class Protections {
       if (point !== undefined) void tellSchedules(this.#parts, host, { domain: id, generation, schedules });
   }
 
-  #schedule(record: ScheduledRecord, more: Schedule["more"]): void {
+  #schedule(record: ScheduledRecord, more: Schedule["more"]): Schedule {
     const { domain, host, everyMs, point, bandwidth = [] } = record;
     const all = this.#schedules.get(domain) ?? new Map<string, Schedule>();
     this.#schedules.set(domain, all);
@@ -312,6 +317,7 @@ export class Protections {
       all.set(host, { record, more, limiter: new RateLimiter(clock, bandwidth), dueAtMs, failures: 0 });
     }
     this.#plan(domain);
+    return all.get(host)!;
   }
 
   /** Sets the timer for the domain's next point, unless the domain is busy or barred. */
@@ -369,7 +375,11 @@ export class Protections {
     }
     if (isMoving(id)) return "the domain migrates";
     schedule.isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    const mayBeNewer = isOffState(known.state) && point !== undefined && !schedule.isAsked;
+    schedule.isAsked = false;
     if (schedule.isLast) return undefined;
+    const replaced = mayBeNewer ? await replacedProblem(this.#parts, known, host) : undefined;
+    if (replaced !== undefined) return replaced;
     const domain = await this.#described(id);
     if (!isOffState(domain.state)) {
       const copies = this.#sources.running(id);
@@ -401,7 +411,12 @@ export class Protections {
     const point = new OutgoingPoint(this.#parts, { domain, protection, limiter, schedules, quiesce });
     running.point = point;
     running.stop.signal.throwIfAborted();
-    const sent = await point.send(copies, await this.nextNumber(domain.id));
+    const sent = await point.send(copies, async () => {
+      const number = await this.nextNumber(domain.id);
+      // The other host takes a number that comes again for a sign of a restored backup, so a crash must not lose it.
+      await changeTerms(this.#parts, domain, (terms) => ({ ...terms, number }));
+      return number;
+    });
     const isFirst = schedule.record.point?.generation !== sent.point.generation;
     schedule.record = { ...schedule.record, ...sent };
     schedule.sentBytesPerSecond = point.bytesPerSecond;
@@ -419,11 +434,13 @@ export class Protections {
 
   /** Returns a number that no point or export of the domain has used. */
   async nextNumber(domain: string): Promise<number> {
-    const exported = (await this.#parts.metadata.exports.list(domain)).map(({ number }) => number);
+    const { exports, terms } = this.#parts.metadata;
+    const exported = (await exports.list(domain)).map(({ number }) => number);
+    const stored = (await terms.get(domain))?.number ?? 0;
     const known = [...(this.#schedules.get(domain)?.values() ?? [])].map(
       ({ record }) => record.point?.number ?? 0,
     );
-    const number = Math.max(this.#numbers.get(domain) ?? 0, ...known, ...exported) + 1;
+    const number = Math.max(this.#numbers.get(domain) ?? 0, stored, ...known, ...exported) + 1;
     this.#numbers.set(domain, number);
     return number;
   }

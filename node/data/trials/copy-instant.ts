@@ -19,7 +19,7 @@ export type CopyInstantParts = { points: Pick<IncomingPoints, "list" | "pin"> };
 export async function copyInstant(
   { points }: CopyInstantParts,
   domain: string,
-  { point, since, onEnd, marks }: InstantWish & { point?: string | undefined; marks?: BackupMarks },
+  { point, since: wanted, onEnd, marks }: InstantWish & { point?: string | undefined; marks?: BackupMarks },
 ): Promise<Instant> {
   const pinned = await points.pin(domain, { ...(point !== undefined && { point }), onEnd });
   const vbds: Instant["vbds"][number][] = [];
@@ -33,6 +33,10 @@ export async function copyInstant(
       vbds.push({ name: vbd.name, store: new PointView(openCopy(vbd, { readOnly: true }), way) });
     }
     const { name, atMs } = pinned;
+    const names = (await points.list(domain)).map((held) => held.name);
+    // A host that was restored from a backup uses names again. Such a name does not say which contents are meant.
+    const isTwice = [name, wanted ?? name].some((each) => names.indexOf(each) !== names.lastIndexOf(each));
+    const since = isTwice ? undefined : wanted;
     const newest = async (): Promise<{ name: string; atMs: number } | undefined> =>
       (await points.list(domain))[0];
     const overwritten = (): BlockBitmap[] =>

@@ -336,6 +336,7 @@ export class World {
     const has = ({ name, atMs }: HeldPoint): boolean =>
       held.some((each) => each.name === name && each.atMs === atMs);
     demand(before.filter(isOwnEnd).every(has), `${host.name} has lost its own end`);
+    demand(!held.some(({ isLaterState }) => isLaterState), `${host.name} takes a crash for a restored backup`);
     demand(held.length >= Math.min(this.#keep, before.length), `${host.name} has lost points`);
     const promisedMs = this.#promised.get(host) ?? 0;
     demand((held[0]?.atMs ?? 0) >= promisedMs, `${host.name} has lost a point that it has confirmed`);

@@ -2,6 +2,7 @@
 
 import { writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { laterStates, newerCopies } from "../../../../node/api/protection/later-states.ts";
 import { resizeVbd } from "../../../../node/data/domains/resize-vbd.ts";
 import { KeptPoints } from "../../../../node/data/protection/kept-points.ts";
 import { ID, type Snapshot, TwoHosts } from "./two-hosts.ts";
@@ -164,14 +165,22 @@ test("after a restart of the daemon, the blocks of this generation are compared,
   expectEqual();
 });
 
-test("a host that was set back to a backup does not rely on what it knew of the copy", async () => {
+test("a host that was set back to a backup does not rely on what it knew of the copy, whose later state stays", async () => {
   await hosts.send();
   const setBack = await hosts.backUpAlpha();
   await hosts.write(0, 9, 90);
   await hosts.send();
+  const later = hosts.alpha.disks();
   await setBack();
   await hosts.send();
   expectEqual();
+  await hosts.points.stop();
+  expect(await hosts.points.list(ID)).toMatchObject([{ name: "3.2" }, { name: "3.2", isLaterState: true }]);
+  expect(newerCopies({ hostName: "beta", later: await laterStates(hosts.beta.parts) })).toMatchObject([
+    { code: "COPY_NEWER", remedy: expect.stringContaining("sojourn backup web --point 3.2") },
+  ]);
+  await hosts.points.fromWhole(ID, () => hosts.points.goBackTo(ID, "3.2"));
+  expect(hosts.beta.disks()).toEqual(later);
 });
 
 test("a disk that grows while the domain runs grows at the copy, too", async () => {

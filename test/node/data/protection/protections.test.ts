@@ -1,5 +1,6 @@
 /** Tests when a host sends points of its domains, and what `protect` refuses. */
 
+import { writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { Protections } from "../../../../node/data/protection/protections.ts";
 import { ID, TwoHosts } from "./two-hosts.ts";
@@ -30,6 +31,29 @@ function protect(everyMs: number) {
 function look() {
   return protections.look(ID)[0];
 }
+
+/** Turns the domain off, protects it, and waits for its last point. */
+async function protectOff(): Promise<void> {
+  const { domains, metadata } = hosts.alpha;
+  await hosts.write(0, 0, 1);
+  const record = (await metadata.domains.get(ID))!;
+  await metadata.journal.commit({ domain: { ...record, state: "stopped" }, vbds: await domains.identify(record) });
+  await protect(20);
+  await expect.poll(() => look()?.isLast).toBe(true);
+}
+
+test("a disk that was replaced while the domain is off overwrites the copy only after another `protect`", async () => {
+  await protectOff();
+  const before = hosts.beta.disks();
+  await protections.without(ID, async () =>
+    writeFileSync(hosts.alpha.paths.vbdFile(ID, "root"), Buffer.alloc(before[0]!.length, 7)),
+  );
+  await expect.poll(() => look()?.problem).toContain("`sojourn protect web --on beta`");
+  expect(hosts.beta.disks()[0]!.equals(before[0]!)).toBe(true);
+  await protect(20);
+  await expect.poll(() => look()?.isLast).toBe(true);
+  expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
+});
 
 test("points follow one another, also after a restart of the daemon", async () => {
   await protect(20);

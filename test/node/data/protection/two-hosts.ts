@@ -222,7 +222,7 @@ export class TwoHosts {
   /** Returns a function that sets alpha back: to its present disks, its logs of writes, and what it knows of the copy. */
   async backUpAlpha(): Promise<() => Promise<void>> {
     const { domains, metadata, paths } = this.alpha;
-    const { protection } = this;
+    const [{ protection }, number] = [this, this.#number];
     const record = (await metadata.domains.get(ID))!;
     const backup = join(this.folder, "backup");
     await metadata.journal.commit({ vbds: await domains.identify(record) });
@@ -233,6 +233,7 @@ export class TwoHosts {
       cpSync(backup, paths.vbds, { recursive: true });
       await metadata.journal.commit({ vbds: await domains.identify(record) });
       this.protection = protection;
+      this.#number = number;
       await this.openDisks();
     };
   }
@@ -251,7 +252,7 @@ export class TwoHosts {
     const schedules = [{ host: "beta", everyMs: 60_000, ...(keep && { keep }) }];
     const point = new OutgoingPoint(alpha.parts, { domain, protection, limiter, schedules });
     this.#number += 1;
-    this.protection = { ...protection, ...(await point.send(this.copies, this.#number)) };
+    this.protection = { ...protection, ...(await point.send(this.copies, async () => this.#number)) };
     return limiter.bytes / BLOCK_SIZE_BYTES;
   }
 
