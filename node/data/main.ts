@@ -206,6 +206,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const peers = {
     addressOf: (peer: string) => control.peers.dataAddressOf(peer),
     nameOf: async (peer: string) => control.peers.nameOf(peer),
+    pointsOf: (peer: string, domain: string) => control.peers.pointsOf(peer, domain),
   };
   const freezer = new Freezer({ ...host, runDir: paths.runDir, virsh: new Virsh(config.libvirt.virsh) });
   void freezer.thawLeft();

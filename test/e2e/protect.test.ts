@@ -157,9 +157,14 @@ test("a protected domain migrates to its copy by changed blocks, and its protect
   expect((await beta.call("show", { domain: "web" })).protection).toBeUndefined();
 }, 240_000);
 
-test("the protection of a domain that is off can be ended after the copy's host was revoked", async () => {
+test("a purged copy of a domain that is off is made again, and a revoked host's schedule can be ended", async () => {
   await alpha.call("stop", { domain: "web" });
   await untilShown(alpha, ({ protection }) => protection?.[0]?.isLast === true);
+  await sojournJson(beta, "destroy", "web", "--purge");
+  const purgedAt = Date.now();
+  await alpha.call("protect", { domain: "web", host: "beta", everyMs: 10_000 });
+  await untilPoint(purgedAt);
+  expect(sha256(await vbdPath(beta, "web"))).toBe(sha256(await vbdPath(alpha, "web")));
 
   await alpha.call("revoke", { host: "beta", force: true });
   await alpha.call("start", { domain: "web" });

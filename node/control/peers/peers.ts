@@ -7,6 +7,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { HeldPoints } from "../../ipc/held-points.ts";
 import { nowhere } from "../../network/dial-back.ts";
 import { ipOf, portOf } from "../../network/own-addresses.ts";
 import type { Clock } from "../../system/clock.ts";
@@ -135,6 +136,13 @@ export class Peers {
       if (peer.hasMoved) await asked;
     }
     return waysToData(peer, { isHidden: this.#links.isHidden(host) }).join(",");
+  }
+
+  /** Asks the host for the points of its copy of the domain; undefined if it does not say. Throws HOST_UNKNOWN. */
+  async pointsOf(host: string, domain: string): Promise<HeldPoints | undefined> {
+    const peer = this.#peers.get(host);
+    if (peer === undefined) throw new NodeError("HOST_UNKNOWN", { query: host });
+    return peer.asker.points(domain, AbortSignal.timeout(ASK_TIMEOUT_MS)).catch(() => undefined);
   }
 
   /** Asks the hosts in `by`, one after the other, to make `from` dial `to`. Throws PEER_UNREACHABLE. */

@@ -20,11 +20,11 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointParts } from "./outgoing-point.ts";
 import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
-import { replacedProblem } from "./resting-checks.ts";
+import { type CheckParts, hasLostPoint, replacedProblem } from "./resting-checks.ts";
 import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
 import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
 
-export type ProtectionsParts = OutgoingPointParts & {
+export type ProtectionsParts = OutgoingPointParts & CheckParts & {
   self: string;
   hostName: string;
   domains: HostDomains;
@@ -374,10 +374,13 @@ export class Protections {
       return "the domain has left this host";
     }
     if (isMoving(id)) return "the domain migrates";
-    schedule.isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
-    const mayBeNewer = isOffState(known.state) && point !== undefined && !schedule.isAsked;
+    const isAsked = schedule.isAsked === true;
     schedule.isAsked = false;
+    if (isAsked) schedule.checkAtMs = 0;
+    const isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    schedule.isLast = isLast && (await this.#isStillThere(schedule, running));
     if (schedule.isLast) return undefined;
+    const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
     const replaced = mayBeNewer ? await replacedProblem(this.#parts, known, host) : undefined;
     if (replaced !== undefined) return replaced;
     const domain = await this.#described(id);
@@ -398,6 +401,20 @@ export class Protections {
     await this.#sources.noteRest(domain, rest, { host, point: last });
     schedule.isLast = true;
     return undefined;
+  }
+
+  /** Whether the other host still has its last point, as far as is known. If it has not, forgets that point. */
+  async #isStillThere(schedule: Schedule, { stop }: Running): Promise<boolean> {
+    const isLost = await hasLostPoint(this.#parts, schedule, stop.signal).catch((error: unknown) => {
+      if (stop.signal.aborted) return false;
+      schedule.isLast = false;
+      throw error;
+    });
+    if (!isLost) return true;
+    const { point: _point, state: _state, ...record } = schedule.record;
+    schedule.record = record;
+    await this.#parts.metadata.protections.put(record, { sync: false });
+    return false;
   }
 
   async #sendFrom(

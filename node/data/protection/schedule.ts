@@ -26,6 +26,8 @@ export type Schedule = {
   failures: number;
   /** The domain is off, and the copy lacks nothing. */
   isLast?: boolean;
+  /** While the point is the last one: when its host is next asked whether it still has it. */
+  checkAtMs?: number;
   /** The operator has typed `protect` while the domain was off, so even a replaced disk is sent. */
   isAsked?: boolean;
   /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */

@@ -10,6 +10,7 @@ import type { Migrations } from "../../../node/data/migration/migrations.ts";
 import { IncomingPoints } from "../../../node/data/protection/incoming-points.ts";
 import { Protections } from "../../../node/data/protection/protections.ts";
 import { DomainRecovery } from "../../../node/data/recovery/domain-recovery.ts";
+import type { HeldPoints } from "../../../node/ipc/held-points.ts";
 import type { MemoryConnection, MemoryHub, MemoryNetwork } from "../../../node/network/memory-network.ts";
 import type { ChannelHandler } from "../../../node/network/network.ts";
 import type { Clock } from "../../../node/system/clock.ts";
@@ -31,6 +32,8 @@ export type Surroundings = {
   hub: MemoryHub;
   clock: Clock;
   note(text: string): void;
+  /** What that host says about its points; undefined if its daemon is dead. */
+  held(host: string): Promise<HeldPoints | undefined>;
   /** Called whenever the host is about to read blocks for a point. */
   sending(host: Host): Promise<void>;
 };
@@ -132,6 +135,7 @@ export class Host {
       link: { stallTimeoutMs: 3_600_000 },
       addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
       nameOf: async (host: string) => host,
+      pointsOf: async (host: string) => this.#world.held(host),
     };
     const [points, protections] = [new IncomingPoints(parts), new Protections(parts)];
     // No migration runs in this world.

@@ -65,6 +65,7 @@ export class World {
     const world = {
       ...{ folder, hub: new MemoryHub(), note: (text: string) => void this.lines.push(text) },
       clock: { nowMs: () => this.#nowMs, wallMs: () => this.#nowMs },
+      held: (name: string) => this.#hosts.find((host) => host.name === name)!.points.held(ID).catch(() => undefined),
       sending: (host: Host) => this.#whileSending(host),
     };
     this.#hosts = ["alpha", "beta", "gamma"].map((name) => new Host(name, world));

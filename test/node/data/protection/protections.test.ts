@@ -1,13 +1,16 @@
 /** Tests when a host sends points of its domains, and what `protect` refuses. */
 
-import { writeFileSync } from "node:fs";
+import { rmSync, writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { Protections } from "../../../../node/data/protection/protections.ts";
+import { systemClock } from "../../../../node/system/clock.ts";
 import { ID, TwoHosts } from "./two-hosts.ts";
 
 let hosts: TwoHosts;
 let protections: Protections;
 let isMoving = false;
+let aheadMs = 0;
+const clock = { ...systemClock, nowMs: () => systemClock.nowMs() + aheadMs };
 
 beforeEach(async () => {
   isMoving = false;
@@ -21,7 +24,7 @@ afterEach(async () => {
 });
 
 function newProtections(): Protections {
-  return new Protections({ ...hosts.alpha.parts, isMoving: () => isMoving, changed: () => {} });
+  return new Protections({ ...hosts.alpha.parts, isMoving: () => isMoving, changed: () => {}, clock, pointsOf: () => hosts.points.held(ID) });
 }
 
 function protect(everyMs: number) {
@@ -52,6 +55,19 @@ test("a disk that was replaced while the domain is off overwrites the copy only 
   expect(hosts.beta.disks()[0]!.equals(before[0]!)).toBe(true);
   await protect(20);
   await expect.poll(() => look()?.isLast).toBe(true);
+  expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
+});
+
+test.each(["an hour", "`protect`"])("a lost copy of a domain that is off is made again after %s", async (when) => {
+  await protectOff();
+  await protections.without(ID, () => hosts.points.stop());
+  await protect(20);
+  await protections.catchUp(ID);
+  expect(look()).toMatchObject({ isLast: true, point: { number: 1 } });
+  await protections.without(ID, async () => rmSync(hosts.beta.paths.vbdFile(ID, "root")));
+  if (when === "an hour") aheadMs += 3_600_000;
+  else await protect(20);
+  await expect.poll(look).toMatchObject({ isLast: true, point: { number: 2 } });
   expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
 });
 
