@@ -65,9 +65,20 @@ function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): 
 test("a domain runs on from its last point when its host is lost, and that host gives it up when it returns", async () => {
   await untilPoint();
   await expectEqualCopies();
-  const last = await untilPoint(Date.now());
+  const listed = await untilPoint();
   const [row] = await alpha.call("list", {});
-  expect(row?.protection).toMatchObject([{ hostName: "beta", everySeconds: 10, point: { name: last.name } }]);
+  expect(row?.protection).toMatchObject([{ hostName: "beta", everySeconds: 10, point: { name: listed.name } }]);
+  const metrics = await alpha.call("metrics", {});
+  const samplesOf = (name: string) => metrics.find((family) => family.name === `sojourn_${name}`)?.samples;
+  const labels = { domain: "web", host: "beta" };
+  const isYoung = expect.toSatisfy((seconds: number) => seconds > 0 && seconds < 20);
+  expect(samplesOf("copy_age_seconds")).toEqual([{ labels, value: isYoung }]);
+  expect(samplesOf("copy_late")).toEqual([{ labels, value: 0 }]);
+  expect((await sojourn(alpha, "list")).stdout).toMatch(/PROTECTED.*\nweb .* beta \d+ m?s ago/);
+  for (const command of ["show", "plan"])
+    expect((await sojourn(alpha, command, "web")).stdout).toMatch(/protected by +beta every 10 s: point 1\.\d+/);
+  // The commands took time, so another point may have come.
+  const last = await untilPoint(Date.now());
   await losePower(alpha);
   const waits = await sojourn(beta, "recover", "web", "--json");
   expect({ code: waits.code, ...JSON.parse(waits.stdout) }).toMatchObject({
@@ -91,6 +102,8 @@ test("a domain runs on from its last point when its host is lost, and that host 
   await sojournJson(alpha, "purge", "web");
   await sojournJson(beta, "migrate", "web", "alpha");
   await expectUnharmed(alpha, "web");
+  expect(await sojournJson(alpha, "protect", "web", "--off", "beta")).toMatchObject({ protection: [] });
+  expect((await alpha.call("show", { domain: "web" })).replicas).toMatchObject([{ hostName: "beta" }]);
 }, 240_000);
 
 test.each<{ point: FaultPoint; isNext: boolean }>([
