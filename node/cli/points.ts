@@ -49,7 +49,8 @@ function notesOf({ copy, point, isFirst }: Line): string {
   const ofPoint = [
     point?.isFrozen && "frozen",
     until !== undefined && `${hostName}'s own end, kept until ${until}`,
-    point?.laterStateUntil && `later than the domain's own state, kept until ${point.laterStateUntil.slice(0, 10)}`,
+    point?.laterStateUntil &&
+      `later than the domain's own state, kept until ${point.laterStateUntil.slice(0, 10)}`,
   ];
   return [...ofPoint, ...(isFirst ? ofHost : [])].filter(Boolean).join("; ");
 }

@@ -10,9 +10,12 @@ import type { HeldPoints } from "./held-points.ts";
 export type ControlSide = {
   /** The host's database. Each of its methods is one call between the two processes. */
   metadata: Metadata;
-  peers: { dataAddressOf(host: string): Promise<string>; nameOf(host: string): string | Promise<string>;
-/** Returns undefined if the host does not answer. Throws HOST_UNKNOWN. */
-pointsOf(host: string, domain: string): Promise<HeldPoints | undefined> };
+  peers: {
+    dataAddressOf(host: string): Promise<string>;
+    nameOf(host: string): string | Promise<string>;
+    /** Returns undefined if the host does not answer. Throws HOST_UNKNOWN. */
+    pointsOf(host: string, domain: string): Promise<HeldPoints | undefined>;
+  };
   /**
    * Asks another host to dial this one, because this host cannot dial it. The nonce is a random text. The other host
    * presents it when it connects, so that this host knows which request the connection answers.

@@ -67,7 +67,9 @@ test("a domain runs on from its last point when its host is lost, and that host 
   await expectEqualCopies();
   const listed = await untilPoint();
   const [row] = await alpha.call("list", {});
-  expect(row?.protection).toMatchObject([{ hostName: "beta", everySeconds: 10, point: { name: listed.name } }]);
+  expect(row?.protection).toMatchObject([
+    { hostName: "beta", everySeconds: 10, point: { name: listed.name } },
+  ]);
   const metrics = await alpha.call("metrics", {});
   const samplesOf = (name: string) => metrics.find((family) => family.name === `sojourn_${name}`)?.samples;
   const labels = { domain: "web", host: "beta" };
@@ -76,7 +78,9 @@ test("a domain runs on from its last point when its host is lost, and that host 
   expect(samplesOf("copy_late")).toEqual([{ labels, value: 0 }]);
   expect((await sojourn(alpha, "list")).stdout).toMatch(/PROTECTED.*\nweb .* beta \d+ m?s ago/);
   for (const command of ["show", "plan"])
-    expect((await sojourn(alpha, command, "web")).stdout).toMatch(/protected by +beta every 10 s: point 1\.\d+/);
+    expect((await sojourn(alpha, command, "web")).stdout).toMatch(
+      /protected by +beta every 10 s: point 1\.\d+/,
+    );
   // The commands took time, so another point may have come.
   const last = await untilPoint(Date.now());
   await losePower(alpha);

@@ -65,10 +65,7 @@ export async function looksOf(
 }
 
 /** Returns the copies that get points of the domain. */
-function freshCopies(
-  parts: ApiParts,
-  look: DomainLook | undefined,
-): SeenDomain["copies"] {
+function freshCopies(parts: ApiParts, look: DomainLook | undefined): SeenDomain["copies"] {
   return (look?.protection ?? []).flatMap(({ host, point, isLast, behindBytes }) => {
     if (point === undefined) return [];
     const blocks = isLast ? 0 : behindBytes && behindBytes / BLOCK_SIZE_BYTES;

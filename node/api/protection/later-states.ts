@@ -8,7 +8,10 @@ import type { ApiParts } from "../parts.ts";
 
 export type LaterState = { name: string; point: string; atMs: number; untilMs: number };
 
-export async function laterStates({ metadata, self }: Pick<ApiParts, "metadata" | "self">): Promise<LaterState[]> {
+export async function laterStates({
+  metadata,
+  self,
+}: Pick<ApiParts, "metadata" | "self">): Promise<LaterState[]> {
   const found: LaterState[] = [];
   for (const { domain, older } of await metadata.keptPoints.list()) {
     for (const state of older) {

@@ -8,7 +8,13 @@
 
 import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
-import { isSameState, isSetBack, nameOfState, OWN_END_KEPT_MS, wantedOf } from "../../../protocol/points/kept.ts";
+import {
+  isSameState,
+  isSetBack,
+  nameOfState,
+  OWN_END_KEPT_MS,
+  wantedOf,
+} from "../../../protocol/points/kept.ts";
 import type { Commit } from "../../../storage/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/point-records.ts";
 import { presentPoint } from "../../../storage/point-repository.ts";
@@ -91,7 +97,8 @@ export class KeptPoints {
   ): Promise<void> {
     await this.#change(domain, async () => {
       const held = await heldStates(this.#parts, domain);
-      const isLater = isSetBack(held?.newest.point, newest.point!) && back.logs.some(({ blocks }) => blocks > 0);
+      const isLater =
+        isSetBack(held?.newest.point, newest.point!) && back.logs.some(({ blocks }) => blocks > 0);
       const ownEndUntilMs = this.#parts.clock.wallMs() + OWN_END_KEPT_MS;
       const later = isLater && { ownEndUntilMs, isLaterState: true as const };
       const all = held === undefined ? [] : [{ ...held.newest, ...back, ...later }, ...held.older];

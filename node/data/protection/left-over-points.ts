@@ -25,7 +25,8 @@ export async function leftOverPoints(parts: Parts, { domain, older }: KeptPoints
     const what = isLaterState
       ? "from before the domain's host went back to an earlier state"
       : "what this host had when another one adopted the domain";
-    const why = ownEndUntilMs === undefined ? "of a protection that has ended" : `${what}, kept until ${until}`;
+    const why =
+      ownEndUntilMs === undefined ? "of a protection that has ended" : `${what}, kept until ${until}`;
     return logs.map(({ vbd }) => {
       const path = parts.paths.undoLog(domain, vbd, undo);
       const reason = `point ${nameOfState(state)}, ${why}`;

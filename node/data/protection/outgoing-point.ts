@@ -130,7 +130,10 @@ export class OutgoingPoint {
    * called just before the cut, so that attempts which do not reach the other host use no numbers.
    * Throws PointRefused, NetworkError, and errors of the disks.
    */
-  async send(copies: LackingCopies, nextNumber: () => Promise<number>): Promise<{ point: Point; state: string }> {
+  async send(
+    copies: LackingCopies,
+    nextNumber: () => Promise<number>,
+  ): Promise<{ point: Point; state: string }> {
     const { host } = this.#wish.protection;
     return this.#connected(async (talk, accepted) => {
       const { attachment, points } = copies;

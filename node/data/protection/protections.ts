@@ -24,17 +24,18 @@ import { type CheckParts, hasLostPoint, replacedProblem } from "./resting-checks
 import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
 import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
 
-export type ProtectionsParts = OutgoingPointParts & CheckParts & {
-  self: string;
-  hostName: string;
-  domains: HostDomains;
-  log: Log;
-  nameOf(host: string): Promise<string>;
-  /** True while a migration of the domain to or from this host is not over. */
-  isMoving(domain: string): boolean;
-  /** Called when another host has got its first point of the domain's present generation. */
-  changed(domain: string): void;
-};
+export type ProtectionsParts = OutgoingPointParts &
+  CheckParts & {
+    self: string;
+    hostName: string;
+    domains: HostDomains;
+    log: Log;
+    nameOf(host: string): Promise<string>;
+    /** True while a migration of the domain to or from this host is not over. */
+    isMoving(domain: string): boolean;
+    /** Called when another host has got its first point of the domain's present generation. */
+    changed(domain: string): void;
+  };
 
 /** The present user of the domain's disks. A point has a `schedule`; a caller of `lend` has none. */
 type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
@@ -160,7 +161,11 @@ export class Protections {
   look(domain: string): readonly ProtectionLook[] {
     const running = this.#running.get(domain);
     return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) =>
-      lookOf(schedule, running?.schedule === schedule ? running.point : undefined, this.#sources.running(domain)),
+      lookOf(
+        schedule,
+        running?.schedule === schedule ? running.point : undefined,
+        this.#sources.running(domain),
+      ),
     );
   }
 

@@ -45,29 +45,30 @@ export function lookOf(
   sending: OutgoingPoint | undefined,
   copies: LackingCopies | undefined,
 ): ProtectionLook {
-      const { record, more, problem, isLast, notFrozen } = schedule;
-      const { host, everyMs, point } = record;
-      const leftBytes = sending?.leftBytes;
-      const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
-      const since = copies?.since(host, point);
-      const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
-      return {
-        ...{ host, everyMs, ...more },
-        ...(point && { point }),
-        ...(problem !== undefined && { problem }),
-        ...(isLast && { isLast }),
-        ...(notFrozen !== undefined && { notFrozen }),
-        ...(leftBytes !== undefined && { leftBytes }),
-        ...(behindBytes !== undefined && { behindBytes }),
-        ...(sentBytesPerSecond !== undefined && { sentBytesPerSecond }),
-      };
+  const { record, more, problem, isLast, notFrozen } = schedule;
+  const { host, everyMs, point } = record;
+  const leftBytes = sending?.leftBytes;
+  const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
+  const since = copies?.since(host, point);
+  const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
+  return {
+    ...{ host, everyMs, ...more },
+    ...(point && { point }),
+    ...(problem !== undefined && { problem }),
+    ...(isLast && { isLast }),
+    ...(notFrozen !== undefined && { notFrozen }),
+    ...(leftBytes !== undefined && { leftBytes }),
+    ...(behindBytes !== undefined && { behindBytes }),
+    ...(sentBytesPerSecond !== undefined && { sentBytesPerSecond }),
+  };
 }
 
 /** Says why an attempt has failed. `domain` and `host` are names. */
 export function problemOf(error: unknown, { domain, host }: { domain: string; host: string }): string {
   if (error instanceof PointRefused) return `${host} says: ${wordsOf(host, error.message)}`;
   const { code } = error as { code?: string };
-  if (code === "NETWORK_NO_PROTOCOL") return `${host} runs an earlier version of Sojourn, which keeps no points`;
+  if (code === "NETWORK_NO_PROTOCOL")
+    return `${host} runs an earlier version of Sojourn, which keeps no points`;
   if (code === "HOST_UNKNOWN")
     return `${host} was revoked, or has left the cluster; ${toType`sojourn protect ${domain} --off ${host}`} ends this`;
   return messageOf(error);

@@ -65,7 +65,11 @@ export class World {
     const world = {
       ...{ folder, hub: new MemoryHub(), note: (text: string) => void this.lines.push(text) },
       clock: { nowMs: () => this.#nowMs, wallMs: () => this.#nowMs },
-      held: (name: string) => this.#hosts.find((host) => host.name === name)!.points.held(ID).catch(() => undefined),
+      held: (name: string) =>
+        this.#hosts
+          .find((host) => host.name === name)!
+          .points.held(ID)
+          .catch(() => undefined),
       sending: (host: Host) => this.#whileSending(host),
     };
     this.#hosts = ["alpha", "beta", "gamma"].map((name) => new Host(name, world));
@@ -337,7 +341,10 @@ export class World {
     const has = ({ name, atMs }: HeldPoint): boolean =>
       held.some((each) => each.name === name && each.atMs === atMs);
     demand(before.filter(isOwnEnd).every(has), `${host.name} has lost its own end`);
-    demand(!held.some(({ isLaterState }) => isLaterState), `${host.name} takes a crash for a restored backup`);
+    demand(
+      !held.some(({ isLaterState }) => isLaterState),
+      `${host.name} takes a crash for a restored backup`,
+    );
     demand(held.length >= Math.min(this.#keep, before.length), `${host.name} has lost points`);
     const promisedMs = this.#promised.get(host) ?? 0;
     demand((held[0]?.atMs ?? 0) >= promisedMs, `${host.name} has lost a point that it has confirmed`);

@@ -61,7 +61,9 @@ it("a copy at a point of an earlier generation is published, with a rounded time
   await alpha.metadata.protections.put({ domain: "web", host: beta.id, point }, { sync: false });
   await has(alpha, "web", 2);
   await hears(beta, "web", alpha, 2);
-  expect(beta.placements.view("web")?.claim.replicas).toEqual([{ host: beta.id, generation: 1, atMs: 600_000 }]);
+  expect(beta.placements.view("web")?.claim.replicas).toEqual([
+    { host: beta.id, generation: 1, atMs: 600_000 },
+  ]);
 });
 
 it("a restarted host still knows where domains are, and then learns what it has missed", async () => {

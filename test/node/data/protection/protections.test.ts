@@ -24,7 +24,13 @@ afterEach(async () => {
 });
 
 function newProtections(): Protections {
-  return new Protections({ ...hosts.alpha.parts, isMoving: () => isMoving, changed: () => {}, clock, pointsOf: () => hosts.points.held(ID) });
+  return new Protections({
+    ...hosts.alpha.parts,
+    isMoving: () => isMoving,
+    changed: () => {},
+    clock,
+    pointsOf: () => hosts.points.held(ID),
+  });
 }
 
 function protect(everyMs: number) {
@@ -40,7 +46,10 @@ async function protectOff(): Promise<void> {
   const { domains, metadata } = hosts.alpha;
   await hosts.write(0, 0, 1);
   const record = (await metadata.domains.get(ID))!;
-  await metadata.journal.commit({ domain: { ...record, state: "stopped" }, vbds: await domains.identify(record) });
+  await metadata.journal.commit({
+    domain: { ...record, state: "stopped" },
+    vbds: await domains.identify(record),
+  });
   await protect(20);
   await expect.poll(() => look()?.isLast).toBe(true);
 }
@@ -58,18 +67,21 @@ test("a disk that was replaced while the domain is off overwrites the copy only 
   expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
 });
 
-test.each(["an hour", "`protect`"])("a lost copy of a domain that is off is made again after %s", async (when) => {
-  await protectOff();
-  await protections.without(ID, () => hosts.points.stop());
-  await protect(20);
-  await protections.catchUp(ID);
-  expect(look()).toMatchObject({ isLast: true, point: { number: 1 } });
-  await protections.without(ID, async () => rmSync(hosts.beta.paths.vbdFile(ID, "root")));
-  if (when === "an hour") aheadMs += 3_600_000;
-  else await protect(20);
-  await expect.poll(look).toMatchObject({ isLast: true, point: { number: 2 } });
-  expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
-});
+test.each(["an hour", "`protect`"])(
+  "a lost copy of a domain that is off is made again after %s",
+  async (when) => {
+    await protectOff();
+    await protections.without(ID, () => hosts.points.stop());
+    await protect(20);
+    await protections.catchUp(ID);
+    expect(look()).toMatchObject({ isLast: true, point: { number: 1 } });
+    await protections.without(ID, async () => rmSync(hosts.beta.paths.vbdFile(ID, "root")));
+    if (when === "an hour") aheadMs += 3_600_000;
+    else await protect(20);
+    await expect.poll(look).toMatchObject({ isLast: true, point: { number: 2 } });
+    expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
+  },
+);
 
 test("points follow one another, also after a restart of the daemon", async () => {
   await protect(20);
