@@ -49,6 +49,8 @@ function notesOf({ copy, point, isFirst }: Line): string {
   const ofPoint = [
     point?.isFrozen && "frozen",
     until !== undefined && `${hostName}'s own end, kept until ${until}`,
+    point?.laterStateUntil &&
+      `later than the domain's own state, kept until ${point.laterStateUntil.slice(0, 10)}`,
   ];
   return [...ofPoint, ...(isFirst ? ofHost : [])].filter(Boolean).join("; ");
 }
@@ -102,6 +104,6 @@ function ageOf({ ageSeconds }: NonNullable<Protection["point"]>): string {
   return formatSeconds(ageSeconds);
 }
 
-function formatSeconds(seconds: number): string {
+export function formatSeconds(seconds: number): string {
   return formatDuration(Math.round(seconds) * 1000).replace(/ 0 (s|min)$/, "");
 }

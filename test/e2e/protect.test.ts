@@ -65,9 +65,24 @@ function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): 
 test("a domain runs on from its last point when its host is lost, and that host gives it up when it returns", async () => {
   await untilPoint();
   await expectEqualCopies();
-  const last = await untilPoint(Date.now());
+  const listed = await untilPoint();
   const [row] = await alpha.call("list", {});
-  expect(row?.protection).toMatchObject([{ hostName: "beta", everySeconds: 10, point: { name: last.name } }]);
+  expect(row?.protection).toMatchObject([
+    { hostName: "beta", everySeconds: 10, point: { name: listed.name } },
+  ]);
+  const metrics = await alpha.call("metrics", {});
+  const samplesOf = (name: string) => metrics.find((family) => family.name === `sojourn_${name}`)?.samples;
+  const labels = { domain: "web", host: "beta" };
+  const isYoung = expect.toSatisfy((seconds: number) => seconds > 0 && seconds < 20);
+  expect(samplesOf("copy_age_seconds")).toEqual([{ labels, value: isYoung }]);
+  expect(samplesOf("copy_late")).toEqual([{ labels, value: 0 }]);
+  expect((await sojourn(alpha, "list")).stdout).toMatch(/PROTECTED.*\nweb .* beta \d+ m?s ago/);
+  for (const command of ["show", "plan"])
+    expect((await sojourn(alpha, command, "web")).stdout).toMatch(
+      /protected by +beta every 10 s: point 1\.\d+/,
+    );
+  // The commands took time, so another point may have come.
+  const last = await untilPoint(Date.now());
   await losePower(alpha);
   const waits = await sojourn(beta, "recover", "web", "--json");
   expect({ code: waits.code, ...JSON.parse(waits.stdout) }).toMatchObject({
@@ -91,6 +106,8 @@ test("a domain runs on from its last point when its host is lost, and that host 
   await sojournJson(alpha, "purge", "web");
   await sojournJson(beta, "migrate", "web", "alpha");
   await expectUnharmed(alpha, "web");
+  expect(await sojournJson(alpha, "protect", "web", "--off", "beta")).toMatchObject({ protection: [] });
+  expect((await alpha.call("show", { domain: "web" })).replicas).toMatchObject([{ hostName: "beta" }]);
 }, 240_000);
 
 test.each<{ point: FaultPoint; isNext: boolean }>([
@@ -155,4 +172,20 @@ test("a protected domain migrates to its copy by changed blocks, and its protect
   });
   // An earlier stay's schedule does not come back.
   expect((await beta.call("show", { domain: "web" })).protection).toBeUndefined();
+}, 240_000);
+
+test("a purged copy of a domain that is off is made again, and a revoked host's schedule can be ended", async () => {
+  await alpha.call("stop", { domain: "web" });
+  await untilShown(alpha, ({ protection }) => protection?.[0]?.isLast === true);
+  await sojournJson(beta, "destroy", "web", "--purge");
+  const purgedAt = Date.now();
+  await alpha.call("protect", { domain: "web", host: "beta", everyMs: 10_000 });
+  await untilPoint(purgedAt);
+  expect(sha256(await vbdPath(beta, "web"))).toBe(sha256(await vbdPath(alpha, "web")));
+
+  await alpha.call("revoke", { host: "beta", force: true });
+  await alpha.call("start", { domain: "web" });
+  const { protection } = await untilShown(alpha, (seen) => seen.protection?.[0]?.isFailing === true);
+  expect(protection?.[0]?.late).toMatch(/^beta was revoked.*`sojourn protect web --off beta`/);
+  expect(await sojournJson(alpha, "protect", "web", "--off", "beta")).toMatchObject({ protection: [] });
 }, 240_000);

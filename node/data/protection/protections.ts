@@ -8,10 +8,8 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
 import type { Point, Schedule as ToldSchedule } from "../../../protocol/messages.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import type { DomainRecord, ProtectionRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/records.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { wordsOf } from "../../errors/peer-words.ts";
 import type { ProtectionLook, ProtectionWish } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -22,39 +20,22 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointParts } from "./outgoing-point.ts";
 import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
-import { PointRefused } from "./point-talk.ts";
+import { type CheckParts, hasLostPoint, replacedProblem } from "./resting-checks.ts";
+import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
 import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
 
-export type ProtectionsParts = OutgoingPointParts & {
-  self: string;
-  hostName: string;
-  domains: HostDomains;
-  log: Log;
-  nameOf(host: string): Promise<string>;
-  /** True while a migration of the domain to or from this host is not over. */
-  isMoving(domain: string): boolean;
-  /** Called when another host has got its first point of the domain's present generation. */
-  changed(domain: string): void;
-};
-
-type ScheduledRecord = ProtectionRecord & { everyMs: number };
-
-type Schedule = {
-  record: ScheduledRecord;
-  more: Pick<ToldSchedule, "keep" | "quiesce">;
-  limiter: RateLimiter;
-  /** When the next point is due. */
-  dueAtMs: number;
-  /** Why the last attempt failed, or why there was none; undefined if the last one succeeded. */
-  problem?: string | undefined;
-  /** How many attempts in a row have failed. */
-  failures: number;
-  /** The domain is off, and the copy lacks nothing. */
-  isLast?: boolean;
-  /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
-  sentBytesPerSecond?: number | undefined;
-  notFrozen?: string | undefined;
-};
+export type ProtectionsParts = OutgoingPointParts &
+  CheckParts & {
+    self: string;
+    hostName: string;
+    domains: HostDomains;
+    log: Log;
+    nameOf(host: string): Promise<string>;
+    /** True while a migration of the domain to or from this host is not over. */
+    isMoving(domain: string): boolean;
+    /** Called when another host has got its first point of the domain's present generation. */
+    changed(domain: string): void;
+  };
 
 /** The present user of the domain's disks. A point has a `schedule`; a caller of `lend` has none. */
 type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
@@ -148,7 +129,11 @@ export class Protections {
     };
     // No await between these two lines: a point that ended in between would store the old schedule again.
     const stored = metadata.protections.put(record, { sync: true });
-    this.#schedule(record, more);
+    const schedule = this.#schedule(record, more);
+    if (isOffState(domain.state)) {
+      Object.assign(schedule, { isAsked: true, dueAtMs: this.#parts.clock.nowMs() });
+      this.#plan(id);
+    }
     await stored;
     await this.#tell(domain);
     return domain;
@@ -175,25 +160,13 @@ export class Protections {
   /** What is known of the copies that are kept fresh. Empty for a domain without protection. */
   look(domain: string): readonly ProtectionLook[] {
     const running = this.#running.get(domain);
-    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) => {
-      const { record, more, problem, isLast, notFrozen } = schedule;
-      const { host, everyMs, point } = record;
-      const sending = running?.schedule === schedule ? running.point : undefined;
-      const leftBytes = sending?.leftBytes;
-      const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
-      const since = this.#sources.running(domain)?.since(host, point);
-      const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
-      return {
-        ...{ host, everyMs, ...more },
-        ...(point && { point }),
-        ...(problem !== undefined && { problem }),
-        ...(isLast && { isLast }),
-        ...(notFrozen !== undefined && { notFrozen }),
-        ...(leftBytes !== undefined && { leftBytes }),
-        ...(behindBytes !== undefined && { behindBytes }),
-        ...(sentBytesPerSecond !== undefined && { sentBytesPerSecond }),
-      };
-    });
+    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) =>
+      lookOf(
+        schedule,
+        running?.schedule === schedule ? running.point : undefined,
+        this.#sources.running(domain),
+      ),
+    );
   }
 
   /** Tries once to send each point of the domain that is due, and resolves when these attempts have ended. */
@@ -334,7 +307,7 @@ export class Protections {
       if (point !== undefined) void tellSchedules(this.#parts, host, { domain: id, generation, schedules });
   }
 
-  #schedule(record: ScheduledRecord, more: Schedule["more"]): void {
+  #schedule(record: ScheduledRecord, more: Schedule["more"]): Schedule {
     const { domain, host, everyMs, point, bandwidth = [] } = record;
     const all = this.#schedules.get(domain) ?? new Map<string, Schedule>();
     this.#schedules.set(domain, all);
@@ -349,6 +322,7 @@ export class Protections {
       all.set(host, { record, more, limiter: new RateLimiter(clock, bandwidth), dueAtMs, failures: 0 });
     }
     this.#plan(domain);
+    return all.get(host)!;
   }
 
   /** Sets the timer for the domain's next point, unless the domain is busy or barred. */
@@ -383,7 +357,7 @@ export class Protections {
     try {
       schedule.problem = await this.#send(schedule, running);
     } catch (error) {
-      schedule.problem = await this.#reasonOf(error, host);
+      schedule.problem = await this.#reasonOf(error, schedule.record);
       if (!running.stop.signal.aborted)
         log.info("a point was cut short", { domain, host, reason: schedule.problem });
     }
@@ -405,8 +379,15 @@ export class Protections {
       return "the domain has left this host";
     }
     if (isMoving(id)) return "the domain migrates";
-    schedule.isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    const isAsked = schedule.isAsked === true;
+    schedule.isAsked = false;
+    if (isAsked) schedule.checkAtMs = 0;
+    const isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    schedule.isLast = isLast && (await this.#isStillThere(schedule, running));
     if (schedule.isLast) return undefined;
+    const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
+    const replaced = mayBeNewer ? await replacedProblem(this.#parts, known, host) : undefined;
+    if (replaced !== undefined) return replaced;
     const domain = await this.#described(id);
     if (!isOffState(domain.state)) {
       const copies = this.#sources.running(id);
@@ -427,6 +408,20 @@ export class Protections {
     return undefined;
   }
 
+  /** Whether the other host still has its last point, as far as is known. If it has not, forgets that point. */
+  async #isStillThere(schedule: Schedule, { stop }: Running): Promise<boolean> {
+    const isLost = await hasLostPoint(this.#parts, schedule, stop.signal).catch((error: unknown) => {
+      if (stop.signal.aborted) return false;
+      schedule.isLast = false;
+      throw error;
+    });
+    if (!isLost) return true;
+    const { point: _point, state: _state, ...record } = schedule.record;
+    schedule.record = record;
+    await this.#parts.metadata.protections.put(record, { sync: false });
+    return false;
+  }
+
   async #sendFrom(
     copies: LackingCopies,
     { schedule, running, domain }: { schedule: Schedule; running: Running; domain: DomainRecord },
@@ -438,7 +433,12 @@ export class Protections {
     const point = new OutgoingPoint(this.#parts, { domain, protection, limiter, schedules, quiesce });
     running.point = point;
     running.stop.signal.throwIfAborted();
-    const sent = await point.send(copies, await this.nextNumber(domain.id));
+    const sent = await point.send(copies, async () => {
+      const number = await this.nextNumber(domain.id);
+      // The other host takes a number that comes again for a sign of a restored backup, so a crash must not lose it.
+      await changeTerms(this.#parts, domain, (terms) => ({ ...terms, number }));
+      return number;
+    });
     const isFirst = schedule.record.point?.generation !== sent.point.generation;
     schedule.record = { ...schedule.record, ...sent };
     schedule.sentBytesPerSecond = point.bytesPerSecond;
@@ -456,24 +456,20 @@ export class Protections {
 
   /** Returns a number that no point or export of the domain has used. */
   async nextNumber(domain: string): Promise<number> {
-    const exported = (await this.#parts.metadata.exports.list(domain)).map(({ number }) => number);
+    const { exports, terms } = this.#parts.metadata;
+    const exported = (await exports.list(domain)).map(({ number }) => number);
+    const stored = (await terms.get(domain))?.number ?? 0;
     const known = [...(this.#schedules.get(domain)?.values() ?? [])].map(
       ({ record }) => record.point?.number ?? 0,
     );
-    const number = Math.max(this.#numbers.get(domain) ?? 0, ...known, ...exported) + 1;
+    const number = Math.max(this.#numbers.get(domain) ?? 0, stored, ...known, ...exported) + 1;
     this.#numbers.set(domain, number);
     return number;
   }
 
-  async #reasonOf(error: unknown, host: string): Promise<string> {
-    const name = await this.#parts.nameOf(host).catch(() => host);
-    if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
-      return `${name} runs an earlier version of Sojourn, which keeps no points`;
-    const reason = messageOf(error);
-    return error instanceof PointRefused ? `${name} says: ${wordsOf(name, reason)}` : reason;
+  async #reasonOf(error: unknown, { domain, host }: ScheduledRecord): Promise<string> {
+    const { metadata, nameOf } = this.#parts;
+    const record = await metadata.domains.get(domain).catch(() => undefined);
+    return problemOf(error, { domain: record?.name ?? domain, host: await nameOf(host).catch(() => host) });
   }
-}
-
-function isScheduled(record: ProtectionRecord): record is ScheduledRecord {
-  return record.everyMs !== undefined;
 }
