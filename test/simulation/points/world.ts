@@ -365,6 +365,8 @@ export class World {
       if (largest > sizeBytes) await this.#resize({ vbd, sizeBytes: largest });
     }
     await this.#write(this.#owner);
+    // The host of a domain that is off asks once an hour whether the copies still have its last point.
+    this.#nowMs += 3_600_000;
     await this.#sendPoints();
     await this.#check();
     for (const host of this.#hosts.filter((each) => each !== this.#owner)) {
