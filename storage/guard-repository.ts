@@ -2,7 +2,8 @@
 import { z } from "zod";
 import { PATIENCE_MAX, VOTERS_MAX } from "../protocol/guard/claim.ts";
 import type { GuardRecord } from "../protocol/guard/state.ts";
-import type { KeyValueStore } from "./key-value-store.ts";
+import { type GuardSeal, guardEntries } from "./guard-seal.ts";
+import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { prefixOf } from "./keyspaces.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 
@@ -72,15 +73,20 @@ export interface Guards {
   invite(invitation: Invitation): Promise<void>;
   /** Replaces each record by what `doubted` makes of it. Removes all invitations, and the records that cannot be read. */
   doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void>;
+  /** Whether the records have come from a backup or a copy, and were not doubted since. Ask before the first write. */
+  areRestored(): Promise<boolean>;
 }
 
 export class GuardRepository implements Guards {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<StoredGuard>;
   readonly #invitations: RecordSpace<Invitation>;
+  readonly #seal: GuardSeal | undefined;
 
-  constructor(store: KeyValueStore) {
+  /** Only a store in a folder has a `seal`. */
+  constructor(store: KeyValueStore, seal?: GuardSeal) {
     this.#store = store;
+    this.#seal = seal;
     this.#records = new RecordSpace(store, "guard", StoredGuard);
     this.#invitations = new RecordSpace(store, "invitation", Invitation);
   }
@@ -90,7 +96,7 @@ export class GuardRepository implements Guards {
   }
 
   async put(record: StoredGuard): Promise<void> {
-    await this.#store.write([this.#records.put([record.domain], record)], { sync: true });
+    await this.#write([this.#records.put([record.domain], record)]);
   }
 
   async invitations(): Promise<Invitation[]> {
@@ -98,12 +104,11 @@ export class GuardRepository implements Guards {
   }
 
   async invite(invitation: Invitation): Promise<void> {
-    await this.#store.write([this.#invitations.put([invitation.domain], invitation)], { sync: true });
+    await this.#write([this.#invitations.put([invitation.domain], invitation)]);
   }
 
   async doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void> {
     const guards = await this.#store.entries({ prefix: prefixOf("guard") });
-    const invitations = await this.#store.entries({ prefix: prefixOf("invitation") });
     const puts = guards.flatMap(({ key, value }) => {
       try {
         const { domain, ...record } = this.#records.decode(key, value);
@@ -113,11 +118,19 @@ export class GuardRepository implements Guards {
         return [];
       }
     });
-    const removals = [...guards, ...invitations].map(({ key }) => ({ type: "del", key }) as const);
-    if (removals.length > 0) await this.#store.write([...removals, ...puts], { sync: true });
+    const removals = (await guardEntries(this.#store)).map(({ key }) => ({ type: "del", key }) as const);
+    if (removals.length > 0) await this.#write([...removals, ...puts]);
+  }
+
+  async areRestored(): Promise<boolean> {
+    return (await this.#seal?.isBroken()) ?? false;
   }
 
   async invalid(): Promise<InvalidRecord[]> {
     return [...(await this.#records.invalid()), ...(await this.#invitations.invalid())];
+  }
+
+  #write(operations: readonly WriteOperation[]): Promise<void> {
+    return this.#seal?.write(operations) ?? this.#store.write(operations, { sync: true });
   }
 }

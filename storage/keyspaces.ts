@@ -9,7 +9,7 @@
 export const KEYSPACES = {
   /**
    * Single records by name: `schema` has a SchemaRecord, `damage` a DamageRecord, `repair` a RepairRecord, `user` a
-   * UserRecord, and `place` a PlaceRecord.
+   * UserRecord, `place` a PlaceRecord, and `seal` a SealRecord.
    */
   meta: "00",
   /** One DomainRecord for each domain. The key has the domain's id. */

@@ -11,6 +11,7 @@ import { type FailedMigrations, FailureRepository } from "./failure-repository.t
 import { ForecastRepository, type Forecasts } from "./forecast-repository.ts";
 import { GenerationRepository, type Generations } from "./generation-repository.ts";
 import { GuardRepository, type Guards } from "./guard-repository.ts";
+import { GuardSeal } from "./guard-seal.ts";
 import type { KeyValueStore } from "./key-value-store.ts";
 import { LevelStore } from "./level-store.ts";
 import { HistoryRepository, type MigrationHistory } from "./migration-history.ts";
@@ -77,7 +78,7 @@ export class StoredMetadata implements Metadata {
   readonly terms: PerDomainRepository<TermsRecord>;
   readonly #store: KeyValueStore;
 
-  constructor(store: KeyValueStore) {
+  constructor(store: KeyValueStore, seal?: GuardSeal) {
     this.#store = store;
     this.domains = new DomainRepository(store);
     this.vbds = new VbdRepository(store);
@@ -86,7 +87,7 @@ export class StoredMetadata implements Metadata {
     this.placements = new PlacementRepository(store);
     this.history = new HistoryRepository(store);
     this.custody = new CustodyRepository(store);
-    this.guards = new GuardRepository(store);
+    this.guards = new GuardRepository(store, seal);
     this.points = new PointRepository(store);
     this.keptPoints = new PerDomainRepository(store, "keptPoints", KeptPointsRecord);
     this.terms = new PerDomainRepository(store, "terms", TermsRecord);
@@ -135,8 +136,8 @@ export class LevelMetadata extends StoredMetadata {
   readonly #store: KeyValueStore;
   readonly #users: RecordSpace<UserRecord>;
 
-  private constructor(store: KeyValueStore, repaired: string | undefined) {
-    super(store);
+  private constructor(store: KeyValueStore, folder: string, repaired: string | undefined) {
+    super(store, new GuardSeal(store, folder));
     this.repaired = repaired;
     this.#store = store;
     this.#users = new RecordSpace(store, "meta", UserRecord);
@@ -166,7 +167,7 @@ export class LevelMetadata extends StoredMetadata {
     try {
       await bringToSchema(store, options);
       const repair = await new RecordSpace(store, "meta", RepairRecord).get("repair");
-      return new LevelMetadata(store, repair?.copy);
+      return new LevelMetadata(store, options.folder, repair?.copy);
     } catch (error) {
       await store.close();
       throw error;

@@ -1,11 +1,12 @@
 /** Tests domains that restart by themselves, with three daemons and the real times of a lease. */
 
-import { existsSync, rmSync, symlinkSync } from "node:fs";
+import { cpSync, existsSync, readdirSync, rmSync, symlinkSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { CustodyReport, DomainDetail, RecoverReport, Restarting } from "../../node/contract/api.ts";
 import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import type { Guards } from "../../storage/guard-repository.ts";
 import { LevelMetadata } from "../../storage/metadata.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
@@ -31,6 +32,12 @@ async function losePower(host: ClusterHost): Promise<void> {
   await host.kill9();
   for (const pid of processesOf(host.dataDir)) killQuietly(pid);
   await removeFuse(fuseFolder(host.dataDir));
+}
+
+/** Opens the guard's records of a host whose daemon is down. */
+async function withRecords<T>(host: ClusterHost, work: (guards: Guards) => Promise<T>): Promise<T> {
+  const metadata = await LevelMetadata.open({ folder: hostPaths(host.dataDir).metadata });
+  return work(metadata.guards).finally(() => metadata.close());
 }
 
 function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
@@ -174,6 +181,26 @@ test("a renamed domain with a larger disk restarts on the next host if the elect
   await untilShown(beta, runsOn(gamma));
 }, 480_000);
 
+test("a voter whose journal comes from a backup is blank, and one that has only lost power is not", async () => {
+  const [alpha, , gamma] = await threeHosts();
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--patience", "3");
+  await untilShown(alpha, isReady);
+  const afterStart = async (): Promise<unknown> => {
+    await gamma.start();
+    await gamma.stop();
+    return withRecords(gamma, (guards) => guards.list());
+  };
+  await losePower(gamma);
+  expect(await afterStart()).toMatchObject([{ isBlank: false }]);
+
+  const [journal, backup] = [hostPaths(gamma.dataDir).metadata, join(cluster.folder, "backup")];
+  cpSync(journal, backup, { recursive: true });
+  await withRecords(gamma, async (guards) => guards.put({ ...(await guards.list())[0]!, promised: 2 }));
+  rmSync(journal, { recursive: true });
+  cpSync(backup, journal, { recursive: true });
+  expect(await afterStart()).toMatchObject([{ promised: 1, isBlank: true }]);
+});
+
 test("hosts without a guarded domain have no fuse, and store nothing of a guard", async () => {
   const [alpha] = await threeHosts();
   await sojournJson(alpha, "protect", "web", "--on", "beta");
@@ -185,5 +212,6 @@ test("hosts without a guarded domain have no fuse, and store nothing of a guard"
     const stored = [...(await metadata.guards.list()), ...(await metadata.guards.invitations())];
     await metadata.close();
     expect(stored).toEqual([]);
+    expect(readdirSync(host.dataDir).filter((name) => name.includes("seal"))).toEqual([]);
   }
 });

@@ -6,7 +6,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { isMajority, partiesOf, TIMES } from "../../../protocol/guard/claim.ts";
 import { mayTakeOver } from "../../../protocol/guard/election.ts";
-import { isGuarded, start } from "../../../protocol/guard/guard.ts";
+import { isGuarded, repaired, start } from "../../../protocol/guard/guard.ts";
 import { isConfirmed } from "../../../protocol/guard/owner.ts";
 import { type GuardRecord, timesIn } from "../../../protocol/guard/state.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
@@ -61,7 +61,11 @@ export class Guards {
 
   /** Reads the records, and answers other hosts. Call it before the network starts. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
-    const { metadata, nowMs, copies } = this.#parts;
+    const { metadata, nowMs, copies, self, log } = this.#parts;
+    if (await metadata.guards.areRestored()) {
+      await metadata.guards.doubt((record) => repaired(record, self));
+      log.warn("the data folder is a backup or a copy: this host votes when it has heard the other voters");
+    }
     this.#startedAtMs = nowMs();
     for (const { domain, ...record } of await metadata.guards.list()) this.#add(domain, record);
     for (const invitation of await metadata.guards.invitations())

@@ -1,9 +1,9 @@
 /** Tests what the guard stores and signs, and how it orders copies and replaces voters. */
 
-import { mkdtempSync, rmSync } from "node:fs";
+import { chmodSync, cpSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, expect, it } from "vitest";
+import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { keyFile } from "../../../../node/config/data-folder.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { withoutLost } from "../../../../node/control/guard/guard-upkeep.ts";
@@ -15,6 +15,7 @@ import { certify, custodyCrypto } from "../../../../node/network/certificates.ts
 import { hostSigner } from "../../../../node/network/host-signer.ts";
 import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
 import type { Claim } from "../../../../protocol/guard/claim.ts";
+import type { Guards } from "../../../../storage/guard-repository.ts";
 import { LevelMetadata } from "../../../../storage/metadata.ts";
 
 let folder: string;
@@ -47,6 +48,57 @@ it("after a repair a voter is blank, and has neither an invitation nor an electi
   const found = [await after.guards.list(), await after.guards.invitations()];
   await after.close();
   expect(found).toEqual([[{ domain: "web", claim, promised: 2, isBlank: true }], []]);
+});
+
+describe("a voter's records", () => {
+  const guard = { born: 1, number: 1, voters: ["alpha", "beta", "gamma"], patience: 1 };
+  const owned = { generation: 1, serial: 1, owner: "alpha", copies: [], since: 1 };
+  const claim: Claim = { ...owned, guard, term: 1, wish: "on" };
+  const at = (...names: string[]): string => join(folder, ...names);
+  const copy = (from: string, to: string): void =>
+    cpSync(from, to, { recursive: true, preserveTimestamps: true });
+  const seals = (): string[] => readdirSync(at("host")).filter((name) => name.includes("seal"));
+
+  async function opened<T>(work: (guards: Guards) => Promise<T>): Promise<T> {
+    const metadata = await LevelMetadata.open({ folder: at("host", "metadata") });
+    return work(metadata.guards).finally(() => metadata.close());
+  }
+  const vote = (domain: string, promised: number) => (guards: Guards) =>
+    guards.put({ domain, claim, promised, isBlank: false });
+  const areRestored = (): Promise<boolean> => opened((guards) => guards.areRestored());
+  const replace = (...names: string[]): void => {
+    rmSync(at("host", ...names), { recursive: true });
+    copy(at("backup", ...names), at("host", ...names));
+  };
+
+  it.each([
+    ["the whole folder", () => replace()],
+    ["the journal alone", () => replace("metadata")],
+    ["old files over the new ones", () => copy(at("backup"), at("host"))],
+  ])("count as restored until they are doubted: %s", async (_, restore) => {
+    await opened(vote("web", 1));
+    copy(at("host"), at("backup"));
+    await opened(vote("web", 2));
+    await opened(vote("db", 1));
+    restore();
+    expect([await areRestored(), await areRestored()]).toEqual([true, true]);
+    await opened((guards) => guards.doubt((record) => record));
+    expect(await areRestored()).toBe(false);
+  });
+
+  it("do not count as restored after a crash in a write, or a change of permissions", async () => {
+    expect([await areRestored(), seals()]).toEqual([false, []]);
+    await opened((guards) => guards.invite({ domain: "web", guard: { born: 1, number: 1 }, by: "alpha" }));
+    const [before] = seals();
+    await opened((guards) =>
+      Promise.all([vote("web", 1), vote("db", 1), vote("web", 2)].map((put) => put(guards))),
+    );
+    expect(seals()).toHaveLength(1);
+    chmodSync(at("host", seals()[0]!), 0o400);
+    // A crash leaves the last write's old file, or the next write's new one.
+    for (const name of [before!, "metadata.seal-next"]) writeFileSync(at("host", name), "");
+    expect(await areRestored()).toBe(false);
+  });
 });
 
 it("a chain of custody names who voted, and a vote for another host makes it unsound", async () => {
