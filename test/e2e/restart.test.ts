@@ -6,6 +6,8 @@ import { afterEach, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { CustodyReport, DomainDetail, RecoverReport, Restarting } from "../../node/contract/api.ts";
 import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { readSaved } from "../../node/fuse/orders.ts";
+import { uptimeMs } from "../../node/system/uptime.ts";
 import type { Guards } from "../../storage/guard-repository.ts";
 import { LevelMetadata } from "../../storage/metadata.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
@@ -38,6 +40,11 @@ async function losePower(host: ClusterHost): Promise<void> {
 async function withRecords<T>(host: ClusterHost, work: (guards: Guards) => Promise<T>): Promise<T> {
   const metadata = await LevelMetadata.open({ folder: hostPaths(host.dataDir).metadata });
   return work(metadata.guards).finally(() => metadata.close());
+}
+
+/** When the lease of the host's only guarded domain ends, as the fuse knows it. */
+function suspendAtMs(host: ClusterHost): number {
+  return Object.values(readSaved(fuseFolder(host.dataDir)).order.wicks)[0]!.suspendAtMs;
 }
 
 function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
@@ -199,6 +206,23 @@ test("a voter whose journal comes from a backup is blank, and one that has only 
   rmSync(journal, { recursive: true });
   cpSync(backup, journal, { recursive: true });
   expect(await afterStart()).toMatchObject([{ promised: 1, isBlank: true }]);
+});
+
+test("an owner that hears of an election suspends its guest before its lease is over", async () => {
+  const [alpha, beta, gamma] = await threeHosts();
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--patience", "3");
+  await untilShown(alpha, isReady);
+  // For alpha, this is an election that took place while its clock stood still.
+  await gamma.stop();
+  await withRecords(gamma, async (guards) => {
+    const record = (await guards.list())[0]!;
+    const won = { term: 2, generation: 3, since: 3, owner: beta.hostId, copies: [] };
+    await guards.put({ ...record, promised: 2, claim: { ...record.claim, ...won } });
+  });
+  const leaseEndMs = suspendAtMs(alpha);
+  await gamma.start();
+  await untilShown(alpha, ({ state }) => state === "suspended");
+  expect(uptimeMs()).toBeLessThan(leaseEndMs);
 });
 
 test("hosts without a guarded domain have no fuse, and store nothing of a guard", async () => {

@@ -25,6 +25,7 @@ import { examineKeptMemory, examineLeftOver } from "./left-over.ts";
 import { examineLibvirt } from "./libvirt.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
+import { examineVirtualHost } from "./virtual-host.ts";
 
 const NODE_MAJOR = 24;
 const NODE_MAJOR_MIN = 20;
@@ -75,6 +76,7 @@ export async function examineHost(
     ...service,
     ...(await examineSettings("/")),
     clock,
+    ...(await examineVirtualHost(dataDir, { run, root: "/" })),
     control,
     data,
     mdns,

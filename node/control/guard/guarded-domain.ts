@@ -25,7 +25,7 @@ export type GuardedDomainParts = GuardParts & {
   link: Pick<GuardLink, "request">;
   copies: OwnCopies;
   isFit(domain: GuardedDomain): boolean;
-  /** Called after each step that has given the domain another lease. */
+  /** Called after each step that has given the domain another lease, or has deposed this host. */
   leased(): void;
 };
 
@@ -73,6 +73,14 @@ export class GuardedDomain {
 
   get isHeir(): boolean {
     return this.#state.record?.claim.heir === this.#parts.self;
+  }
+
+  /** The journal still gives the domain to this host, but another host has got it by an election or an adoption. */
+  get isDeposed(): boolean {
+    const { self } = this.#parts;
+    const [claim, journal] = [this.#state.record?.claim, this.#read?.journal];
+    if (claim === undefined || journal?.owner !== self || this.isHeir) return false;
+    return claim.owner !== self && claim.since > journal.generation;
   }
 
   /** Time since `host` last granted this host a lease, or since this process began if it never did. */
@@ -157,8 +165,9 @@ export class GuardedDomain {
         isBlank,
       });
     }
+    const wasDeposed = this.isDeposed;
     this.#state = state;
-    if (state.leaseFromMs !== before.leaseFromMs) leased();
+    if (state.leaseFromMs !== before.leaseFromMs || this.isDeposed !== wasDeposed) leased();
     for (const send of sends) void this.#send(send);
     return answer;
   }

@@ -91,13 +91,17 @@ export class LeaseFeed {
     return [...this.#parts.domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
   }
 
+  /** A deposed owner's lease is over already, unless this host's clock has stood still, as in a paused virtual machine. */
   async #renew(): Promise<void> {
-    const { leases, nowMs } = this.#parts;
+    const { domains, leases, nowMs } = this.#parts;
     const renewals = this.#leased.flatMap(({ id, state }) => {
       const lease = leaseOf(state);
       return lease === undefined ? [] : [{ domain: id, ...lease }];
     });
-    const looks = await leases().renew(renewals);
+    const revoked = [...(this.#looks?.keys() ?? [])]
+      .filter((id) => domains.get(id)?.isDeposed)
+      .map((domain) => ({ domain, suspendAtMs: 0, endAtMs: 0 }));
+    const looks = await leases().renew([...renewals, ...revoked]);
     this.#looks = new Map(looks.map((look) => [look.domain, look]));
     this.#answeredAtMs = nowMs();
   }
