@@ -225,6 +225,15 @@ test("an owner that hears of an election suspends its guest before its lease is 
   expect(uptimeMs()).toBeLessThan(leaseEndMs);
 });
 
+test("a daemon renews its leases just before it ends", async () => {
+  const [alpha] = await threeHosts();
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--patience", "10");
+  await untilShown(alpha, isReady);
+  const stoppedAtMs = uptimeMs();
+  await alpha.stop();
+  expect(suspendAtMs(alpha)).toBeGreaterThanOrEqual(stoppedAtMs + 120_000);
+});
+
 test("hosts without a guarded domain have no fuse, and store nothing of a guard", async () => {
   const [alpha] = await threeHosts();
   await sojournJson(alpha, "protect", "web", "--on", "beta");

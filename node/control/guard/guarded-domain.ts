@@ -109,6 +109,14 @@ export class GuardedDomain {
     });
   }
 
+  /** Asks for a lease now, although that is not due. */
+  async askNow(): Promise<void> {
+    await this.#turns.run(() => {
+      this.#state = { ...this.#state, askedAtMs: undefined };
+      return this.#step({ type: "tick" });
+    });
+  }
+
   async answer(from: string, request: Request): Promise<Answer | undefined> {
     const answer = await this.#quietly({ type: "asked", from, request });
     if (answer?.isYes !== true || request.type !== "stand") return answer;

@@ -93,7 +93,9 @@ export class Guards {
   async stop(): Promise<void> {
     this.#isRunning = false;
     clearInterval(this.#timer);
-    await Promise.all([...this.#domains.values()].map((domain) => domain.stop()));
+    const all = [...this.#domains.values()];
+    await Promise.all(all.map((domain) => this.#renewLast(domain)));
+    await Promise.all(all.map((domain) => domain.stop()));
   }
 
   look(domain: string): GuardLook | undefined {
@@ -275,6 +277,18 @@ export class Guards {
         }
       }),
     );
+  }
+
+  /** Gets the fuse a fresh lease, so that the next daemon has as long as possible to start. Waits only a moment for it. */
+  async #renewLast(domain: GuardedDomain): Promise<void> {
+    const { feed, nowMs } = this.#parts;
+    const { id, state } = domain;
+    if (!isGuarded(state) || !domain.isHolder || !feed.hasLease(id, 0)) return;
+    const { renewMs, suspendMs } = timesIn(state);
+    const wantedMs = nowMs() + suspendMs;
+    // The new lease reaches the fuse like any other: see `leased`.
+    domain.askNow().catch(() => undefined);
+    await domain.until(() => (feed.look(id)?.lease.suspendAtMs ?? 0) >= wantedMs, renewMs / 2);
   }
 
   async #change<T>(id: string, work: () => Promise<T>): Promise<T> {
