@@ -35,11 +35,19 @@ import { adopterOf, OwnCopies } from "./own-copies.ts";
 import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
 
 const TICK_MS = 500;
+/** Ticks slow down with the patience only this far, because the waits of commands do not grow with it. */
+const TICK_MAX_MS = 2_000;
 /** How long a command waits for the voters. */
 const ANSWER_WITHIN_MS = 8_000;
 const OUTLOOK_WITHIN_MS = 3_000;
 /** Most domains for which this host stores a guard's record at the request of other members. */
 const DOMAINS_MAX = 50_000;
+
+/** Returns the time between two ticks of a host that has a part in guards with these patiences. */
+export function tickMsOf(patiences: readonly number[]): number {
+  if (patiences.length === 0) return TICK_MS;
+  return patiences.reduce((ms, patience) => Math.min(ms, TICK_MS * patience), TICK_MAX_MS);
+}
 
 export class Guards {
   readonly #parts: ChangeParts & { copies: OwnCopies; restarts: Restarts; upkeep: GuardUpkeep };
@@ -84,15 +92,14 @@ export class Guards {
   }
 
   async start(): Promise<void> {
-    const own = [...this.#domains.values()].filter(({ isActive }) => isActive);
-    await Promise.allSettled(own.map((domain) => domain.act()));
+    await Promise.allSettled(this.#active.map((domain) => domain.act()));
     this.#isRunning = true;
     this.#wake();
   }
 
   async stop(): Promise<void> {
     this.#isRunning = false;
-    clearInterval(this.#timer);
+    clearTimeout(this.#timer);
     const all = [...this.#domains.values()];
     await Promise.all(all.map((domain) => this.#renewLast(domain)));
     await Promise.all(all.map((domain) => domain.stop()));
@@ -105,7 +112,7 @@ export class Guards {
 
   /** The domains in whose guards this host has a part. */
   get domains(): string[] {
-    return [...this.#domains.values()].filter(({ isActive }) => isActive).map(({ id }) => id);
+    return this.#active.map(({ id }) => id);
   }
 
   /** Call this when the domain's record has changed. */
@@ -320,13 +327,20 @@ export class Guards {
     return known ?? this.#add(id, undefined);
   }
 
+  get #active(): GuardedDomain[] {
+    return [...this.#domains.values()].filter(({ isActive }) => isActive);
+  }
+
   #wake(): void {
-    if (this.#isRunning) this.#timer ??= setInterval(() => this.#tick(), TICK_MS);
+    if (!this.#isRunning || this.#timer !== undefined) return;
+    const patiences = this.#active.map(({ state }) => state.record?.claim.guard.patience ?? 1);
+    this.#timer = setTimeout(() => this.#tick(), tickMsOf(patiences));
   }
 
   #tick(): void {
     const { feed, restarts, upkeep } = this.#parts;
-    const active = [...this.#domains.values()].filter(({ isActive }) => isActive);
+    const active = this.#active;
+    this.#timer = undefined;
     for (const domain of active) {
       domain.tick();
       if (!this.#changing.has(domain.id)) restarts.tend(domain);
@@ -334,10 +348,8 @@ export class Guards {
       this.#yieldToOperator(domain);
     }
     if (feed.hasMarks || active.some(({ isHolder, isHeir }) => isHolder || isHeir)) void feed.feed();
-    else if (active.length === 0 && this.#changing.size === 0) {
-      clearInterval(this.#timer);
-      this.#timer = undefined;
-    }
+    else if (active.length === 0 && this.#changing.size === 0) return;
+    this.#wake();
   }
 
   /**
@@ -356,7 +368,8 @@ export class Guards {
     )
       return;
     const { heard, request } = state.round;
-    if (!isMajority(claim.guard, heard) || this.#parts.nowMs() - request.sentAtMs > TIMES.renewMs) return;
+    const isFresh = this.#parts.nowMs() - request.sentAtMs <= timesIn(state).renewMs;
+    if (!isMajority(claim.guard, heard) || !isFresh) return;
     domain
       .act({ type: "overrule", owner: adopter.host, generation: read.journal.generation })
       .catch(() => undefined);

@@ -37,6 +37,7 @@ export type LeasesParts = HostFacts & {
 };
 
 const TICK_MS = 100;
+const TICK_MAX_MS = 400;
 const ANSWER_MS = 1_000;
 /** How long a new fuse may take to answer. */
 const LAUNCH_MS = 10_000;
@@ -152,7 +153,7 @@ export class Leases implements LeaseSide {
 
   /** Stops the checks in this process. The fuse keeps running, and enforces its deadlines. */
   stop(): void {
-    clearInterval(this.#timer);
+    clearTimeout(this.#timer);
     this.#fuse.close();
   }
 
@@ -203,7 +204,7 @@ export class Leases implements LeaseSide {
       endedAtMs,
     );
     this.#guarded.set(id, { guest, mark, isEndTold: false });
-    this.#timer ??= setInterval(() => this.#tick(), TICK_MS).unref();
+    this.#timer ??= setTimeout(() => this.#tick(), TICK_MS).unref();
     return guest;
   }
 
@@ -216,7 +217,7 @@ export class Leases implements LeaseSide {
     await within(Promise.all([told, stepped]), LAUNCH_MS);
     this.#guarded.delete(id);
     if (this.#guarded.size === 0) {
-      clearInterval(this.#timer);
+      clearTimeout(this.#timer);
       this.#timer = undefined;
     }
     await removeMark(this.#parts.paths.dataDir, id);
@@ -226,7 +227,12 @@ export class Leases implements LeaseSide {
     this.#parts.changed(id);
   }
 
+  /** Ticks are rarer while all leases have long to run, which spares a slow host (`--patience`). */
   #tick(): void {
+    const ends = [...this.#guarded.values()].map(({ guest }) => guest.look().lease.suspendAtMs);
+    const leftMs = Math.min(...ends) - uptimeMs();
+    const inMs = Math.max(TICK_MS, Math.min(TICK_MAX_MS, Math.floor(leftMs / 100)));
+    this.#timer = setTimeout(() => this.#tick(), inMs).unref();
     for (const [id, known] of this.#guarded) {
       if (!this.#starting.has(id)) void known.guest.settle();
       const { wasEnded } = known.guest;

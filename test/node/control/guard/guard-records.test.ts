@@ -7,6 +7,7 @@ import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { keyFile } from "../../../../node/config/data-folder.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { withoutLost } from "../../../../node/control/guard/guard-upkeep.ts";
+import { tickMsOf } from "../../../../node/control/guard/guards.ts";
 import { bestFirst } from "../../../../node/control/guard/journal-facts.ts";
 import { signVote } from "../../../../node/control/guard/votes.ts";
 import { reportOf } from "../../../../node/control/recovery/chain-report.ts";
@@ -163,4 +164,8 @@ it("a lost voter is replaced only if another host can vote", () => {
   ]);
   expect(withoutLost(guard, { isLost, spare: ["alpha", "gamma"] })).toBeUndefined();
   expect(withoutLost(guard, { isLost: () => false, spare: ["delta"] })).toBeUndefined();
+});
+
+it("ticks slow down with the least patience of the host's guards, up to four times", () => {
+  expect([[], [1, 10], [3, 10], [10]].map(tickMsOf)).toEqual([500, 500, 1_500, 2_000]);
 });
