@@ -6,7 +6,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { isMajority, partiesOf, TIMES } from "../../../protocol/guard/claim.ts";
 import { mayTakeOver } from "../../../protocol/guard/election.ts";
-import { isGuarded, start } from "../../../protocol/guard/guard.ts";
+import { isGuarded, repaired, start } from "../../../protocol/guard/guard.ts";
 import { isConfirmed } from "../../../protocol/guard/owner.ts";
 import { type GuardRecord, timesIn } from "../../../protocol/guard/state.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
@@ -35,11 +35,19 @@ import { adopterOf, OwnCopies } from "./own-copies.ts";
 import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
 
 const TICK_MS = 500;
+/** Ticks slow down with the patience only this far, because the waits of commands do not grow with it. */
+const TICK_MAX_MS = 2_000;
 /** How long a command waits for the voters. */
 const ANSWER_WITHIN_MS = 8_000;
 const OUTLOOK_WITHIN_MS = 3_000;
 /** Most domains for which this host stores a guard's record at the request of other members. */
 const DOMAINS_MAX = 50_000;
+
+/** Returns the time between two ticks of a host that has a part in guards with these patiences. */
+export function tickMsOf(patiences: readonly number[]): number {
+  if (patiences.length === 0) return TICK_MS;
+  return patiences.reduce((ms, patience) => Math.min(ms, TICK_MS * patience), TICK_MAX_MS);
+}
 
 export class Guards {
   readonly #parts: ChangeParts & { copies: OwnCopies; restarts: Restarts; upkeep: GuardUpkeep };
@@ -61,7 +69,11 @@ export class Guards {
 
   /** Reads the records, and answers other hosts. Call it before the network starts. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
-    const { metadata, nowMs, copies } = this.#parts;
+    const { metadata, nowMs, copies, self, log } = this.#parts;
+    if (await metadata.guards.areRestored()) {
+      await metadata.guards.doubt((record) => repaired(record, self));
+      log.warn("the data folder is a backup or a copy: this host votes when it has heard the other voters");
+    }
     this.#startedAtMs = nowMs();
     for (const { domain, ...record } of await metadata.guards.list()) this.#add(domain, record);
     for (const invitation of await metadata.guards.invitations())
@@ -80,16 +92,17 @@ export class Guards {
   }
 
   async start(): Promise<void> {
-    const own = [...this.#domains.values()].filter(({ isActive }) => isActive);
-    await Promise.allSettled(own.map((domain) => domain.act()));
+    await Promise.allSettled(this.#active.map((domain) => domain.act()));
     this.#isRunning = true;
     this.#wake();
   }
 
   async stop(): Promise<void> {
     this.#isRunning = false;
-    clearInterval(this.#timer);
-    await Promise.all([...this.#domains.values()].map((domain) => domain.stop()));
+    clearTimeout(this.#timer);
+    const all = [...this.#domains.values()];
+    await Promise.all(all.map((domain) => this.#renewLast(domain)));
+    await Promise.all(all.map((domain) => domain.stop()));
   }
 
   look(domain: string): GuardLook | undefined {
@@ -99,7 +112,7 @@ export class Guards {
 
   /** The domains in whose guards this host has a part. */
   get domains(): string[] {
-    return [...this.#domains.values()].filter(({ isActive }) => isActive).map(({ id }) => id);
+    return this.#active.map(({ id }) => id);
   }
 
   /** Call this when the domain's record has changed. */
@@ -273,6 +286,18 @@ export class Guards {
     );
   }
 
+  /** Gets the fuse a fresh lease, so that the next daemon has as long as possible to start. Waits only a moment for it. */
+  async #renewLast(domain: GuardedDomain): Promise<void> {
+    const { feed, nowMs } = this.#parts;
+    const { id, state } = domain;
+    if (!isGuarded(state) || !domain.isHolder || !feed.hasLease(id, 0)) return;
+    const { renewMs, suspendMs } = timesIn(state);
+    const wantedMs = nowMs() + suspendMs;
+    // The new lease reaches the fuse like any other: see `leased`.
+    domain.askNow().catch(() => undefined);
+    await domain.until(() => (feed.look(id)?.lease.suspendAtMs ?? 0) >= wantedMs, renewMs / 2);
+  }
+
   async #change<T>(id: string, work: () => Promise<T>): Promise<T> {
     return this.#changes.run(async () => {
       this.#changing.add(id);
@@ -302,13 +327,20 @@ export class Guards {
     return known ?? this.#add(id, undefined);
   }
 
+  get #active(): GuardedDomain[] {
+    return [...this.#domains.values()].filter(({ isActive }) => isActive);
+  }
+
   #wake(): void {
-    if (this.#isRunning) this.#timer ??= setInterval(() => this.#tick(), TICK_MS);
+    if (!this.#isRunning || this.#timer !== undefined) return;
+    const patiences = this.#active.map(({ state }) => state.record?.claim.guard.patience ?? 1);
+    this.#timer = setTimeout(() => this.#tick(), tickMsOf(patiences));
   }
 
   #tick(): void {
     const { feed, restarts, upkeep } = this.#parts;
-    const active = [...this.#domains.values()].filter(({ isActive }) => isActive);
+    const active = this.#active;
+    this.#timer = undefined;
     for (const domain of active) {
       domain.tick();
       if (!this.#changing.has(domain.id)) restarts.tend(domain);
@@ -316,10 +348,8 @@ export class Guards {
       this.#yieldToOperator(domain);
     }
     if (feed.hasMarks || active.some(({ isHolder, isHeir }) => isHolder || isHeir)) void feed.feed();
-    else if (active.length === 0 && this.#changing.size === 0) {
-      clearInterval(this.#timer);
-      this.#timer = undefined;
-    }
+    else if (active.length === 0 && this.#changing.size === 0) return;
+    this.#wake();
   }
 
   /**
@@ -338,7 +368,8 @@ export class Guards {
     )
       return;
     const { heard, request } = state.round;
-    if (!isMajority(claim.guard, heard) || this.#parts.nowMs() - request.sentAtMs > TIMES.renewMs) return;
+    const isFresh = this.#parts.nowMs() - request.sentAtMs <= timesIn(state).renewMs;
+    if (!isMajority(claim.guard, heard) || !isFresh) return;
     domain
       .act({ type: "overrule", owner: adopter.host, generation: read.journal.generation })
       .catch(() => undefined);
