@@ -454,7 +454,7 @@ export class BlockBitmap {
     return (this.#spans[number] = span?.copy() ?? Span.empty());
   }
 
-  /** Adds `grown` to the number of blocks in a span and in the whole set. */
+  /** Adds `grown`, which may be negative, to the block counts of a span and of the whole set. */
   #grown(span: Span, index: number, grown: number): void {
     span.population += grown;
     this.#population += grown;

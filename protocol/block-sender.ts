@@ -29,7 +29,7 @@ export class BlockSender {
    * after the acknowledgement; otherwise the old copy could arrive after the new one.
    */
   readonly #onTheWay: readonly BlockBitmap[];
-  /** Blocks that were sent, and that the guest has not written since, as far as the rounds have reported. */
+  /** Blocks that were sent, and that the guest is not known to have written since. */
   readonly #upToDate: readonly BlockBitmap[];
   #inFlightBlocks = 0;
   #nextTicket = 1;
@@ -121,8 +121,8 @@ export class BlockSender {
   }
 
   /**
-   * Removes blocks that the guest has written from those to be sent. The caller adds them again later, when the guest
-   * may have stopped writing to them.
+   * Postpones the blocks that the guest has just written: removes them from `toSend`. The caller adds them again later,
+   * when the guest may have stopped writing to them.
    */
   putOff(written: readonly BlockBitmap[]): void {
     for (const [vbd, bitmap] of written.entries()) {
@@ -137,7 +137,7 @@ export class BlockSender {
     }
   }
 
-  /** Moves the sending position to the middle of the longest range of blocks that the guest has not written. */
+  /** Makes sending continue far from the guest's writes: in the middle of the longest gap between `written` blocks. */
   moveAwayFrom(written: readonly BlockBitmap[]): void {
     let longest = 0;
     for (const [vbd, bitmap] of written.entries()) {
@@ -155,8 +155,8 @@ export class BlockSender {
   }
 
   /**
-   * Takes blocks out of a shipment, because the guest has written them again before they were read. The next round
-   * reports them. Returns false if no shipment with this ticket was on its way.
+   * Takes blocks out of a shipment, because the guest has written them again before they were read. The caller learns
+   * of them again with the guest's other writes. Returns false if no shipment with this ticket was on its way.
    */
   withhold(ticket: number, runs: readonly BlockRun[]): boolean {
     const shipment = this.#inFlight.get(ticket);

@@ -4,7 +4,7 @@
  * these functions.
  */
 
-/** The characters of a word that every shell takes as it is. */
+/** Matches a word that needs no quoting in any shell. */
 const PLAIN = /^(?!=)[\p{L}\p{M}\p{N}_./:@%+,=-]+$/u;
 
 /**

@@ -44,7 +44,7 @@ export type Certificate = {
    */
   readonly digest: string;
   readonly timeMs: number;
-  /** For an adoption: the reason and the name of the operator who ordered it. */
+  /** For an adoption: the reason and the name of the operator who ordered it, or the votes of an election. */
   readonly word: string;
 };
 

@@ -287,7 +287,8 @@ function synchronised(counts: PostCopyCounts): DestinationEffect {
 }
 
 /**
- * Tells the source's users why the migration is held up, and ends the session. The source's next session tries again.
+ * Tells the source why the migration is held up, so that it can show the reason to users. Then ends the session; this
+ * host tries again in the next one.
  */
 function heldUp(reason: string): DestinationEffect[] {
   return [send({ type: "held-up", reason }), { type: "drop-link", reason }];

@@ -362,7 +362,7 @@ function memoryTaken<State extends Phase<"receiving"> | Phase<"loading">>(
 function prepare(state: Phase<"receiving">, message: Order<"prepare">): DestinationStep {
   const { reception } = state;
   const { begun, log, replicas, memory, isOpen } = reception;
-  // A source may send `prepare` only after we answered everything it sent.
+  // The source may send `prepare` only after `ladder` and `memory-begin`, and when all its requests are answered.
   if (!isOpen || memory === undefined || reception.answersOpen > 0) return unexpected(state, message);
   const { attempt, written, missing } = message;
   return [

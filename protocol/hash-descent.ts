@@ -21,7 +21,7 @@ export class HashDescent {
   /** Questions about digests that were sent and not answered yet, by `level:start`. */
   readonly #open = new Map<string, HashQuestion>();
 
-  /** `only`: the blocks that may differ, if the others are known to be equal. */
+  /** With `only`, the caller knows that all other blocks are equal, so only the blocks in `only` need comparing. */
   constructor(blockCount: number, only?: BlockBitmap) {
     this.differing = new BlockBitmap(blockCount);
     if (only !== undefined) {

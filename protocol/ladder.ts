@@ -32,7 +32,10 @@ export type LadderFacts = {
    * crash; undefined if the record can be trusted.
    */
   readonly untrusted: string | undefined;
-  /** If the destination's copy is exactly a point (POINTS.md §22.4): the point's name, and all blocks written since. */
+  /**
+   * Set if the destination's copy equals a point (a snapshot of the running domain, POINTS.md §22.4). Has the point's
+   * name, and all blocks written since the point was taken.
+   */
   readonly point?: { readonly name: string; readonly since: BlockBitmap } | undefined;
 };
 

@@ -26,7 +26,7 @@ export const POINTS_PROTOCOL = "/sojourn/points/1.0.0";
 /** The libp2p protocol id of the requests that hosts send each other on their control connection. */
 export const HOSTS_PROTOCOL = "/sojourn/hosts/1.0.0";
 
-/** Leases and votes for domains that restart by themselves, on the control network. */
+/** The libp2p protocol id for the leases and votes of domains that restart by themselves. Uses the control network. */
 export const GUARD_PROTOCOL = "/sojourn/guard/1.0.0";
 
 /**
@@ -64,8 +64,8 @@ export const DIGEST_SIZE_BYTES = 16;
 /** One `hashes` message has at most this many digests. */
 export const DIGESTS_PER_MESSAGE_MAX = 4096;
 
-/** A copy keeps at most this many points. */
+/** A host's copy of a domain keeps at most this many points (snapshots that the copy can go back to). */
 export const KEEP_MAX = 1000;
 
-/** At most this many hosts get points of one domain. */
+/** At most this many hosts get regular snapshots (points) of one domain. */
 export const SCHEDULES_MAX = 64;

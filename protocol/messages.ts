@@ -74,7 +74,10 @@ export type PostCopyCounts = { pushed: number; pulled: number; superseded: numbe
  */
 export type Point = { generation: Generation; number: number; atMs: number };
 
-/** The schedule by which `host` gets points. Without `everyMs`, no more are sent. `point`: the newest one that it has. */
+/**
+ * How often `host` gets a point (a snapshot) of the domain. Without `everyMs`, it gets no more. `point` is the newest
+ * point that `host` has.
+ */
 export type Schedule = {
   host: HostId;
   everyMs?: number;
@@ -85,9 +88,15 @@ export type Schedule = {
 };
 
 export type SourceMessage =
-  /** Before `begin`: the destination may give up the older points of its copy. No state machine gets this message. */
+  /**
+   * Allows the destination to delete the older points (snapshots) that it keeps of the domain. Sent before `begin`. No
+   * state machine gets this message.
+   */
   | { type: "drop-points" }
-  /** Which hosts get points of the domain, and how. No state machine gets this message, and an older host skips it. */
+  /**
+   * Tells the destination which hosts get regular points (snapshots) of the domain, so that it can go on sending them.
+   * No state machine gets this message, and an older host skips it.
+   */
   | { type: "schedules"; domain: DomainId; generation: Generation; schedules: readonly Schedule[] }
   /**
    * Opens a migration, or opens it again after a lost link. If the destination knows this `migration` already, it
@@ -234,7 +243,10 @@ export type DestinationMessage =
    * ignores names that it does not know, and an older source skips the message.
    */
   | { type: "abilities"; names: readonly string[] }
-  /** Before `accept`: the destination's copy has exactly the blocks of this point. No state machine gets this message. */
+  /**
+   * Says that the destination's copy equals this point (a snapshot of the domain). Sent before `accept`. No state
+   * machine gets this message.
+   */
   | ({ type: "copy-point" } & Point)
   /** The destination refuses and has changed nothing. `code` is one of the CLI's documented refusals. */
   | { type: "refuse"; code: string; reason: string }

@@ -1,6 +1,6 @@
 /**
- * The rules for names that another host may have chosen. Every released version follows them when it makes a name, so
- * no honest host's name breaks them.
+ * Checks names that come from other hosts. Every released version makes only names that pass these checks, so a name
+ * from an honest host is never refused.
  */
 
 import { NAME_LENGTH_MAX } from "./limits.ts";

@@ -9,11 +9,14 @@ type Moment = { readonly atMs: number; readonly carriedBlocks: number };
 export type Pace = {
   readonly first: Moment;
   readonly last: Moment;
-  /** Infinite until it is known. */
+  /** How long the link takes for one block. Infinite until it has been measured. */
   readonly msPerBlock: number;
 };
 
-/** Returns the slower of two speeds: the average since the first call, and the speed since the last call. */
+/**
+ * Updates the pace with a new measurement. Uses the slower of two speeds: the average since the first measurement, and
+ * the speed since the previous one.
+ */
 export function paceAt(before: Pace | undefined, now: Moment): Pace {
   if (before === undefined) return { first: now, last: now, msPerBlock: Number.POSITIVE_INFINITY };
   const msPerBlock = Math.max(msPerBlockBetween(before.first, now), msPerBlockBetween(before.last, now));

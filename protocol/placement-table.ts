@@ -48,8 +48,8 @@ export const FUTURE_MAX_MS = 10 * 60_000;
 export const GONE_KEPT_MS = 24 * 60 * 60_000;
 
 /**
- * How long a dispute (a host's objection to another host's claim of a domain) counts. The host repeats its objection
- * as long as it has one; if it stops, it has given in.
+ * How long a record's `disputes` (its host contests another host's claim to the domain) counts. A host repeats the
+ * record as long as it contests the claim; if it stops, it has given in.
  */
 export const DISPUTE_KEPT_MS = 30 * 60_000;
 
@@ -180,15 +180,15 @@ export class PlacementTable {
   }
 
   /**
-   * Drops records that no longer count: of domains that were removed long ago, disputes that were not repeated, and
-   * records from the future, accepted while this host's clock ran ahead. Returns the dropped records.
+   * Drops three kinds of records: those of domains that were removed long ago, disputes that were not repeated, and
+   * records dated in the future, which this host accepted while its clock was ahead. Returns the dropped records.
    */
   sweep(nowMs: number): readonly Placement[] {
     const old = [...this.all()].filter(({ placement: { state, timeMs, seq } }) => {
       return (state === "gone" && nowMs - timeMs > GONE_KEPT_MS) || seq > nowMs + FUTURE_MAX_MS;
     });
     for (const { placement } of old) this.#remove(placement.domain, placement.host);
-    // A single claim to a domain always stays.
+    // `#prune` never drops a domain's only claim, so look only at domains with several claims.
     const claimed = [...this.#domains].filter(([, claims]) => claims.size > 1);
     const settled = claimed.flatMap(([domain]) => this.#prune(domain, nowMs));
     return [...old.map(({ placement }) => placement), ...settled];

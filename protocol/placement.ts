@@ -167,7 +167,7 @@ export function decodePlacement(bytes: Uint8Array): SignedPlacement {
   return { placement: read(octets.subarray(0, octets.length - PLACEMENT_SIGNATURE_SIZE)), octets };
 }
 
-/** Returns the latest time that the record names, in milliseconds since 1970; 0 if it is no valid record. */
+/** Returns the later of the record's two timestamps (`seq` and `timeMs`); 0 if `bytes` is not a valid record. */
 export function dateOfPlacement(bytes: Uint8Array): number {
   try {
     const { seq, timeMs } = decodePlacement(bytes).placement;

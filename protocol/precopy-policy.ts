@@ -8,14 +8,14 @@
 import { assert } from "./errors.ts";
 
 /**
- * How many blocks a throttled domain may write for each block that is sent. With a half, each iteration leaves half
- * as much as the one before.
+ * How many blocks a throttled domain may write for each block that is sent. With 0.5, each iteration has half as many
+ * blocks to send as the one before.
  */
 const DIRTIED_TO_SENT_GOAL = 0.5;
 
 /**
- * `isOutrun` judges as if at least this fraction of all blocks had been sent. The first blocks are a poor sample: the
- * guest may be writing just where copying began.
+ * `isOutrun` compares the blocks sent in vain with all blocks sent, but with no fewer than this fraction of the blocks
+ * to send. The first blocks alone are a poor sample: the guest may be writing just where copying began.
  */
 const SENT_SHARE_TO_JUDGE = 0.5;
 
@@ -55,13 +55,13 @@ export type PrecopyLimits = {
    */
   readonly sentInVainMax: number;
   /**
-   * `sentInVainMax` counts only while the link can send everything that is left within this many seconds. Otherwise the
-   * guest would depend on the source for long after the handover, and lose its data if the source fails.
+   * The rest of the disk is left for post-copy (see `sentInVainMax`) only if it can be sent within this many seconds.
+   * Otherwise the guest would depend on the source for long after the handover, and lose its data if the source fails.
    */
   readonly leftSecondsMax: number;
 };
 
-/** Counts the blocks that were sent so far, those that were sent in vain, and those that are left. */
+/** The progress of a disk's copy, from which `isOutrun` decides whether further copying is wasted. */
 export type SendingStatistics = {
   /** Blocks sent since the migration began. A block that was sent twice counts twice. */
   readonly sentBlocks: number;
@@ -74,11 +74,12 @@ export type SendingStatistics = {
 };
 
 /**
- * Returns whether the guest writes so many of the blocks that were just sent that the disk should not be copied
- * further before the handover. Post-copy sends each block at most once, and none that the guest has overwritten.
+ * Whether to stop copying the disk before the handover, because the guest rewrites too many of the blocks that were
+ * sent. The rest is then left for post-copy, which sends each block at most once, and none that the guest has
+ * overwritten.
  *
- * Always false if the guest's writes may be slowed, because copying then comes to an end without post-copy. Also false if
- * post-copy would take long.
+ * Always false if the guest may be throttled, because pre-copy then catches up with the guest. Also false if post-copy
+ * would take long.
  */
 export function isOutrun(
   { sentBlocks, sentInVain, neededBlocks, leftMs }: SendingStatistics,
@@ -90,8 +91,8 @@ export function isOutrun(
 }
 
 /**
- * Why the rounds over the disk end, and the copy of the memory begins. The rules are checked in this order, and the first that applies is the
- * reason.
+ * Why the iterations over the disk end and the copy of the memory begins. The first reason in this list that applies is
+ * the one reported.
  */
 export type StopReason =
   /** So few blocks are left that another round would gain nothing. */

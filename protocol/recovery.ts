@@ -205,7 +205,7 @@ export function decide({
   if (elsewhere === undefined) return { do: "nothing", because: "neither host knows the domain" };
   const isHandedOver = [mine, theirs].some(({ outgoing }) => outgoing?.phase === "handed-over");
   if (!isHandedOver && (elsewhere === mine.host || elsewhere === theirs.host)) {
-    // The host that has the domain was asked, and does not know that: its journal came from a backup.
+    // The newest claim names one of these two hosts, but that host does not know it: its journal came from a backup.
     const left = alone(mine, Math.max(heard, generation!));
     const because = `${elsewhere} had generation ${generation} of the domain, and its journal does not know that`;
     if (left.do === "wait" && heard <= generation!) return { ...left, because, isOlder: true };
@@ -290,7 +290,7 @@ export function highest(a: Testimony, b: Testimony | undefined): Testimony["clai
   return claims.toSorted((x, y) => y.generation - x.generation || rank(y) - rank(x))[0];
 }
 
-/** Handles this host as an owner whose journal came from a backup: it has signed for a later generation (`had`). */
+/** Handles a journal restored from a backup: this host owns the domain, but once had a later generation of it (`had`). */
 function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): Decision | undefined {
   const { claim, had = 0 } = mine;
   if (!isOwner(mine) || had <= claim!.generation || heard > had) return undefined;
@@ -302,8 +302,8 @@ function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): D
 }
 
 /**
- * Handles an owner on the other host that reports an older generation than this host has recorded for it. This host may
- * have a newer copy.
+ * Handles the case that the other host owns the domain, but reports an older generation than this host has recorded for
+ * it. The other host was probably restored from a backup, so this host's copy may be newer.
  */
 function theirOlderState(mine: Testimony, theirs: Testimony, heard: Generation): Decision | undefined {
   if (!isOwner(theirs) || mine.claim?.owner !== theirs.host) return undefined;

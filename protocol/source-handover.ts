@@ -61,8 +61,8 @@ export function freezing(state: Phase<"freezing">, event: SourceEvent): SourceSt
 }
 
 /**
- * Sends the `needed` blocks, which the destination's hypervisor reads before post-copy. If there are none, sends
- * `prepare`.
+ * Continues once the vbds refuse writes. First sends the blocks that the destination's hypervisor reads before the
+ * guest runs (`needed`). If the destination has them all, sends `prepare` at once.
  */
 function fenced(state: Phase<"freezing">, event: Extract<SourceEvent, { type: "fenced" }>): SourceStep {
   const { sender, deferred } = state.trip;

@@ -33,21 +33,21 @@ import {
 } from "./source-state.ts";
 
 /**
- * The source asks for the guest's writes about this often in a round, but at most once per `inFlightBlocksMax` blocks
- * sent.
+ * How often per round the source checks which blocks the guest has written. Between two checks it sends at least
+ * `inFlightBlocksMax` blocks.
  */
 const LOOKS_PER_ROUND = 64;
 
 /**
- * If more than this share of the blocks sent since the last look was written again, the source goes on in another
- * part of the disk, where the guest does not write.
+ * The source moves to a part of the disk where the guest does not write, if the guest has rewritten more than this
+ * share of the blocks sent since the last check.
  */
 const SENT_IN_VAIN_TO_MOVE = 0.1;
 
 /**
  * A round of pre-copy ends while its last blocks are still on their way, so that the link is not idle while the
- * destination starts its hypervisor. These blocks are at most `share` of all blocks sent, and at most the larger of
- * `count` and what the link carries in `ms`.
+ * destination starts its hypervisor. Up to `count` blocks may be on their way, or as many as the link carries in `ms`
+ * if that is more; but never more than `share` of all blocks sent.
  */
 const LAST_BLOCKS = { share: 1 / 16, count: 1024, ms: 250 } as const;
 
@@ -141,7 +141,7 @@ function copying(state: Copying, event: SourceEvent, context: SourceContext): So
       trip.sender.takeBack();
       return [{ ...state, link: "down" }, []];
     case "withheld":
-      // After a lost link, the whole shipment was taken back.
+      // The ticket is unknown if the link was lost meanwhile. All its blocks are then queued for sending again already.
       if (!trip.sender.withhold(event.ticket, event.runs)) return [state, []];
       // `withhold` has lowered `sentBlocks`, and `sentAtLook` must not exceed it.
       trip.sentAtLook = Math.min(trip.sentAtLook, trip.sender.sentBlocks);
@@ -266,8 +266,8 @@ export function startCopying(trip: Trip, context: SourceContext): SourceEffect[]
 
 /**
  * Leaves the blocks that the guest has just written for the next round, because it will probably write them again. Then
- * decides whether copying the disk is still worthwhile. `isCutShort`: the round ends now, although blocks of it are
- * left.
+ * decides whether copying the disk is still worthwhile. Returns `isCutShort` if the round must end now, although some
+ * of its blocks are not sent.
  */
 function noteWrites(
   trip: Trip,
@@ -287,7 +287,7 @@ function noteWrites(
   const leftBlocks = notSentBlocks + inFlightBlocks;
   const leftMs = leftBlocks === 0 ? 0 : leftBlocks * (trip.pace?.msPerBlock ?? Number.POSITIVE_INFINITY);
   trip.isOutrun = isOutrun({ sentBlocks, sentInVain, neededBlocks, leftMs }, context);
-  // Sending was suspended, so this round does not show how fast we can send.
+  // Sending was paused, so leave the blocks counted so far out of this round's statistics.
   if (wasOutrun) trip.doneBeforeRound = sender.sentBlocks + sender.skippedBlocks;
   const isMuch = sentInVain - inVainBefore > SENT_IN_VAIN_TO_MOVE * (sentBlocks - sentBefore);
   if (isMuch && !isRoundOver(trip)) sender.moveAwayFrom(blocks);

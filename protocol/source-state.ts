@@ -57,11 +57,11 @@ export type SourceContext = {
   readonly hotSendsMax: number;
   /** How much of its write rate the domain may lose, so that copying comes to an end: see `PrecopyLimits`. */
   readonly writeSlowdownMax?: number;
-  /** The migration should take no longer than this. The driver adapts its speed, and `writeSlowdownMax`. */
+  /** The time in which the migration should end. The driver adapts the sending rate and `writeSlowdownMax` to meet it. */
   readonly withinSeconds?: number;
-  /** How much of what is sent may be written again before the rest waits for post-copy: see `PrecopyLimits`. */
+  /** If the guest rewrites more than this fraction of the sent blocks, the rest is left for post-copy (`PrecopyLimits`). */
   readonly sentInVainMax: number;
-  /** How much may wait for post-copy because of `sentInVainMax`: see `PrecopyLimits`. */
+  /** The rest of the disk is left for post-copy only if it can be sent within this many seconds (`PrecopyLimits`). */
   readonly leftSecondsMax: number;
 };
 
@@ -108,7 +108,8 @@ export type SourceEvent =
     }
   /**
    * The guest has written these blocks again before `send-blocks` could read them, so they were not sent. The next
-   * `dirty` or `fenced` reports them. If no other block of the ticket is left, nothing was sent for it.
+   * `dirty` or `fenced` reports them. If these are all blocks of the `ticket`, no message was sent, and no
+   * acknowledgement will come.
    */
   | { type: "withheld"; ticket: number; runs: readonly BlockRun[] }
   /** The hypervisor has gone through all memory once. `converged`: the rest is small enough to freeze the domain. */
@@ -252,7 +253,7 @@ export type Trip = {
   roundStartedAtMs: number;
   /** How many blocks had been sent or skipped when the present round began. */
   doneBeforeRound: number;
-  /** How many blocks were sent when the source last found out what the guest has written. */
+  /** The value of `sender.sentBlocks` when the source last checked which blocks the guest has written. */
   sentAtLook: number;
   /** Fraction of its normal write rate that the domain may use; below 1 it is throttled. */
   writeShare: number;
@@ -286,7 +287,7 @@ export type SourceState =
       memory: MemoryStream;
       /** Length of the memory stream, if it ended before `fence` was answered. */
       memoryBytes: number | undefined;
-      /** `written` of the event `fenced`, kept for `prepare` until the destination has stored the `needed` blocks. */
+      /** The written blocks that the event `fenced` reported. Kept here while `prepare` waits for the `needed` blocks. */
       written?: readonly BlockBitmap[];
     }
   | { phase: "preparing"; attempt: number; trip: Trip; memory: MemoryStream; isMemoryEnded: boolean }
@@ -340,7 +341,7 @@ export function fill(
     });
 }
 
-/** Returns effects that send those of `blocks` that the destination lacks, before the handover. */
+/** Returns effects that send at once, in pre-copy, those of `blocks` that are still waiting to be sent. */
 export function sendAmong(sender: BlockSender, blocks: readonly BlockBitmap[]): SourceEffect[] {
   return sender
     .takeAmong(blocks)

@@ -37,7 +37,7 @@ export const OPTIONAL = 0x8000;
 
 export const CONTINUED = 0x0001;
 
-/** Only messages with blocks or memory may have this flag (`MessageBody.isBulk`). */
+/** Frame flag: the checksum covers only samples of the body. Allowed only for blocks and memory (`MessageBody.isBulk`). */
 export const SPARSE = 0x0002;
 
 /**

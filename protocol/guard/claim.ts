@@ -1,17 +1,20 @@
-/** What the voters of a guarded domain agree on, and the times of a lease. */
+/** Claims and lease times of a guarded domain: one that restarts on another host if its own host is lost (GUARD.md). */
 
 import type { HostId } from "../messages.ts";
 import type { Generation } from "../units.ts";
 
-/** The settings of a guard. They never change: the owner ends the guard and begins another one. */
+/**
+ * The settings under which a domain restarts by itself. They never change: to get other settings, the owner ends this
+ * guard and begins a new one.
+ */
 export type Guard = {
   /** The domain's generation when the guard began. */
   readonly born: Generation;
-  /** Counts the domain's guards, because several may begin in one generation. */
+  /** The sequence number of this guard among the domain's guards. Several may begin in one generation. */
   readonly number: number;
-  /** Three or five hosts. The owner need not be one of them. */
+  /** The three or five hosts that grant leases and elect a new owner. The owner need not be one of them. */
   readonly voters: readonly HostId[];
-  /** Multiplies all times of `TIMES`. */
+  /** The factor by which all durations in `TIMES` are multiplied for this domain. */
   readonly patience: number;
 };
 
@@ -21,28 +24,31 @@ export type Claim = {
   /** Rises with each election. Within a term, only a handover gives the domain another owner. */
   readonly term: number;
   readonly generation: Generation;
-  /** Rises with every other change. */
+  /** Rises whenever the owner changes the claim without an election, so that hosts can tell which claim is newer. */
   readonly serial: number;
   readonly owner: HostId;
   /** The destination of a migration that is about to hand the domain over. It gets a lease, too. */
   readonly heir?: HostId;
-  /** The hosts that get points, in the order in which they take over. */
+  /** The hosts that keep a fresh copy of the domain, in the order in which they take over if the owner is lost. */
   readonly copies: readonly HostId[];
-  /** The generation that began with the last election or with the guard. Older copies may not take over. */
+  /**
+   * A host may take over only with a copy of this generation or a later one. It is the generation that the last
+   * election began, or else the one in which the guard began.
+   */
   readonly since: Generation;
   /** `off`: the domain was shut down, and is not restarted. `ended`: the guard is over. */
   readonly wish: "on" | "off" | "ended";
 };
 
-/** Durations on a host's own clock. */
+/** The durations that govern leases and elections. Each host measures them on its own clock. */
 export type Times = {
   /** The owner asks for a lease this often. */
   readonly renewMs: number;
-  /** The guest is suspended this long after the owner sent the last ask that a majority granted. */
+  /** The guest is suspended this long after the owner sent its last lease request that a majority granted. */
   readonly suspendMs: number;
-  /** The fuse ends a guest that still runs this long after that ask. */
+  /** The fuse (a separate process) kills a guest that still runs this long after the last granted lease request. */
   readonly endMs: number;
-  /** A voter votes for no other host for this long after its last grant, and after its own start. */
+  /** After a voter has granted a lease, or has started, it refuses for this long to vote for a new owner. */
   readonly promiseMs: number;
   /** Each host with a copy asks for votes this much later than the one before it in `copies`. */
   readonly turnMs: number;
@@ -75,7 +81,7 @@ export function timesOf({ patience }: Pick<Guard, "patience">, times: Times = TI
 
 type GuardName = Pick<Guard, "born" | "number">;
 
-/** Positive if `a` is the later guard, 0 if they are the same. */
+/** Orders two guards by age: positive if `a` began later than `b`, 0 if they are the same guard. */
 export function compareGuards(a: GuardName, b: GuardName): number {
   return a.born - b.born || a.number - b.number;
 }
@@ -100,7 +106,7 @@ export function successorsOf({ owner, heir, copies }: Claim): HostId[] {
   return [...new Set([...(heir === undefined ? [] : [owner, heir]), ...copies])];
 }
 
-/** All hosts that have to know the claim. */
+/** Returns all hosts that have to know the claim: the owner, the voters, and the hosts that may take over. */
 export function partiesOf(claim: Claim): HostId[] {
   return [...new Set([claim.owner, ...claim.guard.voters, ...successorsOf(claim)])];
 }

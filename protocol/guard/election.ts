@@ -1,6 +1,7 @@
 /**
- * Elections: a host finds out that the owner's lease is over, and asks for votes in a later term. It polls the voters
- * first, because votes for a host that cannot win would make the voters refuse the owner's term.
+ * Elections: a host finds out that the owner's lease is over, and asks for votes in a later term. Before that it polls
+ * the voters, which binds them to nothing. A voter that has voted refuses the owner's older term, so votes for a host
+ * that cannot win would only disturb the owner.
  */
 
 import type { HostId } from "../messages.ts";
@@ -27,13 +28,16 @@ export function mayTakeOver({ self, record: { claim } }: Guarded, { copy }: Pick
   );
 }
 
-/** Whether this host has granted no lease for so long that the guest would be suspended. */
+/** Whether this host's last grant of a lease is so old (`suspendMs`) that the owner's guest would be suspended by now. */
 export function isOwnerSilent(state: Guarded, nowMs: number): boolean {
   const { promiseMs, suspendMs } = timesIn(state);
   return nowMs >= state.boundUntilMs - promiseMs + suspendMs;
 }
 
-/** Polls while the owner is silent. A host that cannot take over polls seldom, only to learn of newer claims. */
+/**
+ * While the owner is silent, asks the voters whether they would elect a new owner (a poll). A host that cannot take
+ * over polls seldom, only to learn of newer claims.
+ */
 export function watch(state: Guarded, { nowMs, chance, facts }: Moment): Step {
   const { record, round, quietUntilMs } = state;
   const { claim } = record;
@@ -50,7 +54,10 @@ export function watch(state: Guarded, { nowMs, chance, facts }: Moment): Step {
   );
 }
 
-/** Whether this host has waited for the owner, and for the hosts with better copies. */
+/**
+ * Whether this host may ask for votes now: the owner has had time to return, and the hosts before this one in the order
+ * of successors have had their turn.
+ */
 function isTurn(state: Guarded, nowMs: number): boolean {
   const { self, record, boundUntilMs, reachedSinceMs = nowMs } = state;
   const { graceMs, turnMs } = timesIn(state);
@@ -58,7 +65,10 @@ function isTurn(state: Guarded, nowMs: number): boolean {
   return nowMs >= Math.max(boundUntilMs, reachedSinceMs + graceMs) + place * turnMs;
 }
 
-/** An owner asks for a later term, because a voter has voted for a host that did not get the domain. */
+/**
+ * The owner asks the voters to confirm it in a later term. It needs that after a voter has voted in a failed election,
+ * because that voter now refuses leases in the old term.
+ */
 export function goOn(state: Guarded, { nowMs, chance }: Moment): Step {
   const { claim, promised } = state.record;
   const term = Math.max(promised, state.refusedFor) + 1;
@@ -99,12 +109,15 @@ export function counted(
   if (isHolder(next, moment.facts) || !mayTakeOver(next, moment.facts)) return idle(next);
   if (!isTurn(next, moment.nowMs)) return idle(next);
   const { claim } = record;
-  // Skip the generations that may exist already: +1 by a handover, and +2 if its source has taken the domain back.
+  // The new generation must exceed any that may exist already: a handover adds 1, and a handover that was undone adds 2.
   const generation = Math.max(claim.generation, moment.facts.journal?.generation ?? 0) + (claim.heir ? 3 : 2);
   return open(next, { type: "stand", claim, term: round.promised + 1, generation, sentAtMs: moment.nowMs });
 }
 
-/** A blank voter (see `Answer.isBlank`) votes again once it has heard from at least one member of every majority. */
+/**
+ * Lets a voter that may have forgotten its votes (`isBlank`) vote again. Its poll must have been answered by at least
+ * one member of every possible majority; it then takes over the highest term that they have promised.
+ */
 function remembering(state: Guarded, { request, heard, promised }: Round): Guarded {
   const { record, startedAtMs } = state;
   const { guard } = record.claim;

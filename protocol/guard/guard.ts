@@ -35,7 +35,7 @@ export type GuardEvent =
   | { readonly type: "tick" }
   | { readonly type: "asked"; readonly from: HostId; readonly request: Request }
   | { readonly type: "answered"; readonly from: HostId; readonly request: Request; readonly answer: Answer }
-  /** The owner begins a guard, or replaces the present one. All its voters have stored their invitation. */
+  /** The owner begins a guard, or replaces the present one. All voters of the new guard have durably agreed to vote. */
   | { readonly type: "begin"; readonly guard: Guard }
   | { readonly type: "end" }
   /** The guard ends without the voters: an operator has adopted the domain on `owner`. */
@@ -93,7 +93,8 @@ function asked(before: Guarded, { from, request }: { from: HostId; request: Requ
   const { nowMs, facts } = moment;
   const { state, answer } = answerOf(before, { from, request, nowMs });
   const { self, record } = state;
-  // The heir asks only when the owner does. Otherwise its leases would prevent an election after the owner is lost.
+  // The heir (a migration's destination) asks for a lease only when the owner has just asked. If it asked by itself,
+  // its leases would prevent an election after the owner is lost.
   const isCalled = request.type === "ask" && from === record.claim.owner && record.claim.heir === self;
   const mayAsk = isPresent(state, request) && facts.isFit && facts.journal?.owner !== self;
   return { ...(isCalled && mayAsk ? ask(state, nowMs) : idle(state)), answer };
@@ -140,13 +141,16 @@ export function isGuarded(state: GuardState): state is Guarded {
   return state.record !== undefined;
 }
 
-/** Whether the host has a part in a guard that is not over. If not, it needs no ticks. */
+/**
+ * Whether this host still has work to do for the guard, as owner, voter or successor. If not, it needs no `tick`
+ * events.
+ */
 export function isActive({ self, record: { claim, isReleased } }: Guarded): boolean {
   if (claim.wish === "ended") return claim.owner === self && isReleased !== true;
   return partiesOf(claim).includes(self);
 }
 
-/** Whether the domain is this host's, and may run without a lease. */
+/** Whether the guard has ended and this host owns the domain, so that the domain may run without a lease. */
 export function isOver(
   { self, record: { claim, isReleased } }: Guarded,
   { journal }: Pick<Facts, "journal">,
@@ -162,7 +166,7 @@ export function mayChange(state: Guarded, facts: Pick<Facts, "journal" | "moving
   return isHolder(state, facts) && isSettled && facts.journal?.generation === claim.generation;
 }
 
-/** Names the guard that the owner of this generation would begin next. */
+/** Returns the id (`born` and `number`) for the domain's next guard, if that guard begins in generation `born`. */
 export function nextGuardOf({ record }: GuardState, born: Generation): Pick<Guard, "born" | "number"> {
   return { born, number: Math.max(record?.claim.guard.number ?? 0, record?.next?.number ?? 0) + 1 };
 }
@@ -174,14 +178,17 @@ export function leaseOf(state: GuardState): Lease | undefined {
   return { suspendAtMs: state.leaseFromMs + suspendMs, endAtMs: state.leaseFromMs + endMs };
 }
 
-/** Returns the election by which this host has to adopt the domain now. */
+/** Returns the election that this host has won, if it has its lease and has yet to adopt the domain; else undefined. */
 export function electionDue(state: Guarded, facts: Pick<Facts, "journal">): Election | undefined {
   const { claim, election } = state.record;
   const isAhead = claim.generation > (facts.journal?.generation ?? 0);
   return isAhead && isHolder(state, facts) && isConfirmed(state) ? election : undefined;
 }
 
-/** Returns the record to keep after a repair of the journal. It may lack votes, so a voter becomes blank. */
+/**
+ * Returns the record to keep after a repair of the journal. The repair may have lost votes that this host gave, so a
+ * voter is marked `isBlank`, and its answers do not count for now.
+ */
 export function repaired({ claim, promised, isReleased }: GuardRecord, self: HostId): GuardRecord {
   return { claim, promised, isBlank: claim.guard.voters.includes(self), ...(isReleased && { isReleased }) };
 }

@@ -1,4 +1,4 @@
-/** How a domain's owner, and the heir in a handover, keep their claim and their lease. */
+/** How a domain's owner updates its claim and renews its lease. The heir (a migration's destination) does the same. */
 
 import type { HostId } from "../messages.ts";
 import { type Claim, compareClaims, type Guard, isMajority, majorityOf, partiesOf } from "./claim.ts";
@@ -16,7 +16,7 @@ import {
   withClaim,
 } from "./state.ts";
 
-/** Whether the claim is this host's, and its journal has the domain or is about to get it by an election. */
+/** Whether the claim names this host as owner, and the journal agrees or will agree once this host acts on its election. */
 export function isHolder({ self, record }: Guarded, facts: Pick<Facts, "journal">): boolean {
   const { claim, election, isReleased } = record;
   const { owner, generation = 0 } = facts.journal ?? {};
@@ -24,7 +24,7 @@ export function isHolder({ self, record }: Guarded, facts: Pick<Facts, "journal"
   return generation >= claim.generation ? owner === self : election?.generation === claim.generation;
 }
 
-/** Updates the claim from the journal. An heir becomes the claim's owner once its journal owns the domain. */
+/** Updates the claim from the journal. A migration's destination (`heir`) becomes the claim's owner after the handover. */
 export function follow(state: Guarded, facts: Facts): Guarded {
   const { self, record } = state;
   const { claim } = record;
@@ -53,7 +53,7 @@ function wishOf({ isStopped }: Facts): Claim["wish"] {
   return isStopped ? "off" : "on";
 }
 
-/** Asks for a lease if that is due. All domains are due at the same times, so that their asks share a message. */
+/** Asks for a lease once per `renewMs`. All domains ask at the same instants, so that their requests share a message. */
 export function renew(state: Guarded, nowMs: number): Step {
   const { renewMs } = timesIn(state);
   const { askedAtMs } = state;
@@ -66,7 +66,7 @@ export function ask(state: Guarded, nowMs: number): Step {
   return sending({ ...state, askedAtMs: nowMs }, partiesOf(claim), { type: "ask", claim, sentAtMs: nowMs });
 }
 
-/** Counts the answer to an ask with the present claim. */
+/** Handles an answer to this host's request for a lease. Extends the lease once a majority of the voters has granted it. */
 export function granted(
   state: Guarded,
   { from, request, answer }: { from: HostId; request: Request; answer: Answer },
@@ -90,12 +90,15 @@ export function granted(
   return { ...leased, record: { ...state.record, isReleased: true } };
 }
 
-/** Whether a majority has the present claim. */
+/** Whether a majority of the voters has granted a lease for the present claim. */
 export function isConfirmed({ record, grants }: Guarded): boolean {
   return isMajority(record.claim.guard, Object.keys(grants));
 }
 
-/** Begins a guard. Its first lease needs no grant, because a voter that hears of a new guard waits `promiseMs`. */
+/**
+ * Begins a guard. The owner takes its first lease without asking. That is safe, because a voter that hears of a new
+ * guard elects no other host for `promiseMs`.
+ */
 export function begun(
   state: GuardState,
   { guard, generation, since }: Pick<Claim, "guard" | "generation" | "since">,

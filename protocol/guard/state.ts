@@ -7,8 +7,8 @@ import { type Claim, compareClaims, compareGuards, type Guard, type Times, times
 /** `sentAtMs` is the sender's own time. It is not transmitted: the driver pairs each answer with its request. */
 export type Request = { readonly claim: Claim; readonly sentAtMs: number } & (
   | /** The owner or its heir asks for a lease. */ { readonly type: "ask" }
-  | /** Would the voter vote for another owner now? It promises nothing. */ { readonly type: "poll" }
-  /** Asks for a vote. With the claim's own generation, the owner only wants to go on in a later term. */
+  | /** Asks whether the voter would elect a new owner now. Not binding. */ { readonly type: "poll" }
+  /** Asks for a vote in `term`. With the claim's own `generation`, the sender is the owner, and only needs a later term. */
   | { readonly type: "stand"; readonly term: number; readonly generation: Generation }
 );
 
@@ -16,9 +16,9 @@ export type Answer = {
   readonly isYes: boolean;
   /** The highest term in which the host has voted, or that it has seen in a claim. */
   readonly promised: number;
-  /** The host may have forgotten votes, so its answer counts for nothing. */
+  /** True if the answering host may have forgotten its votes (its journal was lost or repaired). Its answer is ignored. */
   readonly isBlank: boolean;
-  /** The host's claim, if it is newer than that of the request. */
+  /** The answering host's claim, if it is newer than the claim in the request. */
   readonly newer?: Claim;
   /** The voter's signature, if this answer is a vote. The driver makes and checks it. */
   readonly signature?: string;
@@ -26,7 +26,7 @@ export type Answer = {
 
 export type Vote = { readonly host: HostId; readonly signature: string };
 
-/** This host has won the right to adopt the domain. */
+/** An election that this host has won. It gives this host the right to adopt the domain. */
 export type Election = {
   readonly term: number;
   readonly generation: Generation;
@@ -37,7 +37,7 @@ export type Election = {
 /** The durable part of the state. If a step changes it, sync it before sending the step's answer and requests. */
 export type GuardRecord = {
   readonly claim: Claim;
-  /** Never lower than the claim's term. */
+  /** The highest term in which this host has voted, or that it has seen in a claim. */
   readonly promised: number;
   readonly isBlank: boolean;
   readonly election?: Election;
@@ -47,7 +47,7 @@ export type GuardRecord = {
   readonly next?: Guard;
 };
 
-/** A poll or a call for votes, with the hosts that have said yes, and those whose answers count. */
+/** A poll or a call for votes in progress. `yes`: the voters that agreed. `heard`: all voters that gave a valid answer. */
 export type Round = {
   readonly request: Request;
   readonly yes: readonly Vote[];
@@ -60,24 +60,24 @@ export type GuardState = {
   readonly times: Times;
   readonly startedAtMs: number;
   readonly record: GuardRecord | undefined;
-  /** Until then this host votes for no other owner. */
+  /** Before this time, this host refuses to vote for a new owner, because a lease that it granted may still be valid. */
   readonly boundUntilMs: number;
-  /** When this host sent the last ask that a majority has granted. */
+  /** The start of this host's lease: when it sent the last lease request that a majority has granted. */
   readonly leaseFromMs: number | undefined;
-  /** For each host that has granted the present claim: when the newest ask that it granted was sent. */
+  /** For each host that has granted a lease for the present claim: when we sent the newest request that it granted. */
   readonly grants: Readonly<Record<HostId, number>>;
   /** When this host last asked for a lease with the present claim. */
   readonly askedAtMs: number | undefined;
-  /** The highest term for which a voter has refused the present claim; 0 if none has. */
+  /** The highest later term that a voter has named when it refused this host a lease; 0 if no voter has. */
   readonly refusedFor: number;
   readonly round: Round | undefined;
-  /** Since when a majority has answered each poll. */
+  /** Since when a majority of the voters has answered every poll of this host; undefined after a poll without one. */
   readonly reachedSinceMs: number | undefined;
   /** Before this time the host does not poll again, and an owner does not ask for a later term. */
   readonly quietUntilMs: number;
 };
 
-/** A state with a record. */
+/** The state of a host that knows a guard for the domain, and so has a `record`. */
 export type Guarded = GuardState & { readonly record: GuardRecord };
 
 /** What the host's journal and hypervisor say at the time of a step. */
@@ -86,22 +86,25 @@ export type Facts = {
   readonly journal: { readonly owner: HostId; readonly generation: Generation } | undefined;
   /** The domain was shut down on purpose. */
   readonly isStopped: boolean;
-  /** The hosts that get points from this one, in the order in which they should take over. */
+  /** The hosts on which this host keeps a fresh copy of the domain, in the order in which they should take over. */
   readonly copies: readonly HostId[];
   /** The destination of a migration from here, from just before the guest is frozen until the migration is over. */
   readonly movingTo: HostId | undefined;
-  /** True if leases reach the fuse. If not, this host asks for none, so that another host takes over. */
+  /**
+   * False if this host cannot run the domain under a lease, for example because leases do not reach its fuse. It then
+   * asks for no lease, so that another host takes over.
+   */
   readonly isFit: boolean;
   /** The generation of a whole copy that this host could start now. It is only needed while `isOwnerSilent`. */
   readonly copy: Generation | undefined;
-  /** The guard for which this host has durably agreed to vote before it began. */
+  /** The guard in which this host has agreed to be a voter. It stored that agreement before the guard began. */
   readonly invited: Pick<Guard, "born" | "number"> | undefined;
 };
 
-/** `chance` is a random number from 0 to 1. */
+/** The inputs of one step besides its event: the time, a random number from 0 to 1 (`chance`), and the host's facts. */
 export type Moment = { readonly nowMs: number; readonly chance: number; readonly facts: Facts };
 
-/** Requests also go to the host itself. The driver must not pass an answer to a later process of this host. */
+/** A request to send; `to` may be this host itself. An answer that comes after a restart of this daemon is dropped. */
 export type Send = { readonly to: HostId; readonly request: Request };
 
 export type Step = { readonly state: GuardState; readonly sends: readonly Send[]; readonly answer?: Answer };
@@ -118,7 +121,7 @@ export function timesIn({ record, times }: Guarded): Times {
   return timesOf(record.claim.guard, times);
 }
 
-/** Replaces the record by one with another claim, and drops the grants and the round of the old claim. */
+/** Stores a record with a new claim. Forgets the lease grants and the poll or election that belonged to the old claim. */
 export function withClaim(state: GuardState, record: GuardRecord): Guarded {
   return { ...state, record, grants: {}, askedAtMs: undefined, refusedFor: 0, round: undefined };
 }
@@ -133,7 +136,7 @@ export function learn(state: GuardState, claim: Claim, { nowMs, facts: { invited
       promised: Math.max(record.promised, claim.term),
       isBlank: record.isBlank,
     });
-  // A voter that does not remember its invitation has lost its journal, and may have voted before.
+  // Every voter stored an invitation before the guard began. A voter without one has lost its journal, and perhaps votes.
   const isInvited = invited !== undefined && compareGuards(invited, claim.guard) === 0;
   const isBlank = claim.guard.voters.includes(self) && !isInvited;
   return {

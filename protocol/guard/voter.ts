@@ -1,4 +1,4 @@
-/** How a host answers asks, polls and calls for votes. */
+/** How a host answers requests for a lease, polls, and calls for votes. */
 
 import type { HostId } from "../messages.ts";
 import { compareClaims } from "./claim.ts";
@@ -16,7 +16,7 @@ export function answerOf(state: Guarded, asked: Asked): { state: Guarded; answer
   return { state: agreed ?? state, answer };
 }
 
-/** Returns the state after a yes; undefined for a no. */
+/** Decides whether to say yes to a request. Returns the new state if so, and undefined if the answer is no. */
 function agree(state: Guarded, { from, request, nowMs }: Asked): Guarded | undefined {
   const { record, boundUntilMs } = state;
   const { claim } = request;
@@ -25,7 +25,7 @@ function agree(state: Guarded, { from, request, nowMs }: Asked): Guarded | undef
     case "ask":
       if (from !== claim.owner && from !== claim.heir) return undefined;
       if (claim.term < record.promised) return undefined;
-      // The owner is back, so this host stops looking for another one.
+      // The owner is alive, so cancel this host's own poll or election (`round`), unless this host sent the request.
       return {
         ...state,
         boundUntilMs: nowMs + timesIn(state).promiseMs,

@@ -375,7 +375,10 @@ function derive(genesis: Genesis, kept: Iterable<SignedStatement>, operator?: Op
   return { members, revoked };
 }
 
-/** Returns the members that the operator allows. Statements of members count only for names and addresses. */
+/**
+ * Computes the member list of a cluster in which an operator's key decides who is a member. The members' own statements
+ * then only supply names and addresses.
+ */
 function judged(
   operator: OperatorList,
   {

@@ -216,7 +216,7 @@ function settle(turn: Turn, member: Member, update: Update, source: Source): voi
 
 /**
  * Handles two different records of a member with the same version number (incarnation). All hosts keep the same one:
- * a farewell, or else the record with the larger signature.
+ * the record that says that the member has left, or else the one with the larger signature.
  */
 function contradict(turn: Turn, member: Member, record: MemberRecord, source: Source): void {
   const { update } = member;

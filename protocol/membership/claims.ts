@@ -20,7 +20,8 @@ import { bornAs, spokenAs } from "./twins.ts";
 import { accusationOctets, recordOctets } from "./wire.ts";
 
 /**
- * Whether the record's owner signed it, and its version number (`incarnation`) is not impossibly far in the future.
+ * Whether the member signed its own record, and the record's version number (`incarnation`, which is based on the time)
+ * is not too far in the future. If not, reports `peer`.
  */
 export function verified({ context, effects }: Turn, record: MemberRecord, peer: HostId): boolean {
   const { host, incarnation } = record;
@@ -33,7 +34,10 @@ export function verified({ context, effects }: Turn, record: MemberRecord, peer:
   return false;
 }
 
-/** Whether the accuser signed the accusation. This host's own new accusations need no proof. */
+/**
+ * Whether the accuser signed the accusation; if not, reports `peer`. Accusations that this host just made are not
+ * checked.
+ */
 export function proven(
   { state, context, effects }: Turn,
   accused: MemberRecord,

@@ -14,7 +14,7 @@ export type Random = () => number;
 
 export type Member = {
   readonly host: HostId;
-  /** The current belief and its proof: the owner's newest record and the accusations that led to this status. */
+  /** The member's status and its proof: the member's newest record, and the accusations that led to this status. */
   update: Update;
   lives: Lives;
   /** When this status began, by our clock. */
@@ -22,7 +22,7 @@ export type Member = {
   suspicion: Suspicion | undefined;
   /** Round-trip time of the last direct probe that the member answered. */
   rttMs: number | undefined;
-  /** When we last sent this member, without being asked, our belief about it or our own record. */
+  /** When we last corrected this member: told it that it is suspected or believed dead, or sent it our newest record. */
   toldAtMs: number;
   /** When we last sent this member our whole state. */
   answeredAtMs: number;

@@ -26,16 +26,16 @@ export function bornAs(life: string): Lives {
 }
 
 /**
- * Records that this daemon has signed a record with its own `life`. Otherwise it could mistake its records for those of
- * a second daemon.
+ * Makes `life` (a daemon's random name) the current one in `lives`. A daemon calls this when it signs a record;
+ * otherwise it could mistake its own records for those of a second daemon.
  */
 export function spokenAs(life: string, lives: Lives): Lives {
   return life === lives.now ? lives : { ...lives, now: life, before: lives.now };
 }
 
 /**
- * Notes a newer record of this host that arrived from the network. `life` names the daemon's start in which the
- * record was signed. If a later start had already replaced that one, two daemons are running.
+ * Notes that a newer record of a host has arrived, signed by the daemon named `life`. If that name had been replaced by
+ * another one before, both daemons are still signing, so two daemons use the host's key.
  */
 export function heardOf(life: string, lives: Lives, nowMs: number): Lives {
   const next = spokenAs(life, lives);

@@ -5,26 +5,34 @@ import type { Generation } from "../units.ts";
 import { nameOfPoint } from "./messages.ts";
 
 /**
- * A state of a copy: a point, or else the end of `generation`. `ownEndUntilMs` is set if this host wrote the state as
- * the domain's owner, or if the owner has lost the state, and says until when the state is kept.
+ * A version of a copy's disks: a point (a snapshot of the running domain), or without `point`, the end of `generation`.
+ *
+ * `ownEndUntilMs` says until when to keep a version that no other host may have: this host's last one as the domain's
+ * owner, or one that the owner has lost.
  */
 export type State = { generation: Generation; point?: Point; ownEndUntilMs?: number };
 
 /** How long a former owner keeps its last state of the disks after another host has adopted the domain. */
 export const OWN_END_KEPT_MS = 7 * 24 * 3_600_000;
 
-/** `7.412` for a point, and `7.end` for the end of a generation. */
+/** Returns the name that users see: `7.412` for point 412 of generation 7, and `7.end` for the end of generation 7. */
 export function nameOfState({ generation, point }: State): string {
   return point === undefined ? `${generation}.end` : nameOfPoint(point);
 }
 
-/** Also compares the times, because a host that was restored from a backup uses the same point numbers again. */
+/**
+ * Whether both are the same point. Compares their times too, because a host restored from a backup reuses point
+ * numbers.
+ */
 export function isSamePoint(one: Point | undefined, other: Point | undefined): boolean {
   if (one === undefined || other === undefined) return false;
   return one.generation === other.generation && one.number === other.number && one.atMs === other.atMs;
 }
 
-/** Whether `next` shows that its sender has forgotten `held`: within a generation, a host never uses a number again. */
+/**
+ * Whether the sender of the point `next` has gone back in time, as after a restore from a backup. Point numbers only
+ * rise within a generation, so a new point whose number is not above that of `held` shows this.
+ */
 export function isSetBack(held: Point | undefined, next: Point): boolean {
   return held?.generation === next.generation && held.number >= next.number && !isSamePoint(held, next);
 }

@@ -9,25 +9,22 @@ import type { DestinationMessage, Point, SourceMessage } from "../messages.ts";
 export type { Point };
 
 export type PointSenderMessage =
-  /**
-   * `begin` names the domain; its `migration` is an id of this session alone. `packed` and `packed-next` are not used in
-   * the other direction.
-   */
+  /** Messages shared with migrations. In `begin`, the field `migration` is only the id of this session. */
   | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" }>
-  /** Before `point`: the guest's file systems were frozen when the point was taken. */
+  /** Says that the guest's file systems were frozen when the point was taken. Sent before the message `point`. */
   | { type: "frozen" }
   /** All blocks of the point were sent, and are acknowledged. The copy becomes this point. */
   | ({ type: "point" } & Point);
 
 export type PointKeeperMessage =
   /**
-   * Here, `session` in `accept` is the name of the copy's state (§22.2). It shows whether another host or program has
-   * changed the copy.
+   * Messages shared with migrations. In `accept`, the field `session` names the copy's state (§22.2), so that the
+   * sender notices if another host or program has changed the copy.
    */
   | Extract<DestinationMessage, { type: "accept" | "abilities" | "refuse" | "hashes" | "stored" | "failed" }>
   /**
-   * A former owner sends this before `accept`: its copy equals the point `since`, except perhaps in `blocks`.
-   * `isTight`: all of these blocks were written after that point.
+   * A former owner sends this before `accept`: its copy equals the point `since`, except perhaps in `blocks`. `isTight`
+   * is true if `blocks` has only blocks that were written after that point.
    */
   | { type: "own-blocks"; since: Point; isTight: boolean; blocks: readonly BlockBitmap[] }
   /** The point is durable, and the copy can be started from it. */

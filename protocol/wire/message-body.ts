@@ -2,7 +2,7 @@
 
 import type { FieldReader, FieldWriter } from "./fields.ts";
 
-/** Any decoded message. Its type is the key under which a table has its body. */
+/** Any decoded message. `type` is its key in a `MessageBodies` table, which says how it is written and read. */
 export type TypedMessage = { readonly type: string };
 
 export type MessageBody<M extends TypedMessage> = {

@@ -27,7 +27,7 @@ export const FIELD = {
   } satisfies Field<string>,
 } as const;
 
-/** The fields are on the wire in the order of `fields`. */
+/** Returns the writer and reader of one message type. Its fields are sent in the order in which `fields` lists them. */
 export function plainBody<M extends TypedMessage>(
   type: NoInfer<M["type"]>,
   number: number,

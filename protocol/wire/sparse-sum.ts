@@ -21,14 +21,16 @@ export const STEP_BYTES = 353;
 const HEAD_BYTES = 4;
 const WORDS_MAX = Math.ceil(FRAME_BODY_SIZE_MAX / STEP_BYTES);
 
-/** Holds the octets that are summed. All frames share this buffer, because making one takes as long as the sum. */
+/** Holds the octets that are summed. All frames share this buffer, because allocating one takes as long as the sum. */
 const summed = new Uint8Array(HEAD_BYTES + WORD_BYTES + WHOLE_BYTES + WORDS_MAX * WORD_BYTES);
 const summedWords = new DataView(summed.buffer);
 
 /**
- * Returns the octets of a frame that its sparse sum covers: type and flags (`head`), the body's length, the first
- * `WHOLE_BYTES` of the body, and one word in every `STEP_BYTES` of a longer one, counted back from its last word. `parts` are
- * the body's octets; the result does not depend on how they are divided. It is valid until the next call.
+ * Returns the octets of a frame that its sparse checksum covers: type and flags (`head`), the body's length, and the
+ * body's first `WHOLE_BYTES`. A longer body also gives one word every `STEP_BYTES`, aligned so that its last word is
+ * included.
+ *
+ * `parts` are the body, split in any way. The next call overwrites the result.
  */
 export function sampleOf(head: Uint8Array, parts: readonly Uint8Array[]): Uint8Array {
   const sizeBytes = parts.reduce((sum, part) => sum + part.length, 0);
@@ -45,7 +47,7 @@ export function sampleOf(head: Uint8Array, parts: readonly Uint8Array[]): Uint8A
   return summed.subarray(0, sizeBytes > WHOLE_BYTES ? gatherWords(parts, sizeBytes, to) : to);
 }
 
-/** Copies the words to `summed`, from `to` on. Returns where they end. */
+/** Copies one word every `STEP_BYTES` of the body into `summed`, from offset `to` on. Returns the offset after them. */
 function gatherWords(parts: readonly Uint8Array[], sizeBytes: number, to: number): number {
   /** Where the next word begins, counted from the beginning of the part. Negative if it began in an earlier part. */
   let at = (sizeBytes - WORD_BYTES) % STEP_BYTES;
