@@ -38,8 +38,8 @@ export interface BlockStore {
    */
   read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion;
   /**
-   * Whether the range can be read without waiting for a disk. Only a hint, for callers that can do without the contents.
-   * Absent if a store never waits.
+   * Whether the range can be read without waiting for a disk. Only a hint, for callers that would rather skip a read
+   * than wait. Absent if a store never waits.
    */
   isCached?(offset: number, length: number): boolean;
   /** Writes `data` at `offset`. The caller may reuse `data` once this has completed. */

@@ -18,15 +18,19 @@ import { StorageError, storageErrorOf } from "./errors.ts";
 import { type LinuxCalls, linuxCalls } from "./linux.ts";
 
 /**
- * Reads of at least this length are removed from the cache afterwards. Shorter ones stay: they are mostly blocks that the
- * guest writes during the migration, and it may read them soon after the handover.
+ * After a read of at least this length, the pages that it loaded are removed from the page cache. Pages of shorter
+ * reads stay: these are mostly blocks that the guest wrote during the migration, and may read again soon after the
+ * handover.
  */
 export const LONG_BYTES = 256 << 10;
-/** The kernel reads ahead by less than this. */
+/**
+ * The size of a window: a part of the file whose cached pages are recorded together. Larger than the kernel's
+ * read-ahead.
+ */
 const WINDOW_BYTES = 8 << 20;
 /**
- * How many idle windows are remembered. This is enough for all concurrent readers of a vbd: four that compute digests,
- * and the runs of one message. Each uses the window that it reads and the next one.
+ * For how many windows (8 MiB of the file each) the reader remembers which pages were cached. This is enough for all
+ * concurrent reads of a vbd: four for digests, and those for one message. Each read needs its own window and the next.
  */
 const WINDOWS_KEPT = 16;
 /** After this time without a long read, the pages that bulk reads have loaded are removed from the cache. */
@@ -37,9 +41,9 @@ const IDLE_MS = 500;
  */
 const ABSENT = 0;
 const BROUGHT = 2;
-/** A shorter run of adjacent pages stays in the cache, because removing each run costs a system call. */
+/** Runs of adjacent pages shorter than this are left in the page cache, because removing a run costs a system call. */
 const ROW_BYTES_MIN = 64 << 10;
-/** Node has four threads for disk access. One is left for a guest's flush. */
+/** Bulk work uses at most this many of Node's four threads for disk access, so that one stays free for a guest's flush. */
 const THREADS_MAX = 3;
 
 type Range = { offset: number; length: number };
@@ -49,7 +53,7 @@ type Window = { readonly pages: Uint8Array; reads: number; isLeaving: boolean };
 let threadsFree = THREADS_MAX;
 const waiting: (() => void)[] = [];
 
-/** Runs a call that keeps one of Node's threads busy. Calls wait here while this process has `THREADS_MAX` of them. */
+/** Runs a call that occupies one of Node's threads. If `THREADS_MAX` such calls are running, waits until one has ended. */
 export async function onBulkThread<Result>(call: () => Promise<Result>): Promise<Result> {
   if (threadsFree > 0) threadsFree--;
   else await new Promise<void>((resolve) => waiting.push(resolve));
@@ -77,13 +81,16 @@ export class BulkReader {
   }
 
   /**
-   * Returns a reader for an open file or device. `drop` removes ranges from the cache; it does nothing once the descriptor
-   * is being closed. Undefined if the system or the file system cannot read from the cache alone, as tmpfs, overlayfs and
-   * NFS cannot. Their files are read on the event loop, and what is read stays in the cache.
+   * Returns a reader for an open file or device. `drop` must remove ranges from the page cache, unless the descriptor
+   * is being closed.
+   *
+   * Returns undefined if the file does not support reads that use only the page cache, as on tmpfs, overlayfs and NFS.
+   * Such a file is read on the event loop, and its pages stay in the cache.
    */
   static of(fd: number, drop: Drop): BulkReader | undefined {
     const calls = linuxCalls();
-    // Probe beyond the end of the file, which loads nothing. An empty read would succeed on every file system.
+    // Test whether `readCached` works. Read one byte beyond the end, which loads nothing; a read of 0 bytes always
+    // succeeds.
     const canRead = calls?.readCached(fd, Number.MAX_SAFE_INTEGER, new Uint8Array(1)) !== undefined;
     return calls !== undefined && canRead ? new BulkReader(calls, fd, drop) : undefined;
   }
@@ -95,7 +102,7 @@ export class BulkReader {
     if (windows.length > 0) this.#leaveOld();
   }
 
-  /** Whether all of the range is in the cache, as far as this system tells. */
+  /** Whether the whole range is in the page cache. Also true if the kernel cannot tell. */
   isCached(offset: number, length: number): boolean {
     const skipped = offset % this.#calls.pageBytes;
     const range = { offset: offset - skipped, length: length + skipped };
@@ -119,7 +126,8 @@ export class BulkReader {
   }
 
   /**
-   * Records which pages are cached in the windows of a range about to be read, and in the next one. Returns the windows.
+   * Call this before a read. Records which pages are cached already, in each window (8 MiB) that the read touches and
+   * in the following one. Returns these windows.
    */
   #lookAround(offset: number, length: number): Window[] {
     const { pageBytes } = this.#calls;
@@ -143,7 +151,7 @@ export class BulkReader {
     return windows;
   }
 
-  /** Drops the loaded pages of windows that were read completely, or are not among the newest `WINDOWS_KEPT`. */
+  /** Removes the pages that we loaded from the page cache, in windows that were read completely or were not used lately. */
   #leaveOld(): void {
     this.#idle ??= setTimeout(() => this.#leave(() => true), IDLE_MS).unref();
     this.#idle.refresh();
@@ -151,7 +159,7 @@ export class BulkReader {
     this.#leave(({ pages }) => newer-- > WINDOWS_KEPT || !pages.includes(ABSENT));
   }
 
-  /** Removes the pages that bulk reads have loaded from the cache, in the idle windows that `isLeft` selects. */
+  /** Removes the pages that we loaded from the page cache, in each window that `isLeft` selects and no read is using. */
   #leave(isLeft: (window: Window) => boolean): void {
     for (const [number, window] of this.#windows) {
       if (!isLeft(window) || window.reads > 0 || window.isLeaving) continue;

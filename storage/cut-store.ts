@@ -17,10 +17,13 @@ import { isDiskFull } from "./errors.ts";
 export class CutStore implements BlockStore {
   readonly #store: BlockStore;
   #cut: Cut | undefined;
-  /** Writes that wait for old contents to be copied aside, or for the aside file's space to be freed. */
+  /**
+   * Guest writes that wait until the cut has saved the old contents of their blocks, or has freed its file on a full
+   * disk.
+   */
   readonly #waiting = new Set<Promise<void>>();
 
-  /** Uses the store from now on, and closes it when it is closed itself. */
+  /** Takes ownership of `store`: closing this object closes `store` too. */
   constructor(store: BlockStore) {
     this.#store = store;
   }
@@ -30,8 +33,8 @@ export class CutStore implements BlockStore {
   }
 
   /**
-   * Fixes the contents of `blocks` as they are now. The caller makes sure that no write is in flight, and that no block
-   * is missing: copying a missing one aside would wait for the source. There is one cut at a time.
+   * Takes a snapshot (a cut) of `blocks`. Only one cut may exist at a time. No write may be in flight. No block may be
+   * missing in post-copy either, because saving its old contents would have to wait for the migration's source.
    */
   cut(blocks: BlockBitmap, aside: Aside): Cut {
     assert(this.#cut === undefined, "the last cut has not ended");
@@ -72,7 +75,7 @@ export class CutStore implements BlockStore {
     return this.#store.extents(offset, length);
   }
 
-  /** Passes the new size on. A cut keeps the size of its instant. */
+  /** Grows the store below. An existing cut (snapshot) keeps the size that the store had when the cut was taken. */
   grow(sizeBytes: number): Completion {
     return this.#store.grow?.(sizeBytes);
   }

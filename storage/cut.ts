@@ -22,10 +22,10 @@ import { FileBlockStore } from "./file-block-store.ts";
 import { runsIn, withData } from "./replaced-blocks.ts";
 import { knownZeroes, zeroParts } from "./zero-parts.ts";
 
-/** How much is copied in one go: 1 MiB. Longer runs are first searched for holes. */
+/** Blocks are copied in pieces of this size: 1 MiB. In a longer run, holes are looked up first, and are not read. */
 const PIECE_BLOCKS = 256;
 
-/** `file`: the path of the aside file, which is overwritten. `maxBytes`: how much old data it may hold at a time. */
+/** Where a cut saves old contents of blocks. `file` is overwritten, and may hold at most `maxBytes` at a time. */
 export type Aside = { file: string; maxBytes: number };
 
 export class Cut {
@@ -33,15 +33,15 @@ export class Cut {
   readonly #sizeBytes: number;
   readonly #aside: Aside;
   readonly #onEnd: () => void;
-  /** Blocks that the guest has not overwritten since the instant, and that were not dropped. */
+  /** Blocks that the cut still needs, and that the guest has not overwritten since the cut was taken. */
   readonly #inPlace: BlockBitmap;
-  /** Blocks whose contents at the instant are in the aside file. */
+  /** Blocks that the guest has overwritten since the cut was taken. Their old contents are in the aside file. */
   readonly #copied: BlockBitmap;
-  /** The copied blocks that use space in the aside file, which blocks of zeroes do not. */
+  /** The blocks of `#copied` that take space in the aside file. Blocks that were all zero take none. */
   readonly #taking: BlockBitmap;
   /** Blocks that are being read from the store, to be copied. Writes to them wait. */
   readonly #copying = new BlockRangeLocks();
-  /** Opened for the first block. It has no name, so nothing is left of it if the daemon is killed. */
+  /** The aside file, created when the first block is saved. It is unlinked, so nothing is left if the daemon is killed. */
   #file: FileBlockStore | undefined;
   #broken: Error | undefined;
   #ending: Promise<void> | undefined;
@@ -61,7 +61,10 @@ export class Cut {
     return this.#broken;
   }
 
-  /** Reads contents of the instant. Only for blocks of the cut that were not dropped. Fails with `broken`. */
+  /**
+   * Reads the range as it was when the cut was taken. All its blocks must be in the cut, and not dropped. Throws the
+   * error in `broken`, if there is one.
+   */
   read(offset: number, target: Uint8Array): Completion {
     this.#checkReadable();
     checkRange(offset, target.length, this.#sizeBytes);
@@ -75,8 +78,8 @@ export class Cut {
   }
 
   /**
-   * Returns which parts of the range may have had data at the instant. The cut must have all blocks, none of them
-   * dropped.
+   * Returns which parts of the range may have had data when the cut was taken. Only for a cut of all blocks of the vbd,
+   * from which none was dropped.
    */
   async extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
     const extents = await this.#store.extents(offset, length);
@@ -84,7 +87,7 @@ export class Cut {
     return extents && withData(extents, [this.#copied]);
   }
 
-  /** Says that the contents of these blocks are not needed any more. The guest's writes to them copy nothing then. */
+  /** Removes blocks from the cut and frees their saved contents. Later guest writes to them need no copy. */
   drop({ start, count }: BlockRun): void {
     this.#inPlace.deleteRange(start, count);
     this.#copied.deleteRange(start, count);
@@ -102,8 +105,8 @@ export class Cut {
   }
 
   /**
-   * Call this when a guest's write finds the disk full. Breaks the cut to free the aside file. Returns false if there is
-   * none.
+   * Call this when a guest's write finds the disk full. Frees the space of the aside file, after which the cut cannot
+   * be read any more. Returns false if there is no aside file to free.
    */
   async makeRoom(error: unknown): Promise<boolean> {
     if (this.#file === undefined) return false;
@@ -113,8 +116,8 @@ export class Cut {
   }
 
   /**
-   * Copies those blocks aside that the guest is about to overwrite, if the cut needs them. Completes within the call if
-   * the store reads at once. Never fails: an error breaks the cut.
+   * Call this before a guest's write. Saves the old contents of its blocks in the aside file, if the cut needs them.
+   * Completes within the call if the store reads at once. Never fails: after an error, the cut is `broken` instead.
    */
   copyAside({ start, count }: BlockRun): Completion {
     const run = { start, count: Math.min(start + count, this.#inPlace.blockCount) - start };
@@ -148,7 +151,7 @@ export class Cut {
     return run && { start: run.start, count: Math.min(run.count, start + count - run.start) };
   }
 
-  /** Copies blocks that are in place, or waits if some of them are being copied. */
+  /** Copies the run from the store to the aside file. If a copy of some of its blocks is under way, only waits for that. */
   #copyPiece(run: BlockRun): Completion {
     const busy = this.#copying.released(run);
     if (busy !== undefined) return busy;
@@ -175,14 +178,14 @@ export class Cut {
     }
   }
 
-  /** Writes the contents of blocks to the aside file, unless these were dropped meanwhile. */
+  /** Writes the old contents of blocks to the aside file. Skips blocks that were dropped while they were being read. */
   #keep(run: BlockRun, contents: Uint8Array): void {
     if (this.#broken !== undefined || this.#ending !== undefined) return;
     for (const { start, count } of runsIn(this.#inPlace, run)) {
       const from = (start - run.start) * BLOCK_SIZE_BYTES;
       const bytes = contents.subarray(from, from + count * BLOCK_SIZE_BYTES);
       for (const part of zeroParts(bytes)) {
-        // The file has a hole there, which reads as zero.
+        // Zeroes need not be written: the aside file is sparse, and reads as zero there.
         if (part.isZero) continue;
         this.#write(start + part.from / BLOCK_SIZE_BYTES, bytes.subarray(part.from, part.to));
       }
@@ -209,7 +212,7 @@ export class Cut {
     this.#taking.addRange(start, count);
   }
 
-  /** Replaces those blocks in `target` that the guest has overwritten since the instant. */
+  /** Puts the saved old contents into `target`, for each block that the guest has overwritten since the cut was taken. */
   #readAside(run: BlockRun, offset: number, target: Uint8Array): void {
     this.#checkReadable();
     for (const part of runsIn(this.#copied, run)) {
@@ -257,7 +260,7 @@ export class Cut {
   async #closeFile(): Promise<void> {
     const file = this.#file;
     this.#file = undefined;
-    // A failure changes nothing: the file has no name, and its contents are not needed.
+    // Ignore errors: the file is unlinked already, and its contents are no longer needed.
     await file?.close().catch(() => {});
   }
 }

@@ -61,8 +61,8 @@ function isCounting(sysfs: string, kernel: string): boolean {
 }
 
 /**
- * Before Linux 6.5, the device mapper always counts, although `iostats` of its devices is 0. Red Hat's kernels, such as
- * 5.14.0-427.el9, are excluded: they may contain the device mapper of a later version.
+ * Before Linux 6.5, the device mapper counts the writes to its devices even if their `iostats` is 0. Returns false for
+ * Red Hat's kernels, such as 5.14.0-427.el9, because they may contain the device mapper of a later version.
  */
 function mapperAlwaysCounts(kernel: string): boolean {
   const [major = 0, minor = 0] = kernel.split(/[.-]/).map(Number);
@@ -70,8 +70,8 @@ function mapperAlwaysCounts(kernel: string): boolean {
 }
 
 /**
- * True for a device that queues requests itself, as multipath devices do. It obeys `iostats` on every kernel. Its file
- * `scheduler` shows the active scheduler in brackets; for a logical volume, that file only says `none`.
+ * Whether the device has an I/O scheduler, as multipath devices do. On every kernel, such a device counts writes only
+ * if `iostats` is on. Its file `scheduler` shows the active one in brackets; that of a logical volume only says `none`.
  */
 function hasScheduler(sysfs: string): boolean {
   return readSysfs(`${sysfs}/queue/scheduler`)?.includes("[") ?? false;

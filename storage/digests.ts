@@ -68,8 +68,9 @@ export async function digestsOf(store: BlockStore, range: DigestRange): Promise<
 }
 
 /**
- * Returns the blocks that are not all zero; undefined if the store cannot tell holes from data. Blocks that would have to
- * be read from a disk count as not zero, unless the result `isExact`. So a migration does not read its disks twice.
+ * Returns the blocks that are not all zero; undefined if the store cannot tell holes from data. Without `isExact`,
+ * allocated blocks that are not in the page cache are not read, and count as not zero. Otherwise a migration would read
+ * its disks twice: once here, and once to send them.
  */
 export async function allocatedNonZeroBlocks(
   store: BlockStore,

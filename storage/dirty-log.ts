@@ -476,7 +476,7 @@ export class DirtyLog {
     try {
       this.#storeHeader("failed");
     } catch {
-      // The header could not be written. The old one is right until a reboot: the page cache has all marks.
+      // Ignore this: the old header stays correct until a reboot, because the page cache still has all marks.
     }
     return failure;
   }

@@ -7,17 +7,18 @@ import { existsSync } from "node:fs";
 import { readSysfs } from "./device-number.ts";
 
 /**
- * The kinds of names that no two disks share. A name of another kind, such as `t10`, may only be a model's. An `naa` that
- * begins with 3 is unique only in one place, and some software gives names without a vendor's number, which is then 0.
+ * Matches the disk ids (`wwid`) that are unique worldwide. Other kinds, such as `t10`, may be the same for all disks of
+ * a model. Two forms of `naa` are excluded too: those that begin with 3, which are only locally unique, and those with
+ * the vendor number 0, which some software makes up.
  */
 const WORLDWIDE = /^(?:naa\.(?!3|[56]000000|2.{3}000000)|eui\.|nvme\.|uuid\.)\S+$/;
 
 /**
- * Returns the worldwide name of a disk; for a partition, also where it begins on its disk. Undefined if the device has no
- * such name, as most virtual devices. `sysfs` is the device's folder in sysfs.
+ * Returns the worldwide name of a disk; for a partition, that name and the partition's first sector. Undefined if the
+ * device has no such name; most virtual devices have none. `sysfs` is the device's folder in sysfs.
  */
 export function diskIdOf(sysfs: string): string | undefined {
-  // A partition's folder lies in that of its disk. The path must keep its `..`, because `sysfs` may be a symbolic link.
+  // In sysfs, a partition's parent folder is its disk. Do not normalise the `..` away: `sysfs` may be a symbolic link.
   const isPartition = existsSync(`${sysfs}/partition`);
   const disk = isPartition ? `${sysfs}/..` : sysfs;
   const name = readSysfs(`${disk}/wwid`) ?? readSysfs(`${disk}/device/wwid`);

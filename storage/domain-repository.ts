@@ -28,13 +28,14 @@ export class DomainRepository implements Domains {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<DomainRecord>;
   /**
-   * The index of `find`: for each id, the names that its record may have. A name is added before it is written, so the
-   * index may have too many names, but lacks none. It is not stored, because earlier versions would not update it.
+   * An index for `find`: for each domain id, the names that its record may have. A name is added before its record is
+   * written, so the index may have extra names, but lacks none. Kept in memory only: earlier versions of Sojourn would
+   * not update a stored index.
    */
   readonly #names = new Map<string, Set<string>>();
-  /** Whether the index also has the records that were stored before this repository was made. */
+  /** True once all stored records were added to `#names`. That happens at the first search by name. */
   #isIndexComplete = false;
-  /** Counts the calls of `#index`. */
+  /** Counts the calls of `#index`, so that `remove` notices if a name was added while it was writing. */
   #indexed = 0;
 
   constructor(store: KeyValueStore) {
@@ -131,7 +132,8 @@ export class DomainRepository implements Domains {
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
       const indexed = this.#indexed;
       await this.#store.write([this.#records.remove(id), ...rest], durability);
-      // The journal prepares commits outside `exclusive`. One that it has prepared meanwhile may store the domain again.
+      // Keep the names if any were added during the write: a commit that the journal prepared then may store the domain
+      // again.
       if (this.#indexed === indexed) this.#names.delete(id);
     });
   }

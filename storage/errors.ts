@@ -12,8 +12,8 @@ export type StorageErrorDetail =
   /** The range does not lie inside the store. Nothing was done. */
   | { code: "STORAGE_OUT_OF_RANGE"; offset: number; length: number; sizeBytes: number }
   /**
-   * The disk is full (see `isDiskFull`). The operation may succeed once there is space. `limit` is set if the disk itself may
-   * have space left.
+   * The disk is full (see `isDiskFull`). The operation may succeed once there is space. `limit` is set if the cause is
+   * a quota or a file size limit, and not the disk itself.
    */
   | { code: "STORAGE_FULL"; operation: string; limit?: SpaceLimit }
   /**
@@ -33,7 +33,7 @@ export type StorageErrorDetail =
   | { code: "STORAGE_PULL_FAILED"; operation: string; reason: string }
   /** Received blocks do not fit the vbd, or do not match the data that came with them. Nothing was stored. */
   | { code: "STORAGE_BAD_ARRIVAL"; reason: string }
-  /** A guest overwrote more blocks of a cut than its aside file may hold (`CutStore`). The cut cannot be read any more. */
+  /** A snapshot (`Cut`) had to save more overwritten blocks than its file may hold. It cannot be read any more. */
   | { code: "STORAGE_CUT_FULL"; maxBytes: number }
   /** There is no such file or device. */
   | { code: "STORAGE_NOT_FOUND"; path: string }
@@ -83,7 +83,7 @@ export function isDiskFull(error: unknown): boolean {
   return isDiskFull(cause);
 }
 
-/** Returns the limit because of which a write failed as on a full disk; undefined if the disk itself is full. */
+/** Returns which limit made a write fail: a quota, or the largest file size. Undefined if neither did. */
 export function spaceLimitOf(error: unknown): SpaceLimit | undefined {
   if (typeof error !== "object" || error === null) return undefined;
   const { code, detail, cause } = error as {

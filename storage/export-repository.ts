@@ -9,7 +9,7 @@ import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 export const ExportRecord = z.strictObject({
   domain: z.string().min(1).max(256),
   generation: z.int().min(1),
-  /** The number of the point in the last file. */
+  /** The number of the point (snapshot) that this host exported last in this generation. */
   number: z.int().min(1),
 });
 export type ExportRecord = z.infer<typeof ExportRecord>;

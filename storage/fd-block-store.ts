@@ -1,10 +1,11 @@
 /**
  * The common base of files and block devices: a file descriptor, used through the page cache.
  *
- * Reads and writes are synchronous, on the event loop. With cached data that takes 1–2 µs; the asynchronous calls
- * need two thread hops, which take ten times as long and cost most of the throughput. A guest's read that misses the
- * cache blocks the event loop for one disk access, which is why bulk work has its own process. A migration's read does
- * not, where the system can do without (bulk-reader.ts). `fdatasync` takes milliseconds and is asynchronous.
+ * Reads and writes are synchronous, on the event loop. With cached data that takes 1–2 µs; the asynchronous calls need
+ * two thread hops, which take ten times as long and cost most of the throughput. A guest's read that misses the cache
+ * blocks the event loop for one disk access, which is why bulk work has its own process. A migration's reads wait for
+ * the disk on a thread instead, where the system allows it (bulk-reader.ts). `fdatasync` takes milliseconds and is
+ * asynchronous.
  */
 
 import { closeSync } from "node:fs";
@@ -154,7 +155,7 @@ export abstract class FdBlockStore implements BlockStore {
     return this.#closing;
   }
 
-  /** The largest size that the store can have now. */
+  /** The largest size to which `grow` may extend the store: the present size of the file or device. */
   protected roomBytes(): number {
     return sizeOfDescriptor(this.openFd("grow"));
   }
@@ -182,7 +183,7 @@ export abstract class FdBlockStore implements BlockStore {
     if (calls === undefined) return;
     for (const range of ranges) {
       await onBulkThread(async () => {
-        // A guest may be frozen until the store is closed. So `close` waits for a call that runs, but not for the next ones.
+        // Skip the remaining ranges once the store is closing, because a frozen guest may be waiting for `close`.
         if (this.#closing === undefined) await this.track(calls.dropCachedLater(this.#fd, range));
       });
     }

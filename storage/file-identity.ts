@@ -118,8 +118,8 @@ export function compareIdentity(before: FileIdentity, after: FileIdentity): stri
     const sectors = after.taken.sectors - before.taken.sectors;
     if (sectors !== 0) return `it was written since (${sectors} sectors)`;
   }
-  // The device number may change at a reboot, so it is compared only within one boot. Otherwise the inode and the
-  // times are enough: no other file has the same times to the nanosecond.
+  // A file system's device number may change at a reboot, so for a file it is compared only within one boot. After a
+  // reboot the inode and the times are enough: no other file has the same times to the nanosecond.
   const isComparable = before.ctimeNs === undefined || before.bootId === after.bootId;
   if (before.inode !== after.inode || (isComparable && before.device !== after.device))
     return "it is another file of that name";
@@ -133,8 +133,8 @@ export function compareIdentity(before: FileIdentity, after: FileIdentity): stri
 }
 
 /**
- * Whether a device's writes were not counted between the two identities, and nothing else shows a change. The device
- * number is not compared, because it may change at a reboot.
+ * Whether a device looks unchanged by its size and sampled blocks, while its write counter cannot confirm that: the
+ * host was rebooted, or counting is off. The device number is not compared, because it may change at a reboot.
  */
 export function isUncountedAndAlike(before: FileIdentity, after: FileIdentity): boolean {
   if (before.taken === undefined) return false;

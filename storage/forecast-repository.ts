@@ -13,8 +13,8 @@ export const FORECASTS_MAX = 1000;
 
 const Id = z.string().min(1).max(256);
 /**
- * A number of milliseconds or bytes. It may come from another host, so it is limited: a larger number could not be
- * calculated with exactly, or would not be a valid time.
+ * A number of milliseconds or bytes. It may come from another host, so it is limited: a larger number would lose
+ * precision in calculations, or would not be a valid time.
  */
 const Amount = z.number().min(0).max(8e15);
 

@@ -1,4 +1,7 @@
-/** What this host has promised as a voter of guarded domains, and what it has claimed as their owner (GUARD.md §23). */
+/**
+ * Stores this host's votes and claims for guarded domains: those that restart on another host by themselves (GUARD.md
+ * §23).
+ */
 import { z } from "zod";
 import { PATIENCE_MAX, VOTERS_MAX } from "../protocol/guard/claim.ts";
 import type { GuardRecord } from "../protocol/guard/state.ts";
@@ -7,7 +10,7 @@ import { prefixOf } from "./keyspaces.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 
 const Id = z.string().min(1).max(256);
-/** Terms and generations come from peers, and there must be room to count on. */
+/** A counter, such as a term or a generation. Peers supply it, so it is capped far below 2^53 and can always be raised. */
 export const Ordinal = z
   .int()
   .min(1)
@@ -60,17 +63,20 @@ const StoredGuard: z.ZodType<StoredGuard> = z.strictObject({
   next: z.exactOptional(Guard),
 });
 
-/** This host has agreed to vote in a guard that `by` was about to begin. */
+/** Records that this host has agreed to be a voter in `guard`. `by` is the owner that asked, before it began the guard. */
 const Invitation = z.strictObject({ domain: Id, guard: GuardName, by: Id });
 export type Invitation = z.infer<typeof Invitation>;
 
-/** Every write is synced. */
+/** The stored guard records and invitations. Every write is on disk when it completes. */
 export interface Guards {
   list(): Promise<StoredGuard[]>;
   put(record: StoredGuard): Promise<void>;
   invitations(): Promise<Invitation[]>;
   invite(invitation: Invitation): Promise<void>;
-  /** Replaces each record by what `doubted` makes of it. Removes all invitations, and the records that cannot be read. */
+  /**
+   * Call this after a repair of the journal. Replaces each guard record by the result of `doubted`. Deletes all
+   * invitations, and the records that cannot be read.
+   */
   doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void>;
 }
 
@@ -109,7 +115,7 @@ export class GuardRepository implements Guards {
         const { domain, ...record } = this.#records.decode(key, value);
         return [this.#records.put([domain], { domain, ...doubted(record) })];
       } catch {
-        // A voter without a record knows that it may have forgotten votes.
+        // Drop the unreadable record. With no record and no invitation, this host will assume that it has forgotten votes.
         return [];
       }
     });

@@ -56,13 +56,16 @@ export const KEYSPACES = {
   protection: "13",
   /** One PointRecord for each copy on this host that gets points of a domain. The key has the domain's id. */
   point: "14",
-  /** One KeptPointsRecord for each such copy, with the older points that it can go back to. The key has the domain's id. */
+  /** One KeptPointsRecord for each copy that gets points: the older points that it keeps. The key has the domain's id. */
   keptPoints: "15",
   /** One TrialRecord for each copy on this host that was booted as a trial, or will be. The key has the domain's id. */
   trial: "16",
   /** One TermsRecord for each protected domain that this host has, or has a copy of. The key has the domain's id. */
   terms: "21",
-  /** One StoredGuard for each guarded domain that this host has had a part in. The key has the domain's id. */
+  /**
+   * One StoredGuard for each self-restarting domain that this host owned, voted on or copied. The key has the domain's
+   * id.
+   */
   guard: "18",
   /** One Invitation for each domain on which this host has agreed to vote. The key has the domain's id. */
   invitation: "19",

@@ -1,13 +1,16 @@
-/** Merges the two kinds of records about a domain's copies: those that migrations have left, and those that got points. */
+/** Lists a domain's copies from two kinds of records: replicas that migrations left behind, and copies that get points. */
 
 import type { ProtectionRecord, ReplicaRecord } from "./records.ts";
 
 export type KnownCopy = Pick<ReplicaRecord, "host" | "generation" | "updatedAt"> & {
-  /** The copy is from within `generation`, so the logs of generations do not say what it lacks. */
+  /**
+   * The copy is a snapshot (point) from the middle of `generation`, so the generation log cannot tell which blocks it
+   * lacks.
+   */
   isPoint?: true;
 };
 
-/** Takes the records of one domain. Returns one entry for each host with a complete copy, the newest copy first. */
+/** Returns one entry for each host with a complete copy, the newest copy first. All records must be of one domain. */
 export function copiesOf(
   replicas: readonly ReplicaRecord[],
   protections: readonly ProtectionRecord[],

@@ -1,6 +1,6 @@
 /**
- * Linux system calls that Node lacks, by a foreign-function interface: punching holes, allocating space, finding data in
- * files, and what the page cache has of them.
+ * Linux system calls that Node lacks, by a foreign-function interface: punching holes, allocating space, finding data
+ * in sparse files, and querying the page cache.
  *
  * The native library may be missing on some machines. Then `linuxCalls` returns undefined and everything still works:
  * zeroes are written instead of punched, and allocation is unknown.
@@ -69,9 +69,9 @@ export interface LinuxCalls {
    */
   readCached(fd: number, offset: number, target: Uint8Array): number | undefined;
   /**
-   * Returns an octet for each page of the range: 1 if the page cache has the page, and 0 if not. `offset` is the beginning
-   * of a page. Undefined if the kernel does not say it. If this process may not write to the file, all pages seem to be
-   * there.
+   * Returns an octet for each page of the range: 1 if the page is in the page cache, else 0. `offset` must be
+   * page-aligned. Undefined if the kernel refuses the query. For a file that this process may not write to, the kernel
+   * reports every page as cached.
    */
   cachedPages(fd: number, options: { offset: number; length: number }): Uint8Array | undefined;
 }

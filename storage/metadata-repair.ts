@@ -23,8 +23,8 @@ export async function repairMetadata(folder: string): Promise<{ copy: string }> 
     const damage = new RecordSpace(store, "meta", DamageRecord);
     const repair = new RecordSpace(store, "meta", RepairRecord);
     const operations = [damage.remove("damage"), repair.put(["repair"], { copy })];
-    // The version is the oldest record, so it is among the first to be lost. Writing it anew is safe: records of
-    // another version would not pass this version's checks.
+    // The schema version is the oldest record, so it is among the first to be lost. Writing the current version is
+    // safe: if the other records are of another version, they fail their checks when they are read.
     if (!(await isReadable(schema))) operations.push(schema.put(["schema"], { version: SCHEMA.version }));
     await store.write(operations, { sync: true });
   } finally {

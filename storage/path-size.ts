@@ -32,7 +32,7 @@ export function sizeOfDescriptor(fd: number): number {
   return Number(sectors) * SECTOR_SIZE_BYTES;
 }
 
-/** Returns the disk space that the file with this status occupies, without its holes. */
+/** Returns the disk space that a file occupies, without its holes, from the result of `stat`. */
 export function spaceOfFile({ blocks }: { blocks: number }): number {
   return blocks * STAT_BLOCK_BYTES;
 }

@@ -15,11 +15,11 @@ export const HeldState = z.strictObject({
   /** The guest's file systems were frozen when the point was taken. */
   isFrozen: z.exactOptional(z.literal(true)),
   /**
-   * Until when the state is kept, whatever `keep` says. Set on this host's last state as owner, before another host
-   * adopted the domain, and on a state with `isLaterState`.
+   * Until when the state is kept, even beyond the number `keep`. Set in two cases: this host owned the domain and wrote
+   * the state before another host adopted the domain; or `isLaterState` is set.
    */
   ownEndUntilMs: z.exactOptional(z.number().min(0)),
-  /** The domain's host went back to an earlier state after this point, as a host does that is restored from a backup. */
+  /** Set if the domain's host has lost this point: it went back to an earlier state, as after a restore from a backup. */
   isLaterState: z.exactOptional(z.literal(true)),
 });
 export type HeldState = z.infer<typeof HeldState>;
@@ -27,12 +27,15 @@ export type HeldState = z.infer<typeof HeldState>;
 export const OlderState = HeldState.extend({
   /** The file name suffix of the undo logs that lead from the next newer state to this one. */
   undo: Id,
-  /** For each vbd that has such a log: how many blocks the log has at least. */
+  /** For each vbd with an undo log: how many blocks the log had when this was stored. A log with fewer is damaged. */
   logs: z.array(z.strictObject({ vbd: z.string(), blocks: z.int().min(0) })).max(VBDS_MAX),
 });
 export type OlderState = z.infer<typeof OlderState>;
 
-/** The states of this host's copy of a domain. Only valid while `newest` is the whole state of the copy's PointRecord. */
+/**
+ * The present state of this host's copy of a domain, and the older states that the copy can go back to. Valid only
+ * while `newest` equals `whole` in the copy's PointRecord.
+ */
 export const KeptPointsRecord = z.strictObject({
   domain: Id,
   /** How many states the domain's host wants kept, the newest one included. */
@@ -40,7 +43,10 @@ export const KeptPointsRecord = z.strictObject({
   newest: HeldState,
   /** The newest first. */
   older: z.array(OlderState),
-  /** If `newest` is this host's own end: the blocks in which it may differ from a point that another host has got. */
+  /**
+   * Set if `newest` is this host's last state as the domain's owner. Lists the blocks in which that state may differ
+   * from `since`, a point that this host had sent to another host.
+   */
   ownBlocks: z.exactOptional(
     z.strictObject({
       since: PointName,
@@ -56,8 +62,8 @@ export const KeptPointsRecord = z.strictObject({
 export type KeptPointsRecord = z.infer<typeof KeptPointsRecord>;
 
 /**
- * A domain's schedules, as sent by its owner in `generation`. The next owner continues them. On the owner itself, the
- * ProtectionRecords say which hosts get points and how often, and this record has the other settings.
+ * Which hosts get points of a domain, and how often, as told by its owner in `generation`. The next owner continues
+ * these schedules. On the owner itself, the ProtectionRecords say which hosts and how often; this record adds the rest.
  */
 export const TermsRecord = z.strictObject({
   domain: Id,
@@ -73,9 +79,15 @@ export const TermsRecord = z.strictObject({
     .max(SCHEDULES_MAX),
   /** The highest number that this host has given to a point. Stored before the point is sent. */
   number: z.exactOptional(z.int().min(1)),
-  /** This host has adopted the domain as `generation`, from exactly this point of `source`. */
+  /**
+   * Set if this host adopted the domain from a copy that equalled `point` of the host `source`. That began
+   * `generation`.
+   */
   origin: z.exactOptional(z.strictObject({ generation: z.int().min(1), source: Id, point: PointName })),
-  /** The points that hosts got while the domain was off. They are up to date as long as its files have these identities. */
+  /**
+   * The points that other hosts got while the domain was off. They stay up to date, and no new point is needed, as long
+   * as the domain's files still match `identities` and its description matches `described`.
+   */
   rest: z.exactOptional(
     z.strictObject({
       identities: z.array(VbdRecord.shape.identity.unwrap()).max(VBDS_MAX),

@@ -42,8 +42,8 @@ export class PointRepository implements Points {
 }
 
 /**
- * Returns what this host's copy of the domain contains; undefined if the copy gets no points, or something else has written
- * to it since. `self` is this host's id.
+ * Returns the PointRecord of this host's copy of the domain. Undefined if there is none, or if it is outdated because
+ * something other than a point, such as a migration, has written to the copy since. `self` is this host's id.
  */
 export async function presentPoint(
   { points, replicas }: { points: Pick<Points, "get">; replicas: Pick<Replicas, "get"> },
@@ -52,7 +52,7 @@ export async function presentPoint(
   const record = await points.get(domain);
   if (record === undefined) return undefined;
   const label = await replicas.get(domain, self);
-  // The time alone is not enough: the clock may have been set back before something else wrote to the copy.
+  // Compare the states too: if the clock was set back, a later change of the copy may have got the same timestamp.
   const isReceiving = label?.state === "receiving";
   const isOurs = label?.updatedAt === record.labelledAt && isReceiving === (record.arriving !== undefined);
   return isOurs ? record : undefined;

@@ -13,7 +13,10 @@ import { ReadOnlyStore } from "./read-only-store.ts";
 import { runsIn, withData } from "./replaced-blocks.ts";
 import type { UndoSegment } from "./undo-log.ts";
 
-/** Access to the blocks that were overwritten since a point. Both results may change during any `await`. */
+/**
+ * Gives the old contents of the blocks overwritten since a point. What its methods return may change during any
+ * `await`.
+ */
 export type WayBack = {
   /** The undo logs from the point until now, oldest first. */
   segments(): readonly UndoSegment[];
@@ -25,7 +28,7 @@ export class PointView extends ReadOnlyStore {
   readonly #copy: BlockStore;
   readonly #way: WayBack;
 
-  /** `copy` has the size that the vbd had at the point. The view closes it when it is closed itself. */
+  /** `copy` must have the size that the vbd had at the point. Closing this view closes `copy` too. */
   constructor(copy: BlockStore, way: WayBack) {
     super(copy.sizeBytes);
     this.#copy = copy;
@@ -37,7 +40,7 @@ export class PointView extends ReadOnlyStore {
     await this.#steadily(
       () => this.#copy.read(offset, target, purpose),
       (_, segments) => {
-        // The oldest log is applied last.
+        // Apply the oldest log last: if several logs have a block, the oldest has its contents at the point.
         for (const segment of segments.toReversed()) replace(segment, offset, target);
       },
     );

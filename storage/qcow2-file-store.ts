@@ -2,8 +2,8 @@
  * A vbd that is the file of a qcow2 image. The vbd's size is the most that the file may grow to. The file is usually
  * shorter: the rest reads as zeroes, and a write there makes the file longer.
  *
- * Blocks come from other hosts, and QEMU and libvirt open every file that an image's header names. So no write may make the
- * header name a file.
+ * A write is refused if it would put a backing file or a data file into the image's header. Blocks come from other
+ * hosts, and QEMU and libvirt would open any file of this host that the header names.
  */
 
 import { closeSync, fstatSync } from "node:fs";
@@ -51,7 +51,10 @@ export class Qcow2FileStore extends FileBlockStore {
     return Number.POSITIVE_INFINITY;
   }
 
-  /** Returns how much of the range lies before the file's end. Asks each time, because QEMU may write to the file itself. */
+  /**
+   * Returns how many bytes of the range lie within the file. Checks the size each time, because QEMU may extend the
+   * file.
+   */
   #inFile(operation: string, offset: number, length: number): number {
     checkRange(offset, length, this.sizeBytes);
     return Math.max(0, Math.min(length, fstatSync(this.openFd(operation)).size - offset));

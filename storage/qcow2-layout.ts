@@ -28,7 +28,10 @@ const REFCOUNT_ORDER_MAX = 6;
 const REFCOUNT_TABLE_BYTES_MAX = 8 << 20;
 const SNAPSHOT_BYTES_MAX = 132 << 10;
 const ENTRY_BYTES = 8;
-/** The tables take at most this much for each cluster: its L2 entry, its refcount, and their share of the upper tables. */
+/**
+ * Upper bound of the metadata per data cluster: its L2 entry, its refcount, and its share of the L1 and refcount
+ * tables.
+ */
 const TABLE_BYTES_PER_CLUSTER = 32;
 const SPARE_CLUSTERS = 16;
 const MIB = 1 << 20;
@@ -49,7 +52,7 @@ export type Qcow2Layout = {
   isWrittenAtOpen: boolean;
 };
 
-/** Undefined if the file is no qcow2 image. */
+/** Reads where a qcow2 image has its tables; undefined if the file is not a qcow2 image. */
 export function readLayout(path: string): Qcow2Layout | undefined {
   return withFile(path, "r", (fd) => layoutOf(headOf(fd)));
 }
@@ -80,16 +83,17 @@ export function headOf(fd: number): Buffer {
   return read(fd, { offset: 0, length: HEAD_BYTES });
 }
 
-/** The parts of the file that QEMU reads when it opens the image, unless `isWrittenAtOpen`. */
+/** Returns the parts of the file that QEMU reads when it opens the image. With `isWrittenAtOpen`, it reads others too. */
 export function openingRanges(layout: Qcow2Layout): ByteRange[] {
   const { clusterBytes, l1Table, refcountTable, snapshotTable } = layout;
   return [{ offset: 0, length: clusterBytes }, l1Table, refcountTable, snapshotTable];
 }
 
 /**
- * Returns how long the file can become if its guest writes everywhere, and no snapshot is taken; undefined if it is no
- * qcow2 image. Each cluster may need a new place, because the old one may be compressed or belong to a snapshot.
- * `sizeBytes`: the vbd's present size. The result grows in steps, so that it seldom changes.
+ * Returns the size that a qcow2 file can reach if its guest overwrites the whole disk and no snapshot is taken;
+ * undefined if the file is not qcow2. Every cluster may need new space, because the old cluster may be compressed or
+ * belong to a snapshot. The result is at least `sizeBytes`, the vbd's present size, and is rounded up so that it seldom
+ * changes.
  */
 export function roomOf(path: string, sizeBytes = 0): number | undefined {
   return withFile(path, "r", (fd) => {
@@ -106,15 +110,14 @@ export function roomOf(path: string, sizeBytes = 0): number | undefined {
 
 /**
  * Truncates an image that was padded to its vbd's size. Only a hole after the last cluster is cut off, so the vbd's
- * contents stay the same. No other process may write to the file meanwhile; this process cannot, because the function is
- * synchronous.
+ * contents stay the same. The caller must make sure that no other process writes to the file meanwhile.
  */
 export function shorten(path: string, sizeBytes: number): void {
   const calls = linuxCalls();
   withFile(path, "r+", (fd) => {
     const layout = layoutOf(headOf(fd));
     if (calls === undefined || layout === undefined || fstatSync(fd).size !== sizeBytes) return;
-    // QEMU may not have written the refcounts of its newest clusters yet, so find the end of the data by binary search.
+    // Data may follow the last counted cluster, because QEMU writes refcounts late. Find its end by binary search.
     const { clusterBytes } = layout;
     let [low, high] = [countedEnd(fd, layout) / clusterBytes, Math.ceil(sizeBytes / clusterBytes)];
     for (let middle = low; low < high; middle = Math.floor((low + high) / 2)) {
@@ -157,7 +160,7 @@ function offsetAt(octets: Buffer, at: number): number {
   return Math.min(Number(octets.readBigUInt64BE(at)), 2 ** 52);
 }
 
-/** What lies behind the file's end reads as zeroes. */
+/** Reads a range of the file. Bytes beyond the file's end read as zeroes. */
 function read(fd: number, { offset, length }: ByteRange): Buffer {
   const octets = Buffer.alloc(length);
   readFully(fd, offset, octets);

@@ -73,13 +73,13 @@ export const DomainRecord = z.strictObject({
   state: z.enum(DOMAIN_STATES),
   createdAt: TimeMs,
   /**
-   * The generation in the export names of the running guest's vbds, if it differs from `generation`. That happens when
-   * the domain gets a new generation while its guest keeps running.
+   * The generation that is part of the running guest's NBD export names, if it differs from `generation`. That happens
+   * when the domain gets a new generation while its guest keeps running.
    */
   guestGeneration: z.exactOptional(Generation),
   /**
-   * Set if the domain was off when this host handed it over, so that it stays off if it is taken back. Only while it is
-   * away.
+   * Set if the domain was off when this host handed it over, so that it stays off if it is taken back. Present only
+   * while `state` is `away`.
    */
   leftAs: z.exactOptional(z.enum(["stopped", "crashed"])),
 });
@@ -298,7 +298,7 @@ export const ProtectionRecord = z.strictObject({
   domain: Id,
   /** The host with the copy. */
   host: Id,
-  /** How often; absent if no more points are to come. */
+  /** The time between two points; absent if the host gets no more points. */
   everyMs: z.exactOptional(z.int().min(1)),
   /** The operator's limits for the rate of points, each with the hours in which it applies. */
   bandwidth: z.exactOptional(
@@ -309,16 +309,20 @@ export const ProtectionRecord = z.strictObject({
       }),
     ),
   ),
-  /** The last point that is whole on that host. */
+  /** The last point that has arrived completely on the host with the copy. */
   point: z.exactOptional(PointName),
-  /** The copy's `PointRecord.state` at that point. */
+  /**
+   * The token (`PointRecord.state`) that the copy had after `point`. Another token shows that the copy was changed
+   * since.
+   */
   state: z.exactOptional(Id),
 });
 export type ProtectionRecord = z.infer<typeof ProtectionRecord>;
 
 /**
- * What this host's copy of a domain contains, if the copy gets points. Only valid together with the ReplicaRecord that was
- * stored with it, because earlier versions of Sojourn change that record alone.
+ * Describes this host's copy of a domain, if the copy gets points. Valid only while the copy's ReplicaRecord is the one
+ * stored with it (see `labelledAt`): earlier versions of Sojourn update only the ReplicaRecord when they change the
+ * copy.
  */
 export const PointRecord = z.strictObject({
   domain: Id,
@@ -339,14 +343,17 @@ export const PointRecord = z.strictObject({
       point: z.exactOptional(PointName),
     }),
   ),
-  /** Set while a newer point arrives, and after it was cut short. */
+  /** Set while a newer point is arriving. It stays set if the transfer is interrupted. */
   arriving: z.exactOptional(
     z.strictObject({
-      /** The boot of this host in which it began to arrive. */
+      /** This host's boot id when the point began to arrive. */
       bootId: Id,
       /** The suffix of the undo logs' file names. */
       undo: Id,
-      /** Per vbd: its identity when the last session ended. Absent during a session, and after the daemon was killed in one. */
+      /**
+       * The fingerprint of each vbd's file when the last transfer session ended. Absent during a session, and after the
+       * daemon was killed during one.
+       */
       left: z.exactOptional(z.array(Identity)),
     }),
   ),

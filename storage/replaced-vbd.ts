@@ -6,11 +6,11 @@ import type { VbdRecord } from "./records.ts";
 
 /** Whether the disk's contents changed since it was closed. A larger size does not count: operators enlarge disks. */
 export async function isReplaced({ path, identity }: VbdRecord): Promise<boolean> {
-  // A running domain's disks have no identity, and neither have those of a crashed one.
+  // Without a stored fingerprint there is nothing to compare. The disks of running and of crashed domains have none.
   if (identity === undefined) return false;
   const before = identity as unknown as FileIdentity;
   const info = await stat(path, { bigint: true });
-  // This is the usual case, and it needs no read.
+  // Fast path: a file with the same modification time is unchanged, so no block has to be read.
   if (info.isFile() && String(info.mtimeNs) === before.mtimeNs) return false;
   const { seed, sizeBytes, spotHashes } = before;
   const now = await fingerprint(path, { seed, sizeBytes });

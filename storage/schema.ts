@@ -12,7 +12,7 @@ import { SchemaRecord } from "./records.ts";
  */
 export type SchemaStep = {
   readonly from: number;
-  /** A description of the change, for the log and UPGRADING.md. */
+  /** A description of the change, for the log. */
   readonly describe: string;
   readonly operations: (store: KeyValueStore) => Promise<WriteOperation[]>;
 };

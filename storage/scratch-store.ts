@@ -15,7 +15,7 @@ export class ScratchStore implements BlockStore {
   readonly sizeBytes: number;
   readonly #base: BlockStore;
   readonly #file: FileBlockStore;
-  /** The blocks that are in the file. */
+  /** The blocks that the guest has written. They are read from the scratch file, and all others from the base store. */
   readonly #written: BlockBitmap;
   #isClosed = false;
 
@@ -87,7 +87,7 @@ export class ScratchStore implements BlockStore {
     await issued;
   }
 
-  /** Copies a block to the file, because only a part of it will be written. */
+  /** Copies a block from the base store to the scratch file, before the guest overwrites only a part of it. */
   async #fetch(block: number): Promise<void> {
     if (this.#written.has(block)) return;
     const offset = block * BLOCK_SIZE_BYTES;

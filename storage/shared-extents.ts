@@ -11,7 +11,7 @@ const FLAG_LAST = 0x1;
 const FLAG_SHARED = 0x2000;
 const EXTENTS_AT_ONCE = 512;
 
-/** Bytes in the range that are shared. 0 if the file system does not know extents. */
+/** Returns how many bytes of the range the file shares with other files; 0 if the file system cannot tell. */
 export async function sharedBytesOf(
   calls: LinuxCalls,
   fd: number,

@@ -137,7 +137,7 @@ export class TrackedBlockStore implements BlockStore {
     this.#letGo();
   }
 
-  /** Makes new writes wait, until `unfence` lets them continue, or `refuseHeld` or `fence` refuses them. */
+  /** Makes new writes wait. `goOn` or `unfence` lets them continue; `refuseHeld` or `fence` refuses them. */
   hold(): void {
     this.#held ??= Promise.withResolvers();
   }

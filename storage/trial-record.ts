@@ -11,7 +11,7 @@ export const TrialRecord = z.object({
   schedule: z.exactOptional(TrialSchedule),
   /** The result of the last trial that booted the copy's newest point and waited for an expected text. */
   last: z.exactOptional(z.object({ atMs: z.number(), point: Text, hasBooted: z.boolean(), reason: Text })),
-  /** Why the trial that was due could not be made. */
+  /** Why the last scheduled trial boot could not be started. */
   problem: z.exactOptional(Text),
 });
 export type TrialRecord = z.infer<typeof TrialRecord>;

@@ -8,9 +8,9 @@ import type { PlacedRecord } from "./undo-record.ts";
 type PlacedRun = BlockRun & { at: number };
 
 export class UndoIndex {
-  /** How many records of the log were added. */
+  /** How many of the undo log's records were added to this index. */
   records = 0;
-  /** No block is in two runs, because a log saves each block once. */
+  /** Where the saved blocks are in the file. The runs never overlap, because an undo log saves each block only once. */
   readonly #runs: PlacedRun[] = [];
   #isSorted = true;
 
@@ -24,7 +24,7 @@ export class UndoIndex {
     this.#isSorted = false;
   }
 
-  /** Reads blocks that the log has. Those without contents in the file were zero. */
+  /** Reads the old contents of blocks that the log has saved. A block that is in no run was all zero, and reads as zero. */
   read(file: ByteFile, { start, count }: BlockRun, target: Uint8Array): void {
     if (!this.#isSorted) this.#runs.sort((a, b) => a.start - b.start);
     this.#isSorted = true;

@@ -34,14 +34,17 @@ import { type KnownRun, knownZeroes, zeroParts } from "./zero-parts.ts";
 
 /** One record holds the contents of at most this many blocks: 16 MiB. */
 const RECORD_BLOCKS_MAX = 4096;
-/** How much is read or written in one go: 1 MiB. Longer runs are first searched for holes. */
+/**
+ * Blocks are read and written in pieces of this size: 1 MiB. In a longer run, holes are looked up first, and are not
+ * read.
+ */
 const PIECE_BLOCKS = 256;
 /** How much a roll-back restores before it flushes the copy and shortens the log. */
 const RESTORED_BYTES_MAX = 64 << 20;
 
 export type UndoFile = ByteFile & Required<Pick<ByteFile, "resize">>;
 
-/** Where the contents for new records are read. */
+/** The store from which old contents are read before they are saved in the log. */
 type OldSource = Pick<BlockStore, "sizeBytes" | "read">;
 
 /** Blocks that the next record will have. */
@@ -64,7 +67,7 @@ export class UndoLog implements OldContents, UndoSegment {
   readonly #starts: number[] = [];
   #end = 0;
   #id = "";
-  /** Built at the first `read`, because most logs are never read. */
+  /** Finds a block's old contents in the file. Filled only when `read` is called, because most logs are never read. */
   #index = new UndoIndex();
   /** The batch to which blocks can still be added. */
   #open: Batch | undefined;
@@ -119,7 +122,7 @@ export class UndoLog implements OldContents, UndoSegment {
     this.#index.read(this.#file, run, target);
   }
 
-  /** Reads the whole log. Throws `STORAGE_CORRUPT` if a record is damaged, or if the log has fewer blocks than it once had. */
+  /** Checks every record. Throws `STORAGE_CORRUPT` if one is damaged, or if the log has fewer than `blocksMin` blocks. */
   async verify(blocksMin: number): Promise<void> {
     if (this.savedBlocks < blocksMin) throw corrupt(this.#starts.length);
     await this.#next(async () => {
@@ -128,8 +131,8 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   /**
-   * Copies the blocks that this log lacks from the next newer log, durably, so that the newer log can be deleted. May be
-   * repeated after a crash.
+   * Merges the next newer undo log into this one, durably, so that the newer log can be deleted. Copies only the blocks
+   * that this log lacks. May be repeated after a crash.
    */
   async absorb(newer: UndoSegment): Promise<void> {
     const lacking = newer.blocks.clone();
@@ -180,8 +183,8 @@ export class UndoLog implements OldContents, UndoSegment {
 
   /**
    * Undoes everything that was written to the copy since its last whole point, durably, and empties the log. If this is
-   * interrupted, call it again: what was received since that point is lost already. `store` is the copy itself.
-   * `onForget` is called whenever restored blocks leave `blocks`.
+   * interrupted, the copy is a mix of old and new blocks, so call it again. `store` is the copy itself. `onForget` is
+   * called each time that restored blocks are removed from the log.
    */
   async rollBack(store: BlockStore, onForget?: () => void): Promise<void> {
     this.#checkNoWrites();
@@ -209,8 +212,8 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   /**
-   * Forgets the old contents, because the next point is whole. Call this only after the copy was flushed and the journal
-   * has the new point.
+   * Empties the log, once the next point has arrived completely. Call this only after the copy was flushed and the
+   * journal has the new point.
    */
   async clear(): Promise<void> {
     this.#checkNoWrites();
@@ -353,7 +356,7 @@ export class UndoLog implements OldContents, UndoSegment {
     try {
       await this.#file.fdatasync();
     } catch (error) {
-      // All earlier records are on disk already, so this failure need not make later syncs fail.
+      // Let later syncs succeed again: this failure lost no earlier record, because those are on disk already.
       this.#file.forgetFailure?.();
       throw error;
     }
@@ -373,7 +376,7 @@ export class UndoLog implements OldContents, UndoSegment {
 function openOrCreate(path: string): FdByteFile {
   try {
     const file = FdByteFile.open(path);
-    // The daemon may have been killed just after it created the file.
+    // Sync the folder even for an existing file: the daemon that created it may have been killed before it did so.
     syncDirectoryOf(path);
     return file;
   } catch (error) {
@@ -384,7 +387,10 @@ function openOrCreate(path: string): FdByteFile {
 
 type Piece = { runs: { run: BlockRun; at: number }[]; blocks: number; at: number };
 
-/** Splits a set of blocks into pieces of 1 MiB at most. `at` says where the contents of a run or a piece belong. */
+/**
+ * Splits a set of blocks into pieces of at most 1 MiB. A piece's `at` is its byte offset in the record's contents; a
+ * run's `at` is its byte offset in the piece.
+ */
 function* piecesOf(set: BlockBitmap): Generator<Piece> {
   let piece: Piece = { runs: [], blocks: 0, at: 0 };
   let run = set.nextRun(0, PIECE_BLOCKS);

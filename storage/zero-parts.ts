@@ -4,14 +4,14 @@ import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../protocol/units.
 import { type BlockStore, blocksCovered } from "./block-store.ts";
 import { isZero } from "./digests.ts";
 
-/** How much of a vbd a store is asked about at first, and at most, while it finds only zeroes. */
+/** How many blocks one search for holes covers. It begins at the minimum, and doubles while it finds only zeroes. */
 const WINDOW_BLOCKS_MIN = (64 << 20) / BLOCK_SIZE_BYTES;
 const WINDOW_BLOCKS_MAX = (4 * 2 ** 30) / BLOCK_SIZE_BYTES;
 
 export type ZeroPart = { from: number; to: number; isZero: boolean };
 export type KnownRun = BlockRun & { isZero: boolean };
 
-/** Splits the contents of some blocks into stretches of blocks that are all zero, and of others. */
+/** Splits `bytes` at block boundaries into parts that are all zero and parts that are not. */
 export function zeroParts(bytes: Uint8Array): ZeroPart[] {
   const parts: ZeroPart[] = [];
   for (let from = 0; from < bytes.length; from += BLOCK_SIZE_BYTES) {

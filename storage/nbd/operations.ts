@@ -47,7 +47,7 @@ export class Operations {
     return data;
   }
 
-  /** Call this when the connection had to wait and may now continue. */
+  /** Wakes the connection's request loop. Call this when the reason for which the loop paused is gone. */
   goOn(): void {
     this.#onSettled();
   }

@@ -54,7 +54,7 @@ export async function serveFile(options: ServeFileOptions): Promise<ServedFile> 
   }
 }
 
-/** Throws if the file is in use: a client that writes to the disk of a running domain destroys it. */
+/** Throws if another process or the kernel uses the file. A client's writes would corrupt the disk of a running domain. */
 async function refuseInUse(path: string): Promise<void> {
   const [opener] = await findOpenElsewhere(path);
   if (opener === undefined && !isClaimed(path)) return;
