@@ -16,7 +16,7 @@ export function mistakes(schema: z.ZodType, { issues }: z.ZodError): { path: Pro
   return issues.map((issue) => {
     const { path, message } = issue;
     const inner = path.reduce<Json | undefined>(within, json);
-    // Zod's own texts do not say what to write.
+    // Replace Zod's "Invalid …" and "Too …" messages, because they do not tell the user which values are allowed.
     const allowed = /^(?:Invalid|Too) /.test(message) ? inner && wordsOf(inner) : undefined;
     return { path, text: allowed === undefined ? message + hintOf(issue, inner) : `must be ${allowed}` };
   });
@@ -51,7 +51,7 @@ function wordsOf({
 }: Json): string | undefined {
   if (anyOf !== undefined) return joined((anyOf as Json[]).map(wordsOf));
   if (only !== undefined) return JSON.stringify(only);
-  // The empty text stands for no device.
+  // Do not list the empty string, which only means "no device".
   if (some !== undefined) return listed(some.filter((value) => value !== ""));
   if (Array.isArray(examples)) return `a text such as ${listed(examples)}`;
   if (type === "boolean") return "true or false";

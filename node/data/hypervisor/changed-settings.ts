@@ -40,7 +40,7 @@ export type Card = { mac: string } & Settings;
 type CardParts = {
   /** The first three bytes of a new card's address. */
   vendor: string;
-  /** Returns the card on this bridge. */
+  /** Returns `card`, changed so that it is connected to `bridge`. */
   onBridge(bridge: string, card: Card): Card;
   note(text: string): void;
 };

@@ -1,14 +1,14 @@
 /**
- * Reads a hypervisor's own stream for an `ExtentFinder`. The stream consists of heads, which the finder reads, and of bodies,
- * which are skipped or are the guest's memory. Frames may wrap the stream: see stream-frames.ts.
+ * Parses a hypervisor's memory stream for an `ExtentFinder`. The stream consists of headers ("heads"), which the finder
+ * reads, and of bodies, which hold the guest's memory or are skipped. Frames may wrap the stream: see stream-frames.ts.
  */
 
 import type { MemoryExtent } from "./memory-extents.ts";
 import { FrameReader } from "./stream-frames.ts";
 
 /**
- * Reads a head, given the bytes of it that have arrived. If these are too few, returns how many are needed in all.
- * Otherwise calls `expect` and `body` to say what comes next, and returns 0.
+ * Parses a header from the bytes of it that have arrived. If these are too few, returns how many it needs in all. Otherwise
+ * calls `expect` and `body` to say what comes next, and returns 0.
  */
 export type HeadReader = (head: Buffer) => number;
 
@@ -22,7 +22,7 @@ export class ExtentReader {
   #headBytes = 0;
   #needed = 0;
   #read: HeadReader | undefined;
-  /** The parts of the stream before the next head. A part without an address does not contain the guest's memory. */
+  /** The bodies that come before the next header. A body without an `address` does not hold the guest's memory. */
   #bodies: { length: number; left: number; address: number | undefined }[] = [];
   #offset = 0;
 
@@ -32,20 +32,20 @@ export class ExtentReader {
     this.#frames = isFramed ? new FrameReader() : undefined;
   }
 
-  /** How many of the last bytes belong to a part of the guest's memory that is not complete yet. */
+  /** How many bytes of the current body have arrived, if it holds the guest's memory and is incomplete; otherwise 0. */
   get begunBytes(): number {
     const body = this.#bodies[0];
     return body?.address === undefined ? 0 : body.length - body.left;
   }
 
-  /** The next head is read by `read`, once `needed` bytes of it are there. Without `read`, the rest is not looked at. */
+  /** Lets `read` parse the next header once `needed` bytes are there. Without `read`, ignores the rest of the stream. */
   expect(read: HeadReader | undefined, needed = 1): 0 {
     this.#read = read;
     this.#needed = needed;
     return 0;
   }
 
-  /** Announces `length` bytes before the next head. With `address`, they are the guest's memory from there on. */
+  /** Declares that a body of `length` bytes comes next. With `address`, it holds the guest's memory at that address. */
   body(length: number, address?: number): void {
     if (length > 0) this.#bodies.push({ length, left: length, address });
   }
@@ -74,7 +74,7 @@ export class ExtentReader {
       if (body !== undefined) {
         const length = Math.min(body.left, data.length - at);
         const begunBytes = body.length - body.left;
-        // Without frames, the whole body is in one piece, even if the rest of it is not here yet.
+        // Frames may split a body, so report each piece. Without frames, report the whole body at its first byte.
         const isInPieces = this.#frames !== undefined;
         if (body.address !== undefined && (isInPieces || begunBytes === 0)) {
           extents.push({
@@ -101,7 +101,7 @@ export class ExtentReader {
     const needed = this.#read!(this.#head.subarray(0, this.#headBytes));
     if (needed === 0) this.#headBytes = 0;
     else this.#needed = needed;
-    // The stream does not have the format that the finder expects.
+    // No real header is this long, so the stream has an unknown format: stop parsing it.
     if (this.#needed > HEAD_BYTES_MAX) this.#read = undefined;
   }
 

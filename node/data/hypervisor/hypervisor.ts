@@ -37,7 +37,7 @@ export type DomainSpec = {
   vbds: readonly VbdAttachment[];
 };
 
-/** What is known of a domain before it comes from another host. */
+/** The facts about a domain that this host gets before the domain migrates here. */
 export type ArrivingDomain = Pick<DomainSpec, "memoryBytes" | "config"> & { vbds: readonly unknown[] };
 
 /**
@@ -66,7 +66,7 @@ export type DomainStatus = {
    * guest is stopped until the disk has space.
    */
   fullVbds?: readonly number[];
-  /** The domain's process will end when the guest reboots. The domain is then booted in a new one. */
+  /** The domain's process will end when the guest reboots. The daemon then boots the domain in a new process. */
   endsAtReboot?: true;
   /** The guest wanted to reboot, and its process could not do that: boot the domain again. */
   isRebooting?: true;
@@ -135,7 +135,7 @@ export interface IncomingMemory {
   isLost?(): boolean;
 }
 
-/** How a domain runs without Sojourn: a configuration for another program, and what to type, as lines for users. */
+/** Tells a user how to run a domain without Sojourn. `file`: a configuration for another program. `lines`: what to type. */
 export type Release = { file?: { path: string; text: string }; lines: readonly string[] };
 
 /**
@@ -163,13 +163,13 @@ export type ChangedSettings = { config: string; notes: readonly string[] };
  * durable when the method resolves.
  */
 export type RestingDomains = {
-  /** The domain may be on another host from now on: keeps the program from starting it here. */
+  /** Keeps the other program from starting the domain here, because another host may own it from now on. */
   leaves(spec: DomainSpec): Promise<void>;
   /** Like `leaves`, but changes nothing if the domain has left already. */
   staysAway(spec: DomainSpec): Promise<void>;
   /** Undoes `leaves`: the domain stays here after all. */
   stays(spec: DomainSpec): Promise<void>;
-  /** The domain is this host's: gives the program its definition. Idempotent. */
+  /** Gives the other program the domain's definition, because this host owns the domain now. Idempotent. */
   arrives(spec: DomainSpec): Promise<void>;
 };
 
@@ -187,7 +187,7 @@ export interface Hypervisor {
   readonly isTheirs?: boolean;
   /** True if a domain with these settings may have qcow2 images as vbds. Its setting `qcow2` then names them. */
   takesQcow2?(config: string): boolean;
-  /** Missing if only Sojourn starts the domains. */
+  /** Keeps another program from starting a domain that moves while it is off. Missing if only Sojourn starts domains. */
   readonly resting?: RestingDomains;
   /** Boots a domain and lets it run. */
   start(spec: DomainSpec): Promise<void>;
@@ -201,7 +201,7 @@ export interface Hypervisor {
    * because existing domains rely on them.
    */
   newSettings?(config: string): string;
-  /** Names the machines that this host can build for new domains. */
+  /** Returns the machine types that this host offers for new domains. */
   machines?(): Promise<readonly string[]>;
   /**
    * Returns the settings that a domain has after `change`. `spec` is the domain as it will be, but with its present
@@ -227,11 +227,11 @@ export interface Hypervisor {
   /** Returns the memory that these settings give a domain, if another program can change it. */
   memoryBytesOf?(config: string): number | undefined;
   /**
-   * Takes over a domain that another program has started. The domain itself is not changed, and runs on. With `isTheirs`, this
-   * is called only once, the domain may be off, and the caller calls `disown` after a failure.
+   * Takes over a domain that another program has started. The domain itself is not changed, and runs on. If `isTheirs` is
+   * true, this is called only once, the domain may be off, and the caller calls `disown` after a failure.
    */
   adopt?(spec: DomainSpec): Promise<void>;
-  /** For `isTheirs`: asks the running guest's process whether it is connected to one of the exports in `spec`. */
+  /** True if the running guest's process is connected to one of the exports in `spec`. Only needed with `isTheirs`. */
   usesExports?(spec: DomainSpec): Promise<boolean>;
   /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
   disown?(id: string): Promise<void>;
@@ -264,8 +264,9 @@ export interface Hypervisor {
   readonly tellsEnds?: boolean;
   status(id: string): Promise<DomainStatus>;
   /**
-   * Asks the other program for the guest with its `uuid`. `status` goes by the domain's folder, and may say `incoming` or
-   * `shutoff` of a guest that runs. Missing if only Sojourn starts the domains.
+   * Asks the managing program, such as libvirt, for the state of the guest with this `uuid`. Unlike this, `status` relies
+   * on the domain's folder, and may report `incoming` or `shutoff` for a running guest. Missing if only Sojourn starts the
+   * domains.
    */
   guestStatus?(id: string, uuid: string): Promise<DomainStatus>;
   suspend(id: string): Promise<void>;
@@ -296,8 +297,8 @@ export interface Hypervisor {
   /** Ends the domain at once. Idempotent. */
   destroy(id: string): Promise<void>;
   /**
-   * Removes what is left here of a domain that is off and is being purged, also the files that `arrivingFile` has named.
-   * `twin`: another domain here has the same UUID. Then `twin.files` stay, and so does all that is kept by UUID.
+   * Removes what is left here of a domain that is off and is being purged, including the files that `arrivingFile` named.
+   * `twin` is set if another domain here has the same UUID: `twin.files`, and everything stored under that UUID, then stay.
    */
   forget?(id: string, twin?: { files: readonly string[] }): Promise<void>;
   migrateOut(id: string): Promise<OutgoingMemory>;

@@ -7,7 +7,7 @@ import { statSync } from "node:fs";
 import type { DomainFolder, ExitFile } from "./domain-folder.ts";
 
 export class KnownEnds {
-  /** By the path of the domain's folder. `file` identifies the version of `exit.json` that was read. */
+  /** The cached ends, by the path of the domain's folder. `file` identifies the version of `exit.json` that was read. */
   readonly #ends = new Map<string, { file: string; exit: ExitFile }>();
 
   /** Returns the status of a domain that is known to be off: its guest's end was read before, or it has no folder. */
@@ -19,7 +19,7 @@ export class KnownEnds {
     return identityOf(path) === undefined ? { state: "shutoff" } : undefined;
   }
 
-  /** Returns how the guest's process has ended; undefined if it could not write this. */
+  /** Reads from `exit.json` how the guest's process ended; undefined if the process did not write that file. */
   async read(folder: DomainFolder): Promise<ExitFile | undefined> {
     const known = this.of(folder);
     if (known !== undefined) return known;
@@ -30,7 +30,7 @@ export class KnownEnds {
   }
 }
 
-/** Returns a text that changes with the file; undefined if there is none. */
+/** Returns a string that changes whenever the file changes; undefined if the file does not exist. */
 function identityOf(path: string): string | undefined {
   const found = statSync(path, { bigint: true, throwIfNoEntry: false });
   return found && `${found.ino} ${found.mtimeNs} ${found.size}`;

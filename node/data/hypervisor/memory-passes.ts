@@ -1,4 +1,4 @@
-/** Tells a migration of the hypervisor's passes over a domain's memory. */
+/** Reports each of the hypervisor's passes over a domain's memory to the migration. */
 
 /** `number` counts the passes. `converged`: the rest is small enough to freeze the domain. */
 export type MemoryPass = { number: number; remainingBytes: number; converged: boolean };

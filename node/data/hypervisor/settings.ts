@@ -27,7 +27,7 @@ export const MacAddress = z
   .overwrite(plainMac)
   .regex(/^[0-9a-f]{2}(?::[0-9a-f]{2}){5}$/, "as 52:54:00:12:34:56");
 
-/** See `protocol/qcow2-names.ts`. */
+/** The names of the vbds that are qcow2 images: see `protocol/qcow2-names.ts`. */
 export const Qcow2Names = z
   .array(z.string().max(NAME_LENGTH_MAX))
   .max(VBDS_MAX)

@@ -37,9 +37,9 @@ export class PageFrames {
   #begun = Buffer.alloc(0);
 
   /**
-   * Returns a frame with the next bytes of the stream; the caller may reuse the memory of `data` afterwards.
-   * `begunBytes`: how many of the last bytes belong to a page that is not complete yet. They wait for the next call.
-   * Undefined if there are no other bytes.
+   * Returns a frame with the next bytes of the stream; the caller may reuse the memory of `data` afterwards. The last
+   * `begunBytes` belong to an incomplete page, and are held back until the next call. Returns undefined if all bytes are
+   * held back.
    */
   take(data: Uint8Array, begunBytes: number): Buffer | undefined {
     const length = this.#begun.length + data.length - begunBytes;
@@ -53,7 +53,7 @@ export class PageFrames {
     return frame;
   }
 
-  /** Returns a frame with the beginning of a page that will never be complete; undefined if there is none. */
+  /** Returns a frame with the bytes that `take` has held back; undefined if there are none. Call this at the end. */
   rest(): Buffer | undefined {
     return this.take(Buffer.alloc(0), 0);
   }

@@ -1,8 +1,8 @@
 /**
  * A QEMU may have to start before it can use our exports. It then starts on other disks: on empty placeholders if the
- * domain is being received, or, for Xen, on the files of the virtual disks (vbds). The code here moves the QEMU to
- * our exports afterwards, if possible before the memory arrives. Otherwise the frozen guest waits for the move, so it
- * is a single step for all vbds.
+ * domain is being received, or, for Xen, on the files of the virtual disks (vbds). The code here moves the QEMU to our
+ * exports afterwards, if possible before the memory arrives. All vbds are moved in one step, because a frozen guest may be
+ * waiting for it.
  */
 
 import { formatOptions, ownQcow2Nodes } from "../qmp/qcow2-nodes.ts";
@@ -39,7 +39,7 @@ export async function leavePlaceholders(
   if (options.length > 0) await client.execute("blockdev-reopen", { options });
 }
 
-/** Returns the name of the new format node. */
+/** Opens the qcow2 image on the block node `child`, and returns the name of the new format node. */
 async function openQcow2(client: QmpClient, index: number, child: string): Promise<string> {
   const nodes = ownQcow2Nodes(index);
   // Ignore the error: the node exists only if an earlier attempt was interrupted.

@@ -23,7 +23,7 @@ export type ArrivalsParts = {
 /** Delay before a definition is sent to libvirt again after a failure, for example while libvirt restarts. */
 const AGAIN_MS = 3_000;
 
-/** What this process knows of a domain's present stay. `isWhole`: its disks lack nothing. */
+/** The state of a domain since its last arrival here. `isWhole`: all its blocks are here. `isDefined`: libvirt knows it. */
 type Stay = { isWhole: boolean; isDefined: boolean; hasWarned: boolean; turns: Turns };
 
 export class Arrivals {
@@ -39,7 +39,10 @@ export class Arrivals {
     this.#stays.delete(id);
   }
 
-  /** Call this when this host owns the received domain. Does not wait for libvirt: that would delay the missing blocks. */
+  /**
+   * Call this when this host owns the received domain. Defines the domain in libvirt in the background, because waiting for
+   * libvirt would delay the transfer of the missing blocks.
+   */
   async owns(spec: DomainSpec): Promise<void> {
     const { elsewhere, folderOf } = this.#parts;
     await elsewhere.lacksBlocks(uuidOf(spec), pathsOf(spec));
@@ -56,12 +59,15 @@ export class Arrivals {
     else await elsewhere.isHere(uuidOf(domain));
   }
 
-  /** Runs `start` while the hook allows it. The domain may lack blocks, because the guest will use our exports. */
+  /**
+   * Calls `start`, and lets libvirt's hook allow the start meanwhile. Blocks may still be missing, because a guest that
+   * Sojourn starts uses our exports.
+   */
   starting(spec: DomainSpec, start: () => Promise<unknown>): Promise<void> {
     const { elsewhere } = this.#parts;
     const stay = this.#stay(spec.id);
     return stay.turns.run(async () => {
-      // QEMU reads a qcow2 image's tables from the file, and repairs them, before it can be connected to our exports.
+      // Refuse incomplete qcow2 images: QEMU reads and repairs their tables in the file, before it uses our exports.
       if (!stay.isWhole && spec.vbds.some(({ isQcow2 }) => isQcow2)) {
         const reason = "its qcow2 images still lack blocks: start it when its migration has ended";
         throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });

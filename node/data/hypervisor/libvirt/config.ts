@@ -4,7 +4,7 @@ import { z } from "zod";
 import { parseSettings, Qcow2Names } from "../settings.ts";
 
 const XML_MAX = 256 << 10;
-/** All settings together may have 1 MiB. */
+/** Maximum size of a domain's snapshot records: half of the 1 MiB that all its settings together may have. */
 export const SNAPSHOTS_BYTES_MAX = 512 << 10;
 /** Maximum length of a packed file in the settings. UEFI variables with all Secure Boot keys take less than a third. */
 export const PACKED_MAX = 160 << 10;
@@ -12,7 +12,7 @@ export const PACKED_MAX = 160 << 10;
 /** A file's bytes: gzip, then base64. */
 const Packed = z.base64().max(PACKED_MAX).optional();
 
-/** See firmware-state.ts. A file that is missing here did not exist. */
+/** A domain's UEFI variables and TPM state (firmware-state.ts). A missing field means that the file did not exist. */
 const FirmwareState = z.strictObject({ mark: z.string().max(64), nvram: Packed, tpm1: Packed, tpm2: Packed });
 export type FirmwareState = z.infer<typeof FirmwareState>;
 

@@ -28,12 +28,12 @@ export class LibvirtConnections {
   expect(uuid: string, ready: Promise<unknown>): void {
     this.#expected.get(uuid)?.destroy();
     const monitor = new VirshMonitor(uuid, { virsh: this.#virsh, ready });
-    // Ignore the error: the next connection is a new one.
+    // Ignore the error: `acquire` opens a new connection if this one has failed.
     monitor.once("error", () => undefined);
     this.#expected.set(uuid, monitor);
   }
 
-  /** Like `QmpConnections.acquire`, and waits for a libvirt that restarts. */
+  /** Like `QmpConnections.acquire`, but if libvirt is restarting, waits for it and tries again. */
   async acquire(uuid: string): Promise<QmpLease> {
     try {
       return await this.#qmp.acquire(uuid);

@@ -33,7 +33,10 @@ export class Definitions {
     this.#folderOf = folderOf;
   }
 
-  /** Writes the domain's UEFI variables and TPM state. Returns the XML that `machine` names, with this host's paths. */
+  /**
+   * Writes the domain's UEFI variables and TPM state to this host's files. Returns the setting `xml` or `definition`, as
+   * `machine` chooses, with this host's paths in it.
+   */
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
     await this.#states.write(config.uuid, config.state);
@@ -75,9 +78,9 @@ export class Definitions {
     await this.#states.putAway(uuid, firmwareOf(parseXml(definition)));
     await virsh
       .run("undefine", uuid, ...KEPT, "--keep-tpm")
-      // Before libvirt 8.9 there is no such option.
+      // libvirt before 8.9 does not know `--keep-tpm`, so try again without it.
       .catch(() => virsh.run("undefine", uuid, ...KEPT))
-      // Ignore the error: libvirt has no definition of it.
+      // Ignore the error: libvirt has no definition of the domain.
       .catch(() => undefined);
   }
 }

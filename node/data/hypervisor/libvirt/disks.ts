@@ -52,7 +52,10 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
     yield { element, why: `a disk that is "${element.name}" does not move yet`, remedy: TAKE_OUT };
 }
 
-/** Throws HYPERVISOR_IMMOVABLE if a disk consists of several files. Only the XML of a running domain is sure to name them. */
+/**
+ * Throws HYPERVISOR_IMMOVABLE if a disk consists of several files, such as an image and its backing file. Only the XML of a
+ * running domain is sure to list them.
+ */
 export function refuseChains(xml: string): void {
   for (const { element } of disksOf(parseXml(xml)))
     for (const obstacle of otherFilesOf(element)) throw immovable(obstacle);
@@ -86,7 +89,10 @@ export function qcow2Of(disks: readonly XmlDisk[]): { qcow2?: string[] } {
   return qcow2.length === 0 ? {} : { qcow2 };
 }
 
-/** Throws HYPERVISOR_BAD_SPEC if a disk's format in the XML differs from the setting `qcow2`, by which it was checked. */
+/**
+ * Throws HYPERVISOR_BAD_SPEC if the XML and the setting `qcow2` disagree about a disk's format: only the disks that the
+ * setting names were checked as qcow2 images.
+ */
 export function refuseOtherFormats(disks: readonly XmlDisk[], qcow2: readonly string[] = []): void {
   const other = disks.find(({ name, isQcow2 }) => isQcow2 !== qcow2.includes(name));
   if (other !== undefined) throw badSpec("config", `its XML gives the disk ${other.name} another format`);

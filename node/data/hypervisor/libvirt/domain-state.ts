@@ -5,7 +5,10 @@ import { HypervisorError } from "../errors.ts";
 import type { DomainStatus } from "../hypervisor.ts";
 import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
 
-/** Never rejects. If libvirt does not answer, the status has `isSilent`, and the guest may be running. */
+/**
+ * Asks libvirt for the domain's status. Never rejects: if libvirt does not answer, the status has `isSilent`, and the guest
+ * may be running.
+ */
 export async function askStatus(virsh: Virsh, uuid: string): Promise<DomainStatus> {
   try {
     return statusOf(await virsh.run("domstate", uuid, "--reason"));

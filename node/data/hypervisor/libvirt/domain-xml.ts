@@ -62,7 +62,7 @@ const REASONS: Readonly<Record<string, { why: string; remedy?: string }>> = {
   "qemu:commandline": { why: "arguments for QEMU itself could do anything on another host" },
 };
 
-/** Returns what the XML says. Throws HYPERVISOR_IMMOVABLE with the first line that cannot move, and HYPERVISOR_BAD_SPEC. */
+/** Parses a domain's XML. Throws HYPERVISOR_IMMOVABLE for the first element that cannot move, or HYPERVISOR_BAD_SPEC. */
 export function readDomain(xml: string): LibvirtDomain {
   const domain = parseXml(xml);
   const [obstacle] = obstaclesOf(domain);
@@ -146,7 +146,7 @@ function* deviceObstacles(device: XmlElement): Generator<Obstacle> {
   for (const element of isText ? elementsAt(device, "log") : [])
     yield { element, why: "it writes to a file of this host", remedy: TAKE_OUT };
   if (isText && type === "unix") {
-    // libvirt chooses the socket's path, unless the domain names one.
+    // Refuse a socket whose path the domain names itself. A path that libvirt has chosen is no obstacle.
     const source = elementsAt(device, "source").find(({ attributes: { path = "" } }) => !isLibvirts(path));
     if (source !== undefined)
       yield { element: source, why: "the socket is a file of this host", remedy: TAKE_OUT };

@@ -1,6 +1,7 @@
 /**
- * The CD drives of a libvirt domain. A drive moves; the image in it does not, so the next host needs the same one at the same
- * path. A peer could name any file here. So it must also send the file's fingerprint, which only CD images have.
+ * The CD drives of a libvirt domain. A drive moves with the domain, but its image does not, so the next host needs the same
+ * image at the same path. A peer could name any file of this host as the image. So the peer must also send the file's
+ * fingerprint, and only CD images have one.
  */
 
 import { createHash } from "node:crypto";
@@ -12,9 +13,9 @@ import { attributeAt, elementsAt, type XmlElement } from "./xml.ts";
 /** An image in a drive. `drive`: the device's name, such as `sda`. */
 export type Medium = { drive: string; path: string; element: XmlElement };
 
-/** This much of an image's beginning and of its end is part of its fingerprint. */
+/** An image's fingerprint covers this many bytes from its beginning, and as many from its end. */
 const SAMPLE_BYTES = 1 << 20;
-/** ISO 9660 and UDF have one of these words at this place. */
+/** An ISO 9660 or UDF image has one of these strings at the offset `at`. */
 const SIGNATURE = { at: 0x8001, words: ["CD001", "BEA01"] };
 
 export function isDrive({ attributes: { device } }: XmlElement): boolean {
@@ -51,7 +52,7 @@ export function ejection(domain: string, drive: string): string {
   return `${toType`virsh change-media ${domain} ${drive} --eject`} takes it out, and with \`--config\` for the next start`;
 }
 
-/** Undefined if there is no such file, or if it is not the image of a CD. */
+/** Returns the fingerprint of a CD image; undefined if there is no such file, or if it is not a CD image. */
 export async function fingerprintOf(path: string): Promise<string | undefined> {
   const facts = await stat(path).catch(() => undefined);
   if (!facts?.isFile()) return undefined;

@@ -26,17 +26,17 @@ export class Elsewhere {
     this.#folder = elsewhereFolder(dataDir);
   }
 
-  /** From now on libvirt refuses to start the domain, and any other domain on its disks here. */
+  /** Makes libvirt refuse to start the domain on this host, and any other domain that uses its disks here. */
   leaves(uuid: string, disks: readonly string[]): Promise<void> {
     return this.#write(uuid, ["away", ...disks]);
   }
 
-  /** Lets libvirt start the domain only while this process lives, so that it can receive the domain. */
+  /** Lets libvirt start the domain, as receiving it requires. The permission ends with this process. */
   arrives(uuid: string, disks: readonly string[]): Promise<void> {
     return this.#write(uuid, [`arriving ${process.pid} ${startTimeOf(process.pid)}`, ...disks]);
   }
 
-  /** The domain is here, and libvirt must not start it before its last blocks have arrived. */
+  /** Makes libvirt refuse to start the domain, which this host owns, because some of its blocks have not arrived. */
   lacksBlocks(uuid: string, disks: readonly string[]): Promise<void> {
     return this.#write(uuid, ["lacking", ...disks]);
   }
@@ -47,7 +47,7 @@ export class Elsewhere {
     const path = join(this.#folder, uuid);
     if (!existsSync(path)) return;
     await rm(path, { force: true });
-    // After a loss of power the file would come back, and the domain could not start.
+    // Sync the removal: otherwise a power loss could bring the file back, and the domain could not start.
     await this.#syncFolder();
   }
 

@@ -24,7 +24,10 @@ const FILE_BYTES_MAX = 64 << 20;
 const READS_MAX = 10;
 const QCOW2_MAGIC = "QFI\xfb";
 
-/** `mark`: a random id that labels the states from this host. `written`: the digest of the last state that it wrote. */
+/**
+ * `mark`: a random id that labels the firmware states read on this host, so that it recognises its own. `written`: the
+ * digest of the last state from another host that this host wrote to its files.
+ */
 type Note = { mark: string; written?: string };
 
 export class FirmwareStates {
@@ -43,8 +46,8 @@ export class FirmwareStates {
   }
 
   /**
-   * Reads the files of a domain of this host. `machines`: the running one and that of the next start. Undefined if they have
-   * neither UEFI variables nor a TPM.
+   * Reads the UEFI variables and the TPM state of a domain of this host. `machines`: its firmware now and at its next
+   * start. Returns undefined if the domain has neither UEFI variables nor a TPM.
    */
   async read(uuid: string, machines: readonly Firmware[]): Promise<FirmwareState | undefined> {
     if (machines.every(({ nvram, tpm }) => nvram === undefined && tpm === undefined)) return undefined;
@@ -78,7 +81,7 @@ export class FirmwareStates {
       if (!isNews && existsSync(path)) continue;
       if (packed === undefined) await rm(path, { force: true });
       else {
-        // libvirt gives the files to the user that needs them, who has to pass these folders.
+        // libvirt gives the files to the user who needs them, so other users must be able to traverse these folders.
         await mkdir(dirname(path), { recursive: true, mode: 0o711 });
         await replaceFile(path, unpacked(packed));
       }
@@ -86,15 +89,18 @@ export class FirmwareStates {
     if (isNews) await this.#keep(uuid, { mark: note.mark, written: digest });
   }
 
-  /** Moves the variables of a domain that has left to `nvramOf`, or a new domain of the same name would use them. */
+  /**
+   * Moves the UEFI variables of a domain that has left to the path `nvramOf`. At their old path, a new domain of the same
+   * name would use them.
+   */
   async putAway(uuid: string, { nvram }: Firmware): Promise<void> {
     if (nvram === undefined) return;
     const [from, to] = [nvram.path, this.nvramOf(uuid)].map((path) => join(this.#root, path));
-    // Ignore the error: the domain has not had them yet, or they are on another file system.
+    // Ignore the error: the file was never created, or it is on another file system.
     await rename(from!, to!).catch(() => undefined);
   }
 
-  /** Removes the old files of a domain that is on another host. */
+  /** Removes this host's copy of the UEFI variables and TPM state of a domain that is on another host. */
   async remove(uuid: string): Promise<void> {
     const paths = [this.nvramOf(uuid), join(TPM_FOLDER, uuid)].map((path) => join(this.#root, path));
     for (const path of [...paths, join(this.#notes, uuid)]) await rm(path, { recursive: true, force: true });
@@ -128,7 +134,7 @@ export function checkState({ nvram, tpm1, tpm2 }: FirmwareState): void {
   for (const packed of [nvram, tpm1, tpm2]) if (packed !== undefined) unpacked(packed);
 }
 
-/** Returns the contents of one of the files. Throws HYPERVISOR_BAD_SPEC. */
+/** Decodes and decompresses a file from the domain's settings. Throws HYPERVISOR_BAD_SPEC. */
 export function unpacked(packed: string): Buffer {
   let bytes: Buffer;
   try {
@@ -140,7 +146,10 @@ export function unpacked(packed: string): Buffer {
   return bytes;
 }
 
-/** Some distributions keep the variables as qcow2, whose head can name a backing file or a data file of this host. */
+/**
+ * True if `bytes` is a qcow2 image whose header could make QEMU open a backing file or a data file of this host. Some
+ * distributions store UEFI variables as qcow2.
+ */
 function namesOtherFile(bytes: Buffer): boolean {
   if (bytes.toString("latin1", 0, 4) !== QCOW2_MAGIC) return false;
   return bytes.length < 80 || bytes.readBigUInt64BE(8) !== 0n || (bytes[79]! & 4) !== 0;

@@ -20,7 +20,7 @@ export type Firmware = {
   tpm: { version: string; secret: string } | undefined;
 };
 
-/** Packages install firmware below these folders, which hold no host's secrets. */
+/** Packages install firmware below these folders. A domain may name files there, because none of them is secret. */
 const PACKAGED = ["/usr/share/", "/usr/lib/", "/usr/local/share/"];
 const HARMLESS = ["type", "boot", "bootmenu", "bios", "smbios", "firmware"];
 

@@ -17,9 +17,9 @@ export type FrozenParts = {
 
 export class FrozenGuests {
   readonly #parts: FrozenParts;
-  /** Aborted when the domain's watch ends, by the domains' UUIDs. */
+  /** For each watched guest, by its UUID: a controller that is aborted when the watch ends. */
   readonly #watches = new Map<string, AbortController>();
-  /** The domains that had left when this process started, until it has watched or released them. */
+  /** The domains that another host might run when this process started. `watch` and `release` remove a domain. */
   #left = new Set<string>();
 
   constructor(parts: FrozenParts) {
@@ -36,7 +36,7 @@ export class FrozenGuests {
     await Promise.all(unwatched.map((uuid) => this.watch(uuid)));
   }
 
-  /** `lost` is called if the guest ends, or is ended here, before `release`. Never rejects. */
+  /** Ends the guest if it is resumed before `release`. Calls `lost` if the guest ends for any reason. Never rejects. */
   async watch(uuid: string, lost = (): void => undefined): Promise<void> {
     this.release(uuid);
     const watch = new AbortController();
@@ -48,7 +48,7 @@ export class FrozenGuests {
     await this.#listen(uuid, { signal: watch.signal, end, isAgain: false });
   }
 
-  /** `isAgain`: `virsh` or libvirtd has ended, so a RESUME event may have been missed. */
+  /** Listens for the guest's RESUME event. `isAgain`: the last connection was lost, so the event may have been missed. */
   async #listen(uuid: string, watch: { signal: AbortSignal; end(): void; isAgain: boolean }): Promise<void> {
     const { virsh, qmp, elsewhere, log } = this.#parts;
     const { signal, end, isAgain } = watch;
@@ -66,7 +66,7 @@ export class FrozenGuests {
       client.onEvent(({ event }) => event === "RESUME" && runs()),
       client.onLoss(() => {
         lease.release();
-        // Wait until the lost connection is forgotten.
+        // Reconnect in the next turn of the event loop, when `qmp` has dropped the lost connection.
         setImmediate(() => signal.aborted || void this.#listen(uuid, { ...watch, isAgain: true }));
       }),
       lease.release,

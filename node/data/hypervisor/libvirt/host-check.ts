@@ -16,10 +16,13 @@ import { snapshotLacks } from "./snapshots.ts";
 import { type Virsh, VirshError } from "./virsh.ts";
 import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
 
-/** `root`: the folder with the host's files. */
+/** `root`: the folder under which the host's paths are looked up; `/` except in tests. */
 export type CheckedHost = { virsh: Pick<Virsh, "run">; imageFolder: string; root?: string };
 
-/** The next host must meet these needs. `isHostsCpu`: the guest has its host's CPU, which libvirt does not check. */
+/**
+ * What a running domain needs from its next host. `isHostsCpu`: the guest uses its host's own CPU model, and libvirt does
+ * not check whether the next host has the same features.
+ */
 const Needs = z.object({
   machine: z.object({ type: z.string(), emulator: z.string(), machine: z.string() }),
   cpu: z.string(),
@@ -29,7 +32,7 @@ const Needs = z.object({
 });
 type Needs = z.infer<typeof Needs>;
 
-/** See `Hypervisor.tryOut`. Names all that is missing at once, also for the domain's next start. */
+/** Implements `Hypervisor.tryOut`. One error lists all that this host lacks to run the domain, now or at its next start. */
 export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   const config = parseLibvirtConfig(text);
   if (config.xml === "") throw badSpec("config", "its source has not read its machine from libvirt");

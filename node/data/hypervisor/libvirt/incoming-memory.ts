@@ -22,18 +22,18 @@ const MAGIC = "LibvirtQemudSave";
 const HEAD_BYTES = 92;
 const FORMAT_VERSION = 2;
 const WAS_RUNNING = 1;
-/** From this version on, libvirt opens the file twice, and reads the head and the XML each time. */
+/** From libvirt 11.2 on, a restore opens the file twice, and reads the header and the XML each time. */
 const TWICE_SINCE = 11_002;
 
 export type ReceivingParts = {
   virsh: Virsh;
   uuid: string;
   name: string;
-  /** The running machine, with the paths of its disks on this host. */
+  /** The XML of the running domain, with the paths of its disks on this host. */
   xml: string;
   /** Where the pipe is created. */
   pipePath: string;
-  /** Called with each attempt to restore the domain, as soon as it has begun. */
+  /** Called whenever a `virsh restore` of the domain has begun. `restored` settles when that command ends. */
   began(restored: Promise<unknown>): void;
   /** Resolves when libvirt has started the domain's QEMU, or `restored` has settled. */
   started(restored: Promise<unknown>): Promise<void>;
@@ -57,8 +57,8 @@ export class LibvirtTaker implements StreamTaker {
   }
 
   /**
-   * Resolves when the domain's QEMU reads the stream. libvirt takes seconds to start it. If the source began earlier, its
-   * guest would be frozen during that time.
+   * Starts the restore, and resolves when the domain's QEMU reads the stream. libvirt takes seconds to start QEMU. If the
+   * source began to send earlier, its guest could be frozen during that time.
    */
   static async begin(parts: ReceivingParts): Promise<LibvirtTaker> {
     const events = parts.virsh.open("qemu-monitor-event", "--event", "MIGRATION", "--loop");
@@ -91,7 +91,7 @@ export class LibvirtTaker implements StreamTaker {
     await this.#end();
     this.#isLost = false;
     this.#attempt = await begin(this.#parts);
-    // The guest may be frozen, so do not wait for this.
+    // Do not wait for the new QEMU to start: the guest may be frozen at its source.
     void this.#parts.started(this.#attempt.restored);
   }
 
@@ -139,7 +139,7 @@ async function begin({ virsh, xml, pipePath, began }: ReceivingParts): Promise<A
   await promisify(execFile)("mkfifo", ["-m", "600", pipePath]);
   const version = /library: libvirt (\d+)\.(\d+)/.exec(await virsh.run("version").catch(() => ""));
   const isReadTwice = Number(version?.[1]) * 1000 + Number(version?.[2]) >= TWICE_SINCE;
-  // Open it for reading too: otherwise this would wait for libvirt, and libvirt's second open would read an end of file.
+  // Open the pipe read-write. Write-only would wait for libvirt, and libvirt's second open would read an end of file.
   const fd = openSync(pipePath, constants.O_RDWR | constants.O_NONBLOCK);
   const pipe = new Socket({ fd, readable: false, writable: true });
   // Ignore the error: each write reports it.

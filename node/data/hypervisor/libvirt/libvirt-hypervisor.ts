@@ -56,11 +56,13 @@ export type LibvirtHypervisorOptions = {
   sockets: LibvirtSockets;
   elsewhere: Elsewhere;
   states: FirmwareStates;
-  /** The domains that this process receives now. libvirt takes no commands for them before it has restored them. */
+  /**
+   * The `virsh restore` of each arriving domain, by UUID. libvirt takes no commands for the domain until that has ended.
+   */
   arriving: Map<string, Promise<unknown>>;
   /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
   endWindow(domain: string): Promise<void>;
-  /** The folder with the host's files, in which libvirt's hook is looked for. */
+  /** The folder under which the host's paths, such as libvirt's hook, are looked up; `/` except in tests. */
   root?: string;
   log?: Pick<Log, "info" | "warn">;
   onEnd?(domain: string): void;
@@ -207,17 +209,18 @@ export class LibvirtHypervisor implements Hypervisor {
     const restore = this.#parts.arriving.get(uuid);
     if (restore !== undefined) return { state: this.#restored.has(restore) ? "suspended" : "incoming" };
     const status = await this.#ask(uuid);
-    // A received guest may run already: a user resumed it, or the daemon died in `resume`. The journal decides if it may.
+    // A received guest may run already: a user resumed it, or the daemon died in `resume`. Report it as `incoming` all the
+    // same, because the journal decides whether it may run.
     return file.mode === "incoming" && status.state === "running" ? { state: "incoming" } : status;
   }
 
   async guestStatus(id: string, uuid: string): Promise<DomainStatus> {
-    // libvirt takes no commands while it restores a guest, and the guest is not resumed before it is ready.
+    // Do not ask libvirt during a restore, when it takes no commands. Sojourn resumes only guests in `#ready`.
     const isRestoring = this.#parts.arriving.has(uuid) && !this.#ready.has(id);
     return isRestoring ? { state: "incoming" } : this.#ask(uuid);
   }
 
-  /** The file's name has Sojourn and the domain in it, because users see it in libvirt's storage pools. */
+  /** Returns the path for an arriving disk. It names Sojourn and the domain, because users see it in libvirt's pools. */
   arrivingFile(domain: string, vbd: string): string {
     return join(this.#parts.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
   }
@@ -265,25 +268,25 @@ export class LibvirtHypervisor implements Hypervisor {
     await goOn(client);
   }
 
-  /** The domain runs here now: libvirt may manage it as any other one. */
+  /** Called when this host owns the received domain: makes it an ordinary domain of libvirt. */
   async #arrived(spec: DomainSpec): Promise<void> {
     const config = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
     this.#parts.arriving.delete(config.uuid);
     await this.#arrivals.owns(spec);
-    // No QEMU event triggers this, because the disks were opened before QEMU accepted commands.
+    // End the window here: no QEMU event will, because the disks were opened before QEMU accepted commands.
     void this.#parts.endWindow(spec.id);
   }
 
   async hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
     const file = await this.#folder(domain.id).domain();
     const { uuid } = parseLibvirtConfig(domain.config);
-    // A guest that has ended between the handover and its resume leaves a domain that is off, and needs a definition too.
+    // If the guest ended between the handover and `resume`, the domain is off here, and libvirt must still define it.
     if (file?.mode === "incoming" && hasEnded(await this.#ask(uuid))) await this.#arrived(file.spec);
     await this.#arrivals.isWhole(domain);
   }
 
-  /** The settings never change here: `virsh edit` changes the domain. */
+  /** Returns the settings unchanged: users change a libvirt domain with `virsh edit`. */
   changeSettings({ config }: DomainSpec): ChangedSettings {
     return { config, notes: [] };
   }
@@ -359,7 +362,7 @@ export class LibvirtHypervisor implements Hypervisor {
     const { state } = await this.status(id);
     if (state !== "running" && state !== "suspended") throw badState("migrate-out", state);
     const client = await this.#client(id);
-    // Write this before the stream begins, so that the frozen guest need not wait for the disk.
+    // Record now that the domain may leave. At the freeze, the guest would have to wait for this disk write.
     const leaves = (): Promise<void> => elsewhere.leaves(uuid, pathsOf(spec));
     await leaves();
     const stays = (): Promise<void> => elsewhere.isHere(uuid);

@@ -20,7 +20,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   readonly #memory: QemuOutgoingMemory;
   readonly #parts: LeavingParts;
   #isFrozen = false;
-  /** The write with which a freeze begins. A thaw or a cancel must not overtake it. */
+  /** The disk write (`leaves`) with which `freeze` begins. `thaw` and `cancel` wait for it. */
   #recording: Promise<void> | undefined;
 
   constructor(memory: QemuOutgoingMemory, parts: LeavingParts) {
@@ -41,7 +41,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   }
 
   async freeze(): Promise<void> {
-    // `migrateOut` has recorded this already, but an earlier stream that ended late may have undone it.
+    // `migrateOut` has called `leaves` already, but a late `cancel` of an earlier stream may have undone that.
     this.#recording = this.#parts.leaves();
     await this.#recording;
     await this.#memory.freeze();
@@ -70,9 +70,9 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   async cancel(options = { mayRun: false }): Promise<void> {
     await this.#recording?.catch(() => undefined);
-    // A frozen guest that may not run on is about to end: the domain is on the other host.
+    // The domain stays here unless its guest is frozen and may not run on: then the other host has the domain.
     const stays = !this.#isFrozen || options.mayRun;
-    // QEMU itself may resume the guest for a moment when its migration is cancelled.
+    // Stop watching first: QEMU may resume the guest briefly on a cancel, and the watch would then end the guest.
     this.#parts.frozen.release(this.#parts.uuid);
     try {
       await this.#memory.cancel(options);

@@ -5,7 +5,10 @@ import type { DomainSpec } from "../hypervisor.ts";
 import type { Virsh } from "./virsh.ts";
 import { parseXml, textAt } from "./xml.ts";
 
-/** Never rejects: a pool that is busy shows the files after its next refresh, and no domain needs that. */
+/**
+ * Refreshes the storage pools that hold the vbds' files. Never rejects: a busy pool only shows the files later, and the
+ * domain runs without that.
+ */
 export async function refreshPools(virsh: Virsh, { vbds }: Pick<DomainSpec, "vbds">): Promise<void> {
   const folders = new Set(vbds.map(({ path = "" }) => dirname(path)));
   const refresh = async (pool: string): Promise<void> => {

@@ -105,9 +105,9 @@ export async function snapshotLacks(config: string, root = "/"): Promise<string[
 }
 
 /**
- * Tells libvirt of the snapshots of a domain that it has just got. `here`: returns a machine with the paths of this host.
- * `folder`: for a temporary file. Returns libvirt's reason for each record that it refuses. A refusal does not throw: the
- * domain must still run, and the snapshot stays in the images.
+ * Defines the snapshots of an arrived domain in libvirt. `here` puts this host's paths into a machine's XML. `folder` is
+ * for a temporary file. Returns libvirt's reason for each snapshot that it refuses. A refusal does not throw: the domain
+ * must still run, and the snapshot stays in the images.
  */
 export async function giveSnapshots(
   virsh: Virsh,
@@ -125,7 +125,7 @@ export async function giveSnapshots(
     try {
       await virsh.run("snapshot-create", uuid, file, "--redefine", ...(isCurrent ? ["--current"] : []));
     } catch (error) {
-      // This rejects if libvirt is down, so that the caller tries again.
+      // If libvirt is down, this command rejects, and the caller tries again. Otherwise libvirt has refused.
       await virsh.run("dominfo", uuid);
       refusals.push(`${textAt(parseXml(xml), "name")}: ${messageOf(error)}`);
     } finally {

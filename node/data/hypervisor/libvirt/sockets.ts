@@ -13,7 +13,7 @@ import type { Virsh } from "./virsh.ts";
 
 const FOLDERS = "/var/lib/libvirt/qemu";
 
-/** `folder`: for sockets of one use. `exports`: the socket with our exports. */
+/** `folder`: where temporary sockets for the domain's QEMU are created. `exports`: the socket of our NBD exports. */
 export type GuestSockets = { folder: string; exports: string };
 
 export class LibvirtSockets {
@@ -22,7 +22,7 @@ export class LibvirtSockets {
   readonly #folders: string;
   readonly #known = new Map<string, Promise<GuestSockets>>();
 
-  /** `serveExports`: lets QEMUs reach our exports on a socket with this path. `root`: the folder with the host's files. */
+  /** `serveExports` serves our NBD exports on a socket with the given path. `root` is `/` except in tests. */
   constructor(virsh: Virsh, serveExports: (unixPath: string) => Promise<unknown>, root = "/") {
     this.#folders = join(root, FOLDERS);
     this.#virsh = virsh;
@@ -33,9 +33,9 @@ export class LibvirtSockets {
   async of(uuid: string): Promise<GuestSockets> {
     const opening = this.#known.get(uuid);
     const known = await opening?.catch(() => undefined);
-    // Another caller has begun to open them meanwhile.
+    // Another caller has begun to open the sockets meanwhile: use its result.
     if (this.#known.get(uuid) !== opening) return this.of(uuid);
-    // libvirt deletes the folder when the domain ends.
+    // Check that the socket still exists: libvirt deletes the folder when the domain ends.
     if (known !== undefined && existsSync(known.exports)) return known;
     const opened = this.#open(uuid);
     this.#known.set(uuid, opened);
@@ -59,7 +59,7 @@ export class LibvirtSockets {
     const folder = join(this.#folders, name);
     const exports = join(folder, "sojourn");
     await this.#serveExports(exports);
-    // Other users cannot enter the folder.
+    // Let QEMU's user open the socket. This mode is safe, because other users cannot enter the folder.
     await chmod(exports, 0o666);
     return { folder, exports };
   }

@@ -18,7 +18,7 @@ type SurveyParts = { virsh: Virsh; states: FirmwareStates };
 const SETUP = "`sojourn setup --libvirt` installs it";
 const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
 
-/** See `Hypervisor.check`. `root`: the folder with the host's files. */
+/** Implements `Hypervisor.check`. `root`, under which the host's paths are looked up, is `/` except in tests. */
 export function checkHere(
   { config, memoryBytes }: Pick<DomainSpec, "config" | "memoryBytes">,
   root = "/",
@@ -28,7 +28,7 @@ export function checkHere(
     const domain = readDomain(text);
     refuseOtherFormats(domain.disks, qcow2);
     if (domain.uuid !== uuid) throw badSpec("config", "the UUID in its XML is another one");
-    // The definition may say another size, which the domain gets at its next start.
+    // Check only the running machine's memory size: the XML for the next start may have another one.
     if (text === xml && domain.memoryBytes !== memoryBytes)
       throw badSpec("memoryBytes", `its XML says ${domain.memoryBytes}`);
     if (!EMULATOR.test(domain.emulator) || !existsSync(domain.emulator))
@@ -85,7 +85,7 @@ async function settingsOf(
     ...machines,
     ...snapshotMachines(JSON.stringify({ uuid, ...images })).map(readDomain),
   ]);
-  // Hosts of an earlier version refuse fields that they do not know.
+  // Leave out unused fields, because hosts of an earlier version refuse fields that they do not know.
   return {
     uuid,
     xml,

@@ -69,7 +69,7 @@ export class LibvirtTrialGuest implements TrialGuest {
     const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];
     for (const [index, { name: vbd, exportName, isQcow2 }] of vbds.entries()) {
       const device = devices.find(({ inserted }) => inserted?.image.filename === files.get(vbd))?.qdev;
-      // The guest boots from the domain's definition, from which this disk was removed.
+      // Skip a disk that was removed from the domain's definition: the trial guest boots from that definition.
       if (device === undefined) continue;
       const format = isQcow2 ? { driver: "qcow2", backing: null } : { driver: "raw" };
       const node = `trial${index}`;
@@ -131,12 +131,12 @@ export class LibvirtTrialGuest implements TrialGuest {
     });
   }
 
-  /** QEMU serves one client. So this process writes the console's log, and passes on what users type. */
+  /** Relays the guest's console: writes its output to the log, and passes users' input on. QEMU serves only one client. */
   async #relayConsole(qemuPath: string, { consoleLogPath, serialPath }: DomainFolder): Promise<void> {
     const port = connect(qemuPath);
     this.#ends.push(() => port.destroy());
     await once(port, "connect");
-    // Ignore errors: `status` tells the guest's end, and the trial ends if the disk is full.
+    // Ignore errors: `status` reports when the guest ends, and a full disk ends the trial anyway.
     const ignore = (): void => undefined;
     const log = createWriteStream(consoleLogPath, { flags: "a", mode: 0o600 }).on("error", ignore);
     port.on("error", ignore).pipe(log);

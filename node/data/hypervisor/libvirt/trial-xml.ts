@@ -34,7 +34,10 @@ export function trialObstacle(xml: string, bridge: string | undefined): string |
   return undefined;
 }
 
-/** `original` must have passed `readDomain`, which refuses firmware and kernels that are files of a host. */
+/**
+ * Returns the XML of the throw-away guest. `original` must have passed `readDomain`, which refuses firmware and kernels
+ * that are arbitrary files of the host.
+ */
 export function trialXml(
   original: string,
   { uuid, name, files, nvram, serialPath, bridge }: TrialMachine,
@@ -46,7 +49,7 @@ export function trialXml(
     element.children.flatMap((child) => (names.includes(child.name) ? textOf(child) : [])).join("");
   const disks = disksOf(domain).flatMap(({ name: disk, element }) => {
     const file = files.get(disk);
-    // The disk is only in the definition for the next start, so the copy does not have it.
+    // Skip a disk that only the definition for the next start has: this host's copy does not include it.
     if (file === undefined) return [];
     const source = `<driver name='qemu' type='raw' discard='unmap'/><source file='${escaped(file)}'/>`;
     return `<disk type='file' device='disk'>${source}${partsOf(element, "target", "address", "boot", "serial", "wwn", "blockio")}</disk>`;
@@ -69,7 +72,7 @@ export function trialXml(
   ];
   const kept = domain.children.flatMap((child) => {
     if (!KEPT.has(child.name)) return [];
-    // Without `sysinfo`, which has the domain's own UUID, libvirt refuses `smbios`.
+    // Remove `smbios`: libvirt refuses it without `sysinfo`, which is left out because it has the domain's UUID.
     const smbios = elementsAt(child, "smbios").map((element) => ({
       element: { ...element, start: element.start - child.start, end: element.end - child.start },
       by: "",
@@ -80,7 +83,7 @@ export function trialXml(
   return [head, ...kept, "<devices>", ...devices, "</devices></domain>\n"].join("\n");
 }
 
-/** libvirt creates the state of this TPM, and deletes it with the transient domain. */
+/** Returns the XML of a new, empty TPM like `tpm`. libvirt creates its state, and deletes it with the transient domain. */
 function emptyTpm(tpm: XmlElement): string {
   const [model, version] = [
     tpm.attributes.model ?? "tpm-tis",

@@ -18,7 +18,7 @@ const END = "/";
 const PROMPT = /^(?:virsh # )+/;
 /** `#awaitEvents` waits this long for its test event, and then causes another one. */
 const EVENT_MS = 100;
-/** After a guest's end, QEMU is asked at this interval whether it has ended too. */
+/** After a guest has powered off, this is the interval for checking whether its QEMU has ended too. */
 const LIFE_POLL_MS = 100;
 
 type Reply = { json: string | undefined; words: string };
@@ -48,7 +48,7 @@ export class VirshMonitor extends Duplex {
   }
 
   override _read(): void {
-    // Everything is pushed as it comes: the answers are short.
+    // Nothing to do: replies are short, so they are pushed as they come, without backpressure.
   }
 
   override _write(chunk: Buffer | string, _encoding: string, done: (error?: Error | null) => void): void {
@@ -66,7 +66,7 @@ export class VirshMonitor extends Duplex {
     done(error);
   }
 
-  /** Sends QEMU's greeting, once commands come through. */
+  /** Emits a QMP greeting, as QEMU would, once libvirt passes commands on to QEMU. */
   async #greet(ready: Promise<unknown> | undefined): Promise<void> {
     await ready;
     this.#events.input.write(`qemu-monitor-event ${this.#domain} --loop\n`);
@@ -75,8 +75,8 @@ export class VirshMonitor extends Duplex {
   }
 
   /**
-   * Resolves when `virsh` has begun to report events. It does not say when that is, so this causes harmless events until
-   * one arrives: it copies an empty disk to another one.
+   * Resolves when `virsh` has begun to report events. `virsh` does not announce that, so this method causes harmless events
+   * until one arrives, by letting QEMU copy one empty disk to another.
    */
   async #awaitEvents(): Promise<void> {
     const name = `sojourn-${randomBytes(4).toString("hex")}`;
@@ -105,10 +105,10 @@ export class VirshMonitor extends Duplex {
 
   async #pass(line: string): Promise<void> {
     const { id, ...request } = JSON.parse(line) as { id: string; execute: string };
-    // libvirt has done this already.
+    // Answer `qmp_capabilities` here, because libvirt has already sent it to QEMU.
     if (request.execute === "qmp_capabilities") return this.#tell({ return: {}, id });
     try {
-      // A migration is followed by its events, so none may be missed.
+      // Before `migrate`, wait until `virsh` reports events: we learn the migration's progress only from them.
       if (request.execute === "migrate") await (this.#hearing ??= this.#awaitEvents());
       const answer = JSON.parse(await this.#run(JSON.stringify(request)));
       this.#tell({ ...answer, id });
@@ -117,7 +117,7 @@ export class VirshMonitor extends Duplex {
     }
   }
 
-  /** Returns QEMU's answer. An error with the code ENOENT says that there is no QEMU. */
+  /** Sends a command through `virsh` and returns QEMU's answer. Rejects with the code ENOENT if there is no QEMU. */
   async #run(json: string): Promise<string> {
     const reply = await new Promise<Reply>((resolve) => {
       if (this.destroyed) return resolve({ json: undefined, words: "the connection has ended" });
@@ -175,7 +175,7 @@ export class VirshMonitor extends Duplex {
   }
 }
 
-/** Quotes a text for `virsh`, which knows the quotes of a shell. */
+/** Quotes an argument for `virsh`, which parses quotes as a shell does. */
 function quoted(text: string): string {
   return `'${text.replaceAll("'", `'\\''`)}'`;
 }

@@ -15,7 +15,7 @@ const AGAIN_MS = 500;
 
 export class Virsh {
   readonly #executable: string;
-  /** Commands wait for libvirt until then. Undefined while libvirt answers. */
+  /** Until this time, commands are retried if libvirt is unreachable. Undefined while libvirt answers. */
   #patientUntilMs: number | undefined = 0;
 
   constructor(executable = "virsh") {
@@ -30,7 +30,7 @@ export class Virsh {
         this.#patientUntilMs = undefined;
         return output;
       } catch (error) {
-        // Only a command that has not reached libvirt may be given again.
+        // Retry only a command that has not reached libvirt: any other may have had an effect.
         if (!(error as VirshError).text.includes("failed to connect to the hypervisor")) throw error;
         this.#patientUntilMs ??= performance.now() + RESTART_MS;
         if (performance.now() > this.#patientUntilMs) throw error;

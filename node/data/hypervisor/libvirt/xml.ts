@@ -74,7 +74,7 @@ export function parseXml(text: string): XmlElement {
   return first;
 }
 
-/** Returns the elements that the names lead to, such as `devices`, `disk`. */
+/** Returns the descendants of `element` at the path `names`, such as `devices`, `disk`. */
 export function elementsAt(element: XmlElement, ...names: readonly string[]): readonly XmlElement[] {
   const [name, ...more] = names;
   if (name === undefined) return [element];
@@ -83,12 +83,12 @@ export function elementsAt(element: XmlElement, ...names: readonly string[]): re
     .flatMap((child) => elementsAt(child, ...more));
 }
 
-/** Returns the text of the first such element, or "". */
+/** Returns the text of the first element at the path `names`, or "". */
 export function textAt(element: XmlElement, ...names: readonly string[]): string {
   return elementsAt(element, ...names)[0]?.text.trim() ?? "";
 }
 
-/** Returns an attribute of the first such element, or "". */
+/** Returns an attribute of the first element at the path `names`, or "". */
 export function attributeAt(element: XmlElement, attribute: string, ...names: readonly string[]): string {
   return elementsAt(element, ...names)[0]?.attributes[attribute] ?? "";
 }
@@ -102,7 +102,7 @@ export function replaced(text: string, changes: readonly { element: XmlElement; 
   );
 }
 
-/** Writes a value for an attribute in single quotes. */
+/** Escapes a value for an XML attribute in single quotes. */
 export function escaped(value: string): string {
   const names: Record<string, string> = { "&": "&amp;", "<": "&lt;", ">": "&gt;", "'": "&apos;" };
   return value.replaceAll(/[&<>']/g, (sign) => names[sign]!);

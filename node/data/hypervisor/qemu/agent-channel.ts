@@ -3,14 +3,14 @@
 import { dirname, join } from "node:path";
 import type { DomainFolder } from "../domain-folder.ts";
 
-/** The part of the port's options that connects it to the host. */
+/** The option that connects the guest's serial port to the agent's socket on the host. */
 export const AGENT_LINK = ",chardev=agent0";
 
 export function agentSocketOf({ serialPath }: Pick<DomainFolder, "serialPath">): string {
   return join(dirname(serialPath), "agent");
 }
 
-/** `socket`: QEMU's option that names the listening socket, by its path or by a descriptor. */
+/** Returns QEMU's arguments for the agent's port. `socket`: the option that gives its socket, by path or descriptor. */
 export function agentArguments(socket: string): string[] {
   return [
     ...["-chardev", `socket,id=agent0,${socket},server=on,wait=off`],

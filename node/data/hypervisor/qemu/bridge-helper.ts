@@ -22,8 +22,8 @@ export function bridgeHelper(executable: string): string | undefined {
 }
 
 /**
- * Explains why the program gave no access to a bridge; undefined if it failed for another reason. `said`: the output of
- * the program, or of the QEMU that started it. `bridge`: if left out, it is taken from QEMU's output.
+ * Explains why the bridge helper gave no access to a bridge; undefined if it failed for another reason. `said`: the output
+ * of the helper, or of the QEMU that started it. `bridge`: if left out, it is taken from QEMU's output.
  */
 export function bridgeTrouble(
   said: string,

@@ -17,7 +17,7 @@ import { isPc, type Nic, type QemuConfig, type QemuHostOptions } from "./config.
 
 const MEMORY_BYTES_MIN = 16 << 20;
 const MIB = 1 << 20;
-/** Places for cards on the first bus of a PC. Each disk and each network card takes one. */
+/** The number of free PCI slots on the first bus of a PC. Each disk and each network card takes one. */
 const PC_PLACES = 30;
 /** QEMU keeps the descriptors that it inherits in sets, which have these numbers. It opens a set like a file. */
 const CONSOLE_SET = 1;
@@ -79,7 +79,7 @@ export function qemuArguments(
     ...config.nics.flatMap((nic, index) =>
       nicArguments(nic, { index, netdev: opened?.netdevs[index] ?? netdevOf(nic.backend) }),
     ),
-    // After the disks and the cards, so that these keep their places on the bus.
+    // Add the agent's port after the disks and the network cards, so that these keep their PCI slots.
     ...(config.agent === true
       ? agentArguments(opened ? `fd=${opened.agent}` : `path=${quoted(agentSocketOf(folder))}`)
       : []),
@@ -133,7 +133,7 @@ export function checkQemuSpec(
   }
   const places = PC_PLACES - (agent === true ? 1 : 0);
   const tooMany = vbds.length + nics.length - places;
-  // The domain's own arguments may let several cards share a place.
+  // Skip the check if the domain has QEMU arguments of its own: they may let several devices share a slot.
   if (!isPc(machine) || args.length > 0 || tooMany <= 0) return;
   const has = `${vbds.length} disks${nics.length === 0 ? "" : ` and ${nics.length} network cards`}`;
   const reason = `the machine has ${places} places for them and for network cards, and this domain has ${has}; leave out ${tooMany}`;

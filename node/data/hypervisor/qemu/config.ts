@@ -124,7 +124,7 @@ export function withProcessor(text: string, arch = process.arch): string {
   const { machine, qmp, arguments: args } = parseQemuConfig(text);
   const settings: object = text.trim() === "" ? {} : JSON.parse(text);
   const isChosen = "cpuModel" in settings || args.some((argument) => /^--?cpu$/.test(argument));
-  // With `qmp`, the domain runs already, and has a processor.
+  // The setting `qmp` names a QEMU that runs already, so its processor cannot be chosen any more.
   if (isChosen || qmp !== undefined || arch !== "x64" || !isPc(machine)) return text;
   return JSON.stringify({ ...settings, cpuModel: NEW_CPU_MODEL });
 }

@@ -29,7 +29,7 @@ export async function statusOf(client: QmpClient, folder: DomainFolder): Promise
 }
 
 async function fullVbdsOf(client: QmpClient, folder: DomainFolder, spec: DomainSpec): Promise<number[]> {
-  // The setting `nodes` holds only for a QEMU that another program has started. It stays when the domain moves.
+  // Use the setting `nodes` only for an adopted QEMU. After a move the setting remains, but our QEMU has other names.
   const isAdopted = (await folder.process()) === undefined;
   const named = isAdopted ? parseQemuConfig(spec.config).nodes : undefined;
   const nodes = named ?? spec.vbds.map((_, index) => vbdNode(index));

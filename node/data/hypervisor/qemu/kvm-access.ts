@@ -1,6 +1,6 @@
 /**
- * How a QEMU in a sandbox, which is not root, gets the device for KVM: as a descriptor, or, if its version takes none, by the
- * group that may open the device.
+ * Gives a sandboxed QEMU, which is not root, access to /dev/kvm: by a file descriptor, or, if that QEMU is too old to take
+ * one, by running it with the device's group.
  */
 
 import { execFile } from "node:child_process";
@@ -10,25 +10,27 @@ import type { QemuHostOptions } from "./config.ts";
 import { isOlder, versionIn } from "./version.ts";
 
 export const KVM = "/dev/kvm";
-/** The first version that we pass a descriptor of the device. 7.2 refuses it. */
+/** The first version of QEMU to which we pass /dev/kvm as a file descriptor. QEMU 7.2 refuses that. */
 const QEMU_PASSED_MIN = { major: 9, minor: 0 };
 const OPEN_TO_ALL = 0o006;
-/** Root's group can open too much on a host. */
+/** QEMU never runs with root's group, even if /dev/kvm belongs to it: that group can open too many other files. */
 const ROOTS_GROUP = 0;
 
 const run = promisify(execFile);
 
-/** `isPassed`: pass the descriptor. `gid`: run QEMU with this group. */
+/**
+ * `isPassed`: QEMU gets /dev/kvm as a file descriptor. `gid`: QEMU runs with this group, so that it can open the device.
+ */
 export type KvmAccess = { isPassed: boolean; gid?: number };
 
-/** `device`: the mode and the group of the device; undefined if this host has none. */
+/** Decides how QEMU gets access to /dev/kvm. `device`: its mode and group; undefined if this host has no KVM. */
 export async function kvmAccess(
   { acceleration, executable }: Pick<QemuHostOptions, "acceleration" | "executable">,
   device: { mode: number; gid: number } | undefined = statSync(KVM, { throwIfNoEntry: false }),
 ): Promise<KvmAccess> {
   // If this host has no KVM, pass nothing: QEMU itself then reports that KVM is missing.
   if (acceleration !== "kvm" || device === undefined) return { isPassed: false };
-  // Ignore the error: the start of QEMU reports it.
+  // Ignore the error: if QEMU cannot be run, the start of the domain reports that.
   const { stdout } = await run(executable, ["--version"], { cwd: "/" }).catch(() => ({ stdout: "" }));
   const version = versionIn(stdout);
   if (version === undefined || !isOlder(version, QEMU_PASSED_MIN)) return { isPassed: true };

@@ -10,8 +10,8 @@ import { type Limits, limitProcess, offersLimits } from "../cgroup.ts";
 const THREADS_MAX = 4096;
 
 /**
- * QEMU may use the guest's memory, and half of the host's for itself and for the cache of the guest's disks. An
- * honest QEMU needs some hundred MiB for itself.
+ * QEMU may use as much memory as its guest has, plus half of the host's memory for itself and for the page cache of the
+ * guest's disks. A QEMU that is not compromised needs a few hundred MiB for itself.
  */
 function limitsFor(memoryBytes: number): Limits {
   return { "memory.max": String(memoryBytes + totalmem() / 2), "pids.max": String(THREADS_MAX) };

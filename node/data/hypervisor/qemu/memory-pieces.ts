@@ -12,8 +12,8 @@ import { QemuExtents } from "./stream-extents.ts";
 
 const PAGE_BYTES = 4096;
 /**
- * At most this many bytes are read at once. Together with the head of their frame and the beginning of a page that waited for
- * its end, they still fit into one chunk, the unit in which memory is sent to the other host.
+ * At most this many bytes are read at once. With the frame's header and an incomplete page held back from the last read,
+ * they still fit into one chunk, the unit in which memory is sent to the other host.
  */
 const READ_BYTES = MEMORY_CHUNK_SIZE_MAX - frameHead("data").length - PAGE_BYTES;
 /** At most this many frames are buffered: one that is being sent, and one that is ready when the reader returns. */

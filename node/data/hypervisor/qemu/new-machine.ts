@@ -32,9 +32,9 @@ export function isMachineOpen(text: string): boolean {
 }
 
 /**
- * Completes the settings of a new domain with the newest machine that this host and all others can build, but none that is
- * newer than the default. If they have none in common, this host decides. `elsewhere`: what each other host can build; an
- * empty list is ignored. Changes nothing if the result is the default machine.
+ * Adds a machine type to the settings of a new domain: the newest one that all hosts offer, up to `DEFAULT_MACHINE`. If the
+ * hosts have none in common, takes this host's newest. `elsewhere`: the types of each other host; an empty list is ignored.
+ * Changes nothing if the result is the default machine.
  */
 export function withMachine(
   text: string,

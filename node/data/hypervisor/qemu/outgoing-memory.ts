@@ -62,7 +62,7 @@ export type OutgoingOptions = {
   isRunning: boolean;
   /** Opens the socket to which QEMU writes one memory stream. */
   openStream(): Promise<OutgoingStream>;
-  /** Another value for `UNASKED_STOP_MS`. */
+  /** Overrides `UNASKED_STOP_MS`: how long a guest that QEMU stopped on its own waits for a freeze. */
   unaskedStopMs?: number;
 };
 

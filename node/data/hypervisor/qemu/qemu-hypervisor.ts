@@ -229,7 +229,7 @@ export class QemuHypervisor implements Hypervisor {
     await goOn(client);
   }
 
-  /** Connects a received domain to its vbds before it is this host's. Opening a qcow2 image has to wait for `resume`. */
+  /** Connects a received domain to its vbds before the handover. Does nothing with a qcow2 image: `resume` opens that. */
   async #connectVbds(spec: DomainSpec, client: QmpClient): Promise<void> {
     if (spec.vbds.some(({ isQcow2 }) => isQcow2)) return;
     await leavePlaceholders(client, this.#reachable(spec));
@@ -446,7 +446,7 @@ export class QemuHypervisor implements Hypervisor {
     return (await this.#ends.read(folder)) ?? stateOfSilent(folder);
   }
 
-  /** Ends QEMU in order, so that it flushes its data. */
+  /** Asks QEMU to quit, so that it flushes its data, and waits until it has ended. */
   async #quit(folder: DomainFolder, client: QmpClient): Promise<void> {
     await client.execute("quit").catch(() => undefined);
     await this.#awaitDeath(folder);

@@ -1,4 +1,4 @@
-/** The command line with which QEMU alone runs a domain, as the machine that its guest knows. */
+/** Builds the command line with which QEMU runs a domain without Sojourn, on the same virtual hardware. */
 
 import { statSync } from "node:fs";
 import { commandLine } from "../../../../protocol/command-text.ts";
@@ -7,7 +7,7 @@ import { AGENT_LINK } from "./agent-channel.ts";
 import { qemuArguments } from "./command-line.ts";
 import { parseQemuConfig, type QemuHostOptions } from "./config.ts";
 
-/** Options for Sojourn's own sockets and logs, each with its value. */
+/** The QEMU options for Sojourn's own sockets and logs. Each is removed together with the value that follows it. */
 const OURS = new Set(["-pidfile", "-qmp", "-chardev", "-serial"]);
 const NOWHERE = { pidPath: "", controlPath: "", serialPath: "", consoleLogPath: "" };
 

@@ -16,19 +16,19 @@ import { type DomainStatus, isOff } from "../hypervisor.ts";
 import { parseQemuConfig } from "./config.ts";
 
 const NEEDED = ["VIRTIO_NET_F_GUEST_ANNOUNCE", "VIRTIO_NET_F_CTRL_VQ"];
-/** QEMU's reasons for a stop that took the place of a reset. */
+/** The reasons in a SHUTDOWN event which mean that QEMU stopped the guest instead of resetting it. */
 const RESETS: readonly unknown[] = ["guest-reset", "host-qmp-system-reset"];
 /** The address at which QEMU crashes: it reads the freed timer's list through a null pointer. */
 const FREED_TIMER = 8;
 
-/** `isRebooting`: once the QEMU has ended, whether its guest only wanted to reboot. */
+/** A QEMU that has the fault. `isRebooting` is set once it has ended: true if its guest only wanted to reboot. */
 type Fault = { threads: readonly number[]; isResetting: boolean; isRebooting?: boolean };
 
 export class ResetFaults {
   /** The QEMUs of this host that have the fault, by the path of their domain's folder. */
   readonly #faults = new Map<string, Fault>();
 
-  /** Looks for the fault in a QEMU of this host, and prevents the crash if it can. Calls `found` if the fault is there. */
+  /** Checks whether a QEMU would crash at its guest's reboot. If so, prevents that where possible, and calls `found`. */
   async watch(client: QmpClient, folder: DomainFolder, found: () => void): Promise<void> {
     const file = await folder.domain();
     if (file?.mode !== "incoming") return;
@@ -47,7 +47,7 @@ export class ResetFaults {
     client.onEvent(({ event, data }) => {
       const fault = this.#faults.get(folder.path);
       if (event === "SHUTDOWN" && fault !== undefined) fault.isResetting = RESETS.includes(data.reason);
-      // A guest that an earlier process of the daemon was receiving: its cards' state is complete only now.
+      // Check again at the resume: while a guest is still being received, its network cards' state is incomplete.
       if (event === "RESUME") look().catch(() => undefined);
     });
     await look();
@@ -58,13 +58,13 @@ export class ResetFaults {
     this.#faults.delete(path);
   }
 
-  /** True if the domain's QEMU has ended by this fault. */
+  /** True if the kernel's log shows that the domain's QEMU crashed on the freed timer. */
   hasCrashed({ path }: DomainFolder): boolean {
     const fault = this.#faults.get(path);
     return fault !== undefined && crashedAt(FREED_TIMER, fault.threads);
   }
 
-  /** Completes the domain's status with what follows from the fault. */
+  /** Adds `endsAtReboot` or `isRebooting` to the status of a domain whose QEMU has the fault. */
   complete(status: DomainStatus, folder: DomainFolder): DomainStatus {
     const fault = this.#faults.get(folder.path);
     if (fault === undefined) return status;

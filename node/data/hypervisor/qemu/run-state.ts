@@ -23,9 +23,7 @@ const STATES: Readonly<Record<string, DomainStatus>> = {
   "internal-error": { state: "crashed", detail: "QEMU reports an internal error" },
 };
 
-/**
- * An unknown state may belong to a living guest. It never counts as an end, because the domain could then be started twice.
- */
+/** Translates QEMU's run state. An unknown one never counts as off: the guest may be alive, and could be started twice. */
 export function stateOf({ status, running }: RunState): DomainStatus {
   const known = STATES[status];
   if (known !== undefined) return known;

@@ -3,11 +3,11 @@
 import type { QmpVersion } from "../../qmp/qmp-client.ts";
 import { isOlder } from "./version.ts";
 
-/** The first version that calculates with a bandwidth that we give it. */
+/** The first version of QEMU with `avail-switchover-bandwidth`, by which we set the bandwidth that it assumes. */
 const QEMU_GIVEN_BANDWIDTH_MIN = { major: 8, minor: 2 };
-/** QEMU's own maximum. */
+/** The highest `downtime-limit` that QEMU accepts. */
 const DOWNTIME_MS_MAX = 2_000_000;
-/** Assumed as long as no rate was measured, in bytes per second. A low rate lets the guest stop earlier. */
+/** The rate to assume until one was measured, in bytes per second. With a low rate, QEMU stops the guest earlier. */
 const UNMEASURED = 20 << 20;
 
 /**
@@ -23,8 +23,8 @@ export function stopLimit(
   // limit of one millisecond, the bandwidth × 1 ms is the number of bytes.
   if (!isOlder(version, QEMU_GIVEN_BANDWIDTH_MIN))
     return { "downtime-limit": 1, "avail-switchover-bandwidth": Math.ceil(bytes) * 1000 };
-  // An older QEMU calculates with the rate of the last tenth of a second. Without a highest rate, use the shortest limit: an
-  // idle guest is then often stopped before the freeze. A limit of 0 would stop any guest after the first pass.
+  // An older QEMU assumes the rate of the last 100 ms. Without a bandwidth limit, use the shortest downtime limit, 1 ms,
+  // although QEMU then often stops an idle guest before the freeze. With 0, it would stop any guest after the first pass.
   if (bandwidth === 0) return { "downtime-limit": 1 };
   const rate = Math.min(bandwidth, measured || UNMEASURED);
   return { "downtime-limit": Math.min(DOWNTIME_MS_MAX, Math.max(1, Math.ceil((bytes * 1000) / rate))) };

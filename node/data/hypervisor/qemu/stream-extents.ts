@@ -26,7 +26,7 @@ const PAGE_BYTES = 4096;
 export class QemuExtents implements ExtentFinder {
   readonly #reader: ExtentReader;
   #ramId = 0;
-  /** For each of the guest's memory blocks, the address at which it begins here. */
+  /** The start address that our extents give each of QEMU's memory blocks, by the block's name. */
   readonly #blocks = new Map<string, number>();
   #blockBytes = { known: 0, total: 0 };
   /** The address of the block that the last page belongs to. */

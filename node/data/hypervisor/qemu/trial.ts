@@ -34,7 +34,7 @@ export type TrialParts = Pick<LaunchParts, "host" | "qmp" | "guestSockets" | "lo
 
 export class Trials {
   readonly #parts: TrialParts;
-  /** The trials of the last minutes, by QEMU's arguments. Failed ones are left out. */
+  /** The trials that run or have passed in the last minutes, by QEMU's arguments. A failed trial is removed. */
   readonly #passed = new Map<string, Promise<void>>();
 
   constructor(parts: TrialParts) {
@@ -92,9 +92,9 @@ export class Trials {
 }
 
 /**
- * Leaves out what QEMU would take from the host although no guest runs: kernels, taps, sockets and files. A bridge stays:
- * only QEMU's own program knows whether the host allows it. Also leaves out the cards' addresses, so that one trial does for
- * all domains with the same machine.
+ * Removes from the settings what QEMU would open on the host even without a guest: kernels, taps, sockets and files. Keeps
+ * bridges, because only QEMU's bridge helper knows whether the host allows them. Also replaces the MAC addresses, so that
+ * one trial serves all domains with the same machine.
  */
 function withoutOwnParts({ kernel: _kernel, initrd: _initrd, nics, ...config }: QemuConfig): QemuConfig {
   return {

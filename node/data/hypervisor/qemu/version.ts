@@ -10,12 +10,9 @@ export type Version = Pick<QmpVersion, "major" | "minor">;
 
 /** The first version that has all QMP commands without which no domain can move. */
 export const QEMU_MIN: Version = { major: 6, minor: 2 };
-/**
- * Earlier versions damage the memory of a guest that writes while it moves, unless the processor's virtualization (KVM) runs
- * the guest.
- */
+/** Without KVM, a QEMU older than this corrupts the memory of a guest that writes while it migrates. */
 export const QEMU_EMULATING_MIN: Version = { major: 9, minor: 0 };
-/** Earlier versions can crash when a disk that has an iothread is moved to our exports. */
+/** A QEMU older than this can crash when a disk that has an iothread is moved to our exports. */
 const QEMU_IOTHREADS_MIN: Version = { major: 7, minor: 0 };
 
 /** Tests set this variable to run an older QEMU without KVM. Their guests write no memory while they move. */
@@ -50,7 +47,7 @@ export function whyTooOld(version: Version, { isEmulating }: { isEmulating: bool
 /** Says why this QEMU cannot migrate the domain that it runs; undefined if it can. `name`: what users call it. */
 export async function whyImmovable(client: QmpClient, name: string): Promise<string | undefined> {
   const { version } = client;
-  // New versions have none of these limits.
+  // A QEMU this new passes all the checks below.
   if (!isOlder(version, QEMU_EMULATING_MIN)) return undefined;
   const isEmulating = !(await client.execute("query-kvm")).enabled;
   const reason = whyTooOld(version, { isEmulating }) ?? (await whyNoIothreads(client));

@@ -18,7 +18,10 @@ export type XenHypervisorOptions = {
    * rejects.
    */
   window?: { begin(domain: string): Promise<unknown>; end(domain: string): Promise<void> };
-  /** True if a received domain may join a network that its settings do not name, such as `bridge:br0`. Missing: never. */
+  /**
+   * True if a received domain may join a network that its settings do not name, such as `bridge:br0`. If this function is
+   * absent, no such network is allowed.
+   */
   mayJoin?(network: string): boolean;
   log?: Log;
   /** Called when a guest has ended or reboots. The domain's status tells which of the two. */

@@ -17,7 +17,7 @@ export class Arrivals {
     this.#xl = xl;
   }
 
-  /** Call this when xl has created the domain, and receives its memory. */
+  /** Looks up the arriving domain in Xen, for `letRun`. Call this once xl has created it and is receiving its memory. */
   look(id: string): void {
     const isArriving = ({ uuid, name }: XenDomain): boolean => uuid === id && name.endsWith(INCOMING_SUFFIX);
     const found = this.#xl.list().then((domains) => domains.find(isArriving));
@@ -33,8 +33,8 @@ export class Arrivals {
   }
 
   /**
-   * Lets the domain run. Resolves with the domain, or with undefined if that was not possible: then the caller has to ask xl for
-   * its present state.
+   * Unpauses the domain that `look` has found, and returns it. Returns undefined if that failed: the caller then has to ask
+   * xl for the domain's state.
    */
   async letRun(id: string, { type }: Pick<XenConfig, "type">): Promise<XenDomain | undefined> {
     const domain = await this.#found.get(id);

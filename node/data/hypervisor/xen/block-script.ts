@@ -81,7 +81,7 @@ export function installBlockScript(folder = SCRIPTS_FOLDER): void {
   installScript(blockScriptEntry(folder));
 }
 
-/** Does the same as `installBlockScript` for any script. */
+/** Installs or updates a hotplug script. Throws HYPERVISOR_PROCESS_FAILED if another program's file has its name. */
 export function installScript({ path, ...file }: { path: string; text: string; mode: number }): void {
   const state = fileState(path, file);
   if (state === "same") return;

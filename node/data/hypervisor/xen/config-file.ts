@@ -13,7 +13,7 @@ import type { Log } from "./adapter-options.ts";
 
 type Place = { folder: string; spec: Pick<DomainSpec, "id" | "name"> };
 
-/** Writes the file. Returns false if another program's file has this name; that file stays. */
+/** Writes the domain's configuration file. Returns false, and writes nothing, if another program's file has its name. */
 export function placeConfig({ folder, spec }: Place, text: string): boolean {
   const path = pathOf({ folder, spec });
   const head = `# ${MARK}\n# Sojourn has this domain: ${toType`sojourn start ${spec.name}`}, and neither xl create nor xl migrate.\n`;
@@ -23,7 +23,7 @@ export function placeConfig({ folder, spec }: Place, text: string): boolean {
   return true;
 }
 
-/** Writes the file. An error is only logged, because the domain runs. */
+/** Like `placeConfig`, but only logs a failure, because the domain runs without this file. */
 export async function showConfig(
   place: Place,
   textOf: () => Promise<string>,

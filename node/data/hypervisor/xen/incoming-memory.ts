@@ -20,7 +20,7 @@ export type IncomingParts = {
   logPath: string;
   /** Returns the configuration for xl, which replaces the received one. Throws HYPERVISOR_BAD_STREAM. */
   configure(received: string): string;
-  /** xl has created the domain, and receives its memory. */
+  /** Called once xl has created the domain and is receiving its memory. */
   begun(): void;
   /** Records that the received domain is complete. Durable when it resolves. */
   keep(): Promise<void>;
@@ -34,8 +34,8 @@ export type IncomingParts = {
 };
 
 /**
- * xl has created the domain when it has taken this much of the stream: more than its configuration and what a pipe holds. Only
- * then does it read the memory.
+ * Once xl has taken this many bytes, it must have created the domain: they are more than the configuration plus the pipe's
+ * buffer, and xl reads memory only after it has created the domain.
  */
 const CREATED_BYTES = 2 << 20;
 /** xl gets at most this long to remove a partly received domain. */

@@ -4,11 +4,11 @@
  * of CPUID.
  */
 
-/** By register, as in `00000007:ebx`: its value in hexadecimal. */
+/** The values of CPUID registers in hexadecimal, by leaf and register, such as `00000007:ebx`. */
 export type CpuWords = Readonly<Record<string, string>>;
 
 const REGISTERS = ["eax", "ebx", "ecx", "edx"];
-/** Instructions that compilers and libraries use where they find them, by register and bit. */
+/** The instruction sets that programs use if the processor has them, by CPUID register and bit. */
 const INSTRUCTIONS: Record<string, Record<number, string>> = {
   "00000001:ecx": {
     ...{ 0: "sse3", 1: "pclmulqdq", 9: "ssse3", 12: "fma", 13: "cx16", 19: "sse4.1", 20: "sse4.2" },

@@ -1,6 +1,6 @@
 /**
- * Tells how xl alone can run a domain of Sojourn: with a configuration file in the folder where administrators keep
- * those of other domains.
+ * Builds a configuration with which xl runs a domain without Sojourn. It belongs in the folder where administrators keep
+ * the configurations of other domains.
  */
 
 import { dirname, join } from "node:path";

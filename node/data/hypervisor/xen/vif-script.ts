@@ -10,9 +10,9 @@ import { checksumOf, MARK } from "../../../system/marked-file.ts";
 import { installScript, SCRIPTS_FOLDER } from "./block-script.ts";
 
 const VIF_SCRIPT = "vif-sojourn";
-/** The files of Xen's own script. */
+/** The files that make up Xen's own network script. */
 const THEIRS = ["vif-bridge", "vif-common.sh", "xen-network-common.sh"];
-/** The checksum of these files in Debian 12 and 13. */
+/** The checksum of the files in `THEIRS`, as Debian 12 and 13 ship them. */
 const KNOWN = "cc3c1ff31fcffc15";
 const HOOKS_FOLDER = "vif-post.d";
 
@@ -56,7 +56,7 @@ export function installVifScript(folder = SCRIPTS_FOLDER, xlConf = "/etc/xen/xl.
     installScript(vifScriptEntry(folder));
     return VIF_SCRIPT;
   } catch {
-    // Something is not as Debian has it, or another program's file has the name: Xen's own script does the work.
+    // A file of Xen is missing, or another program's file has our script's name: use Xen's own script.
     return undefined;
   }
 }
@@ -67,8 +67,8 @@ const NAMES = { ours: `${VIF_SCRIPT}"`, theirs: 'vif-bridge" ' } as const;
 const HEADER_BYTES = 48;
 
 /**
- * Returns xl's stream of a domain that leaves, with the name of Xen's own script in its configuration: hosts of an earlier
- * version would look for ours. Both names have the same length, because the configuration's length stands before it.
+ * Replaces our script's name by that of Xen's own in the configuration of an outgoing stream: a host of an earlier version
+ * does not have our script. The replacement is padded to the same length, because the header states the length.
  */
 export async function* withTheirScript(stream: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
   let head: Buffer | undefined = Buffer.alloc(0);

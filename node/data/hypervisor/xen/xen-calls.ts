@@ -14,7 +14,7 @@ export function prepareXenCalls(): void {
   try {
     calls ??= load();
   } catch {
-    // The call itself reports the error.
+    // Ignore the error: `unpauseDomain` tries again to load the library, and throws then.
   }
 }
 

@@ -149,7 +149,7 @@ export class XenHypervisor implements Hypervisor {
     const { spec } = await this.#file(id);
     this.#ready.delete(id);
     this.#connected.add(id);
-    // The kernel's devices exist before xl has the memory, which takes it seconds. A QEMU of the domain's own does not.
+    // The kernel's devices can be switched while xl loads the memory. With qdisks, QEMU is only there after that.
     if (hasQdisks(spec)) await loaded;
     await this.#disks.of(spec).switchToExports();
     await loaded;
@@ -226,7 +226,7 @@ export class XenHypervisor implements Hypervisor {
   /** Throws for a PV domain that xl cannot send, before its disks are copied. */
   async survey({ id, name, config }: DomainSpec): Promise<string> {
     if (parseXenConfig(config).type === "pv") await this.#xl.refusePv();
-    // The destination refuses a domain with another name. The daemon may have crashed before it renamed it in Xen.
+    // Finish a rename that a crash of the daemon interrupted: the destination refuses a domain under its old name.
     const known = (await this.#folder(id).domain())?.spec.name ?? name;
     if (known !== name) await this.rename({ id, name });
     return config;

@@ -44,8 +44,8 @@ export function qmpArguments(domain: string, folder = DEVICES_FOLDER): readonly 
 }
 
 /**
- * For a domain with qdisks: the QMP socket of its QEMU once that is on our exports, and the vbds' nodes. Otherwise
- * undefined.
+ * Returns the QMP socket that the domain's QEMU has once it uses our exports, and the names of the vbds' block nodes.
+ * Undefined for a domain without qdisks.
  */
 export function qdisksOf(
   { id, config: text, vbds }: { id: string; config: string; vbds: readonly unknown[] },

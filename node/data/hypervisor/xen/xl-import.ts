@@ -403,7 +403,7 @@ function kernelOf(path: string, { notes }: Draft): string {
   return name;
 }
 
-/** Takes over what the domain boots. Without a kernel nothing uses an initial ramdisk. */
+/** Takes over the domain's kernel and initial ramdisk. A ramdisk without a kernel is left out. */
 function takeKernel(draft: Draft): void {
   const { kernel, ramdisk, config, notes } = draft;
   if (kernel === "") return;

@@ -85,7 +85,7 @@ export class XlStreamReader {
     return this.#isWhole;
   }
 
-  /** How many of the last bytes belong to a page that is not complete yet. */
+  /** How many bytes of an incomplete page are at the end of what was read so far. */
   get begunPageBytes(): number {
     const read = this.#contentsBytes - this.#toSkip;
     return this.#toSkip > 0 && read > 0 ? read % PAGE_BYTES : 0;

@@ -50,7 +50,7 @@ class Parser {
     const found = new Map<string, XlSetting>();
     for (this.#skip(SEPARATORS); this.#at < this.#text.length; this.#skip(SEPARATORS)) {
       const line = this.#line();
-      // xl knows small letters only.
+      // xl knows only lower-case keys, so convert the key.
       const key = this.#take(KEY)?.toLowerCase() ?? this.#fail("a setting begins with its name");
       this.#skip(BLANKS);
       const isMore = this.#has("+=");

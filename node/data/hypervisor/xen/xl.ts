@@ -53,8 +53,8 @@ export class Xl {
   }
 
   /**
-   * Throws HYPERVISOR_IMMOVABLE if no running PV guest can be sent. Xen tracks their memory writes only with shadow paging,
-   * which Debian's Xen lacks. If xl does not report its abilities, the guest may be sent.
+   * Throws HYPERVISOR_IMMOVABLE if this host cannot migrate running PV guests. Xen tracks their memory writes only with
+   * shadow paging, which Debian's Xen lacks. Does not throw if xl does not report its capabilities.
    */
   async refusePv(): Promise<void> {
     const { virt_caps: abilities = "" } = await this.info();
@@ -75,7 +75,7 @@ export class Xl {
     return freeMemoryOf(await this.#run(["info"]));
   }
 
-  /** The host's facts, by xl's own names for them. */
+  /** Returns the fields of `xl info`, by their names. */
   async info(): Promise<Partial<Record<string, string>>> {
     const lines = (await this.#run(["info"])).matchAll(/^(\w+)\s*:\s*(.*?)\s*$/gm);
     return Object.fromEntries([...lines].map(([, name, value]) => [name, value]));
@@ -110,7 +110,9 @@ export class Xl {
     await this.#run(["unpause", String(domid)]);
   }
 
-  /** Has the lowest priority: the domain has just begun to run, and its devices need dom0's processor to connect again. */
+  /**
+   * Renames a domain, at the lowest CPU priority: it has just begun to run, and its devices need dom0's CPU to reconnect.
+   */
   async rename(domid: number, name: string): Promise<void> {
     await this.#run(["rename", String(domid), name], { isUrgent: false });
   }
