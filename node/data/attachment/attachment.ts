@@ -75,7 +75,7 @@ export interface Attachment extends Copies {
   readonly generation: Generation;
   /** How the guest reaches its vbds now, as text for users. */
   readonly way: string;
-  /** True if the guest uses its vbds without our exports. Missing if it never does. */
+  /** True if the guest uses its vbds directly, not through our exports. Absent if this attachment never allows that. */
   readonly isNative?: boolean;
   /** Absent if this attachment cannot take points (snapshots of all vbds at one instant). */
   readonly points?: PointAccess;

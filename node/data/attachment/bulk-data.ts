@@ -29,7 +29,7 @@ export class BulkData {
     else this.#written.push({ offset, length });
   }
 
-  /** Runs `flush`, and then begins to drop the long ranges that were written before it. */
+  /** Runs `flush`, and then begins to drop the long ranges that it has flushed from the page cache. */
   async flush(flush: () => Completion): Promise<void> {
     const flushed = this.#written;
     this.#written = [];

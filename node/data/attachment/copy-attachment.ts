@@ -17,7 +17,7 @@ import { UnflushedBlocks } from "../../../storage/unflushed-blocks.ts";
 import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
 
-/** `isQcow2`: the file is a qcow2 image, and may be shorter than the vbd. `withFormats` sets it. */
+/** `isQcow2`: the file is a qcow2 image, and may be shorter than `sizeBytes`. `withFormats` sets this flag. */
 export type CopyFile = { path: string; sizeBytes: number; isQcow2?: true };
 /**
  * Called before received blocks are written, with their size in bytes. If the promise rejects, the blocks are not

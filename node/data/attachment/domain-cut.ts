@@ -23,7 +23,10 @@ export type PointAccess = {
    * `Attachment.written` may have been written since.
    */
   writtenSince(): readonly BlockBitmap[] | undefined;
-  /** Like `writtenSince`, but does not reset the sets. Without `begin`, it lacks direct writes since the last `harvest`. */
+  /**
+   * Like `writtenSince`, but does not reset the sets. Before `begin`, the result lacks the blocks that the guest has
+   * written directly to its disks since the last `harvest`.
+   */
   uncollected(): readonly BlockBitmap[] | undefined;
   /**
    * Waits until no write is in flight, holds new writes back, and takes the cut. `blocks` is called at this instant,
@@ -103,7 +106,10 @@ export class DomainCut {
     return this.#cuts[vbd]!.read(offset, target);
   }
 
-  /** Returns which parts of the range may have had data. Call this only on a cut of all blocks, before any `drop`. */
+  /**
+   * Returns which parts of the range may have held data when the cut was taken. Call this only on a cut of all blocks,
+   * before any `drop`.
+   */
   extents(vbd: VbdIndex, offset: number, length: number): ReturnType<Cut["extents"]> {
     return this.#cuts[vbd]!.extents(offset, length);
   }

@@ -14,8 +14,8 @@ import type { WritesSince } from "./writes-since.ts";
 type Vbd = { path: string; sizeBytes: number; isQcow2?: true; dirtyLogPath: string };
 
 /**
- * Adapts the writes since the last point to a vbd's new size; `vbd` has the old one. New blocks within a qcow2 image's
- * file count as written, because the tracker's marks beyond the old size were cut off.
+ * Enlarges the set of blocks written since the last point to `sizeBytes`; `vbd` has the old size. New blocks that a qcow2
+ * image's file already covers count as written, because writes beyond the old size were not recorded.
  */
 export function growWritesSince(
   since: WritesSince | undefined,
@@ -29,7 +29,10 @@ export function growWritesSince(
   else since.lose();
 }
 
-/** The log must be closed. `vbd` has the old size. Leaves an untrusted log as it is: all of its blocks count as written. */
+/**
+ * Enlarges the vbd's log of written blocks to `sizeBytes`. The log must be closed, and `vbd` has the old size. Leaves an
+ * untrusted log as it is, because all of its blocks count as written anyway.
+ */
 export async function growQcow2Log(
   { path, sizeBytes: oldBytes, dirtyLogPath }: Vbd,
   { sizeBytes, generation, bootId }: { sizeBytes: number; generation: Generation; bootId: string },
@@ -42,7 +45,7 @@ export async function growQcow2Log(
   const { owner } = opened.log;
   const written = opened.log.written.clone();
   await opened.log.close({ clean: true });
-  // A full log means that the writes are not known, so the new blocks count as written too.
+  // A log with every block set may mean that the writes are unknown, so the new blocks count as written too.
   const isUnknown = written.population === oldCount;
   written.grow(blockCount, { isSet: isUnknown });
   const usedCount = Math.min(blockCountOf(sizeOfPath(path)), blockCount);

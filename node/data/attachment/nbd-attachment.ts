@@ -97,7 +97,7 @@ export type NbdAttachmentOptions = {
     /** For tests: called when a guest's write over a missing block was issued but not acknowledged yet. */
     superseding?(): Promise<void> | undefined;
   };
-  /** Collects the domain's writes between two points. */
+  /** Collects the blocks that the domain has written since its last point (snapshot). */
   since?: WritesSince;
   /** The NBD metadata contexts that a vbd's export offers besides `base:allocation`. */
   contexts?: (vbd: VbdIndex, written: () => BlockBitmap) => readonly MetadataContext[];

@@ -30,7 +30,7 @@ export class WritesSince {
     }
   }
 
-  /** Enlarges a vbd's set. Only the new blocks in `used` may differ from zero; they count as written. */
+  /** Enlarges a vbd's set to `blockCount`. The new blocks in `used` count as written; all other new blocks are zero. */
   grow(vbd: VbdIndex, blockCount: number, used: BlockRun): void {
     const blocks = this.#written?.[vbd];
     if (blocks === undefined) return;

@@ -51,7 +51,7 @@ async function attachMarked(path: string): Promise<string> {
       return device;
     } catch (error) {
       rmSync(markOf(device), { force: true });
-      // If the device has a file now, a different process was faster.
+      // If a file is attached to the device now, another process took the device first: try the next free one.
       if (!hasFile(device) || left === 0) throw error;
     }
   }

@@ -5,7 +5,7 @@
 import { existsSync } from "node:fs";
 import { listSysfs, readSysfs } from "../../../storage/device-number.ts";
 
-/** The device mapper's identifier of a partition begins like this if kpartx has made it. */
+/** The device-mapper UUID of a partition that kpartx has made begins with this pattern. */
 const KPARTX = /^part\d+-/;
 
 export type UpperDevice = {

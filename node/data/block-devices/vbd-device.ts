@@ -155,9 +155,9 @@ export class VbdDevice {
   }
 
   /**
-   * Connects the device to the export if it is on a placeholder or a dead connection; a living connection or a native path
-   * stays as it is. A process that finds the device must call this first, because the process before it may have died during
-   * a swap. Resolves when the export answers. Throws DEVICE_FAILED if the device does not exist.
+   * Connects the device to the export if it is on a placeholder or a dead connection. A device with a working connection,
+   * or on the vbd's own disk, stays there. Call this first on a device that an earlier process left: that process may have
+   * died during a swap. Resolves when the export answers. Throws DEVICE_FAILED if the device does not exist.
    */
   ensureServed(place: ExportPlace): Promise<void> {
     return this.#exclusive(async () => {

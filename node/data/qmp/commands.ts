@@ -22,7 +22,7 @@ export type BlockNodeInfo = {
   file: string;
   ro: boolean;
   detect_zeroes: string;
-  /** False for a node of a received domain that does not run yet. Only QEMU 10 and newer say so. */
+  /** False for a node of a received domain that does not run yet. QEMU before version 10 leaves this field out. */
   active?: boolean;
   cache: { writeback: boolean; direct: boolean; "no-flush": boolean };
   "dirty-bitmaps"?: readonly DirtyBitmapInfo[];
@@ -90,7 +90,7 @@ export type QmpCommands = {
   "query-name": Command<undefined, { name?: string }>;
   "query-qmp-schema": Command<undefined, readonly unknown[]>;
   "query-uuid": Command<undefined, { UUID: string }>;
-  /** `enabled`: the processor's virtualization runs the guest. Otherwise QEMU emulates its processor. */
+  /** `enabled`: KVM runs the guest. Otherwise QEMU emulates the guest's processor. */
   "query-kvm": Command<undefined, { enabled: boolean; present: boolean }>;
   "query-iothreads": Command<undefined, readonly { id: string }[]>;
   "query-status": Command<undefined, RunState>;

@@ -108,8 +108,8 @@ export async function putUpperNodes(qmp: QmpClient, disks: readonly LibvirtDisk[
 }
 
 /**
- * Connects a domain that has just been received, and has not run yet, to our exports. libvirt's nodes are inactive until the
- * domain runs, and QEMU allows no active node above an inactive one. So our node begins on the export.
+ * Connects a received domain that has not run yet to our exports. Our node is created directly on the export, not above
+ * libvirt's node: that one is inactive until the domain runs, and QEMU allows no active node above an inactive one.
  */
 export async function connectVbds(
   qmp: QmpClient,
@@ -181,7 +181,7 @@ export async function removeTrackers(qmp: QmpClient): Promise<void> {
   }
 }
 
-/** True for a node of a domain that has not run yet since it was received. Older versions of QEMU do not say so. */
+/** True for a node of a received domain that has not run yet. Always false before QEMU 10, which does not report this. */
 export function isInactive({ active }: BlockNodeInfo): boolean {
   return active === false;
 }

@@ -13,7 +13,7 @@ import { vbdNode } from "./vbd-nodes.ts";
 /** `options`: all options of the format node that `blockdev-reopen` would otherwise reset. */
 export type Qcow2Nodes = { format: string; storage: string; options: Readonly<Record<string, unknown>> };
 
-/** The nodes in a QEMU that Sojourn has started. */
+/** Returns the block nodes of the vbd with this index in a QEMU that Sojourn has started. */
 export function ownQcow2Nodes(index: number): Qcow2Nodes {
   const node = vbdNode(index);
   // No lazy refcounts: they leave an image inconsistent until QEMU closes it, and we kill QEMU after its guest powers off.

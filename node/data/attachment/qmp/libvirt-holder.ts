@@ -71,7 +71,7 @@ class LibvirtHolder implements VbdHolder {
       await putUpperNodes(this.#qmp, disks);
       await (await this.#upper(await this.#qcow2(disks))).toExports();
     } catch (error) {
-      // Ignore a second error: the guest also works with our nodes above libvirt's.
+      // Undo `putUpperNodes`. Ignore a failure of that: the guest also works with our nodes above libvirt's.
       await this.#disks()
         .then((now) => takeUpperNodes(this.#qmp, now, []))
         .catch(() => undefined);
@@ -116,7 +116,10 @@ class LibvirtHolder implements VbdHolder {
     }
   }
 
-  /** The nodes of raw disks that still have an old size. libvirt's node comes before ours: it has the dirty bitmaps. */
+  /**
+   * Returns the block nodes of raw disks that are smaller than their vbd. libvirt's node is listed before ours, because it
+   * has the dirty bitmaps.
+   */
   #smaller(disks: readonly LibvirtDisk[]): { disk: LibvirtDisk; node: string; size: number }[] {
     return disks.flatMap((disk, index) => {
       const { sizeBytes: size, isQcow2 } = this.#options.vbds[index]!;

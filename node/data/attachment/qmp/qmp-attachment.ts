@@ -26,7 +26,7 @@ export type QmpAttachmentOptions = WindowedOptions & {
   nbdSocketPath: string;
   /** Where QEMU may create a temporary socket. */
   socketFolder: string;
-  /** For a QEMU whose block nodes another program manages; otherwise a `QmpHolder` controls the vbds. */
+  /** Controls the vbds in a QEMU whose block nodes another program manages. If absent, a `QmpHolder` does that. */
   holding?: Holding;
 };
 

@@ -29,7 +29,7 @@ export type QmpHolderOptions = {
   vbds: readonly NbdVbd[];
   /** The names of the vbds' block nodes in QEMU, if they are not `vbd0`, `vbd1` and so on. */
   nodes?: readonly string[];
-  /** Per vbd: its nodes if it is a qcow2 image, in a QEMU that another program started. */
+  /** Per vbd: its block nodes if it is a qcow2 image. Only for a QEMU that another program started. */
   qcow2?: readonly (Qcow2Nodes | undefined)[];
   generation: Generation;
   /** The socket on which QEMU reaches our exports. */
@@ -191,7 +191,10 @@ export class QmpHolder implements VbdHolder {
     return { written: withinVbds(written, this.#options.vbds), forget };
   }
 
-  /** Also closes unused files of qcow2 images, so that an ended guest's QEMU does not lock out the next QEMU. */
+  /**
+   * Removes the tracker's bitmaps. Also closes the unused files of qcow2 images: otherwise the QEMU of an ended guest would
+   * keep them locked, and the next QEMU could not open them.
+   */
   async forget(tracker: string): Promise<void> {
     await this.#tracker(tracker).drop(this.#qmp);
     const names = this.#qcow2.flatMap((nodes) => nodes?.storage ?? []);
@@ -222,7 +225,10 @@ export class QmpHolder implements VbdHolder {
     return vbds.some(({ isQcow2, exportName }, index) => isQcow2 && nodes[index]!.file.includes(exportName));
   }
 
-  /** The raw vbds whose new size the guest does not see yet. A guest never sees the size of a qcow2 image's vbd. */
+  /**
+   * Returns the raw vbds whose new size the guest does not see yet. Leaves out qcow2 images: their guest sees the size of
+   * the disk inside the image, not that of the vbd.
+   */
   async #smaller(): Promise<{ node: string; size: number; isOnExport: boolean }[]> {
     const nodes = await nodesOf(this.#qmp, this.#nodes);
     return this.#options.vbds.flatMap(({ sizeBytes: size, exportName, isQcow2 }, index) => {
