@@ -32,8 +32,8 @@ export type ControlSide = {
    */
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
   /**
-   * Waits until the destination of a guarded domain has a lease of its own. Call this before the domain is frozen.
-   * Rejects unless the destination guards the domain now.
+   * Waits until the destination has a lease (permission to run) for a domain that restarts by itself. Call this before the
+   * domain is frozen. Rejects unless the destination now runs the domain only with a lease.
    */
   lendLease(domain: string, destination: string): Promise<void>;
   /** Returns which hosts may connect to the data process now. Later changes are sent as `admission` notices. */

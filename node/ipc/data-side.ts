@@ -38,7 +38,7 @@ export type Candidate = { domain: DomainDescription; generation: number; bytesNe
  */
 export type Probe = { copies: readonly CopyAtDestination[] } | { refusal: string };
 
-/** `exact`: that host's copy has exactly the blocks of this point. */
+/** A host's answer to a probe. `exact` is set if that host's copy is identical to a point (snapshot) of the domain. */
 export type PlannedProbe = Probe & { exact?: { host: string; point: PointName } };
 
 /** A possible destination of a migration, with what would be sent of each virtual disk. */
@@ -77,7 +77,7 @@ export type LeftOver = {
   stays?: true;
 };
 
-/** Another host shall get a point of the domain every `everyMs`. `name`: that host's name, for messages. */
+/** Asks that `host` get a point (snapshot) of the domain every `everyMs`. `name`: that host's name, for messages. */
 export type ProtectionWish = {
   host: string;
   name: string;
@@ -103,14 +103,14 @@ export type ProtectionLook = {
   quiesce?: true;
   /** Why the guest's file systems were not frozen for the last point. */
   notFrozen?: string;
-  /** The domain is off, and the point lacks nothing. */
+  /** The domain is off, and the last point contains all its writes. */
   isLast?: true;
   /** How much the domain has changed since the point, if that is known. */
   behindBytes?: number;
   sentBytesPerSecond?: number;
 };
 
-/** A domain writes faster than the link to a host with a copy carries. */
+/** The two rates of a domain that writes faster than its changes can be sent to the host with its copy. */
 export type Outrun = { writtenBytesPerSecond: number; sentBytesPerSecond: number };
 
 export type Resize = { vbd: string; sizeBytes: number };
@@ -146,8 +146,8 @@ export type DomainLook = {
 };
 
 /**
- * A domain that the data process shall look at. The caller has its record already, so the data process need not read it
- * again. `generations`: those of the copies on other hosts. `guest`: whether the answer shall contain `guest`.
+ * A domain whose state `lookAtAll` shall report. The caller passes the record, so the data process need not read it again.
+ * `generations`: those of the copies on other hosts. `guest`: whether to include the hypervisor's figures.
  */
 export type LookedAt = { record: DomainRecord; generations: readonly Generation[]; guest?: boolean };
 export type WholeLook = DomainLook & { lacking: readonly (number | undefined)[] };
@@ -221,13 +221,13 @@ export type DataSide = {
   /** Creates a domain. `notes` are texts for the user: in what way the new domain differs from the request. */
   create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }>;
   /**
-   * Names the machines that this host's QEMU can build. None if it has no QEMU, or if `config`, the settings of a new domain,
-   * names its machine.
+   * Returns the machine types that this host's QEMU offers. Returns none if there is no QEMU, or if `config`, the settings
+   * of a new domain, names a machine type already.
    */
   machines(config?: string): Promise<readonly string[]>;
   /**
-   * Returns the settings of a new domain of QEMU with a machine that this host (`here`) and the others (`elsewhere`) can
-   * build.
+   * Adds a machine type to the settings of a new QEMU domain: one that this host (`here`) and all others (`elsewhere`)
+   * offer.
    */
   withMachine(
     config: string,
@@ -278,9 +278,9 @@ export type DataSide = {
    * waiting migration.
    */
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined>;
-  /** Has another host keep a fresh copy of the domain. Throws PROTECTION_REFUSED, USAGE. */
+  /** Starts to keep a fresh copy of the domain on another host. Throws PROTECTION_REFUSED, USAGE. */
   protect(query: string, wish: ProtectionWish): Promise<DomainRecord>;
-  /** Forecasts whether the domain writes faster than its points could be sent; undefined if not, or if unknown. */
+  /** Returns both rates if the domain writes faster than its points could be sent; undefined if not, or if unknown. */
   outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined>;
   /** Stops sending points of the domain to one host, or to all. Returns the hosts that no longer get any. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;

@@ -1,16 +1,19 @@
 /**
- * What the two processes tell each other about leases. The control process gets a lease from the voters. The data process
- * and the fuse see to it that a guarded domain's guest runs only while it has one.
+ * What the two processes tell each other about leases: time-limited permissions to run a domain. The control process gets a
+ * lease from the voters. The data process and the fuse make sure that a guarded domain's guest runs only while it has one.
  */
 
-/** In `uptimeMs`: when the data process suspends the guest, and when the fuse ends it unless it is suspended. */
+/**
+ * Two deadlines by the clock `uptimeMs`. At `suspendAtMs` the data process suspends the guest. At `endAtMs` the fuse ends a
+ * guest that is not suspended.
+ */
 export type Lease = { suspendAtMs: number; endAtMs: number };
 
 export type LeaseLook = {
   domain: string;
   /** The last lease that the fuse has acknowledged. `suspendAtMs` is 0 if there is none. */
   lease: Lease;
-  /** The guest is suspended because it has no lease, and goes on with the next one. */
+  /** True if the guest is suspended for lack of a lease. It is resumed when a new lease arrives. */
   isHeld: boolean;
   /** The domain's last guest here was ended because it had no lease. */
   wasEnded: boolean;
@@ -32,15 +35,15 @@ export type LeaseSide = {
    */
   guard(domain: Guardable, lease: Lease): Promise<void>;
   /**
-   * Replaces the leases of these domains, even by shorter ones, and resumes held guests. Leaves out domains that are not
-   * guarded here. Returns all guarded domains when the fuse has answered, or after a second.
+   * Replaces the leases of these domains, even by shorter ones, and resumes guests that were suspended for lack of one.
+   * Ignores domains that are not guarded here. Returns all guarded domains when the fuse has answered, or after a second.
    */
   renew(leases: readonly ({ domain: string } & Lease)[]): Promise<LeaseLook[]>;
-  /** From now on the domain runs without a lease. A held guest goes on, unless `staysSuspended`. Idempotent. */
+  /** Lets the domain run without a lease, and resumes a guest that waits for one, unless `staysSuspended`. Idempotent. */
   unguard(domain: string, options?: { staysSuspended?: boolean }): Promise<void>;
   /** Like `unguard`, but only if the domain is not this host's, does not migrate, and has no guest here. */
   forget(domain: string): Promise<boolean>;
 };
 
-/** A domain's record has these fields, and so has its description. */
+/** The fields of a domain that are needed to guard it. Both a domain's record and its description have them. */
 export type Guardable = { id: string; name: string; hypervisor: string; config: string };

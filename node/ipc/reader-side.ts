@@ -2,16 +2,16 @@
 
 import type { TrialSchedule } from "../../storage/trial-record.ts";
 
-/** The instant that is read. `point` is its name, such as `7.412`. */
+/** The point (snapshot) that a backup or trial reads. `point` is its name, such as `7.412`; `name` is the domain's. */
 export type ReadPoint = { domain: string; name: string; point: string; atMs: number };
 
-/** `id` is chosen by the caller. `domain` is a domain's id. */
+/** A request for a backup. `id`: the backup's id, which the caller chooses. `domain`: the domain's id. */
 export type BackupWish = { id: string; domain: string; point?: string; since?: string };
 
 export type ServedPoint = ReadPoint & {
   /** `copy`: this host's copy of another host's domain. `running`, `off`: this host's own domain. */
   source: "copy" | "running" | "off";
-  /** The point from which changes count. Absent if none was asked for, or the changes are unknown: all blocks count. */
+  /** The base point of an incremental backup. Absent for a full one: no base was asked for, or the changes are unknown. */
   since?: string;
   settings: { hypervisor: string; memoryBytes: number; config: string };
   socketPath: string;
@@ -23,7 +23,7 @@ export interface BackupSide {
   begin(wish: BackupWish): Promise<ServedPoint>;
   /** Resolves when the backup is over: with undefined after `end`, or with the reason why it was cut short. */
   outcome(id: string): Promise<string | undefined>;
-  /** Does nothing if there is no such backup. */
+  /** Ends the backup. Does nothing if there is no such backup. */
   end(id: string): Promise<void>;
 }
 
@@ -31,7 +31,7 @@ export type TrialWish = {
   id: string;
   domain: string;
   point?: string;
-  /** The trial is over, and passed, when the guest's console shows this text. */
+  /** The trial passes and ends when the guest's console shows this text. */
   expect?: string;
   forMs?: number;
   /** The bridge that the guest's network cards join. */
@@ -53,10 +53,10 @@ export type TrialOutcome = {
 export interface TrialSide {
   /** Boots a throw-away guest from this host's copy. After this, call `news` until it has the outcome. */
   begin(wish: TrialWish): Promise<BegunTrial>;
-  /** Waits for new text on the guest's console. With `outcome`, the guest and its files are gone. */
+  /** Waits for new text on the guest's console. A result with `outcome` is the last: the guest and its files are gone. */
   news(id: string): Promise<{ text: string; outcome?: TrialOutcome }>;
-  /** Does nothing if there is no such trial. */
+  /** Ends the trial. Does nothing if there is no such trial. */
   end(id: string): Promise<void>;
-  /** Tries this host's copy regularly from now on; without `schedule`, no longer. */
+  /** Boots this host's copy of the domain regularly as a trial. Without `schedule`, stops doing so. */
   schedule(domain: string, schedule?: TrialSchedule): Promise<void>;
 }

@@ -8,7 +8,7 @@
 import { presentAddresses } from "./own-addresses.ts";
 
 const LOOK_EVERY_MS = 2_000;
-/** An address that is gone may come back at once, as when DHCP renews it. So look again after this time. */
+/** Delay before a lost address is checked again: it may come back at once, as when DHCP renews it. */
 const LOOK_AGAIN_MS = 500;
 
 /** The part of a connection that this file uses. */

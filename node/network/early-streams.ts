@@ -47,7 +47,7 @@ function propose(stream: Stream, protocol: string): void {
     answer.consume(size);
     onData(answer);
   };
-  // With its protocol set, libp2p does not propose one itself.
+  // Set the stream's protocol, so that libp2p does not negotiate one itself.
   stream.protocol = protocol;
   stream.send(proposal);
 }

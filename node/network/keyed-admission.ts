@@ -94,7 +94,7 @@ async function asDialler(octets: Octets, offered: readonly AdmissionKey[]): Prom
   const offer = Buffer.concat([Uint8Array.of(ids.length), ...ids]);
   await octets.write(offer);
   const taken = await octets.read(KEY_ID_SIZE).catch((cause: unknown) => {
-    // A peer says nothing to strangers, and nothing when its own time for the handshake ran out.
+    // The cause is ambiguous: a peer closes without an answer if it knows none of our keys, and also on a timeout.
     const reason =
       "the peer ended the handshake: it knows no cluster secret of ours, or is too busy to answer";
     throw new AdmissionRefused(reason, { cause });

@@ -160,7 +160,7 @@ export class Libp2pConnection implements Connection {
   }
 
   async #end(): Promise<void> {
-    // After a change of addresses, the peer may be gone for good, but the system would keep this connection for minutes.
+    // Abort if the peer acknowledges nothing: its address may have changed, and an orderly close would take minutes.
     if ((tcpInfo(this.#socket)?.timeouts ?? 0) >= TIMEOUTS_MAX) {
       this.#options.onStalled?.();
       this.#streams.abort(new Error("the peer does not answer"));

@@ -78,7 +78,7 @@ export type Libp2pNetworkOptions = AdmissionOptions & {
   /** How long a handshake may take, whichever host has dialled. */
   dialTimeoutMs?: number;
   closeTimeoutMs?: number;
-  /** If true, never use small TCP segments, not even on a path that loses large packets. The probe sets this. */
+  /** If true, never use small TCP segments, not even on a path that loses large packets. `#carriesLarge` sets this. */
   hasLargeSegments?: boolean;
   /** The options of gossip. If absent, this network carries no gossip. */
   gossip?: GossipOptions;

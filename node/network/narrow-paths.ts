@@ -9,7 +9,7 @@
 
 import type { NetworkLog } from "./network-log.ts";
 
-/** A narrow path is tried again after this time, because the network may have been mended. */
+/** After this time a narrow path is probed again with large packets, because the network may have been repaired. */
 const TRIED_AGAIN_MS = 10 * 60_000;
 
 /** Returns whether a message with large packets gets through to the host at `address`. */
@@ -42,7 +42,7 @@ export class NarrowPaths {
     if (ip !== undefined && !this.#paths.has(ip)) this.#set(ip, "suspected");
   }
 
-  /** Call this when a connection with small segments works. `address`: the multiaddr that was dialled. */
+  /** Call this when a connection with small segments works: probes whether large packets get through to `address`, too. */
   async worked(ip: string, address: string): Promise<void> {
     const { state, atMs } = this.#paths.get(ip) ?? {};
     const isOld = atMs !== undefined && performance.now() - atMs > TRIED_AGAIN_MS;

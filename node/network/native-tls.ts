@@ -65,14 +65,14 @@ function certificates(): Promise<typeof import("@libp2p/tls/utils")> {
 }
 
 /**
- * Makes a certificate that is valid from 1970 on, for a hundred years. libp2p would let it begin an hour ago, and a host
- * whose clock is behind would refuse every migration. The dates protect nothing: whoever has a certificate's key can
- * write new dates into it.
+ * Makes a certificate that is valid from 1970 on, for a hundred years. libp2p's default begins an hour ago, so a host whose
+ * clock is further behind would refuse every migration. The dates protect nothing anyway: the holder of the certificate's
+ * key can write new dates into it.
  */
 async function generateCredentials(privateKey: PrivateKey): Promise<Credentials> {
   const { generateCertificate } = await certificates();
   const { now } = Date;
-  // libp2p reads the clock once, before its first `await`, so no other code sees this time.
+  // Fake the clock. No other code sees this, because libp2p reads the clock once, before its first `await`.
   Date.now = () => HOUR_MS;
   try {
     return generateCertificate(privateKey);

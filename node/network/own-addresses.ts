@@ -16,7 +16,7 @@ import { type Multiaddr, multiaddr } from "@multiformats/multiaddr";
 const INSIDE_ONE_HOST =
   /^(?:docker\d|br-[0-9a-f]{12}$|podman\d|cni|veth|virbr|lxcbr|lxdbr|incusbr|cali|flannel|cilium|kube-|nodelocaldns|weave|vif)/;
 
-/** Flags of the kernel for an IPv6 address: not checked yet, or in use by another machine. */
+/** The kernel's flags for an IPv6 address that cannot be used: it is not checked yet, or another machine has it. */
 const UNUSABLE = 0x40 | 0x08;
 /** Flags of the kernel for an IPv6 address that will soon be replaced by another one. */
 const SHORT_LIVED = 0x20 | 0x01;

@@ -16,7 +16,7 @@ const TCP_INFO = 11;
 const TCP_CONGESTION = 13;
 const TCP_NOTSENT_LOWAT = 25;
 /**
- * The DSCP class CS3, in the upper six bits of the TOS octet. Not CS2, which some switches send after unmarked packets.
+ * The DSCP class CS3, in the upper six bits of the TOS octet. Some switches give CS2 less priority than unmarked packets.
  */
 const CLASS_CS3 = 24 << 2;
 /** Linux's queue `pfifo_fast` sends this priority before all others. Higher ones are for root only. */
@@ -80,7 +80,7 @@ export function congestionControl(socket: Socket): string | undefined {
   return option(socket, { name: TCP_CONGESTION, sizeBytes: NAME_BYTES })?.toString("latin1").split("\0")[0];
 }
 
-/** Returns false if the system refuses. */
+/** Sets the socket's congestion control algorithm, such as "bbr". Returns false if the system refuses. */
 export function setCongestionControl(socket: Socket, name: string): boolean {
   const value = Buffer.from(name);
   return socketCalls()?.set(descriptorOf(socket), IPPROTO_TCP, TCP_CONGESTION, value, value.length) === 0;

@@ -18,7 +18,7 @@ import type { Socket } from "node:net";
 import { congestionControl, setCongestionControl, setInFlightMax, tcpInfo } from "./socket-options.ts";
 
 const SHORT_WAY_US = 5_000;
-/** Enough for 1 Gbit/s with a round trip of 100 ms. The system doubles it, to have room for its own records. */
+/** The send buffer's size: enough for 1 Gbit/s at a round trip of 100 ms. The kernel doubles it for its bookkeeping. */
 const FAR_IN_FLIGHT_BYTES = 16 << 20;
 /**
  * The algorithms that the system has refused. They are not tried again, because each attempt may make the kernel look for a

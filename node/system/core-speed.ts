@@ -28,11 +28,11 @@ export function slownessOf(tookMs: number): number {
   return slowness < SLOWNESS_MIN ? 1 : slowness;
 }
 
-/** Returns the shortest of several times to compress the sample: other work has disturbed that try least. */
+/** Compresses a sample several times and returns the shortest time, which other work has disturbed least. */
 function fastestMs(): number {
   if (typeof zlib.zstdCompressSync !== "function") return 0;
   const sample = Buffer.alloc(SAMPLE_BYTES);
-  // Half of it is text that repeats itself, and half is noise, as on a disk.
+  // Like a disk's data, the sample is half repeating text and half noise.
   for (let at = 0, noise = 1; at < sample.length; at++) {
     noise = (noise * 1103515245 + 12345) % 2 ** 31;
     sample[at] = at & 64 ? noise >> 16 : (at >> 3) & 127;

@@ -1,4 +1,4 @@
-/** Searches the kernel's log for the crash of a process. Only its parent would get the exit status. */
+/** Searches the kernel's log for the crash of a process that is not our child, whose exit status we cannot get. */
 
 import { closeSync, constants, openSync, readSync } from "node:fs";
 
@@ -7,8 +7,8 @@ const KERNEL_LOG = "/dev/kmsg";
 const RECORD_BYTES_MAX = 8192;
 
 /**
- * True if the kernel has ended a process because one of its `threads` used the address `address` (SIGSEGV). False also if
- * this process may not read the kernel's log.
+ * True if the kernel has logged a segmentation fault at `address` for one of the `threads`. Returns false if this process
+ * may not read the kernel's log.
  */
 export function crashedAt(address: number, threads: readonly number[]): boolean {
   const wanted = threads.map((thread) => `[${thread}]: segfault at ${address.toString(16)} `);
@@ -23,7 +23,7 @@ function kernelLog(): string[] {
     const buffer = Buffer.alloc(RECORD_BYTES_MAX);
     for (;;) records.push(buffer.toString("latin1", 0, readRecord(fd, buffer)));
   } catch {
-    // The end of the log is an error, too (EAGAIN): the next record does not exist yet.
+    // The loop always ends with an error: at the end of the log, the read fails with EAGAIN.
     return records;
   } finally {
     if (fd !== undefined) closeSync(fd);

@@ -31,7 +31,7 @@ export function fileState(path: string, { text, mode }: { text: string; mode: nu
 export function writeMarked(path: string, { text, mode }: { text: string; mode: number }): void {
   mkdirSync(dirname(path), { recursive: true });
   writeFileSync(`${path}.new`, text, { mode });
-  // The umask may have taken rights away.
+  // Set the mode again, because the umask may have removed permissions.
   chmodSync(`${path}.new`, mode);
   renameSync(`${path}.new`, path);
 }

@@ -6,7 +6,7 @@ import { formatSize } from "./sizes.ts";
 
 export type Explanation = { reason: string; remedy: string };
 
-/** `limits`: the text of `/proc/self/limits`, which names the limits of this process. */
+/** Explains which quota or size limit a write has hit, and the remedy. `limits`: the text of `/proc/self/limits`. */
 export function whyNoSpace(limit: SpaceLimit, limits = limitsOfThisProcess()): Explanation {
   if (limit === "EDQUOT") {
     return {
