@@ -94,8 +94,8 @@ export class DataProcess {
   }
 
   /**
-   * The data process's methods for leases. They answer before it is ready, because guests must not wait for that. Use it
-   * after `start` has been called. Calls fail while there is no data process.
+   * The data process's methods for leases. They work even before that process is ready, so that guests do not wait for
+   * its start. Use this after `start` has been called. Calls fail while there is no data process.
    */
   leases(): LeaseSide {
     assert(this.#newest !== undefined, "the data process is asked before it has started");

@@ -30,7 +30,7 @@ const RETRY_MS = 1000;
 /** Call `write` and `writeOrRetry` only within `turns`. */
 export class ClusterWriter {
   readonly #parts: WriterParts;
-  /** The state that is in force, if the files lack it. */
+  /** The state that is in force but could not be written yet; undefined if the files are up to date. */
   #unwritten: { state: ClusterState; operator: boolean } | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isClosed = false;
@@ -57,7 +57,7 @@ export class ClusterWriter {
     this.#unwritten = undefined;
   }
 
-  /** Like `write`, but returns a failure as STORAGE_FAILED, and then tries again until a write succeeds. */
+  /** Like `write`, but returns STORAGE_FAILED instead of throwing, and retries in the background until a write succeeds. */
   async writeOrRetry(state: ClusterState, change: Change): Promise<NodeError | undefined> {
     const { file, log } = this.#parts;
     try {

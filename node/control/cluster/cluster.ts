@@ -376,7 +376,7 @@ export class Cluster {
       const listed = list?.members().get(this.self);
       if (this.#state === undefined || list === undefined || listed === undefined) return;
       const said = { name: listed.name, addresses: listed.addresses };
-      // The list has this host's id in place of a name that users could mistake.
+      // If a name could be mistaken for an id or a command, the list shows the host's id instead. So compare that form.
       const shown = { name: hostNameOrId(this.self, name), addresses };
       if (JSON.stringify(said) === JSON.stringify(shown)) return;
       const facts = { cluster: list.cluster, by: this.self, sequence: listed.sequence + 1 };

@@ -1,4 +1,4 @@
-/** Reads a file that only its owner may read. `replaceFile` writes such files. */
+/** Reads the cluster's files, which must be private to their owner. `replaceFile` writes such files. */
 
 import { open } from "node:fs/promises";
 import { z } from "zod";

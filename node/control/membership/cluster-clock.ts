@@ -10,10 +10,10 @@ import type { Clock } from "../../system/clock.ts";
 
 /** The oldest Node that runs this program is from March 2025. A clock that shows an earlier time was never set. */
 const BEGINNING_MS = Date.UTC(2025, 2, 1);
-/** How long a difference counts after it was last seen. It is seen again every time that the hosts exchange records. */
+/** How long a host's clock counts as ahead after its last refused record. Each exchange of records renews that. */
 const DIFFERENCE_KEPT_MS = 5 * 60_000;
 
-/** The part of the clock that membership and placement use. Tests may give them a plain one. */
+/** The clock that membership and placement use. `heard` and `refused` are optional, so tests can pass a plain `Clock`. */
 export type GossipClock = Clock & Partial<Pick<ClusterClock, "heard" | "refused">>;
 
 export function isPossibleTime(wallMs: number): boolean {
@@ -37,7 +37,9 @@ export class ClusterClock implements Clock {
     this.#madeAtMs = clock.nowMs();
   }
 
-  /** When this daemon started. If the machine's clock was not set then, the time is computed again once it is. */
+  /**
+   * When this daemon started. If the machine's clock was not set then, the start time is computed once the clock is set.
+   */
   get startedAtMs(): number {
     if (!isPossibleTime(this.#startedAtMs))
       this.#startedAtMs = Math.floor(this.#clock.wallMs() - this.nowMs() + this.#madeAtMs);
@@ -72,7 +74,9 @@ export class ClusterClock implements Clock {
     this.#refused.set(host, { datedMs, atMs: this.nowMs() });
   }
 
-  /** The hosts whose records are refused, with the least time by which their clocks are ahead of this one's. */
+  /**
+   * Returns the hosts whose records are refused as future-dated, each with a lower bound for how far its clock is ahead.
+   */
   ahead(): readonly AheadOfUs[] {
     const [nowMs, wallMs] = [this.nowMs(), this.wallMs()];
     for (const [host, { atMs }] of this.#refused) {

@@ -21,7 +21,7 @@ export class TwinAddresses {
     this.#seen.delete(host);
   }
 
-  /** The first address of each of the host's two daemons; `own` is that of this host's daemon, if it is one of them. */
+  /** Returns the first address of each of the two daemons with this host id. If this daemon is one, pass it as `own`. */
   of(host: string, own?: Seen): readonly string[] {
     const seen = (this.#seen.get(host) ?? []).filter((each) => each.life !== own?.life);
     return [...(own === undefined ? [] : [own]), ...seen]

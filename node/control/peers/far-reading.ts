@@ -27,9 +27,9 @@ const Question = z.strictObject({
 
 const Answer = z.union([z.strictObject({ result: z.unknown() }), z.strictObject({ error: ErrorBody })]);
 
-/** How many questions of one host are answered. A browser with Sojourn's page open asks less than one a second. */
+/** Rate limit for the questions of one host. A browser that shows Sojourn's page asks less than once a second. */
 const QUESTIONS = { burst: 100, perSecond: 5 };
-/** A plan counts as this many questions, because this host asks all others for it. */
+/** A request for a migration plan counts as this many questions, because this host must ask all others to answer it. */
 const PLAN_COST = 5;
 
 export type ReadingAnswerParts = {

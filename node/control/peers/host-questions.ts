@@ -79,9 +79,9 @@ const Question = z.discriminatedUnion("ask", [
     domain: DomainDescribed,
     needs: z.string().max(NEEDS_LENGTH_MAX),
   }),
-  /** Asks which machines the other host's QEMU can build. */
+  /** Asks which machine types the other host's QEMU supports. */
   z.strictObject({ ask: z.literal("machines") }),
-  /** Asks which points the other host has of a domain. */
+  /** Asks which points (past states of the domain's disks) the other host's copy can be started from. */
   z.strictObject({ ask: z.literal("points"), domain: IdText }),
   DialBack,
 ]);
@@ -104,7 +104,7 @@ const ProbeAnswer = z.union([
 
 const Differences = z.array(z.strictObject({ text: z.string().max(1024), isFatal: z.boolean() })).max(64);
 
-/** Names of QEMU's machines. It has fewer than a hundred. */
+/** Names of the machine types that a QEMU supports. A QEMU has fewer than a hundred. */
 const Machines = z.array(z.string().max(64)).max(256);
 
 export type HostAnswers = {
@@ -204,7 +204,7 @@ export class HostAsker {
   }
 
   /**
-   * Names the machines that the peer's QEMU can build; none if it has no QEMU. Rejects if the peer runs an earlier
+   * Returns the machine types that the peer's QEMU supports; none if it has no QEMU. Rejects if the peer runs an earlier
    * version, which refuses this question.
    */
   async machines(signal: AbortSignal): Promise<readonly string[]> {

@@ -74,7 +74,7 @@ export async function askHost(
     if ("error" in answer) throw new HostRefusal(answer.error);
     return answer.answer;
   } finally {
-    // `close` would do nothing after the time limit, and the channel would stay open on both hosts.
+    // After the time limit, abort the channel: `close` would do nothing then, and leave it open on both hosts.
     if (signal.aborted) channel.abort(toError(signal.reason));
     else await channel.close(signal).catch(() => undefined);
   }

@@ -4,18 +4,18 @@
  */
 
 export type FirstAnswersParts = {
-  /** All other members, the living ones first: at the start, this host does not know yet who is alive. */
+  /** All other members, those known to be alive first. The rest is included because a host that just started knows few. */
   members(): readonly string[];
   /** Sends the question. The question or its answer may be lost, so it is repeated. */
   ask(host: string): void;
 };
 
-/** All hosts know the same records, unless one was away, so two answers are enough. */
+/** Number of hosts that must answer. Two are enough: all hosts have the same records, unless one of them was down. */
 const ENOUGH = 2;
 const ASKED_MAX = 8;
 /** How long the first start of a domain waits, if no host answers. */
 const WITHIN_MS = 3_000;
-/** A host answers such a question at most once a second. */
+/** Delay before the question is repeated. It is just over a second, because a host answers at most once a second. */
 const AGAIN_MS = 1_100;
 
 export class FirstAnswers {

@@ -78,9 +78,9 @@ export class HostPlacements {
   readonly #answeredAtMs = new Map<string, number>();
   readonly #disputes: Disputes;
   readonly #stored: StoredPlacements;
-  /** This host's own records that other hosts have and that seem to come from the future: the clock was set back. */
+  /** This host's own records that other hosts sent back with a future date, because this host's clock was set back. */
   readonly #early = new Map<string, Placement>();
-  /** Domains for which other hosts have sent back a record of this host. Its journal may not know them. */
+  /** Domains for which other hosts have sent back a record of this host. This host's journal may not know them. */
   readonly #returned = new Set<string>();
   #answered: (host: string) => void = () => {};
   #exchange: NodeJS.Timeout | undefined;
@@ -232,7 +232,7 @@ export class HostPlacements {
   async #measureAgain(): Promise<void> {
     const { self } = this.#parts;
     const mine = [...this.#table.all()].filter(({ placement: { host, replicas, domain, state } }) => {
-      // Only a guest that runs writes.
+      // Measure only running domains: the others write nothing.
       return host === self && state === "running" && replicas.length > 0 && !this.#disputes.has(domain);
     });
     for (const { placement } of mine) await this.update(placement.domain);
@@ -277,7 +277,7 @@ export class HostPlacements {
     const known = this.#table.claimOf(domain, self);
     const { record, replicas } = read ?? (await ownRecords(metadata, domain));
     if (record !== undefined) this.#returned.delete(domain);
-    // The domain may be on a second machine with this host's key, which then publishes its record.
+    // A second machine with this host's key may have the domain. Leave it to that machine to publish the record.
     else if (membership.isTwice(self)) return;
     const lost = lostPlacement(record, { known, self, isReturned: this.#returned.has(domain) });
     if (lost !== undefined) return isSameWord(lost, known!) ? undefined : this.#publish(lost);

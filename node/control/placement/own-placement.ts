@@ -82,13 +82,13 @@ export function lostPlacement(
   return { ...said, state: "crashed" };
 }
 
-/** Counts what the copies of each generation lack; leaves out what is not known. */
+/** Counts the disk blocks that a copy of each of these generations lacks. Leaves out generations whose count is unknown. */
 export async function lackingBlocks(
   generations: readonly number[],
   measure: (generations: readonly number[]) => Promise<readonly (number | undefined)[]>,
 ): Promise<ReadonlyMap<number, number>> {
   if (generations.length === 0) return new Map();
-  // Counting fails while the data process restarts.
+  // `measure` fails while the data process restarts. All counts are unknown then.
   const lacking = await measure(generations).catch(() => []);
   return new Map(
     generations.flatMap((generation, index) => {

@@ -18,7 +18,7 @@ export type OwnRecords = Pick<OwnPlacementParts, "record" | "replicas">;
 
 type Journal = Pick<Metadata, "domains" | "replicas" | "protections">;
 
-/** A fresh copy's time is rounded down to this unit. Otherwise each point would be gossiped to all hosts. */
+/** The time of a copy's newest point is rounded down to this unit. Otherwise every point would be gossiped to all hosts. */
 const FRESH_UNIT_MS = 10 * 60_000;
 
 /** Reads what this host's journal has on a domain. */

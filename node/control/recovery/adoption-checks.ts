@@ -64,7 +64,7 @@ export async function newerCopy(
   mine: Testimony,
 ): Promise<Copy | undefined> {
   const { claim, outgoing, incoming, replica = 0 } = mine;
-  // If this host's journal came from a backup, the state here is from within a generation that has ended since.
+  // A journal from a backup has a state from the middle of a generation. So a copy from that generation's end is newer.
   if (claim !== undefined && isOlderOwner(mine)) {
     const [copy] = await findCopies(parts, domain);
     return copy !== undefined && copy.generation >= claim.generation ? copy : undefined;

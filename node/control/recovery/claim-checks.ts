@@ -21,13 +21,13 @@ export type ClaimChecksParts = {
 };
 
 const CHECK_EVERY_MS = 10_000;
-/** At the daemon's start all domains are due at once, and users' questions must not wait for them. */
+/** Limits concurrent checks: at the daemon's start all domains are due, and users' requests must not wait behind them. */
 const CHECKS_AT_ONCE_MAX = 8;
 
 export class ClaimChecks {
   readonly #parts: ClaimChecksParts;
   readonly #checking = new Map<string, Promise<void>>();
-  /** Until when a domain need not be checked. */
+  /** For each domain: the time until which it needs no check. */
   readonly #quietUntilMs = new Map<string, number>();
   /** Domains that wait for a regular check. */
   readonly #due = new Set<string>();
@@ -63,7 +63,7 @@ export class ClaimChecks {
   async #check(domain: string): Promise<void> {
     this.#quietUntilMs.set(domain, 0);
     const quietMs = await this.#parts.check(domain);
-    // If news of the domain came during this check, the entry was deleted: the check may have missed the news.
+    // `heard` deletes the entry. If it did so during this check, the result may be outdated: leave the domain due.
     if (this.#quietUntilMs.has(domain)) {
       this.#quietUntilMs.set(domain, this.#parts.clock.nowMs() + quietMs);
     }
@@ -78,13 +78,15 @@ export class ClaimChecks {
     this.#checkAll(ids.filter((id) => (this.#quietUntilMs.get(id) ?? 0) <= nowMs));
   }
 
-  /** Checks these domains now, because this host has met another one that may have adopted them. */
+  /** Checks these domains now, because this host has just connected with a host that may have adopted them. */
   met(domains: readonly string[]): void {
     for (const id of domains) this.#quietUntilMs.delete(id);
     this.#checkAll(domains);
   }
 
-  /** Begins to check the domains that are not being checked: all at once, and then one by one where needed. */
+  /**
+   * Checks the domains in one batch, and then singly those that the batch left open. Skips domains already being checked.
+   */
   #checkAll(domains: readonly string[]): void {
     const free = domains.filter((id) => !this.#due.has(id) && !this.#checking.has(id));
     if (free.length === 0 || this.#isStopped) return;
@@ -99,7 +101,7 @@ export class ClaimChecks {
         if (ms === undefined) void this.#lanes.run(() => this.#checkOne(id));
         else {
           this.#due.delete(id);
-          // News of the domain changes or deletes its entry. The answers may then be outdated, so do not use them.
+          // If news of the domain came meanwhile, its entry is no longer 0. Then discard the result, which may be outdated.
           const isNews = this.#checking.has(id) || this.#quietUntilMs.get(id) !== 0;
           if (!isNews) this.#quietUntilMs.set(id, nowMs + ms);
         }

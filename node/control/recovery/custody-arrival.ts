@@ -47,7 +47,7 @@ export async function doubtOfArrival(
   const record = await metadata.domains.get(domain);
   const recorded = record && { owner: record.owner, generation: record.generation };
   const terms = await metadata.terms.get(domain);
-  // Use the schedules only if they came from the owner in this host's journal, because any source can send some.
+  // The schedules name the hosts that keep copies. Any source can send some, so trust only those of the recorded owner.
   const keepers = terms?.owner === record?.owner ? (terms?.schedules.map(({ host }) => host) ?? []) : [];
   const facts = { domain, source, self, recorded, keepers, known: await custody.chain(domain) };
   // First judge without any proof from the source. If this host's own records name the source as the domain's owner,

@@ -142,7 +142,7 @@ export class CustodyKeeper {
         let isTold = true;
         for (let from = 0; from < records.length; from += CERTIFICATES_PER_MESSAGE_MAX) {
           const part = records.slice(from, from + CERTIFICATES_PER_MESSAGE_MAX);
-          // If the host does not answer, do not wait for it again.
+          // Once the peer has failed to answer, skip its remaining certificates instead of waiting for it again.
           isTold &&= peer === undefined || (await this.#send(peer, part));
           for (const { certificate } of part) {
             done.set(certificate.domain, isTold);

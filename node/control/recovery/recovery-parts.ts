@@ -21,7 +21,7 @@ export type RecoveryParts = AdoptionParts & {
   custody: CustodyKeeper;
   log: Log;
   data(): Pick<DataSide, "findAny" | "testify" | "lookAtAll" | "carryOut" | "carryOutAlone" | "adopt">;
-  /** Absent where no domain can restart by itself. */
+  /** The guards of domains that restart by themselves. Absent if no domain can do that here. */
   guards?(): Pick<Guards, "beforeAdoption" | "adopting">;
   isMember(host: string): boolean;
   isTwice(host: string): boolean;

@@ -270,7 +270,7 @@ export class Recovery {
    * domain up.
    */
   heard(domain: string): void {
-    // `start` checks all domains.
+    // Before `start`, do nothing: `start` checks all domains anyway.
     if (this.#isStarted) this.#checks.heard(domain);
   }
 
@@ -279,7 +279,7 @@ export class Recovery {
     const { claims } = await this.#rivals.look(domain);
     const isSigned = await this.#parts.custody.complete(domain);
     if (claims.length > 0) return 0;
-    // If a host did not answer, the domain is checked again as soon as that host connects.
+    // A host that did not answer needs no early retry: the domain is checked again as soon as that host connects.
     return isSigned ? FOUND_FOR_MS : SIGNATURE_RETRY_MS;
   }
 

@@ -38,7 +38,7 @@ export type RivalsParts = {
    * each move) comes first.
    */
   claimants(domain: string): readonly Claim[];
-  /** Resolves when other hosts have sent what this host published before, or do not answer. */
+  /** Resolves when other hosts have sent back the records that this host published earlier, or have failed to answer. */
   ownPast(): Promise<void>;
   laterStay: OlderStateParts["laterStay"];
   testify(domain: string): Promise<Testimony>;
@@ -358,7 +358,7 @@ export class Rivals {
     const { metadata } = this.#parts;
     const holders = (await metadata.replicas.list(of)).map(({ domain, host }) => ({ domain, host }));
     const fresh = (await metadata.protections.list(of)).map(({ domain, host }) => ({ domain, host }));
-    // Any member may have imported the file of an export.
+    // Any member may have imported an exported file, so all members count as hosts that may have a copy.
     const carried = (await metadata.exports.list(of)).flatMap(({ domain }) =>
       this.#parts.members().map((host) => ({ domain, host })),
     );
