@@ -122,7 +122,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
   async start(query: string): Promise<DomainRecord> {
     const { id, state } = await this.#idle(query);
     const start = (): Promise<DomainRecord> => this.#parts.domains.start(query);
-    // The domain's last point may be being sent.
+    // A domain that is off may still be sending its last point to another host. Abort that before the start.
     return isOffState(state) ? this.#withoutPoints(id, start) : start();
   }
 
@@ -313,7 +313,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
     const looks: (WholeLook | undefined)[] = [];
     for (const [index, look] of (await Promise.all(looking)).entries()) {
       const { record, generations } = asked[index]!;
-      // Count one after the other, because a domain's log of writes may take many megabytes.
+      // Count the lacking blocks of one domain at a time, because a domain's log of writes may take many megabytes.
       const lacking = look && (await this.#lacking.of(record, generations).catch(() => []));
       looks.push(lacking && { ...look, lacking });
     }
@@ -330,7 +330,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
     const fullDisks = await fullDisksOf(record, { domains, status });
     const { endsAtReboot } = status;
     const wasOn = record.state === "running" || record.state === "suspended";
-    // Some guests end without an event. Record it now, so that other hosts do not show the domain as running.
+    // Some guests end without an event. Record the end now, so that other hosts do not show the domain as running.
     if (isOff(status.state) && wasOn) this.#parts.ended(id);
     // A guest that reboots counts as running, also while its hypervisor's process is replaced for that.
     const state = status.isRebooting && wasOn ? "running" : status.state;

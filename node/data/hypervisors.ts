@@ -153,7 +153,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
   };
 }
 
-/** Connects to the QEMU of a domain of libvirt. While the domain arrives, it counts as absent: libvirt takes no commands. */
+/** Connects to a libvirt domain's QEMU. Reports it as absent while the domain arrives: libvirt takes no commands then. */
 async function acquireHere(
   qmp: LibvirtConnections,
   path: string,

@@ -184,7 +184,7 @@ export class Couriers implements CourierSide {
     }
   }
 
-  /** Whether this host's copy is the file's point. Refuses a file that would replace something newer. */
+  /** Whether this host's copy already equals the point in the file. Calls `refuse` if the file would replace newer data. */
   async #hasAlready(
     { domain, generation, source }: Contents,
     ending: Ending | undefined,

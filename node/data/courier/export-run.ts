@@ -58,7 +58,7 @@ export class ExportRun {
   readonly #signal: AbortSignal;
   /** Per vbd: the blocks whose data is in the file. All other blocks count as zero. */
   readonly #inFile: readonly BlockBitmap[];
-  /** When the command may be told of progress again; never while it has not answered the last call. */
+  /** The earliest time for the next progress report to the command. Infinite while the last report is unanswered. */
   #progressAtMs = 0;
 
   constructor(
@@ -136,7 +136,7 @@ export class ExportRun {
     const { id, vbds } = this.#domain;
     const points = attachment.points!;
     const { bavail, bsize } = await statfs(paths.vbds);
-    // Half of the free space stays for this host's guests.
+    // Old blocks that the cut saves may take at most half of the free space. The rest is for this host's guests.
     const maxBytes = Math.floor(Math.min(ASIDE_BYTES_MAX, (bavail * bsize) / 2) / vbds.length);
     let atMs = 0;
     const atInstant = (): readonly BlockBitmap[] => {
@@ -196,16 +196,19 @@ export class ExportRun {
   #showProgress(leftBytes: number): void {
     const { clock } = this.#parts;
     if (clock.nowMs() < this.#progressAtMs) return;
-    // Only one call is open at a time, so the link to a suspended command still falls silent.
+    // Send no further report until this one is answered, so that the link to a suspended command still times out.
     this.#progressAtMs = Number.POSITIVE_INFINITY;
     const answered = (): void => {
       this.#progressAtMs = clock.nowMs() + PROGRESS_EVERY_MS;
     };
-    // A command of an earlier version answers with an error, which keeps the link alive, too.
+    // An error counts as an answer too: commands of earlier versions do not know `progress`.
     this.#file.progress(leftBytes).then(answered, answered);
   }
 
-  /** Compares a piece of an earlier attempt with the vbd, and updates `lacking`. For each block, the last piece counts. */
+  /**
+   * Compares a piece that an earlier attempt wrote to the file with the vbd, and updates `lacking`. If several pieces
+   * contain the same block, the last one counts.
+   */
   async #compare(
     { vbd, runs, zeroes, digests }: PieceHead,
     store: BlockStore,

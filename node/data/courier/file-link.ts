@@ -26,15 +26,15 @@ export type ExportTarget = {
   finish(contents: Contents, ending: Ending): Promise<void>;
 };
 
-/** `isIntact`: nothing of the file was left out. */
+/** The result of `next` at the file's end. `isIntact`: no damaged or missing data was skipped. */
 export type Trailer = { isIntact: boolean };
 
 /** The command's methods for an import. All throw COURIER_FILE. */
 export type ImportSource = {
-  /** `ending` is undefined if the file is salvaged, and has no end. */
+  /** `ending` is undefined for an incomplete file that is being salvaged. */
   describe(): Promise<{ contents: Contents; ending: Ending | undefined }>;
   next(): Promise<readonly PieceHead[] | Trailer>;
-  /** Returns the blocks of one of the pieces that `next` has returned last; undefined if they are damaged, and left out. */
+  /** Returns the blocks of a piece from the last result of `next`; undefined if they are damaged and must be skipped. */
   data(index: number): Promise<Uint8Array | undefined>;
 };
 

@@ -54,7 +54,7 @@ export async function importFile(
     return await new ImportRun(talk, wish).run();
   } finally {
     await Promise.all([sender.stop(), receiver.stop()]);
-    // The next attempt, or the domain's host, must find the copy closed.
+    // Wait until the receiver has closed the copy, because the next import or point may open it at once.
     await received.catch(() => undefined);
   }
 }

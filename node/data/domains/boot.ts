@@ -26,7 +26,7 @@ export async function boot(
   hypervisor: Hypervisor,
   { record, spec, attachment }: { record: DomainRecord; spec: DomainSpec; attachment: Attachment },
 ): Promise<void> {
-  // A domain of libvirt is taken over only once, by `takeOver`. Sojourn must go on seeing it if a later start fails.
+  // Only `takeOver` adopts a libvirt domain. Just start it here, so that a failed start does not disown it (see below).
   if (hypervisor.isTheirs || !isTheirs(hypervisor, record)) return hypervisor.start(spec);
   await hypervisor.adopt?.(spec);
   try {

@@ -96,7 +96,7 @@ async function renameGuest(
 async function closed({ domains }: ChangeParts, known: DomainRecord): Promise<DomainRecord> {
   if (domains.attachment(known.id) !== undefined) {
     await domains.closeLeft(known);
-    // Its process may still have the files open.
+    // End the guest's process, which may still have the files open.
     await domains.hypervisor(known.hypervisor).destroy(known.id);
   }
   return domains.fit(known);
@@ -250,7 +250,7 @@ async function storeVbds(
   }
   for (const { name, sizeBytes } of made) {
     const path = paths.dirtyLog(id, name);
-    // An earlier disk of this name may have left its log.
+    // Delete any log of written blocks that an earlier disk of this name has left.
     await rm(path, { force: true });
     const blockCount = blockCountOf(sizeBytes);
     const options = { generation, bootId: domains.bootId, blockCount };

@@ -25,7 +25,7 @@ export function lookForStarts(parts: GuestStartParts): () => void {
       for (const record of await parts.metadata.domains.list())
         if (mayHaveStarted(record, parts)) await noteStart(record.id, parts);
     } catch {
-      // The metadata has been closed, because the daemon stops.
+      // Ignore the error: it means that the metadata has been closed, because the daemon stops.
     } finally {
       isLooking = false;
     }
@@ -53,13 +53,13 @@ async function note(id: string, parts: GuestStartParts): Promise<void> {
   const { metadata, domains, hypervisors, migrations, changed } = parts;
   const record = await metadata.domains.get(id);
   if (record === undefined || !mayHaveStarted(record, parts)) return;
-  // A migration of a domain that is off fails if somebody starts the domain. The next check notes the start.
+  // Skip a domain that migrates. The start makes its migration fail, and the next check then records the start.
   if (migrations.outgoing(id) !== undefined || migrations.incoming(id) !== undefined) return;
   if ((await hypervisors.get(record.hypervisor)?.status(id))?.state !== "running") return;
   // The open attachment belongs to an earlier guest that has ended.
   await domains.close(id);
   const fitting = await domains.fitIfPossible(record);
-  // From now on the guest's writes are recorded.
+  // Opening the vbds starts the tracking of the guest's writes.
   await domains.open(fitting);
   await metadata.journal.commit({ domain: { ...fitting, state: "running" } });
   changed(id);

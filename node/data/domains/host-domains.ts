@@ -164,8 +164,8 @@ export class HostDomains extends HostVbds {
       throw new NodeError("DOMAIN_EXISTS", { name: params.name, domain: namesake.id });
     }
     const id = randomUUID();
-    // `#create` stores a record that says "running" before the guest runs. The regular check for ended guests must
-    // not see that. It needs the domain's lock, so it waits until the guest has started.
+    // Hold the domain's lock, because `#create` stores the state "running" before the guest runs. The regular check for
+    // ended guests takes the same lock, so it cannot mistake the new guest for one that has ended.
     return this.exclusive(id, () => this.#create(id, { params, hypervisor, note }));
   }
 
@@ -370,7 +370,7 @@ export class HostDomains extends HostVbds {
   async purge(record: DomainRecord, spared: readonly string[] = []): Promise<string[]> {
     const { metadata, self } = this.#parts;
     const hypervisor = this.hypervisor(record.hypervisor);
-    // The guest, the definition and the firmware's state of a copy may be those of a twin: leave them alone.
+    // A copy may share its guest, definition and firmware state with another domain (see twins.ts). Keep those.
     const twins = record.owner === self ? [] : await twinsOf(metadata, hypervisor, record);
     const shared = twins.length === 0 ? undefined : await sharedFiles(metadata, record, twins);
     if (!twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);

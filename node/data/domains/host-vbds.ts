@@ -244,7 +244,7 @@ export class HostVbds {
     });
   }
 
-  /** The domain's vbds as `openCopy` takes them. Do not store them as records. */
+  /** Returns the domain's vbds with their formats, for `openCopy`. Do not store the result as vbd records. */
   async filesOf(record: Pick<DomainRecord, "id" | "vbds" | "config">): Promise<(VbdRecord & CopyFile)[]> {
     return withFormats(record, await this.vbdsOf(record));
   }

@@ -21,7 +21,7 @@ export function filesOf(domain: string): string {
 
 type LeftOverParts = PurgeParts & { self: string };
 
-/** True if Sojourn has created the file of an old copy. Outside the data folder, it must have had a record of it. */
+/** True if Sojourn created the old copy's file. A file outside the domain's folder counts only if a vbd record named it. */
 function isOwnCopy(parts: PurgeParts, { domain, name }: VbdRecord, { path, before }: KeptCopy): boolean {
   const isRecorded = before !== undefined || dirname(path) === parts.paths.domainFolder(domain);
   return isRecorded && isOwnFile(parts, { domain, name, path });

@@ -44,7 +44,7 @@ export function qcow2Among(
   { hypervisor, config }: { hypervisor: Hypervisor; config: string },
 ): string[] {
   if (hypervisor.takesQcow2?.(config) !== true) return [];
-  // libvirt says which format a disk has.
+  // For a libvirt domain, take the disks' formats from its settings, not from the files' headers.
   if (hypervisor.isTheirs) return [...qcow2Names({ config })];
   const isQcow2 = (path = ""): boolean => existsSync(path) && readQcow2Header(path) !== undefined;
   return requests.filter(({ path }) => isQcow2(path)).map(({ name }) => name);

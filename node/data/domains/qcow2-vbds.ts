@@ -80,7 +80,7 @@ export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact
 export async function shortenClosed(files: readonly CopyFile[]): Promise<void> {
   for (const { path, sizeBytes, isQcow2 } of files) {
     if (!isQcow2 || statSync(path, { throwIfNoEntry: false })?.size !== sizeBytes) continue;
-    // libvirt may have started the domain meanwhile.
+    // Skip a file that another process has open: libvirt may have started the domain meanwhile.
     if ((await findOpenElsewhere(path)).length === 0) shorten(path, sizeBytes);
   }
 }

@@ -95,7 +95,7 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
 async function mayUseExports(domains: ReleaseParts["domains"], record: DomainRecord): Promise<boolean> {
   const attachment = domains.attachment(record.id);
   if (attachment !== undefined) return attachment.isNative !== true;
-  // The vbds could not be opened, for example because the guest has other disks now.
+  // Ask the hypervisor: the vbds could not be opened, for example because the guest has other disks now.
   const spec = domains.spec(record, await domains.vbdsOf(record));
   const hypervisor = domains.hypervisor(record.hypervisor);
   return (await hypervisor.usesExports?.(spec).catch(() => true)) ?? true;

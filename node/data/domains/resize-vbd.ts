@@ -29,7 +29,7 @@ export async function resizeVbd(
     refuseQcow2Size(before, { sizeBytes, isTheirs: domains.hypervisor(known.hypervisor).isTheirs === true });
   const record = await domains.fit(known);
   const vbd = find(await domains.vbdsOf(record), { domain: known.name, name });
-  // A logical volume is rounded up, so it may be larger than requested.
+  // Accept a device that has grown beyond the requested size: LVM rounds sizes up.
   const hasGrown = vbd.sizeBytes > before.sizeBytes;
   if (hasGrown && sizeBytes > before.sizeBytes && sizeBytes < vbd.sizeBytes) return vbd;
   if (sizeBytes === vbd.sizeBytes) return vbd;
@@ -79,7 +79,7 @@ export async function enlargeVbds(
     for (const { vbd } of wishes) truncateSync(vbd.path, vbd.sizeBytes);
     throw error;
   } finally {
-    // These domains are off, and only the size has changed: store the files' new identities.
+    // The files in `known` are closed, and only their size has changed. Store their new identities, so they stay trusted.
     if (known.length > 0) await journal.commit({ vbds: await Promise.all(known.map(identified)) });
   }
 }

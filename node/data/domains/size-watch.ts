@@ -61,7 +61,7 @@ async function isResized(
   const record = await metadata.domains.get(domain);
   if (record === undefined) return false;
   if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
-  // `sojourn export` copies in rounds, and fails if the vbd grows. So wait as long as the file fits.
+  // A running `sojourn export` fails if the vbd grows. So during one, grow the vbd only once the file has outgrown it.
   if (domains.attachment(domain)?.roundOf(0) !== undefined) return sizeOfPath(path) > sizeBytes;
   // The vbd of a qcow2 image must grow before its file reaches its end, because our export refuses writes beyond that.
   return (roomOf(path, sizeBytes) ?? sizeBytes) > sizeBytes;

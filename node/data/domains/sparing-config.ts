@@ -3,7 +3,7 @@
 import type { CreateParams } from "../../contract/api.ts";
 import type { Hypervisor } from "../hypervisor/hypervisor.ts";
 
-/** `note` tells the user how the result differs from the request. */
+/** Returns the config, changed so that a test guest does not write to existing disks. `note` tells the user about that. */
 export function sparingConfig(
   { vbds, config }: Pick<CreateParams, "vbds" | "config">,
   { hypervisor, note }: { hypervisor: Hypervisor; note: (text: string) => void },

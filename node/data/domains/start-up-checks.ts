@@ -33,7 +33,10 @@ export class StartUpChecks {
     this.#parts = parts;
   }
 
-  /** True until the domain's hypervisor has answered. A guest that is found off until then has crashed. */
+  /**
+   * True until the domain's hypervisor has answered the start-up check. A guest found off meanwhile is recorded as
+   * crashed.
+   */
   isPending(id: string): boolean {
     return this.#pending.has(id);
   }

@@ -60,7 +60,7 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
     if (path !== undefined || image !== undefined || sizeBytes === undefined)
       throw usage(`${domain.name} has a vbd ${name} already: choose another name for the new one`);
     if (domain.qcow2?.includes(name)) refuseQcow2Size(same, { sizeBytes });
-    // `create` rounds up, too. An image keeps the size that it has, which may end within a block.
+    // Round a new size up to whole blocks, as `create` does. Keep an unchanged size: an image may end within a block.
     const wanted = sizeBytes === same.sizeBytes ? sizeBytes : wholeBlocks(sizeBytes);
     refuseSize(domain.name, same, wanted);
     if (wanted > same.sizeBytes) grown.push({ vbd: same, sizeBytes: wanted });

@@ -34,7 +34,10 @@ export async function changeOf({ path, identity }: VbdRecord): Promise<string | 
   return difference === undefined ? undefined : `it was modified by someone else: ${difference}`;
 }
 
-/** Whether nothing shows a change. Unlike `changeOf`, accepts a device whose writes were not counted, as after a reboot. */
+/**
+ * Whether the vbd shows no sign of a change. Unlike `changeOf`, also accepts a device whose writes the kernel has not
+ * counted all the time, as after a reboot.
+ */
 export async function seemsUnchanged({ path, identity }: VbdRecord): Promise<boolean> {
   if (identity === undefined) return false;
   const before = identity as unknown as FileIdentity;

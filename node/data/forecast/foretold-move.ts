@@ -85,7 +85,7 @@ export class ForetoldMove {
 
   /** Stores how long the migration took, so that later forecasts learn from it. */
   async ended(report: HopReport): Promise<void> {
-    // A migration without a guest would say that the domain has no memory, and writes nothing.
+    // Learn nothing from a domain that is off: its figures would show no memory and no writes.
     if (this.#isOff) return;
     const outcome = this.#errand && this.meter.outcome(report, this.#errand);
     await this.#made;

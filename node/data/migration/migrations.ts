@@ -34,7 +34,7 @@ export type MigrationsParts = CopiesParts &
   ThawParts & {
     network: Network;
     limits: { atOnceMax: number };
-    /** Ends the point or the export that is taken of the domain, and runs `work` before the next one. */
+    /** Aborts the domain's point or export that is in progress, and lets no new one begin until `work` has ended. */
     withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
     points: IncomingParts["points"];
     freezer: Pick<Freezer, "isThawedSoon">;
@@ -291,7 +291,7 @@ export class Migrations {
       return this.#depart(place, await this.#movable(domain));
     };
     const outgoing = await withoutPoints(domain, async () => {
-      // Only this host knows of a freeze, so the guest would stay frozen for good on another one.
+      // Wait until the guest's file systems are thawed: the destination would not know that it has to thaw them.
       if (await freezer.isThawedSoon(domain)) return domains.exclusive(domain, depart);
       const reason = "its guest agent has not confirmed the thaw of its file systems after --quiesce";
       throw new NodeError("MIGRATION_FAILED", { domain: place.names.domain, host, reason });

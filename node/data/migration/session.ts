@@ -80,7 +80,7 @@ export class Session<M extends Message> {
       decoder: Decoder<M>;
       vbdSizesBytes?: readonly number[];
       limiter?: RateLimiter;
-      /** Returns what to send instead of a frame of `sendLater`, such as a compressed one. */
+      /** Transforms each frame that `sendLater` sends, for example by compressing it. */
       pack?: PackFrame;
       /** Whether the peer has the ability `sparse-sums`. */
       hasSparseSums?: () => boolean;

@@ -34,7 +34,7 @@ export async function prepareFiles(
   const created: string[] = [];
   for (const { name, sizeBytes } of domain.vbds) {
     const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
-    // Without its identity, a half-written file is not taken for a replica.
+    // Drop the file's stored identity, so that a half-written file cannot be mistaken for a replica.
     const { identity: _identity, ...known } = found ?? {
       ...{
         domain: domain.id,
@@ -46,7 +46,7 @@ export async function prepareFiles(
       path: newFileOf({ hypervisor: domains.hypervisorFor(domain), paths }, domain, name),
     };
     if (!existsSync(known.path)) {
-      // The record comes first: a file without one would be in the way of the next attempt.
+      // Store the record before creating the file: a file without a record would block the next attempt.
       if (found === undefined) await metadata.vbds.put(known, { sync: true });
       await FileBlockStore.create(known.path, { sizeBytes }).close();
       created.push(name);

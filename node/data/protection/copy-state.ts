@@ -41,7 +41,7 @@ export async function wholeCommit(
 ): Promise<Commit> {
   const labelledAt = clock.wallMs();
   const label = { domain: id, host: self, generation: whole.generation, updatedAt: labelledAt };
-  // Earlier versions only know copies from the end of a generation. They compare a copy that is at a point.
+  // Earlier versions know only copies from a generation's end. Label any other copy "unknown", so that they compare it.
   const reason = whole.point ? "it is from within a generation" : "another program may have written to it";
   const replica: ReplicaRecord = isAtEnd({ ...record, whole })
     ? { ...label, state: "whole" }
@@ -86,7 +86,7 @@ export async function heldStates(
   const kept = record && (await metadata.keptPoints.get(domain));
   if (kept === undefined || !isSameState(kept.newest, whole))
     return { domain, keep: 1, newest: { ...whole, atMs: whole.point?.atMs ?? label!.updatedAt }, older: [] };
-  // An earlier version, or a person, may have deleted logs. The states behind a missing log are lost, too.
+  // A user or an earlier version may have deleted an undo log. Its state and all older ones are lost then.
   const lost = kept.older.findIndex(({ undo, logs }) =>
     logs.some(({ vbd }) => !existsSync(paths.undoLog(domain, vbd, undo))),
   );
@@ -136,7 +136,7 @@ export function namedPoint({ whole, state }: PointRecord): Point | undefined {
   return whole?.point !== undefined && state === stateAt(state, whole.point) ? whole.point : undefined;
 }
 
-/** Returns `state` with the name of `whole`. That name says that nothing but points has changed the copy since `whole`. */
+/** Returns `state` with the suffix `@<name of whole>`, which means that only points have changed the copy since `whole`. */
 export function stateFrom(state: string, whole: WholeState): string {
   return `${state.split("@")[0]}@${nameOfState(whole)}`;
 }

@@ -208,7 +208,7 @@ export class KeptPoints {
     const held = await heldStates(this.#parts, domain);
     const all = held === undefined ? [] : [held.newest, ...held.older];
     const named = all.filter((each) => nameOfState(each) === name);
-    // A restored host uses names again. Prefer the state that it has lost, because nothing else leads to that one.
+    // A host restored from a backup reuses point names. Prefer the state from before the restore: it has no other name.
     const state = name === undefined ? all[0] : (named.find(({ isLaterState }) => isLaterState) ?? named[0]);
     if (held !== undefined && state !== undefined) return { held, state };
     throw new NodeError("POINT_UNKNOWN", {

@@ -98,7 +98,7 @@ export class LackingCopies {
   }
 }
 
-/** `written` is the larger set after the vbd of a qcow2 image has grown. It then has all new blocks that a copy lacks. */
+/** Adds `written` to `blocks`. If a qcow2 image's vbd has grown, `written` is longer, so `blocks` is extended first. */
 function addTo(blocks: BlockBitmap, written: BlockBitmap): void {
   if (written.blockCount > blocks.blockCount) blocks.grow(written.blockCount, { isSet: false });
   blocks.union(written);

@@ -256,7 +256,7 @@ export class OutgoingPoint {
     const { domain, protection } = this.#wish;
     const { host, point } = protection;
     if (copies.collect() && copies.of(host, state) !== undefined) return;
-    // From here on, new writes are collected. `written` has all earlier ones.
+    // `collect` tracks the writes from here on. `written` has all earlier ones.
     const { attachment } = copies;
     const written = attachment.written();
     const untrusted = attachment.untrusted();
@@ -266,7 +266,7 @@ export class OutgoingPoint {
     const blocks: BlockBitmap[] = [];
     for (const [vbd, copy] of found.entries()) {
       const store = attachment.store(vbd);
-      // An earlier version sends its own blocks even if its file has gone.
+      // Ignore `own` if the copy's file is gone: hosts of earlier versions report their own writes even then.
       if (own !== undefined && copy.kind !== "none" && untrusted[vbd] === undefined) {
         const either = own.blocks[vbd]!;
         either.union(written[vbd]!);
@@ -292,7 +292,10 @@ export class OutgoingPoint {
     copies.note(host, { state, blocks });
   }
 
-  /** Returns the blocks that the other host wrote as former owner, if this host adopted the point that they count from. */
+  /**
+   * Returns the blocks that the other host wrote after some point, while it still owned the domain. Undefined unless this
+   * host adopted the domain from that same point.
+   */
   async #ownBlocksOf({ ownBlocks }: PointTalk): Promise<PointTalk["ownBlocks"]> {
     const { domain, protection } = this.#wish;
     const origin = ownBlocks && (await this.#parts.metadata.terms.get(domain.id))?.origin;

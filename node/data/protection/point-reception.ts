@@ -53,7 +53,10 @@ export type ReceptionParts = CopiesParts &
     room: ReceptionRoom;
     faults: FaultPoints;
     kept: KeptPoints;
-    /** Awaited before a copy that had a whole state gets the next one. `changed`: per vbd, the blocks that may differ. Never rejects. */
+    /**
+     * Awaited before a copy goes from one whole state to the next. `changed`: per vbd, the blocks that may differ. Never
+     * rejects.
+     */
     beforeWhole?:
       | ((
           domain: string,
@@ -120,7 +123,7 @@ export class PointReception {
     const end = isReplica ? wholeOf(copies) : undefined;
     let whole = record === undefined ? end : record.whole;
     if (known !== undefined && hasReplacedVbd(known, domain)) whole = undefined;
-    // After a kill, another program may have written to the copy. The source then compares it.
+    // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the copy.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
     // The source does not see an import, so the copy gets a new state, and the source compares it next time.
     const newState = end === undefined ? randomUUID() : stateFrom(randomUUID(), end);
@@ -231,7 +234,7 @@ export class PointReception {
     const found = await presentPoint(metadata, here);
     if (found === undefined || known === undefined) return {};
     const held = await kept.held(known.id);
-    // This host's own end exists nowhere else. So keep it, even if the operator has mounted the copy to rescue files.
+    // Keep this host's last state as owner even if the operator mounted the copy to rescue files: no other host has it.
     const isKept =
       held !== undefined && [held.newest, ...held.older].some(({ ownEndUntilMs }) => ownEndUntilMs);
     if (!(await isUntouched(metadata, known, "unknown"))) return {};
@@ -271,7 +274,7 @@ export class PointReception {
     const { domain, generation, dataBytes, migration } = this.#begin;
     const { copies, need, doubt } = await examineCopies(this.#parts, {
       ...{ domain, generation, source: this.#channel.peer, bytesNeeded: dataBytes },
-      // Only the disks come.
+      // A point brings only disks, so treat the domain as off: it needs no memory here.
       isOff: true,
       hypervisor: domains.hypervisorFor(domain),
     });

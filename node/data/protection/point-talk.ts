@@ -28,7 +28,7 @@ export type TalkOptions = {
 };
 
 export class PointTalk {
-  /** What the other host has said before its `accept`. */
+  /** The optional features that the other host announced before its `accept`. */
   abilities: readonly string[] = [];
   ownBlocks: Answer<"own-blocks"> | undefined;
   readonly #channel: Channel;

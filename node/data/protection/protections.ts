@@ -37,7 +37,7 @@ export type ProtectionsParts = OutgoingPointParts &
     changed(domain: string): void;
   };
 
-/** The present user of the domain's disks. A point has a `schedule`; a caller of `lend` has none. */
+/** The work that uses the domain's disks now: a point (`schedule` is set), or a caller of `lend` (it is not). */
 type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
 
 /**
@@ -352,7 +352,7 @@ export class Protections {
     const { clock, log } = this.#parts;
     const { domain, host } = schedule.record;
     const beganMs = clock.nowMs();
-    // If the domain ends meanwhile, `#load` sets an earlier time.
+    // No next point is due during this attempt. If the domain stops meanwhile, `#load` sets a due time.
     schedule.dueAtMs = Number.POSITIVE_INFINITY;
     try {
       schedule.problem = await this.#send(schedule, running);
@@ -435,7 +435,7 @@ export class Protections {
     running.stop.signal.throwIfAborted();
     const sent = await point.send(copies, async () => {
       const number = await this.nextNumber(domain.id);
-      // The other host takes a number that comes again for a sign of a restored backup, so a crash must not lose it.
+      // Store the number before it is used: the other host takes a repeated number as a sign of a restored backup.
       await changeTerms(this.#parts, domain, (terms) => ({ ...terms, number }));
       return number;
     });

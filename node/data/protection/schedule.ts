@@ -26,7 +26,7 @@ export type Schedule = {
   failures: number;
   /** The domain is off, and the copy lacks nothing. */
   isLast?: boolean;
-  /** While the point is the last one: when its host is next asked whether it still has it. */
+  /** While `isLast` is set: when to ask the copy's host again whether it still has that point. */
   checkAtMs?: number;
   /** The operator has typed `protect` while the domain was off, so even a replaced disk is sent. */
   isAsked?: boolean;

@@ -101,7 +101,7 @@ export class AgentSocket implements GuestAgent {
     try {
       answer = JSON.parse(line.subarray(line.lastIndexOf(DELIMITER) + 1).toString());
     } catch {
-      // The rest of an answer to an earlier client.
+      // Ignore a line that is not JSON: it is the rest of an answer to an earlier client.
       return;
     }
     if (typeof answer === "object" && answer !== null) this.#waiting?.take(answer);

@@ -98,7 +98,7 @@ export class Freezer {
       isLate = true;
       over.resolve(late);
     }, frozenMs);
-    // An agent does one thing at a time: a freeze that is in progress cannot be ended.
+    // Thaw only after the freeze has returned: the agent handles one command at a time.
     const thawing = Promise.all([freezing, over.promise]).then(() => this.#thaw(domain, agent));
     let problem = await Promise.race([freezing, over.promise]);
     let result: T;
@@ -198,7 +198,7 @@ export class Freezer {
     try {
       rmSync(this.#noteOf(domain), { force: true });
     } catch {
-      // A note that stays only costs the next daemon a thaw.
+      // Ignore the error: if the note stays, the next daemon only sends one needless thaw.
     }
   }
 

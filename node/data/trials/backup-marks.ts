@@ -57,7 +57,7 @@ export class BackupMarks {
   readonly #parts: BackupMarksParts;
   readonly #folder: string;
   readonly #turns = new Turns();
-  /** For each domain: the point that has last become whole, or is about to. */
+  /** For each domain: the newest point that `beforeWhole` was called for. It is whole, or about to become so. */
   readonly #coming = new Map<string, string>();
 
   constructor(parts: BackupMarksParts) {
@@ -87,7 +87,7 @@ export class BackupMarks {
       const marks = file?.upTo.includes(state) ? file.marks : [];
       const overwritten = point.overwritten();
       const from = marks.findIndex((mark) => mark.point === since);
-      // An older point may be older than `since` too, so add the blocks that were overwritten after it.
+      // If the backup reads an older point, that may even precede `since`. So also count the blocks overwritten after it.
       const own = (vbd: number): BlockBitmap[] => (point.name === newest.name ? [] : [overwritten[vbd]!]);
       const changed = point.vbds.map((vbd, index) =>
         unionOf(

@@ -34,7 +34,7 @@ export async function copyInstant(
     }
     const { name, atMs } = pinned;
     const names = (await points.list(domain)).map((held) => held.name);
-    // A host that was restored from a backup uses names again. Such a name does not say which contents are meant.
+    // A host restored from a backup reuses point names. If a name is ambiguous, ignore `since`.
     const isTwice = [name, wanted ?? name].some((each) => names.indexOf(each) !== names.lastIndexOf(each));
     const since = isTwice ? undefined : wanted;
     const newest = async (): Promise<{ name: string; atMs: number } | undefined> =>
@@ -65,7 +65,7 @@ async function sinceKept(
     return point.vbds.map(({ name, sizeBytes, segments }) => {
       const found = other.vbds.find((vbd) => vbd.name === name);
       const [ours, theirs] = [segments(), found?.segments() ?? []];
-      // Both lists end with the undo logs that are newer than both points.
+      // Undo logs that are newer than both points are in both lists. The logs in only one list lie between the points.
       const between = [...ours, ...theirs].filter((log) => ours.includes(log) !== theirs.includes(log));
       const blocks = changedBlocks(between, Math.min(sizeBytes, found?.sizeBytes ?? 0));
       blocks.grow(blockCountOf(sizeBytes), { isSet: true });

@@ -30,7 +30,10 @@ export type OwnInstantParts = {
   clock: Clock;
 };
 
-/** Counts the cuts taken for backups. `LackingCopies` tracks the writes since each of the last few, as for a copy. */
+/**
+ * Counts the cuts taken for backups. `LackingCopies` tracks the writes since each of the last `MARKS_MAX` cuts, as if
+ * each were a copy on another host.
+ */
 const cutsTaken = new WeakMap<LackingCopies, number>();
 
 /** Takes a cut of the running domain. No point of the domain is sent until the instant is closed. */

@@ -12,7 +12,7 @@ export class Readers {
     this.#trials = new Trials(parts);
   }
 
-  /** The parts of `DataSide` that they implement. */
+  /** The backups and trials, as the control process calls them through `DataSide`. */
   get served(): { backups: Backups; trials: Trials } {
     return { backups: this.#backups, trials: this.#trials };
   }

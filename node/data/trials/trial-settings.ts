@@ -19,7 +19,7 @@ const CHANGES: Record<HypervisorKind, Change> = {
   wasm: (config, { bridge, refuse }) =>
     bridge === undefined ? config : refuse("the test guest has no network card", "leave out --bridge"),
   qemu: qemuSettings,
-  // `LibvirtTrialGuest` changes the XML, because it chooses the files in it.
+  // Only check the XML here. `LibvirtTrialGuest` rewrites it later, when it has chosen the guest's files.
   libvirt: (config, { bridge, refuse }) => {
     const { definition, xml } = parseLibvirtConfig(config);
     const obstacle = trialObstacle(definition || xml, bridge);
@@ -48,7 +48,7 @@ export function trialSettings(
   return CHANGES[hypervisor as HypervisorKind](config, { bridge, refuse });
 }
 
-/** The cards stay, because a guest may wait for them when it boots. */
+/** Returns the trial's QEMU settings. Keeps the network cards, because a guest may wait for them when it boots. */
 function qemuSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): string {
   const { qmp: _qmp, nodes: _nodes, ...config } = parseQemuConfig(text);
   const args =

@@ -117,7 +117,7 @@ export class Trial extends Reading<TrialOutcome> {
     return withFormats(domain, vbds).map(({ name, isQcow2, store: point }) => {
       const store = new ScratchStore(point, join(paths.vbds, `${domain.id}.trial`));
       this.defer(() => store.close());
-      // Every QEMU of this host can reach the socket, so the name is a secret.
+      // Every QEMU of this host can reach the NBD socket, so give the export a name that cannot be guessed.
       const exportName = `${name}-trial-${randomBytes(16).toString("hex")}`;
       const description = `vbd ${name} of a trial`;
       exports.add({

@@ -82,7 +82,7 @@ export class Trials implements TrialSide {
       ...(last && (last.hasBooted || schedule !== undefined) && { last }),
     }));
     clearTimeout(this.#timers.get(domain));
-    // The first trial comes at once, so that a mistyped text shows today.
+    // Run the first trial at once, so that the user soon notices a typo in the expected console text.
     if (schedule !== undefined) this.#plan({ ...record, problem: "it is new" }, 0);
   }
 

@@ -131,7 +131,7 @@ export class FileWriter implements ExportTarget {
     this.#records = new Records(file, seal, contents);
     const { octets, tag } = this.#records.encode({ type: "begin", contents }, PREAMBLE_BYTES);
     try {
-      // A stray part would count as the end of this file.
+      // Refuse if FILE.part2 exists already: readers would take it for the continuation of the new file.
       const stray = await PartedFile.open(file.nextPath).catch(() => undefined);
       await stray?.close();
       if (stray !== undefined)
@@ -139,7 +139,7 @@ export class FileWriter implements ExportTarget {
       await this.#write({ octets: Buffer.concat([preamble, octets]), tag });
       await file.sync();
     } catch (error) {
-      // Half a beginning could not be continued.
+      // Delete the file: a later attempt could not continue one whose first record is incomplete.
       await rm(this.#path, { force: true });
       throw error;
     }
@@ -163,7 +163,7 @@ export class FileWriter implements ExportTarget {
     });
   }
 
-  /** Only the data near the end is read: all before it was synced. */
+  /** Whether the record's data is undamaged. Reads only records near the file's end: earlier ones were synced. */
   async #isIntact({ pieces, end }: StoredRecord): Promise<boolean> {
     if (end < this.#file!.sizeBytes - TORN_BYTES_MAX) return true;
     for (const piece of pieces) if ((await this.#records!.dataOf(piece)) === undefined) return false;

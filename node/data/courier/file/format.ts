@@ -13,7 +13,7 @@ import { digestOf } from "../../../../storage/digests.ts";
 
 export const FORMAT_VERSION = 1;
 export const RECORD_MARK = Buffer.from("SJRC");
-/** The mark, and the length of the sealed head. */
+/** Size of the prefix of each record: `RECORD_MARK`, and the length of the record's sealed head. */
 export const FRAME_BYTES = 8;
 export const HEAD_BYTES_MAX = 4 << 20;
 /** The file ends with the offset of its last record. */
@@ -59,7 +59,7 @@ const Runs = z
   .array(z.tuple([z.int().min(0).max(BLOCK_COUNT_MAX), z.int().min(1).max(BLOCKS_PER_MESSAGE_MAX)]))
   .max(BLOCKS_PER_MESSAGE_MAX);
 
-/** `bytes`: the length of the sealed data in the file. `tag`: the end of that seal. */
+/** A piece as a record's head lists it. `bytes`: the length of its sealed data. `tag`: the checksum that ends that data. */
 const StoredPiece = z.object({
   vbd: z.int().min(0),
   runs: Runs,

@@ -22,7 +22,7 @@ export class PartedFile {
   /** Opens all parts. Throws the system's error if the first one is missing. */
   static async open(path: string, { isWritable = false } = {}): Promise<PartedFile> {
     const parted = new PartedFile(path);
-    // A named pipe would wait for its other end.
+    // Without O_NONBLOCK, opening a named pipe would block until another process opens its other end.
     const flags = (isWritable ? constants.O_RDWR : constants.O_RDONLY) | constants.O_NONBLOCK;
     try {
       for (;;) await parted.#add(flags);

@@ -22,7 +22,7 @@ import {
 import type { PartedFile } from "./parted-file.ts";
 import { PREAMBLE_BYTES, readPreamble, type Seal, TAG_BYTES } from "./seal.ts";
 
-/** A piece in the file. `place`: the number that its seal is bound to. `at`: where its data is. */
+/** A piece in the file. `place`: the number to pass to `Seal.open` for its data. `at`: the offset of its data. */
 export type PlacedPiece = { head: PieceHead; stored: StoredPiece; place: number; at: number };
 /** `end`: where the next record begins. */
 export type StoredRecord = { head: Head; tag: Buffer; pieces: PlacedPiece[]; end: number };

@@ -35,7 +35,7 @@ export type PreparedState = {
   written: readonly BlockBitmap[];
 };
 
-/** `point`: the copies have exactly the blocks of this point. */
+/** The result of examining this host's copies. `point` is set if they equal that protection point exactly. */
 export type Examination =
   { copies: readonly CopyAtDestination[]; point?: Point } | { refused: { code: string; reason: string } };
 

@@ -237,7 +237,7 @@ export class DomainReception {
     const { domain, generation } = this.#incoming;
     await this.#startGeneration();
     const spec = domains.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
-    // Arriving blocks are checked for backing and data files, but the old copy may be a raw disk with any header.
+    // Refuse an image that names another file. Arriving blocks are checked for that, but blocks of the old copy were not.
     for (const { path = "", isQcow2 } of spec.vbds) if (isQcow2) refuseOtherFile(path);
     if (this.#isOff) {
       await domains.hypervisor(domain.hypervisor).resting?.leaves(spec);

@@ -23,7 +23,7 @@ export class KeptPages {
   #pages: KnownBlocks | undefined;
   #told: Promise<void> = Promise.resolve();
   #telling: Promise<void> = Promise.resolve();
-  /** Changes when the source asks again, and when the pages are closed: an earlier `#tell` then ends. */
+  /** Counts the source's requests and the calls of `close`. A running `#tell` stops when this number changes. */
   #turn = 0;
 
   /** `file`: returns the path of the file with the memory; undefined if there is none, or the source may not use it. */

@@ -25,7 +25,7 @@ export class ArrivedCopies implements Copies {
     throw new Error("the vbds of a domain that is off are closed");
   }
 
-  /** Nothing is missing, so these blocks are late, and are dropped. */
+  /** Drops the blocks: the vbds are complete, so these can only be late duplicates. */
   async arrive(): Promise<void> {}
 
   async flush(): Promise<void> {}

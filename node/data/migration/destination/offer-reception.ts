@@ -68,7 +68,7 @@ export class OfferReception {
     this.#coming += 1;
     const answer = this.#last.then(async () => {
       const isOver = (): boolean => session !== this.#session;
-      // After `close`, a search would open the disks again.
+      // Skip the search if the session is over: after `close`, it would open the disks again.
       const found = isOver() ? [] : await this.#find(offer).catch(toError);
       this.#coming -= 1;
       if (isOver()) return undefined;

@@ -156,7 +156,7 @@ export class ReceptionRoom {
 
   async #space(others: readonly Arrival[], folder?: string): Promise<Space> {
     const { paths, limits } = this.#parts;
-    // The vbds' folder does not exist before the first domain.
+    // Fall back to the data folder: the vbds' folder is only created with the first domain.
     const { bavail, blocks, bsize } = await statfs(folder ?? paths.vbds).catch(() => statfs(paths.dataDir));
     const keptBytes =
       limits.freeBytesMin ?? Math.min(FREE_BYTES_MIN, Math.floor(blocks * bsize * FREE_SHARE_MIN));

@@ -29,7 +29,7 @@ export class LinkProbe {
   #busyMs = Number.POSITIVE_INFINITY;
   /** The share of the time for which the link waits, on average. */
   #share = 0;
-  /** The last frame that was sent as it is, with the speed before it; undefined if its effect is known. */
+  /** When the last probe was sent, and the link's speed before it; undefined once the probe's result is known. */
   #tried: { atMs: number; bytesPerSecond: number } | undefined;
   #nextTryAtMs = Number.NEGATIVE_INFINITY;
   #pauseMs: number = PAUSE_MS.min;
@@ -59,7 +59,7 @@ export class LinkProbe {
   /** Call this when the frame can be sent. `tookMs`: how long it took to read and to compress it; 0 if it is sent as it is. */
   ready(tookMs: number): void {
     this.#readyAtMs = this.#clock.nowMs();
-    // A frame that was sent as it is keeps the link busy for the next ones.
+    // Do not update the average during a probe: its uncompressed frame also keeps the link busy for the next frames.
     if (this.#tried !== undefined) return;
     const share = tookMs === 0 ? 0 : tookMs / (tookMs + this.#busyMs);
     this.#share += WEIGHT * (share - this.#share);

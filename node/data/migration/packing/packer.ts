@@ -63,9 +63,9 @@ export class Packer {
   #areStreamsUnderstood = false;
   #mayBeLong = false;
   #slowness = 1;
-  /** By connection, because the disk and the memory have one each. */
+  /** One probe for each connection: the disk and the memory use separate connections. */
   readonly #probes = new WeakMap<object, LinkProbe>();
-  /** Grows by `share` with each frame. When it reaches 1, that frame is compressed. */
+  /** Selects the frames to compress. Each frame adds `Compression.share`, and is compressed if the sum reaches 1. */
   #due = 0;
 
   constructor(parts: PackerParts) {
@@ -104,7 +104,10 @@ export class Packer {
     return packed;
   }
 
-  /** Returns the link if its speed is worth measuring. */
+  /**
+   * Returns `link` if probing its speed is allowed and useful; undefined if not, as when the rate limit is below that
+   * speed.
+   */
   #worthATry(link: Pace | undefined): Pace | undefined {
     const isLimited = link !== undefined && this.#parts.limiter.bytesPerSecond <= link.bytesPerSecond;
     return this.mayTry && !isLimited ? link : undefined;
@@ -136,7 +139,7 @@ export class Packer {
     if (!this.#isDue(compression.share)) return asItIs;
     const { level } = compression;
     const octets = Buffer.concat(frame);
-    // With a long window, data that does not shrink now may still be sent again, and be found in the window then.
+    // With a long window, compress even data that does not shrink: if it is sent again, zstd finds it in the window.
     if (!isLong && !isCompressible(octets)) return asItIs;
     // A wrong reference in the compressed stream may damage only a few octets, and a sparse sum would not notice that.
     codec.sumWholly(octets);

@@ -80,7 +80,7 @@ export class PackingStream {
     this.#isFirstChoice = false;
     this.#levelBytes = 0;
     if (stream.isLong !== isLong) return true;
-    // A stronger level saves less than the long window, which a new stream would have to fill again.
+    // Keep a long window rather than switch to a stronger level: the new stream would start with an empty window.
     return isFaster || (!isLong && level !== stream.level);
   }
 }

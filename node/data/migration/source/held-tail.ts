@@ -19,7 +19,7 @@ export class HeldTail implements OutgoingMemory {
   readonly extents?: ExtentFinder;
   readonly #memory: OutgoingMemory;
   #released = Promise.withResolvers<undefined>();
-  /** The length of the frames that were never passed on, because another stream began. */
+  /** Total length of the held frames that were dropped because the memory stream started over. */
   #droppedBytes = 0;
 
   /** `memory` yields one frame at a time: see stream-frames.ts. */

@@ -15,7 +15,7 @@ export class MemoryDial {
     this.#dial = dial;
   }
 
-  /** Does nothing if the connection is there, or under way. */
+  /** Starts to dial. Does nothing if the connection is open or being dialled already. */
   begin(): void {
     if (this.#ahead?.isClosed === false) return;
     const ahead = { connection: this.#dial(), isClosed: false };

@@ -24,7 +24,7 @@ export class KnownPages {
     }
   }
 
-  /** Call this before the destination is asked again: its daemon may be another one, which has not kept the pages. */
+  /** Forgets the digests. Call this before asking the destination again: it may have restarted and lost the pages. */
   forget(): void {
     this.#table = undefined;
   }
@@ -41,7 +41,7 @@ export class MemoryPages {
   #finder: ExtentFinder | undefined;
   readonly #known: KnownPages;
   readonly #file: MemoryFile | undefined;
-  /** Extents that reach beyond the bytes that were seen so far. */
+  /** Extents of guest memory whose data has not completely appeared in the stream yet. */
   #open: MemoryExtent[] = [];
   /** Where whole pages begin in the stream, in order; only those that the destination may still need. */
   #starts: number[] = [];

@@ -30,8 +30,8 @@ const DRAINED_BYTES = 128 << 10;
 /** Interval over which the link's rate is measured. */
 const RATE_MS = 250;
 /**
- * While the hypervisor may stop the domain on its own at any time, only so many bytes may be in flight as the link
- * carries in this time.
+ * After the first pass the hypervisor may stop the domain at any time. From then on, the bytes in flight are limited to
+ * what the link carries in this time.
  */
 const STOPPED_MS = 150;
 /**

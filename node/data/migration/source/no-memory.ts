@@ -52,7 +52,7 @@ export class NoMemory implements OutgoingMemory {
 
   async cancel({ mayRun } = { mayRun: false }): Promise<void> {
     clearInterval(this.#passes);
-    // A frozen domain that may not run here has been handed over, so it does not stay.
+    // Let other programs start the domain here again, unless it was handed over (frozen, and not allowed to run).
     if (!this.#isFrozen || mayRun) await this.#resting?.stays();
   }
 

@@ -213,7 +213,9 @@ export class OutgoingMigration {
     };
   }
 
-  /** Returns undefined if only Sojourn can start the domain. */
+  /**
+   * Returns the functions that forbid and allow starts by other programs; undefined if only Sojourn can start the domain.
+   */
   async #restingDomain(): Promise<Resting | undefined> {
     const { domains } = this.#parts;
     const { resting } = domains.hypervisor(this.#domain.hypervisor);

@@ -56,7 +56,9 @@ export type OutgoingParts = {
   /** The host's name for messages. */
   nameOf(host: string): Promise<string>;
   changed(domain: string): void;
-  /** Gives the destination of a guarded domain a lease. Does nothing for other domains. */
+  /**
+   * Gives the destination a lease if the domain needs one to run, because it restarts by itself. Otherwise does nothing.
+   */
   lendLease(domain: string, destination: string): Promise<void>;
 };
 

@@ -29,7 +29,10 @@ export class PushWindow {
   #fastestMs = Number.POSITIVE_INFINITY;
   readonly #sentAtMs = new Map<number, number>();
   #lastTicket = 0;
-  /** The blocks sent since the last change of the limit: how many messages were stored, and the shortest time. */
+  /**
+   * The messages sent since the limit last changed: the first one's ticket, how many were stored, and their lowest
+   * latency.
+   */
   #round = { firstTicket: 0, stored: 0, fastestMs: Number.POSITIVE_INFINITY };
 
   constructor(clock: Clock, blocksMax: number) {

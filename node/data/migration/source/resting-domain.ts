@@ -8,7 +8,7 @@ import { withFormats } from "../../domains/qcow2-vbds.ts";
 import { changeOf, identified } from "../../domains/vbd-identity.ts";
 import { isOff } from "../../hypervisor/hypervisor.ts";
 
-/** The caller holds the domain's lock. */
+/** Opens the vbds of a domain that is off, for reading. The caller holds the domain's lock. */
 export async function openResting(domains: HostDomains, record: DomainRecord): Promise<RestingAttachment> {
   const { written, untrusted } = await domains.writesNow(record);
   // The vbds were just closed in order, so their records normally have the files' identity already.

@@ -69,7 +69,7 @@ export type SourceParts = {
    * resolved.
    */
   beforeFreeze(): Promise<void>;
-  /** Called just before each freeze. If the domain is guarded, gives the destination a lease, or rejects. */
+  /** Called just before each freeze. If the domain needs a lease to run, gives the destination one, or rejects. */
   lendLease?(): Promise<void>;
   /**
    * Closes the vbds and keeps them as a replica, which has the domain's state at the end of `generation` (one stay on
