@@ -34,7 +34,7 @@ export function allowHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     allowed: rows,
     disallow: async ({ host: query }) => {
       const known = rows();
-      // A host that has left the cluster may still be listed here, so look in this list first.
+      // Search the allowed hosts first: one of them may have left the cluster, and `hostCalled` would not find it.
       const named = known.filter(({ host, hostName: name }) => host === query || name === query);
       if (named.length === 0) {
         const reason = `${hostCalled(parts, query).hostName} may command nothing here`;

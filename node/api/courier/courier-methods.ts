@@ -1,4 +1,7 @@
-/** `export` and `import`: gives the caller, which has the file open, a socket to the data process. */
+/**
+ * `export` and `import`. The caller has the file open, so it gets a socket on which it exchanges the data with the data
+ * process.
+ */
 
 import type { ApiHandlers } from "../../contract/api.ts";
 import { domainHere } from "../names.ts";

@@ -101,7 +101,9 @@ async function lastMoveOf(
   return source && { generation, fromName: source.name, at: new Date(source.timeMs).toISOString() };
 }
 
-/** A copy that is still arriving may have no header yet. */
+/**
+ * Returns the size of the disk in a qcow2 image. Returns no size for a copy that is still arriving and has no header yet.
+ */
 function guestSizeOf(path: string): { qcow2Bytes?: number } {
   const layout = existsSync(path) ? readLayout(path) : undefined;
   return layout === undefined ? {} : { qcow2Bytes: layout.diskBytes };

@@ -67,8 +67,8 @@ async function ask({ reader, log }: ApiParts, host: string, domain: string): Pro
 }
 
 /**
- * Merges the other hosts' answers into the rows. Each host counts only for the cost of moves away from it, and for the
- * migrations that failed there.
+ * Merges the other hosts' answers into the rows. From each host it takes only the cost of moves away from that host, and
+ * the migrations that failed there.
  */
 export function withTold(rows: readonly HistoryRow[], told: Told): HistoryRow[] {
   return rows.map((row, index) => {

@@ -20,13 +20,15 @@ export type SeenDomain = {
   look: DomainLook | undefined;
   /** The copies that this host knows of, except the one that the domain runs on. `host` is the id of the copy's host. */
   copies: readonly { host: string; summary: ReplicaSummary; isPoint: boolean }[];
-  /** Set if this host has had a later state of the domain. */
+  /** Set if the domain's state on this host went back in time, for example because a backup was restored. */
   older: Pick<DomainRow, "older">;
   /** How many blocks the guest has written since the domain came to this host; undefined if that is not known. */
   writtenBlocks: number | undefined;
 };
 
-/** `guest`: whether the hypervisor's figures about the guest are needed, too. */
+/**
+ * Collects what this host knows of each domain in `records`. With `guest`, adds the hypervisor's figures about the guest.
+ */
 export async function looksOf(
   parts: ApiParts,
   records: readonly DomainRecord[],
@@ -41,7 +43,7 @@ export async function looksOf(
   );
   const asked = records.map((record, index) => {
     const generations = known[index]!.map(({ generation }) => generation);
-    // Only the domain's own host can tell what the copies lack.
+    // Ask what the copies lack only for this host's own domains: no other host can tell.
     return {
       record,
       guest,
@@ -64,7 +66,7 @@ export async function looksOf(
   return Promise.all(seen);
 }
 
-/** Returns the copies that get points of the domain. */
+/** Returns the copies that `protect` keeps fresh on other hosts. Leaves out those that have no point yet. */
 function freshCopies(parts: ApiParts, look: DomainLook | undefined): SeenDomain["copies"] {
   return (look?.protection ?? []).flatMap(({ host, point, isLast, behindBytes }) => {
     if (point === undefined) return [];
@@ -98,7 +100,7 @@ function summaryOf(
   return {
     hostName: hostNameOf(parts, host),
     generation,
-    // The domain's own host has counted the blocks just now.
+    // The age is 0 if `dirtyBlocks` is known, because the domain's own host has counted these blocks just now.
     ...(dirtyBlocks === undefined
       ? { ageSeconds: Math.max(0, (Date.now() - updatedAt) / 1000) }
       : { ageSeconds: 0, dirtyBlocks }),

@@ -8,7 +8,7 @@ const ANSWER_MS = 3_000;
 /** At most this many hosts are asked. */
 const ASKED_MAX = 64;
 
-/** Returns the settings with which the domain is created. */
+/** Returns a new domain's settings. For QEMU, adds a machine type that the other hosts support, too. */
 export async function settingsOfNew(
   parts: Pick<ApiParts, "peers" | "membership" | "data">,
   { hypervisor, config }: Pick<CreateParams, "hypervisor" | "config">,

@@ -8,13 +8,16 @@ import { describeStates, olderStateOf } from "../../control/recovery/older-state
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 
-/** `generation`: the domain's generation by this host's journal; 0 if the journal does not know the domain. */
+/**
+ * Returns the row's field `older` if this host's state of the domain went back in time. `generation`: the domain's
+ * generation in this host's journal; 0 if the journal does not know the domain.
+ */
 export async function olderRow(
   parts: ApiParts,
   { id, generation }: { id: string; generation: number },
 ): Promise<Pick<DomainRow, "older">> {
   const { self, metadata, placements } = parts;
-  // This is the usual case, and it needs no read from the disk.
+  // Usually this host has never published a later generation. Then return without reading from the disk.
   if (placements.laterStay(id, generation) === undefined) return {};
   const laterStay = placements.laterStay.bind(placements);
   const older = await olderStateOf({ self, metadata, laterStay }, id);

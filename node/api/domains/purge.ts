@@ -48,7 +48,7 @@ export async function purge(
   }
   if (record.owner === self) await refuseStray(parts, record);
   const replicas = await replicasOf(parts, record);
-  // A running domain keeps its guard (automatic restart), because its purge is refused below.
+  // Turn automatic restarts off only if the domain is off: the purge of a running domain is refused below.
   if (record.owner === self && isOffState(record.state)) await parts.guards.end(id);
   const left = await parts.data().purge(id);
   return { domain: id, name, left, replicas };

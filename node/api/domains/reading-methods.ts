@@ -14,13 +14,13 @@ import { historyHere, wholeHistory } from "./domain-history.ts";
 
 type Methods = "plan" | "map" | "history";
 
-/** For a plan, the domain's host asks all others, and some may not answer. HTTP clients wait for 30 s. */
+/** Time limit for a plan. It is long because the domain's host asks all other hosts, but below an HTTP request's 30 s. */
 const PLAN_TIMEOUT_MS = 25_000;
 const MAP_TIMEOUT_MS = 5_000;
 /** How long a plan is cached when another host asks for it. Many hosts may ask for the same one. */
 const PLAN_KEPT_MS = 10_000;
 
-/** `own` are the handlers for domains that are on this host. */
+/** Returns the handlers of `plan`, `map` and `history` for any domain. `own` are those for domains on this host. */
 export function readingHandlers(
   parts: ApiParts,
   own: Pick<ApiHandlers, "plan" | "map">,
@@ -74,7 +74,7 @@ function elsewhere({ peers }: ApiParts, { name, host }: DomainElsewhere): NodeEr
   return new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: peers.nameOf(host) });
 }
 
-/** Leaves out the paths of image files, which are no other host's business. */
+/** Removes the paths of image files from a plan's row, because other hosts should not learn them. */
 function withoutPaths(row: PlanRow): PlanRow {
   return { ...row, vbds: row.vbds.map(({ origin: _, ...vbd }) => vbd) };
 }

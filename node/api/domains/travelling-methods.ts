@@ -93,7 +93,7 @@ async function atOtherHost<M extends FarMethod>(
     let migration: string | undefined;
     const answer = await commands.send(host, command, (event) => {
       const progress = progressIn(event);
-      // One command causes one migration.
+      // A command starts only one migration, so ignore progress of any migration but the first that is reported.
       if (progress === undefined || progress.migration !== (migration ??= progress.migration)) return;
       migrations.note(id, progress, host);
       call.emit(progress as ApiEvent<M>);

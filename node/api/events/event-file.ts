@@ -1,4 +1,4 @@
-/** Keeps the newest events when the daemon restarts: a file with one line of JSON for each event. */
+/** Stores the newest events in a file, one line of JSON each, so that they survive a restart of the daemon. */
 
 import { appendFile, readFile } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";

@@ -128,8 +128,8 @@ export class Happenings {
   }
 
   /**
-   * Whether the event's time may be too late: this host learns of changes to domains only when it reconnects. If another
-   * host reports the same event with its real time, this host's own event is dropped.
+   * Whether the event's time may be later than the change itself: after an absence, this host notices changes to domains
+   * only when it reconnects. If another host reports the same event with its real time, this host's own event is dropped.
    */
   #isLate({ at, kind, toldBy }: Pick<Happening, "at" | "kind" | "toldBy">): boolean {
     const sinceMs = Date.parse(at) - (this.#missed?.toMs ?? Number.POSITIVE_INFINITY);

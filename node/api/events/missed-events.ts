@@ -59,7 +59,7 @@ export function learnMissedEvents(parts: MissedEventsParts): void {
     for (const [host, time] of waiting) {
       const isKnown = countOf(told, time) >= HOSTS_MAX;
       if (isKnown) waiting.delete(host);
-      // If a host does not answer, another one is asked in its place. So wait for those that were asked.
+      // Skip the host for now if enough others have answered or are being asked. It is asked if one of those fails.
       if (isKnown || countOf([...told, ...asking], time) >= HOSTS_MAX) continue;
       if (asking.size >= AT_ONCE_MAX) return;
       waiting.delete(host);
@@ -103,7 +103,7 @@ function countOf(times: readonly Absence[], { fromMs, toMs }: Absence): number {
   return times.filter((other) => other.fromMs <= fromMs + SAME_MS && other.toMs >= toMs - SAME_MS).length;
 }
 
-/** Returns whether the host has answered. */
+/** Asks one host for its events of the period, and adds them to this host's. Returns whether the host has answered. */
 async function askFor(parts: MissedEventsParts, host: string, time: Absence): Promise<boolean> {
   const { happenings, peers, reader, log } = parts;
   try {
@@ -112,7 +112,7 @@ async function askFor(parts: MissedEventsParts, host: string, time: Absence): Pr
     const toldBy = peers.nameOf(host);
     const events = told
       .slice(0, EVENTS_MAX)
-      // This host knows by itself when the other one was silent.
+      // Drop events about the reporting host's own state: this host has seen for itself when that host was silent.
       .filter(({ kind, host: about }) => kind !== "host" || about !== toldBy)
       .filter((event) => isShort(event) && hasHonestNames(event));
     happenings.addTold(events, { toldBy, ...time });

@@ -40,7 +40,7 @@ export type App = Hono<{ Bindings: HttpBindings }>;
 type Asking = Context<{ Bindings: HttpBindings }>;
 
 export const API_PATH = "/api/v1";
-/** How many requests are carried out at a time. A page needs a few. */
+/** Most requests that are carried out at a time. A browser with the page open needs only a few. */
 const REQUESTS_MAX = 64;
 
 /**
@@ -172,7 +172,7 @@ async function answer(c: Asking, lines: readonly Route[], parts: AppParts): Prom
 
 type RefusedChange = { line: Route; visitor: Visitor; error: HttpError };
 
-/** Records in the audit log that somebody who may only view has asked for a change. */
+/** Records in the audit log that a visitor with the role `view` has asked for a change, and was refused. */
 function recordRefused(c: Asking, { line, visitor, error }: RefusedChange, audit: AppParts["audit"]): void {
   const domain = PathPart.safeParse(c.req.param("domain"));
   const asked = {

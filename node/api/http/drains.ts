@@ -17,9 +17,9 @@ import { type Asked, PathPart, type Route, route } from "./route.ts";
 
 type Part = Drain["domains"][number];
 
-/** The parameters with which a command names the domain. */
+/** The parameters that identify a domain in `stop` and `migrate`. */
 type Wish = { domain: string; generation?: number; anywhere?: boolean };
-/** For each domain, by its id: the parameters with which a command names the domain. */
+/** The `Wish` of each domain, by the domain's id. */
 type Wishes = ReadonlyMap<string, Wish>;
 
 /** `successors` has, for each domain that restarts by itself, the name of the host that would take it over. */
@@ -152,7 +152,7 @@ function memberCalled(members: readonly MemberRow[], query: string): MemberRow {
 }
 
 /**
- * Returns the parameters with which a command names this domain. If the domain is on another host, they include its
+ * Returns the parameters that identify this domain in a command. If the domain is on another host, they include its
  * generation, a number that grows with each move. So the command does nothing if the domain has moved to a third host
  * meanwhile.
  */
@@ -219,7 +219,7 @@ async function moveOrStop(drain: Drain, work: Work): Promise<void> {
       delete part.migration;
     }
   }
-  // The daemon refuses this if the failed migration has handed the domain over.
+  // Stopping is safe: if the failed migration has already handed the domain over, the daemon refuses `stop`.
   await call("stop", { ...wish, drain: true }, { isDetached: true });
   part.outcome = "stopped";
 }

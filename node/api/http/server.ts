@@ -139,9 +139,9 @@ export class HttpServer {
   }
 
   /**
-   * Listens on the configured port. If another program has that port, the daemon still starts, and listens on any free
-   * port. But if tokens exist, their programs would send them to the other program, which may be another user's. Then the
-   * server stays off until its port is free, so that people notice.
+   * Listens on the configured port. If another program has that port, the daemon still starts, and the server listens on
+   * any free port. But if tokens exist, clients would go on sending them to that program, which may be another user's. So
+   * in that case the server stays off until its port is free, which makes people notice.
    */
   async start(): Promise<void> {
     const { host, port } = this.#options;
@@ -164,7 +164,7 @@ export class HttpServer {
     }, PORT_AGAIN_MS).unref();
   }
 
-  /** Returns whether the server has its own port now. */
+  /** Tries again to listen on the configured port. Returns whether the server has it now. */
   async #tryAgain(): Promise<boolean> {
     if (this.#server.listening) {
       if (!this.#hasTokens()) return false;
@@ -177,7 +177,7 @@ export class HttpServer {
     return isOurs;
   }
 
-  /** Returns whether the server listens: another program may have the port. Throws LISTEN_FAILED. */
+  /** Listens on the port. Returns false if another program has it. Throws LISTEN_FAILED. */
   async #listen(port: number): Promise<boolean> {
     const { host } = this.#options;
     const onError = ({ message }: Error): void => this.#log.warn("HTTP connection", { reason: message });

@@ -35,7 +35,7 @@ export async function takeoverFamilies(
 }
 
 async function untried(parts: ApiParts, domains: readonly DomainRow[], tried: TriedCopies): Promise<Want[]> {
-  // The list of trials needs answers of other hosts, so ask for it only if it matters.
+  // Listing the trials means asking other hosts, so do it only if a domain is ready to restart elsewhere.
   if (!domains.some(({ restart }) => restart?.state === "ready")) return [];
   return untriedRestarts({ domains, tried: await tried.all(), triable: await triableDomains(parts) });
 }

@@ -32,7 +32,7 @@ export class FarMigrations {
   readonly #now: () => number;
   #watchers = 0;
   #timer: NodeJS.Timeout | undefined;
-  /** How many hosts this round has asked already, so that the others are next. */
+  /** Where the next poll begins in the list of living hosts. */
   #turn = 0;
   #lookAtMs = 0;
   /** The hosts on which a migration ran when they were last asked. */

@@ -69,7 +69,7 @@ export class MigrationBook {
       if (!this.isOurs(entry) && entry.endedAt === undefined) this.#forget(entry);
   }
 
-  /** Whether a user of this host, or a domain of this host, has caused the migration. */
+  /** Whether the migration is from this host, or was requested by a user of this host. */
   isOurs({ id }: BookedMigration): boolean {
     return this.#tellers.get(id)?.isAskedFor !== false;
   }

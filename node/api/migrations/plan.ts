@@ -174,7 +174,7 @@ async function probeOf(
   const answer = await asker.probe({ ...candidate, domain: travelling }, AbortSignal.timeout(ASKED_MS));
   if ("copies" in answer) {
     if (qcow2Names(domain).length === 0) return answer;
-    // The first version reads a domain's settings only when it starts it. So it also accepts settings that are wrong.
+    // Sojourn's first version has no qcow2 and does not check settings. Detect it: it accepts invalid settings, too.
     const wrong = { ...candidate, domain: { ...domain, config: '{"qcow2":false}' } };
     const isBlind = "copies" in (await asker.probe(wrong, AbortSignal.timeout(ASKED_MS)));
     return isBlind ? { refusal: TAKES_NO_QCOW2 } : answer;

@@ -18,7 +18,7 @@ export async function laterStates({
       const { isLaterState, atMs, ownEndUntilMs: untilMs = 0 } = state;
       if (!isLaterState || untilMs <= Date.now()) continue;
       const record = await metadata.domains.get(domain);
-      // A migration to this host, or an adoption, has overwritten the copy.
+      // Skip the point if a migration to this host, or an adoption, has overwritten the copy since.
       if (record === undefined || (await presentPoint(metadata, { domain, self })) === undefined) continue;
       found.push({ name: record.name, point: nameOfState(state), atMs, untilMs });
     }

@@ -22,7 +22,7 @@ export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect"
       const domain = await domainHere(parts, query);
       const { name } = (await parts.metadata.domains.get(domain))!;
       const one = host === undefined ? undefined : await keeperCalled(parts, domain, host);
-      // Without any copy, a lease could only stop the domain.
+      // If no host gets points any more, turn automatic restarts off: a lost lease would only stop the domain.
       if (one === undefined) await parts.guards.end(domain);
       const ended = await parts.data().unprotect(domain, one?.host);
       if (one !== undefined && ended.length === 0)
@@ -33,7 +33,10 @@ export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect"
   };
 }
 
-/** Looks first among the hosts that get points of the domain, because those may not be members any more. */
+/**
+ * Finds a host by its name or id. Looks first among the hosts that get points of the domain, which may have left the
+ * cluster.
+ */
 async function keeperCalled(
   parts: ApiParts,
   domain: string,
@@ -119,7 +122,10 @@ async function points(parts: ApiParts, query: string): Promise<Api["points"]["re
   return [...scheduled, ...others].map(withKept);
 }
 
-/** Returns undefined if the host does not answer, or runs an earlier version. */
+/**
+ * Asks a host which points of the domain it keeps. Returns undefined if it does not answer, or runs an earlier
+ * version.
+ */
 async function heldBy(
   parts: ApiParts,
   host: string,

@@ -24,7 +24,7 @@ export function pointOf({ name, atMs }: { name: string; atMs: number }): NonNull
   return { name, at: new Date(atMs).toISOString(), ageSeconds: Math.max(0, (Date.now() - atMs) / 1000) };
 }
 
-/** "it writes 31 Mbit/s, the link takes 18". */
+/** Compares the guest's write rate with the link's rate: "it writes 31 Mbit/s, the link takes 18". */
 export function ratesText(writtenBytesPerSecond: number, sentBytesPerSecond: number): string {
   const megabits = (bytes: number): number => Number(((bytes * 8) / 1e6).toPrecision(bytes < 12.5e6 ? 2 : 3));
   return `it writes ${megabits(writtenBytesPerSecond)} Mbit/s, the link takes ${megabits(sentBytesPerSecond)}`;

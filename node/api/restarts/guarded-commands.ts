@@ -15,7 +15,7 @@ export async function toldOff({ guards }: ApiParts, id: string): Promise<{ notes
   return { notes: ["no majority of its voters has heard that yet, so another host may still restart it"] };
 }
 
-/** Throws HOST_UNFIT if the destination of a migration could not run the guarded domain. */
+/** Throws HOST_UNFIT if the domain restarts by itself, and the destination of a migration could not run it with a lease. */
 export async function refuseLeaseless(
   parts: ApiParts,
   id: string,
@@ -29,7 +29,10 @@ export async function refuseLeaseless(
   throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
 }
 
-/** Throws DOMAIN_GUARDED if a guest runs here that the fuse would end without this daemon. */
+/**
+ * Throws DOMAIN_GUARDED if a guest here needs a lease: once the daemon has left, the lease expires and the fuse ends the
+ * guest.
+ */
 export async function refuseLeaving({ guards, metadata, self }: ApiParts): Promise<void> {
   for (const id of guards.domains) {
     const record = await metadata.domains.get(id);

@@ -109,7 +109,10 @@ async function copyHost(
   );
 }
 
-/** Returns the `needed` hosts plus other living ones: three voters in all, or five if `needed` or `least` exceeds three. */
+/**
+ * Chooses the voters: the `needed` hosts, plus other living hosts. There are three voters in all, or five if `needed` has
+ * more than three hosts or `least` is above three.
+ */
 async function votersOf(
   parts: ApiParts,
   record: DomainRecord,

@@ -1,4 +1,4 @@
-/** Says for a guarded domain who votes, who would take over, what would be lost, and what it waits for. */
+/** Says for a domain that restarts by itself who votes, who would take over, what would be lost, and what it waits for. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { type Claim, successorsOf } from "../../../protocol/guard/claim.ts";
@@ -15,7 +15,9 @@ type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection
 type Told = Omit<Restart, "voters" | "patience" | "term">;
 type About = { row: Row; claim: Claim; nameOf(host: string): string };
 
-/** Adds `restart` to the row of a domain that restarts by itself. Only its voters and the hosts with a copy know that. */
+/**
+ * Adds `restart` to the row of a domain that restarts by itself, if this host is a voter or has a copy; others cannot tell.
+ */
 export function withRestart<R extends Row>(parts: Parts, row: R): R & Pick<DomainRow, "restart"> {
   const look = parts.guards.look(row.id);
   if (look === undefined) return row;

@@ -62,7 +62,7 @@ export function lostHosts({
   const wants = members.filter(isLost).flatMap((member): Want[] => {
     const all = there.get(member.host) ?? [];
     if (isSilent(member)) return [silent(member, all)];
-    // The operator has given this host up. If a domain has no copy and is meant to have none, nothing is left to do.
+    // The host was revoked or has left. Do not report its domains that have no copy and are meant to have none.
     const lost = all.filter(({ id, replicas }) => replicas.length > 0 || !isPutAway(id));
     return lost.length === 0 ? [] : [shutOut(member, lost)];
   });

@@ -27,7 +27,7 @@ export function statusHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHan
     events: (params) => events(parts, params),
     migrations: async ({ migration, lately }, { caller }) => {
       if (lately) return latelyMoving(parts);
-      // A question of another host is never passed on.
+      // Ask other hosts for missing results only for a local caller: another host's question is never passed on.
       if (caller.kind !== "host") await asked.settle();
       const rows = await migrationRows(parts);
       return migration === undefined ? rows : rows.filter(({ id }) => id === migration);

@@ -129,7 +129,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   wrongClocks,
   untrustedCopies,
   untriedRestarts,
-  // A host whose records are refused because of a clock is not silent.
+  // Leave out hosts whose clock is ahead: they only seem silent, because this host refuses their records.
   ({ members, clock, ...facts }) =>
     lostHosts({
       ...facts,

@@ -34,7 +34,7 @@ export async function endingWith<T>(
   signal: AbortSignal,
   { end, work }: { end(): Promise<unknown>; work(): Promise<T> },
 ): Promise<T> {
-  // Ignore the error: a data process that is gone has no readers, and trials on other hosts have a time limit.
+  // Ignore a failure of `end`: the work ends anyway, with the data process or at a remote trial's time limit.
   const onAbort = (): void => void end().catch(() => undefined);
   if (signal.aborted) onAbort();
   signal.addEventListener("abort", onAbort, { once: true });

@@ -30,7 +30,7 @@ export function trialHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHand
       const work = async (): Promise<TrialReport> => {
         if (there === undefined) return tryHere(parts, { ...wish, domain }, call);
         return ask(parts, there, { method: "try", params: { ...wish, domain }, caller }, (event) => {
-          // A path on the other host means nothing here, and must not make the client connect to anything.
+          // Drop `consoleSocket`: it is a path on the other host, and the client must not connect to that path here.
           const { consoleSocket: _, ...news } = News.safeParse(event).data ?? {};
           if ("text" in news) call.emit(news as TrialNews);
         });

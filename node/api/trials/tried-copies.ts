@@ -5,7 +5,7 @@ import type { DomainRow, TriedCopy, Want } from "../../contract/api.ts";
 import { isShort } from "../../control/peers/far-reading.ts";
 import type { ApiParts } from "../parts.ts";
 
-/** `status` is asked often, and must not wait long for other hosts. */
+/** How long other hosts' answers about trials are cached. `status` is asked often, and must not wait long for them. */
 const KEPT_MS = 30_000;
 const ANSWER_MS = 2_000;
 
@@ -51,7 +51,7 @@ export class TriedCopies {
     return [...here, ...far];
   }
 
-  /** Call this when another host's answer may have changed. */
+  /** Clears the cached answers of the other hosts. Call this when one of them may have changed. */
   forget(): void {
     this.#far = undefined;
   }
@@ -107,7 +107,9 @@ export function untrustedCopies({ domains, tried = [] }: GuardedFacts): Want[] {
   });
 }
 
-/** The domain has moved to the host that tried its copy. Reports that, unless another host has a schedule. */
+/**
+ * Reports that trials have ended because the domain moved to the host that ran them, unless another host runs trials, too.
+ */
 function endedTrials(
   { id, name, hostName: host, protection = [], replicas }: DomainRow,
   { everySeconds, expect, forSeconds }: NonNullable<TriedCopy["schedule"]>,
