@@ -70,7 +70,7 @@ async function reading(
     );
   const [done] = await Promise.allSettled([work(backup, over.signal)]);
   const wasEnded = over.signal.aborted;
-  // Ignore the error: `confirmed` has the same one.
+  // Ignore a failure of `end-backup`: `confirmed` rejects with the same error.
   await client.call("end-backup", { id }).catch(() => undefined);
   await confirmed;
   if (done.status === "rejected") throw done.reason;

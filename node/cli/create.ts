@@ -135,7 +135,9 @@ const WASM_MEMORY_BYTES = 64 << 20;
 type Wish = {
   params: Omit<Api["create"]["params"], "hypervisor"> & { hypervisor?: string };
   notes?: readonly string[];
-  /** Whether the user named neither a hypervisor nor an option of the test guest, and gets a test guest. */
+  /**
+   * True if the domain is a test guest only by default: the user gave neither a hypervisor nor an option of the test guest.
+   */
   isUnnamed?: boolean;
 };
 
@@ -213,7 +215,7 @@ function refuseTestOptions(options: CreateCliOptions, disk: VbdRequest | undefin
  */
 async function realHypervisor(client: ControlClient, vbds: readonly VbdRequest[]): Promise<string> {
   const { hypervisors } = await client.call("info", {});
-  // A domain of libvirt is taken over as a whole, with --from-libvirt.
+  // Leave out libvirt, too: its domains are only taken over with --from-libvirt, never created from a disk.
   const [first, ...others] = hypervisors.filter((kind) => !["wasm", "libvirt"].includes(kind));
   if (first !== undefined && others.length === 0) return first;
   const path = vbds.find(isThere)?.path;

@@ -71,7 +71,7 @@ async function addressesOfDaemons(): Promise<string[]> {
   const addresses: string[] = [];
   for (const paths of socketsOfDaemons()) {
     const answers = await Promise.all(paths.map(isControlSocket));
-    // If none answers, name one of them: the error then says that this daemon cannot be asked.
+    // If none of the daemon's sockets answers, take the first: connecting to it then fails with a proper error.
     addresses.push(paths[answers.indexOf(true)] ?? paths[0]!);
   }
   return addresses;

@@ -47,7 +47,9 @@ const LINK_DOWN_MS_MAX = 60_000;
 const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", "MIGRATION_TO_SELF"]);
 /** With these errors the daemon says that the user has named no host that it knows. */
 const NO_SUCH_HOST = new Set(["HOST_UNKNOWN", "HOST_AMBIGUOUS"]);
-/** Exit codes of errors that say: the domain has arrived but still needs its old host; its host is not known yet. */
+/**
+ * Exit codes of a failed migration. 3: the domain has arrived, but still needs its old host. 4: its host is not known yet.
+ */
 const [EXIT_UNFINISHED, EXIT_UNDECIDED] = [3, 4];
 
 export function addDrain(program: Command): void {
@@ -141,7 +143,7 @@ async function empty(work: Work, row: DomainRow): Promise<Row> {
     outcome = await ends.run(() => end(work, row));
   });
   let last: ApiError | undefined;
-  // While the host goes down, there is no time for a second attempt.
+  // With `--all`, try the migration a second time, unless the host is shutting down: then there is no time.
   if (options.all && failure === undefined && !isUnitStopping()) {
     // Try again now that the domain is off: obstacles such as too little memory at the destination no longer apply.
     last = await attempt(() => moves.run(() => moveAway(work, row)));
@@ -253,7 +255,7 @@ async function end(work: Work, row: DomainRow, isSecond = false): Promise<"stopp
       return "moved";
     }
     if (code !== "MIGRATION_BUSY" || isSecond || !isUnitStopping()) throw error;
-    // The host goes down in a few minutes, and a migration may take longer. The blocks that it has sent are kept.
+    // Cancel the migration: it may take longer than the host's shutdown allows. Blocks already sent are kept.
     await client.call("cancel", from.wish(row)).catch(() => undefined);
     return end(work, row, true);
   }

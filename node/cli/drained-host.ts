@@ -18,7 +18,7 @@ export type Row = {
   reason?: string;
 };
 
-/** The parameters with which a command names the domain. */
+/** The parameters that identify a domain in `stop`, `start` and `migrate`. */
 export type Wish = { domain: string; generation?: number; anywhere?: boolean };
 
 export type DrainedHost = Pick<HostRow, "host" | "hostName" | "self"> & {
@@ -60,8 +60,8 @@ export async function drainedHost(client: ControlClient, query: string | undefin
 }
 
 /**
- * Whether systemd runs this command because it stops the unit of the domains, mostly because the host shuts down. Only
- * then does systemd set this variable. Nobody reads the answers of the command in that case.
+ * Whether systemd runs this command to stop the unit `sojourn-domains`, usually because the host shuts down. systemd sets
+ * SERVICE_RESULT only in that case, and no user is then watching the command's output.
  */
 export function isUnitStopping(): boolean {
   return process.env.SERVICE_RESULT !== undefined;
@@ -95,7 +95,7 @@ export type Notes = {
 
 /** Returns the notes in a file of this host. They are read anew each time, because the daemon writes them, too. */
 function notesIn(path: string): Notes {
-  // Domains end side by side, and each change writes the whole file.
+  // Make one change at a time: several domains are shut down at once, and each change rewrites the whole file.
   const turns = new Turns();
   return {
     all: () => readDrainNotes(path),

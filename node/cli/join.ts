@@ -125,7 +125,7 @@ function socketsOf({ address, dataDir }: JoinOptions, isFolderGiven: boolean): S
 function joinRunning(token: string, sockets: Sockets): Promise<Joining | undefined> {
   return withDaemon(sockets, async (client) => {
     const done = { ...(await client.call("join", { token })), running: true };
-    // This host has joined, and what follows is only for a warning.
+    // Ignore errors: the host has joined already, and hosts with the same name only cause a warning.
     const named = await namesakesOf(client, done.hostName).catch(() => ({ namesakes: [], config: "" }));
     return { done, ...named };
   });

@@ -35,7 +35,8 @@ export async function runCli(given: readonly string[]): Promise<void> {
 }
 
 /**
- * The systemd unit takes the options of `drain` and `undrain` from a file. A mistake there must not stop these commands.
+ * Drops wrong options of `drain` and `undrain` if the systemd unit runs them. The unit takes these options from a file, and
+ * a mistake in that file must not stop the commands.
  */
 async function usable(args: readonly string[]): Promise<readonly string[]> {
   if (args[0] !== "drain" && args[0] !== "undrain") return args;

@@ -23,7 +23,7 @@ export async function withOwner(error: unknown, asked: Asked): Promise<unknown> 
   const socketPath = othersSocket(error, { ...asked, systemDir });
   if (socketPath === undefined) return error;
   const owner = await userName(ownerOf(socketPath));
-  // `sudo` does not pass SOJOURN_ADDR on, and the daemon of another user than root has no fixed place.
+  // Add `--address` unless the socket is the default one of root: `sudo` does not pass SOJOURN_ADDR on.
   const isKnown = words.includes("--address") || socketPath === join(SYSTEM_DATA_DIR, "api.sock");
   const all = isKnown ? words : [...words, "--address", socketPath];
   const remedy = owner === "root" ? toType`sudo sojourn ${all}` : toType`sudo -u ${owner} sojourn ${all}`;

@@ -62,7 +62,7 @@ export function describeFailure(cause: unknown, helpHint: string): ApiErrorBody 
     return { code: "USAGE", message: cause.message, remedy: helpHint, exitCode: 2 };
   }
   const body = nodeErrorOf(cause).toBody();
-  // The daemon does not know which command the user has typed.
+  // Add the hint to the command's help here, because the daemon does not know which command the user has typed.
   if (body.code === "USAGE") return { ...body, remedy: helpHint };
   if (body.code !== "INTERNAL" || !(cause instanceof Error && "code" in cause && "detail" in cause))
     return body;

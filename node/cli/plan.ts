@@ -13,7 +13,7 @@ import { planNearest } from "./nearest-plan.ts";
 import { type Column, printable } from "./output.ts";
 import { formatProtection } from "./points.ts";
 
-/** With fewer forecasts than this, nothing is said about how good they are. */
+/** `plan` says how accurate earlier forecasts were only if there are at least this many. */
 const FORECASTS_MIN = 3;
 
 /**
@@ -105,7 +105,7 @@ export function differenceLines(hostName: string, differences: readonly HostDiff
   );
 }
 
-/** Says why a domain is not protected on this host, and what to do. */
+/** Says why a domain's protection ends when it moves to the host `hostName`, and what to do. */
 export function lostProtection(hostName: string): string {
   return `${hostName} runs an earlier version of Sojourn; update it, and run \`sojourn protect\` there`;
 }

@@ -10,7 +10,7 @@ import { formatDuration } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 
 type KeptPoint = NonNullable<Protection["kept"]>[number];
-/** One point of a host. The host's first line also has its schedule. */
+/** One line of the table: one point of a host's copy. The first line of each host also shows its schedule. */
 type Line = {
   copy: Protection;
   point: (Protection["point"] & Partial<KeptPoint>) | undefined;
@@ -79,14 +79,14 @@ export function formatPoints(domain: string, rows: readonly Protection[]): strin
   return `no host keeps a fresh copy of ${printable(domain)}; ${toType`sojourn protect ${domain} --on HOST`} begins one\n`;
 }
 
-/** For a list: "beta 40 s ago". */
+/** Formats the age of a host's copy for `list`: "beta 40 s ago". */
 export function formatFreshness({ hostName, point, late, isLast }: Protection): string {
   if (point === undefined) return `${hostName} not yet`;
   if (isLast) return `${hostName} up to date`;
   return `${hostName} ${ageOf(point)} ${late === undefined ? "ago" : "behind"}`;
 }
 
-/** For the details of a domain: which point the copy is at, what it lacks, and why there is no newer one. */
+/** Describes a copy in detail: which point the copy is at, what it lacks, and why there is no newer one. */
 export function formatProtection(copy: Protection): string {
   const { hostName, point, late, everySeconds = 0, keep, quiesce, notFrozen, behindBytes, isLast } = copy;
   const more = `${keep === undefined ? "" : `, keeps ${keep}`}${quiesce ? ", quiesced" : ""}`;

@@ -33,7 +33,7 @@ function patience(text: string): number {
   return factor;
 }
 
-/** Throws if options are given that belong to `--restart`. */
+/** Throws if `--witness` or `--patience` is given without `--restart`. */
 export function checkRestartOptions({ restart, witness, patience: factor }: RestartOptions): void {
   if (restart !== true && (witness !== undefined || factor !== undefined))
     throw new UsageError("--witness and --patience belong to --restart");
@@ -68,7 +68,7 @@ export function formatRestarting({ name, restart }: Restarting): string {
   return lines.map((line) => `${printable(line)}\n`).join("");
 }
 
-/** The state for `list`, with what is wrong with the restarts; undefined if nothing is wrong. */
+/** Returns the domain's state for `list` if its automatic restart has a problem or is in progress; otherwise undefined. */
 export function formatRestartState({ state, hostName, restart }: DomainRow): string | undefined {
   switch (restart?.state) {
     case "cut-off":
@@ -91,7 +91,7 @@ export function formatRestartState({ state, hostName, restart }: DomainRow): str
   }
 }
 
-/** For the details of a domain. */
+/** Returns the fields about automatic restarts that `show` prints. */
 export function restartFields(restart: Restart | undefined): [string, string | undefined][] {
   if (restart === undefined) return [];
   const {

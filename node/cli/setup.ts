@@ -116,7 +116,10 @@ async function refuseInUse(dataDir: string, root: string): Promise<void> {
   if (domains.length > 0) throw new NodeError("SETUP_IN_USE", { domains });
 }
 
-/** Empty if no daemon answers. Without a daemon, stopping the units shuts no domain down. */
+/**
+ * Returns the names of this host's running and suspended domains. Empty if no daemon answers: stopping the units then shuts
+ * no domain down.
+ */
 async function runningDomains(dataDir: string): Promise<string[]> {
   const socketPath = findSocketPath({ env: { SOJOURN_DATA: dataDir } });
   const client = await ControlClient.connect({ socketPath }).catch(() => undefined);

@@ -24,7 +24,7 @@ export function addShow(program: Command): void {
       withClient(options, async (client) => {
         const detail = await client.call("show", { domain });
         if (options.json) return printResult(options, detail, () => "");
-        // Only the host that the domain left last knows what that move has cost. `history` asks it.
+        // Only the source of the last migration knows what it cost, so call `history`, which asks that host.
         const { id, generation } = detail;
         const stays = generation > 1 ? await client.call("history", { domain: id }).catch(() => []) : [];
         const last = stays.find((stay) => stay.generation === generation);

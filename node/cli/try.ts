@@ -102,7 +102,7 @@ function checkOptions(domain: string | undefined, options: TryOptions): void {
 async function tryNow(client: ControlClient, domain: string, options: TryOptions): Promise<void> {
   const { on, point, expect, bridge, for: forMs = expect === undefined ? undefined : BOOT_MS } = options;
   const trial = { id: randomUUID(), ...(on !== undefined && { host: on }) };
-  // If the other host cannot be told, it ends the guest when its time is over.
+  // If `end-try` fails, just exit: the host that runs the guest ends it at the trial's time limit.
   const end = (): void => void client.call("end-try", trial).catch(() => process.exit(EXIT_INTERRUPTED));
   const screen = options.json ? process.stderr : process.stdout;
   let endTyping: (() => void) | undefined;

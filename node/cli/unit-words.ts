@@ -1,7 +1,6 @@
 /**
- * `sojourn drain` and `undrain` as the systemd unit runs them. Their last words come from /etc/default/sojourn. If
- * somebody has made a mistake there, the host's domains are shut down, or started, nevertheless, and the log says what to
- * write.
+ * `sojourn drain` and `undrain` as the systemd unit runs them, with options from /etc/default/sojourn. If these options
+ * have a mistake, the commands still shut down or start the host's domains, and the log says how to correct the file.
  */
 
 import { CommanderError } from "commander";
@@ -41,7 +40,7 @@ function keptOf(given: readonly string[]): string[] {
   });
 }
 
-/** Reads the words as the command would, and looks for the hosts that they name. Returns what is wrong with them. */
+/** Parses the arguments as the command would, and looks up the hosts that they name. Returns the error, if there is one. */
 async function problemOf(words: readonly string[]): Promise<Error | undefined> {
   try {
     const { host, options } = await readWords(words);
@@ -83,7 +82,9 @@ async function warn(given: readonly string[], problem: Error): Promise<void> {
   });
 }
 
-/** Returns the options that the words were meant to be, with the name of a host that exists. */
+/**
+ * Guesses the options that the administrator meant: `--nearest`, or `--to` with the most similar name of an existing host.
+ */
 async function rightOptions(value: string, words: readonly string[]): Promise<string> {
   const meant = optionsMeant(value);
   if (meant.includes("nearest")) return "--nearest";

@@ -57,8 +57,8 @@ async function up({ trustFolder = false, existingHost = false, ...options }: UpO
   const dataDir = dataFolder(options.dataDir ?? defaultDataDir());
   if (existingHost && !existsSync(keyFile(dataDir))) {
     const missing = new NodeError("HOST_KEY_MISSING", { file: keyFile(dataDir) });
-    // `sojourn setup` and the Debian package write this file into a new folder. If it is there, the host has not been set up
-    // yet, and the service has nothing to do. That is no failure.
+    // `sojourn setup` and the Debian package write hooks/README into a new data folder. If it exists but the key does not,
+    // the host has not been set up yet. The service then has nothing to do, which is no failure.
     if (!existsSync(join(dataDir, "hooks", "README"))) throw missing;
     return printFailure(missing.toBody(), { json: false });
   }

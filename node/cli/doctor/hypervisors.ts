@@ -63,7 +63,7 @@ export async function usableKinds(
 ): Promise<string[]> {
   const kvm = await examineKvm(parts);
   const isKvmUsable = kvm.state !== "missing";
-  // Only the state counts, so do not ask apt for a remedy, which takes a while.
+  // Only QEMU's state is needed here. So `install` does nothing: asking apt how to install QEMU takes a while.
   const { state } = await examineQemu(qemu, { ...parts, isKvmUsable, install: async () => "" });
   const isUsable: Record<HypervisorKind, boolean> = {
     libvirt: hasLibvirt(),

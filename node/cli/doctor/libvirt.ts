@@ -14,13 +14,15 @@ import { MARK } from "../../system/marked-file.ts";
 import type { Finding, Run } from "./finding.ts";
 
 const CONNECTION = ["--connect", "qemu:///system"];
-/** Each domain takes a run of `virsh`. */
+/** At most this many domains are checked, because each check runs `virsh` once. */
 const DOMAINS_MAX = 100;
 const SETUP = "sojourn setup --libvirt --yes";
 
 type Ask = (...words: string[]) => Promise<string | undefined>;
 
-/** Returns nothing on a host without libvirt. `root`: the folder with the host's files. */
+/**
+ * Checks libvirt and its domains. Returns no findings on a host without libvirt. `root`: the folder with the host's files.
+ */
 export async function examineLibvirt(
   { virsh, imageFolder, dataDir }: LibvirtHostOptions & { dataDir: string },
   { run, root = "/" }: { run: Run; root?: string },

@@ -12,7 +12,7 @@ export type IgnoredLine = { line: number; text: string };
 /** Not `\s`: systemd treats a byte-order mark or a non-breaking space as an ordinary character. */
 const BLANK = /[ \t\r\n]/;
 const NAME = /^[A-Za-z_]\w*$/;
-/** Between double quotes, a backslash before any other character stays. */
+/** The characters that a backslash escapes between double quotes. Before any other character, the backslash is kept. */
 const ESCAPED_IN_QUOTES = /["\\`$\n]/;
 
 export function parseEnvironmentFile(text: string): { set: Assignment[]; ignored: IgnoredLine[] } {

@@ -116,7 +116,7 @@ async function isRunning(xl: string, name: string): Promise<boolean> {
   }
 }
 
-/** Whether the domain ends for good: xl creates one that reboots again. */
+/** Whether the domain is ending for good. False for a reboot, after which xl creates the domain again. */
 function isEnding({ isDying, isShutdown, reason }: XenDomain): boolean {
   const next = afterShutdown(reason);
   return (isDying && next !== "again") || (isShutdown && next === "gone");

@@ -38,9 +38,10 @@ export async function planSetup(
 }
 
 /**
- * Returns the entries that the Debian package does not contain. xl's script is one: in the package, it would make dpkg ask
- * about the copy that the daemon or `setup` wrote. Another data folder than the package's also needs units in /etc, which
- * the package has enabled already by name. A unit that an administrator has edited there is left alone.
+ * Returns the entries that the Debian package does not contain. One is xl's script: if the package had it, dpkg would ask
+ * the user about the copy that the daemon or `setup` wrote. If the data folder is not the package's, units in /etc are
+ * needed, too, but no links: the package has enabled units of these names. A unit that an administrator has edited is left
+ * alone.
  */
 function entriesBesidePackage(unit: UnitOptions, root: string): HostEntry[] {
   const script: HostEntry = { kind: "file", ...blockScriptEntry(), what: "xl's script for Sojourn's disks" };
