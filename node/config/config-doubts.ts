@@ -15,7 +15,7 @@ import type { Repeated } from "./handed-json.ts";
 /** A probable mistake in the settings or hooks of a host, its consequences, and the remedy. */
 export type Doubt = { readonly found: string; readonly costs: string; readonly remedy: string };
 
-/** A configuration before and after it was checked. */
+/** A configuration as the user wrote it (`value`), and as the schema returned it (`config`). */
 type Settings = { value: unknown; config: NodeConfig; schema: z.ZodObject };
 
 export function doubtsOf(settings: Settings, repeated: readonly Repeated[]): Doubt[] {

@@ -42,7 +42,7 @@ export async function loadConfig(
     config = parse(value);
   } catch (error) {
     if (lastOnly === undefined) throw error;
-    // The mistake may be in the first of two sections of one name, which released versions never read.
+    // Retry with only the last of two sections of the same name: released versions never read the first.
     value = lastOnly;
     config = parse(value);
     doubts.push({
@@ -57,7 +57,7 @@ export async function loadConfig(
   return { config, doubts: [...doubts, ...doubtsOf(settings, repeated)], hasFile: handed !== undefined };
 }
 
-/** There is no `config.json`: finds a file that an editor or a user has given a slightly different name. */
+/** Called if there is no `config.json`. Looks for a file with a similar name, such as `config.json.txt`. */
 async function doubtOfName(file: string): Promise<Doubt[]> {
   const names = await readdir(dirname(file)).catch((): string[] => []);
   const found = names.find((name) => /^config(?:uration)?(?:\.jsonc?)?(?:\.txt)?$/i.test(name.trim()));

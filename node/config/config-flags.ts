@@ -108,7 +108,7 @@ function flagName(path: readonly string[]): string {
 
 function flagValue({ kind, flag }: Pick<ConfigOption, "kind" | "flag">, value: unknown): unknown {
   if (typeof value !== "string") return value;
-  // A path on the command line counts from the working directory. A command such as qemu-system-x86_64 has no folder.
+  // Resolve a path against the working directory, but not a bare command name such as qemu-system-x86_64.
   const isPath = flag.endsWith(" <folder>") || (flag.endsWith(" <path>") && value.includes("/"));
   if (isPath && !value.startsWith("~")) return resolve(value);
   if (kind === "number") return value.trim() === "" || Number.isNaN(Number(value)) ? value : Number(value);

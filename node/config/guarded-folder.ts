@@ -41,9 +41,9 @@ export async function weaknessOf(dataDir: string, uid?: number): Promise<Weaknes
   const files = [configFile, keyFile, clusterFile, tokenFile, allowedHostsFile].map((fileIn) =>
     fileIn(dataDir),
   );
-  // Other users must not be able to write to these folders either. If they could change the folder of the journal,
-  // the sockets, the disks or the kernels, they could make the daemon open any file. A file system of its own may be
-  // mounted there, and the root of a new tmpfs has the sticky bit, with which nobody can replace our files.
+  // Also check the folders of the journal, the sockets, the disks and the kernels: a user who could change them could make
+  // the daemon open any file. They may be world-writable if they have the sticky bit, as the root of a tmpfs mounted there
+  // has: other users then cannot replace our files.
   const mounts = [metadata, runDir, vbds, kernels];
   return (
     (await firstWeakness([dataDir, ...files, ...(await withEntries(hooks))], { uid })) ??

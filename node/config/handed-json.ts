@@ -12,7 +12,10 @@ export type Repeated = { readonly path: readonly string[]; readonly lines: reado
 export type HandedJson = {
   value: unknown;
   repeated: readonly Repeated[];
-  /** The value as `JSON.parse` reads it: only the last of two objects with one name counts. Absent if no name stands twice. */
+  /**
+   * The value as `JSON.parse` would read it, with only the last of two sections of the same name. Absent if no key is
+   * repeated.
+   */
   lastOnly?: unknown;
 };
 
@@ -34,7 +37,7 @@ export function parseHandedJson(text: string): unknown {
   return readHandedJson(text).value;
 }
 
-/** Like `parseHandedJson`, and also says which keys stand twice. */
+/** Like `parseHandedJson`, and also says which keys appear twice. */
 export function readHandedJson(text: string): HandedJson {
   const reader = new Reader(text, { joinsSections: true });
   const value = reader.whole();

@@ -54,7 +54,7 @@ export async function strayFiles(folder: string): Promise<StrayFile[]> {
 function hookMeant(name: string): HookName | undefined {
   const letters = (text: string): string => text.toLowerCase().replace(/[^a-z]/g, "");
   const found = MEANT.find(([, pattern]) => pattern.test(letters(name)));
-  // A typing error, as in `pre-migrte.sh`.
+  // If no pattern matches, look for a typing error, as in `pre-migrte.sh`.
   const bare = letters(name.replace(/\.\w+$/, ""));
   return found?.[0] ?? NAMES.find((hook) => isSlip(letters(hook), bare));
 }
@@ -64,7 +64,7 @@ export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks"
   const folder = hooksFolder(config);
   const found = await readdir(folder).catch((error: NodeJS.ErrnoException) => error);
   if (found instanceof Error) {
-    // The folder in the data folder may be missing.
+    // The default hooks folder is optional. Report only a folder that the settings name.
     if (config.hooks.folder === undefined) return [];
     const what = found.code === "ENOENT" ? "does not exist" : `cannot be read (${found.code})`;
     return [

@@ -75,7 +75,7 @@ export function words<Schema extends z.ZodType>(
   const split = (text: string): string[] => trimmed(text).split(between);
   return z.preprocess((value) => {
     if (Array.isArray(value)) return value.flatMap((each) => (typeof each === "string" ? split(each) : each));
-    // A text that begins like JSON is a list with a mistake in it.
+    // Do not split a text that begins with "[": it is a malformed JSON list, which the schema should refuse.
     if (typeof value !== "string" || value.startsWith("[")) return value;
     if (value.trim().toLowerCase() === none) return [];
     return value.replace(/,\s*$/, "").split(",").flatMap(split);

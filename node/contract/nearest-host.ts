@@ -21,7 +21,7 @@ export function isOfOneHost(code: string | undefined): boolean {
   return code !== undefined && OF_ONE_HOST.has(code);
 }
 
-/** Whether the domain could not run on the host that lacks these things. */
+/** Whether one of the differences between two hosts keeps the domain from running at the destination. */
 export function isUnfit(differences: readonly HostDifference[] = []): boolean {
   return differences.some(({ isFatal }) => isFatal);
 }

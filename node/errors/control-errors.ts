@@ -7,7 +7,7 @@
 
 /**
  * An error as it is sent over the socket. Programs should compare `code`. `exitCode` tells where the domain is (see
- * the README).
+ * error-entry.ts).
  */
 export type ApiErrorBody = {
   code: string;

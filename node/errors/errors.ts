@@ -117,7 +117,7 @@ const DOMAINS_AND_HOSTS = {
       if (host === undefined) return `"${name}" is the name of domain ${domain}`;
       return `${host} has ${isCopy ? "an old copy of " : ""}another domain called "${name}", ${domain}`;
     },
-    // `host` is the destination of a migration.
+    // `host` is set only if the name is taken at the destination of a migration.
     ({ domain, host, isCopy }) => {
       if (host === undefined) return "choose another name";
       if (isCopy) return `${toType`sojourn destroy ${domain} --purge`} on ${host} deletes that copy`;

@@ -2,11 +2,11 @@
 
 import { nodeErrorOf } from "./told-errors.ts";
 
-/** Why a host of an earlier version does not get a domain that is off. */
+/** The reason shown when a domain that is off cannot move to a host, because that host runs an earlier version. */
 export const TAKES_NO_OFF_DOMAINS =
   "it runs an earlier version of Sojourn, which takes only domains that run";
 
-/** Why a host of an earlier version does not get a domain with a qcow2 image. */
+/** The reason shown when a domain with a qcow2 image cannot move to a host, because that host runs an earlier version. */
 export const TAKES_NO_QCOW2 =
   "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";
 
@@ -18,7 +18,7 @@ export function refusalOf(error: unknown): { code: string; reason: string } {
   return { code, reason: isToldWhole ? message : `${message}; ${remedy}` };
 }
 
-/** Another host calls itself "this host". Returns its text with its name instead. */
+/** Replaces "this host" in a text from another host by that host's name. */
 export function wordsOf(hostName: string, text: string): string {
   return text.replaceAll("this host", hostName);
 }

@@ -15,7 +15,9 @@ export const setScheduler = libc.func("int sched_setscheduler(int pid, int polic
 export const syscall = libc.func("long syscall(long number, long a, long b, long c, long d)");
 
 export type Xen = {
-  /** Describes the first domain whose id is at least `domid` in `facts`. Returns 1, or 0 if there is none. */
+  /**
+   * Writes the description of the first domain whose id is at least `domid` into `facts`. Returns 1, or 0 if there is none.
+   */
   next(domid: number, facts: Buffer): number;
   pause(domid: number): number;
   /** Sets a timer. If `timer` is 0, creates one and returns its id. If `seconds` is 0, removes the timer. */

@@ -49,7 +49,10 @@ function harden(): string[] {
   return denied;
 }
 
-/** Locks the program, its libraries and its stack. Not V8's heap: V8 aborts if it cannot give a page of that back. */
+/**
+ * Locks the program, its libraries and its stack in memory. V8's heap is left out: V8 aborts if it cannot release a heap
+ * page.
+ */
 function lockMemory(): boolean {
   const areas = readFileSync("/proc/self/maps", "latin1").matchAll(/^(\w+)-(\w+) r.* (?:\/|\[stack\])/gm);
   return [...areas].every(
@@ -67,7 +70,7 @@ async function obey(order: Order): Promise<void> {
   for (const [domain, { guest }] of Object.entries(order.wicks))
     if (!guests.has(domain)) guests.set(domain, guestAt(guest));
   feedWatchdog();
-  // Save before the answer: the data process relies on this order from then on.
+  // Save the order before answering: after the answer, the data process relies on it even if the fuse restarts.
   if (!save()) return;
   const asker = client;
   await Promise.all([...guests.values()].map((guest) => guest.find()));
@@ -79,7 +82,7 @@ function burn(): void {
   for (const [domain, { endAtMs, isStill, guest: place }] of Object.entries(saved.order.wicks)) {
     if (nowMs < endAtMs || (isStill && place.kind !== "xen")) continue;
     const guest = guests.get(domain)!;
-    // Go on looking: a daemon that was paused may start a guest long after its lease.
+    // Search on every tick: a daemon that was paused may start a guest long after the lease has expired.
     void guest.find();
     if (!guest.end(isStill)) continue;
     saved.endedAtMs[domain] = nowMs;
@@ -102,7 +105,7 @@ function endIfNeedless(nowMs: number): void {
   process.exit(0);
 }
 
-/** True while a guarded guest may run. */
+/** True while the guest of a domain with a deadline may be running. */
 function isBurning(): boolean {
   const nowMs = uptimeMs();
   return Object.entries(saved.order.wicks).some(
@@ -135,7 +138,7 @@ function answer(number: number): void {
   client?.write(`${JSON.stringify(news)}\n`);
 }
 
-/** Only the newest data process counts: a late order of an earlier one must not replace its orders. */
+/** Serves a new data process, and disconnects the previous one, whose late orders must not replace the new one's. */
 function serve(socket: Socket): void {
   client?.destroy();
   client = socket;
@@ -153,12 +156,12 @@ function serve(socket: Socket): void {
   });
 }
 
-// SIGTERM comes when the host shuts down. The fuse ends only after the daemon and the guarded guests have.
+// SIGTERM comes when the host shuts down. Do not exit yet: wait until the daemon and all watched guests have ended.
 process.on("SIGTERM", () => {
   isAskedToEnd = true;
 });
 void obey({ ...saved.order, number: 0 });
 rmSync(join(folder, SOCKET_NAME), { force: true });
 createServer(serve).listen(join(folder, SOCKET_NAME));
-// `setImmediate` lets a fuse that was paused read the waiting orders first.
+// With `setImmediate`, a fuse that was paused reads the waiting orders before it checks the deadlines.
 setInterval(() => setImmediate(burn), TICK_MS);

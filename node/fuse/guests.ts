@@ -8,7 +8,7 @@ import { syscall, xen } from "./calls.ts";
 import type { GuestPlace } from "./orders.ts";
 
 export type Guest = {
-  /** Looks whether the domain has a new guest. Never rejects. */
+  /** Searches for the domain's current guest, and remembers it for `exists` and `end`. Never rejects. */
   find(): Promise<void>;
   exists(): boolean;
   /** Ends the guest that `find` found, and returns true if it did. With `isStill`, a suspended guest is spared. */
@@ -19,7 +19,7 @@ export function guestAt(place: GuestPlace): Guest {
   return place.kind === "xen" ? new XenGuest(place) : new ProcessGuest(place);
 }
 
-/** The start time tells a process from a later one with the same id. */
+/** A process. Its start time distinguishes it from a later process with the same pid. */
 type Process = { pid: number; startTime: string };
 
 const [PIDFD_SEND_SIGNAL, PIDFD_OPEN, SIGKILL] = [424, 434, 9];
@@ -54,11 +54,11 @@ class ProcessGuest implements Guest {
 
   #signal(signal: number): boolean {
     if (this.#process === undefined) return false;
-    // Open the process before the check: the descriptor stays with it, even if another process gets its id.
+    // Open a pidfd before checking the start time: a pidfd refers to the same process even if its pid is reused.
     const fd = Number(syscall(PIDFD_OPEN, this.#process.pid, 0, 0, 0));
     try {
       if (!this.exists()) return false;
-      // Kernels before 5.3 have no such descriptors.
+      // Kernels before 5.3 have no pidfd.
       if (fd < 0) return process.kill(this.#process.pid, signal);
       return Number(syscall(PIDFD_SEND_SIGNAL, fd, signal, 0, 0)) === 0;
     } catch {
@@ -82,7 +82,7 @@ async function processAt(place: Exclude<GuestPlace, { kind: "xen" }>): Promise<P
   return undefined;
 }
 
-/** Undefined if there is no such process, or only a zombie. */
+/** Returns the start time of the process; undefined if there is no such process, or only a zombie. */
 function startTimeOf(pid: number): string | undefined {
   try {
     const stat = readFileSync(`/proc/${pid}/stat`, "latin1");
@@ -126,11 +126,14 @@ class XenGuest implements Guest {
     return this.#domains.length > 0;
   }
 
-  /** Xen itself says whether a domain is suspended, so one that was unpaused by hand is not spared. */
+  /**
+   * Destroys the Xen domains. With `isStill`, spares those that Xen reports as paused or shut down, but not one unpaused by
+   * hand.
+   */
   end(isStill: boolean): boolean {
     const doomed = this.#domains.filter(({ flags }) => !isStill || (flags & (PAUSED | SHUT_DOWN)) === 0);
     for (const { domid, flags } of doomed) {
-      // The pause takes effect at once. xl may take long to start.
+      // Pause the domain first: that takes effect at once, while `xl destroy` may take long to start.
       if ((flags & PAUSED) === 0) xen().pause(domid);
       if (this.#destroying.has(domid)) continue;
       this.#destroying.add(domid);

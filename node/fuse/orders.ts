@@ -27,7 +27,7 @@ export type Wick = {
   startedAtMs: number;
 };
 
-/** Replaces all that the fuse was told before. `watchdog`: a device, or "xen". */
+/** An order from the data process, which replaces all earlier orders. `watchdog`: a device's path, or "xen". */
 export type Order = { number: number; wicks: Record<string, Wick>; watchdog?: string };
 
 /**

@@ -7,7 +7,10 @@ const TIMEOUT_SECONDS = 5;
 const WDIOC_SETTIMEOUT = 0xc004_5706;
 
 export class Watchdog {
-  /** Xen has only two timers for dom0, and they outlive the fuse. So the next fuse must go on with this one. */
+  /**
+   * The id of our timer in Xen's watchdog, or 0. The next fuse must reuse it: timers outlive the fuse, and dom0 has only
+   * two.
+   */
   xenTimer: number;
   problem: string | undefined;
   #device: { path: string; fd: number } | undefined;
@@ -41,7 +44,7 @@ export class Watchdog {
   #feedDevice(path: string): void {
     if (this.#device === undefined) {
       this.#device = { path, fd: openSync(path, constants.O_WRONLY | constants.O_NONBLOCK) };
-      // Ignore the result: a device with a fixed timeout refuses this.
+      // Ignore the result: a device with a fixed timeout refuses to set another one.
       ioctl(this.#device.fd, WDIOC_SETTIMEOUT, new Int32Array([TIMEOUT_SECONDS]));
     }
     writeSync(this.#device.fd, ".");

@@ -14,7 +14,7 @@ const SOURCES = ["package.json", "package-lock.json", "node/**", "protocol/**", 
 
 /** `root`: the checkout, or the sources without their history. `release`: the version in package.json. */
 export function buildVersion(root: string, release: string): string {
-  // Debian's versions have a tilde before what comes before a release, such as in 1.0~rc.1.
+  // Debian marks a pre-release with a tilde: 1.0-rc.1 becomes 1.0~rc.1.
   const base = release.replaceAll("-", "~");
   const commit = git(root, "log", "-1", "--format=%ct %H");
   if (commit === undefined) return `${base}+${timeText(newest(root, globSync(SOURCES, { cwd: root })))}`;
@@ -41,7 +41,7 @@ function git(root: string, ...args: readonly string[]): string | undefined {
   }
 }
 
-/** The time of the newest file in seconds. A file that was deleted counts with the time of the folder above. */
+/** Returns when the newest of the files was changed, in seconds. For a deleted file, the time of `root` counts. */
 function newest(root: string, paths: readonly string[]): number {
   const times = paths.map(
     (path) => (statSync(join(root, path), { throwIfNoEntry: false }) ?? statSync(root)).mtimeMs,

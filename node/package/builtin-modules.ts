@@ -12,7 +12,7 @@ const FOR_OLD_NODE: readonly string[] = ["bin", "old-node"];
 export const builtinModules: Plugin = {
   name: "builtin-modules",
   renderChunk: (code, { name }) =>
-    // Each line stays on its line, so the source map stays right.
+    // The replacement keeps all line numbers, so the source map stays valid.
     FOR_OLD_NODE.includes(name) ? null : { code: withoutBuiltinImports(code), map: null },
 };
 

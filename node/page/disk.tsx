@@ -258,7 +258,7 @@ type DestinationProps = Part & {
   row: PlanRow;
   domain: DomainDetail;
   last: HopReport | undefined;
-  /** Why the domain's host does not let this one move the domain; undefined if it does. */
+  /** Why the domain's host does not let this host move the domain; undefined if it does. */
   notAllowed: string | undefined;
 };
 

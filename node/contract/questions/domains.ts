@@ -71,7 +71,7 @@ const config = z
       return false;
     }
   }, "must be JSON")
-  // The settings are stored as they are, and the domain may move to a host with an earlier version.
+  // Normalise MAC addresses now: the stored settings may reach an earlier version, which expects the plain form.
   .overwrite(withPlainMacs);
 
 const vbds = z

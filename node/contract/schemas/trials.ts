@@ -32,7 +32,7 @@ export type Backup = z.infer<typeof Backup>;
 
 const BegunTrial = z.strictObject({ ...ReadPoint.shape, hostName: z.string() });
 
-/** Sent when the guest runs, and whenever its console has new text. */
+/** An event of a trial. It is sent when the guest has started, and whenever its console has new text. */
 export const TrialNews = z.strictObject({
   ...BegunTrial.shape,
   text: z.string(),
