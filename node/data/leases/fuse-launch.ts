@@ -14,8 +14,8 @@ export const FUSE_UNIT = "sojourn-fuse.service";
 const NODE_FLAGS = ["--single-threaded", "--max-semi-space-size=1", "--disable-warning=ExperimentalWarning"];
 
 /**
- * The unit exists only while the fuse runs. It is no part of the daemon's unit, so neither a restart of the daemon nor an
- * update of the package touches it.
+ * The fuse's systemd unit exists only while the fuse runs. It is separate from the daemon's unit, so neither a restart of
+ * the daemon nor an update of the package touches it.
  */
 const UNIT_PROPERTIES = [
   "Description=Sojourn: ends guests whose lease is over",
@@ -26,7 +26,7 @@ const UNIT_PROPERTIES = [
   "Before=sojourn.service",
   "TimeoutStopSec=180",
   "RefuseManualStop=yes",
-  // The fuse cannot lock all of its memory itself.
+  // Keep the fuse out of swap: it cannot lock all of its memory itself.
   "MemorySwapMax=0",
 ];
 
@@ -49,7 +49,7 @@ export function makeFuseFolder(folder: string): void {
 
 /** Starts a fuse. Resolves when `systemd-run` or the child process has ended, with the reason if it has failed. */
 export function launchFuse(folder: string, dataDir: string): Promise<string | undefined> {
-  // In the build, fuse.js lies beside this file.
+  // In the bundled build, fuse.js is in the same folder as this code.
   const script = import.meta.url.endsWith(".ts") ? "../../fuse/fuse.ts" : "./fuse.js";
   const args = [...NODE_FLAGS, fileURLToPath(new URL(script, import.meta.url)), folder, dataDir];
   return isService() ? asUnit(args) : asChild(args);

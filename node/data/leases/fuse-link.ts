@@ -39,7 +39,7 @@ export class FuseLink {
     this.#parts = parts;
   }
 
-  /** What the fuse has said last. */
+  /** The fuse's latest answer. */
   get last(): Answer | undefined {
     return this.#last;
   }
@@ -136,7 +136,7 @@ export class FuseLink {
     for (const { number, answered } of this.#waiting) if (number <= answer.number) answered();
     this.#waiting = this.#waiting.filter(({ number }) => number > answer.number);
     if (this.#waiting.length > 0 || Object.keys(this.#wicks).length > 0) return;
-    // The fuse ends when it has neither a domain nor a data process.
+    // No domain is left, so disconnect: the fuse exits once it has no deadlines and no connection.
     this.#socket?.end();
     this.#socket = undefined;
   }

@@ -18,7 +18,7 @@ import type { FuseLink } from "./fuse-link.ts";
 
 export type GuardedGuestParts = {
   id: string;
-  /** The hypervisor itself, which asks for no lease. Undefined if this host no longer has it. */
+  /** The unwrapped hypervisor, which does not check leases. Undefined if this host no longer has that hypervisor. */
   hypervisor: Pick<Hypervisor, "status" | "guestStatus" | "suspend" | "resume"> | undefined;
   fuse: FuseLink;
   log: Log;
@@ -33,29 +33,33 @@ export type GuardedGuestParts = {
 
 const NO_LEASE: Lease = { suspendAtMs: 0, endAtMs: 0 };
 
-/** If a lease is shortened, the fuse leaves this much time to suspend the guest, but no more than the old lease did. */
+/** When a lease is cut short, the fuse waits this long for the guest to be suspended, but never beyond the old deadline. */
 export const GRACE_MS = 4_000;
-/** How often a suspended guest is checked: libvirt and QMP let anybody resume it. */
+/** How often a suspended guest is checked, because another program could resume it through libvirt or QMP. */
 const RECHECK_MS = 1_000;
-/** This process tries at least this long to suspend a guest before it ends the guest, even after it was paused itself. */
+/**
+ * This process tries to suspend a guest for at least this long before it kills it, even if the process itself was paused.
+ */
 const SUSPEND_PATIENCE_MS = 2_000;
 
 export class GuardedGuest {
   readonly #parts: GuardedGuestParts;
   #wick: Wick;
-  /** The last lease that the fuse has acknowledged. It is reset to NO_LEASE whenever the fuse is told "still". */
+  /**
+   * The last lease that the fuse has acknowledged. Reset to NO_LEASE whenever the fuse is told that the guest does not run.
+   */
   #acknowledged: Lease;
   #stillCount = 0;
   /** Set while the guest is known not to run. */
   #quiet: { atMs: number; isOff: boolean } | undefined;
   #overdueSinceMs: number | undefined;
   #endedAtMs: number;
-  /** Calls in progress that may let the guest run, and how many have begun. */
+  /** `#busy` counts the calls of `during` that are in progress; `#begun` counts all that have ever begun. */
   #busy = 0;
   #begun = 0;
   #step: Promise<void> | undefined;
   #isReleased = false;
-  /** The stream of the guest's memory, while it has one. QEMU resumes a frozen guest when its stream ends. */
+  /** The memory stream of the guest's outgoing migration, if any. QEMU resumes a frozen guest when that stream ends. */
   stream: object | undefined;
 
   /** `wick`: the deadline that the fuse has saved for the domain, or a new one without a lease. */
@@ -98,7 +102,7 @@ export class GuardedGuest {
     };
   }
 
-  /** Resolves when the fuse has the lease. */
+  /** Passes a new lease to the fuse. Resolves when the fuse has acknowledged it. */
   take({ suspendAtMs, endAtMs }: Lease): Promise<void> {
     const nowMs = uptimeMs();
     const soonestMs = Math.min(this.#wick.endAtMs, nowMs + GRACE_MS);
@@ -106,7 +110,7 @@ export class GuardedGuest {
     return this.tell({ suspendAtMs, endAtMs: Math.max(endAtMs, soonestMs), isStill });
   }
 
-  /** Changes the wick. Resolves when the fuse has it. */
+  /** Changes the domain's deadline and flags (`Wick`), and sends them to the fuse. Resolves when the fuse has answered. */
   async tell(change: Partial<Wick> = {}): Promise<void> {
     const wick = { ...this.#wick, ...change };
     this.#wick = wick;
@@ -122,7 +126,9 @@ export class GuardedGuest {
     if (this.mayRun) this.#quiet = undefined;
   }
 
-  /** Does `work`, which may let the guest run. The fuse no longer spares the guest, and ends it if the lease is over. */
+  /**
+   * Runs `work`, which may let the guest run. First clears `isStill`, so that the fuse ends the guest if the lease is over.
+   */
   async during<T>(work: () => Promise<T>): Promise<T> {
     this.#busy++;
     this.#begun++;
@@ -132,7 +138,7 @@ export class GuardedGuest {
       return await work();
     } finally {
       this.#busy--;
-      // `work` may have started a new process. The fuse looks for it when it gets an order.
+      // `work` may have started a new guest process. Send the fuse an order, which makes it look for that process.
       void this.tell();
     }
   }
@@ -151,7 +157,10 @@ export class GuardedGuest {
     return this.#step;
   }
 
-  /** Call this when the domain is no longer guarded. The promises wait for the fuse's answer and for `settle`. */
+  /**
+   * Removes the domain from the fuse. `told` resolves when the fuse has answered, `stepped` when a running `settle` has
+   * ended.
+   */
   release(): { told: Promise<void>; stepped: Promise<void> | undefined } {
     this.#isReleased = true;
     return { told: this.#parts.fuse.tell(this.#parts.id, undefined), stepped: this.#step };
@@ -173,7 +182,7 @@ export class GuardedGuest {
     let status = (await hypervisor?.status(id)) ?? { state: "shutoff" };
     if (status.state === "running" && !this.mayRun && !this.#isReleased) {
       this.#quiet = undefined;
-      // Note it first: if this process dies now, the next one must know who has suspended the guest.
+      // Set `isHeld` before suspending: if this process dies now, its successor must know to resume the guest with a lease.
       const wasHeld = this.isHeld;
       void this.tell({ isHeld: true });
       await hypervisor!.suspend(id);
@@ -185,7 +194,7 @@ export class GuardedGuest {
     if (guest.kind === "libvirt" && (status.state === "incoming" || status.state === "shutoff"))
       status = (await hypervisor?.guestStatus?.(id, guest.uuid)) ?? status;
     if (status.state === "running" && !this.mayRun) {
-      // This guest cannot be suspended, so the fuse must not spare it.
+      // The guest still runs without a lease. Clear `isStill`, so that the fuse ends it at the deadline.
       this.#quiet = undefined;
       if (this.#wick.isStill) void this.tell({ isStill: false });
     }

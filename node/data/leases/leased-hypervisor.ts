@@ -11,7 +11,7 @@ import type { GuardedGuest } from "./guarded-guest.ts";
 export type LeasedParts = {
   /** Undefined if the domain is not guarded. */
   guestOf(id: string): GuardedGuest | undefined;
-  /** Runs `start` so that libvirt's hook lets it through. */
+  /** Runs `start`, and tells libvirt's hook meanwhile to allow the domain to start. */
   permitted(id: string, start: () => Promise<void>): Promise<void>;
 };
 
@@ -26,7 +26,7 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedPar
     guest.stream = undefined;
     return guest.during(() => permitted(id, start));
   };
-  /** The caller wants the guest suspended or ended, so the next lease must not resume it. */
+  /** Clears `isHeld`, so that the next lease does not resume a guest that the caller suspends or destroys. */
   const unhold = (id: string): void => {
     if (guestOf(id)?.isHeld) void guestOf(id)!.tell({ isHeld: false });
   };
@@ -64,7 +64,7 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedPar
       if (!guest.mayRun || guest.isHeld) throw new Error("its guest is suspended, because it has no lease");
       return guest.during(async () => leasedStream(await hypervisor.migrateOut(id), guest));
     },
-    // A guest that the fuse has ended has crashed, even if its hypervisor takes the end for an orderly one.
+    // Report a guest that the fuse has ended as crashed, even if its hypervisor reports an orderly shutdown.
     status: async (id) => {
       const status = await hypervisor.status(id);
       const wasEnded = isOff(status.state) && status.isSilent !== true && guestOf(id)?.wasEnded === true;
@@ -89,7 +89,7 @@ function leasedStream(memory: OutgoingMemory, guest: GuardedGuest): OutgoingMemo
   });
 }
 
-/** Returns an object that is like `target`, but for the methods in `own`. */
+/** Returns a proxy of `target` in which the methods in `own` replace those of the same name. */
 function overridden<T extends object>(target: T, own: Partial<T>): T {
   return new Proxy(target, {
     get: (_, name) => {

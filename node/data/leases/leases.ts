@@ -20,7 +20,7 @@ import { type HostFacts, markOf, obstacleOf, placeOf, watchdogOf } from "./obsta
 
 export type LeasesParts = HostFacts & {
   log: Log;
-  /** The hypervisors themselves. All other code gets `Leases.hypervisors`. */
+  /** The unwrapped hypervisors, which do not check leases. All other code gets the wrapped ones, `Leases.hypervisors`. */
   hypervisors: ReadonlyMap<string, Hypervisor>;
   /** Returns the domain's generation if the journal gives it to this host. */
   ownGeneration(id: string): Promise<number | undefined>;
@@ -47,13 +47,15 @@ export class Leases implements LeaseSide {
   readonly #parts: LeasesParts;
   readonly #fuse: FuseLink;
   readonly #guarded = new Map<string, { guest: GuardedGuest; mark: Mark; isEndTold: boolean }>();
-  /** Domains that get their first lease now. No other host can take them over yet, so their guests run on. */
+  /**
+   * Domains that wait for the fuse to take their first lease. Their guests keep running: no other host can take over yet.
+   */
   readonly #starting = new Set<string>();
   #isStarted = false;
   #timer: NodeJS.Timeout | undefined;
   #changes: Promise<unknown> = Promise.resolve();
 
-  /** Continues with the leases that an earlier data process gave to the fuse. */
+  /** Restores the leases that an earlier data process gave to the fuse. */
   constructor(parts: LeasesParts) {
     const { paths, config, log } = parts;
     this.#parts = parts;
@@ -100,7 +102,7 @@ export class Leases implements LeaseSide {
       const mark = markOf(domain);
       await writeMark(this.#parts.paths.dataDir, domain.id, mark);
       try {
-        // A migration that has begun without the mark would give its destination no lease.
+        // Refuse if the domain is migrating away: that migration began unguarded, and would get its destination no lease.
         if (known === undefined) this.#parts.refuseLeaving(domain);
         await this.#begin(domain, mark, lease);
       } catch (error) {
@@ -142,7 +144,7 @@ export class Leases implements LeaseSide {
       if (status !== undefined && (!isOff(status.state) || status.isSilent)) return false;
       if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       if (uuid !== undefined) {
-        // After a repair, only the mark keeps libvirt from starting a domain that another host may run.
+        // Keep libvirt from starting the domain before its mark goes: after a repair of the journal, nothing else does.
         await this.#parts.keepAway(id);
         if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       }
@@ -157,7 +159,7 @@ export class Leases implements LeaseSide {
     this.#fuse.close();
   }
 
-  /** Begins to guard a domain whose guest may be running. It runs on while the fuse starts. */
+  /** Begins to guard a domain. If its guest is running, it keeps running while the fuse starts. */
   async #begin(domain: Guardable, mark: Mark, lease: Lease): Promise<void> {
     const { id, name } = domain;
     const hypervisor = this.#parts.hypervisors.get(mark.hypervisor)!;
@@ -227,7 +229,7 @@ export class Leases implements LeaseSide {
     this.#parts.changed(id);
   }
 
-  /** Ticks are rarer while all leases have long to run, which spares a slow host (`--patience`). */
+  /** Checks each guest's lease. Runs less often while all leases are far from their end, to save CPU on a slow host. */
   #tick(): void {
     const ends = [...this.#guarded.values()].map(({ guest }) => guest.look().lease.suspendAtMs);
     const leftMs = Math.min(...ends) - uptimeMs();

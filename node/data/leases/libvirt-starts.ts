@@ -20,8 +20,8 @@ export async function withPermit(dataDir: string, uuid: string, start: () => Pro
 }
 
 /**
- * Returns lines for libvirt's hook. They need the domain's XML in `$xml` and its name in `$1`. `$arrives` is set if a
- * migration brings the domain, which then waits suspended.
+ * Returns the shell lines with which libvirt's hook refuses to start a guarded domain. They expect the domain's XML in
+ * `$xml` and its name in `$1`. They allow an incoming migration (`$arrives` is set), because its guest arrives suspended.
  */
 export function guardedLines(dataDir: string): string {
   return `# A domain that restarts by itself needs a lease, so only Sojourn starts it.

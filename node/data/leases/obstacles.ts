@@ -28,7 +28,7 @@ export function placeOf(id: string, { hypervisor, uuid }: Mark, { paths, config 
   return { kind: "process", file: join(paths.runDir, id, "process.json") };
 }
 
-/** Returns the watchdog that the fuse feeds: a device, or "xen". */
+/** Returns the watchdog that the fuse feeds: a device's path, or "xen" for Xen's own. Undefined if the watchdog is off. */
 export function watchdogOf({ watchdog, watchdogDevice }: NodeConfig["restart"]): string | undefined {
   if (!watchdog) return undefined;
   return watchdogDevice ?? (xenRole() === "dom0" ? "xen" : "/dev/watchdog");
