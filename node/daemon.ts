@@ -98,7 +98,7 @@ type DaemonParts = {
   domainCount(): Promise<number>;
 };
 
-/** Passed on by the command line: this host's hypervisors, and its doubtful settings. */
+/** What the command line passes to the daemon: the hypervisors that this host can use, and warnings about its settings. */
 type Known = { usableKinds(): Promise<readonly string[]>; doubts: readonly Doubt[] };
 
 /** Resolves when the daemon has stopped, after a signal or a `stop-daemon` request. */
@@ -382,7 +382,7 @@ function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
       stop: () => api.stop(),
     },
     {
-      // The audit log may be large, so nothing waits until it is read.
+      // `findMissing` reads the audit log, which may be large, so the daemon's start does not wait for it.
       start: async () => {
         parts.moves.findMissing().catch((error) => log.error("audit of arrivals", { error }));
       },

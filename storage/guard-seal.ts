@@ -15,8 +15,9 @@ import { prefixOf } from "./keyspaces.ts";
 import { invalidRecordOf, RecordSpace } from "./record-space.ts";
 
 /**
- * `sum` combines the checksums of all sealed records. After a backup was unpacked over the journal, LevelDB replays its newest
- * log on top of the old records: the seal is then the newest one, although writes are missing.
+ * `sum` combines the checksums of all guard records and invitations. It detects a backup that was unpacked over the
+ * journal: LevelDB then replays its newest log on top of the old records, so the seal is up to date although writes are
+ * missing.
  */
 const SealRecord = z.strictObject({ file: z.string(), bornNs: z.string(), sum: z.int() });
 type SealRecord = z.infer<typeof SealRecord>;
@@ -41,7 +42,7 @@ export class GuardSeal {
     this.#prefix = `${basename(journalFolder)}.seal-`;
   }
 
-  /** Whether the records may be older than what this host has stored. Seals records that have no seal yet. */
+  /** Whether the guard's records may have come from a backup. If they have no seal yet, writes one and returns false. */
   async isBroken(): Promise<boolean> {
     const entries = await guardEntries(this.#store);
     if (entries.length === 0) return false;
@@ -52,7 +53,9 @@ export class GuardSeal {
     return file === undefined || ![file.birthtimeNs, file.ctimeNs].map(String).includes(seal.bornNs);
   }
 
-  /** Syncs changes of the guard's records with a new seal. Changes that wait at the same time share one. */
+  /**
+   * Writes and syncs changes of the guard's records, with a new seal. Changes that wait at the same time share one write.
+   */
   write(changes: readonly WriteOperation[]): Promise<void> {
     if (this.#waiting === undefined) {
       const operations: WriteOperation[] = [];
@@ -69,7 +72,7 @@ export class GuardSeal {
   async #write(operations: readonly WriteOperation[]): Promise<void> {
     const sum = await this.#sumAfter(operations);
     const file = this.#prefix + randomUUID();
-    // A full disk must not keep the host from voting. Without the file, the next start doubts the records.
+    // A full disk must not keep the host from voting. Without the file, the next start treats the records as restored.
     const bornNs = await this.#create(file).catch(() => "");
     await this.#store.write([...operations, this.#seals.put(["seal"], { file, bornNs, sum })], {
       sync: true,
@@ -81,7 +84,7 @@ export class GuardSeal {
 
   async #sumAfter(operations: readonly WriteOperation[]): Promise<number> {
     const seal = await this.#read();
-    // Records are only removed when all are doubted. The old sum may be wrong then.
+    // Recompute the sum if records are removed. That only follows a restore or repair, when the old sum may be wrong.
     const isKnown = typeof seal === "object" && operations.every(({ type }) => type === "put");
     let sum = isKnown ? seal.sum : sumOf(await guardEntries(this.#store));
     for (const [key, last] of new Map(operations.map((operation) => [operation.key, operation])))
@@ -97,7 +100,10 @@ export class GuardSeal {
     });
   }
 
-  /** Returns the new file's birth time. Only a file system without those gets the change time, which `chown` sets, too. */
+  /**
+   * Creates the seal file and returns its birth time. If the file system has no birth times, returns the change time, which
+   * is less reliable because `chown` updates it.
+   */
   async #create(name: string): Promise<string> {
     const file = await open(join(this.#folder, name), "wx", 0o600);
     try {

@@ -5,8 +5,8 @@ import type { GuardedDomain } from "./guarded-domain.ts";
 import type { Restarts } from "./restarts.ts";
 
 /**
- * Returns the host that should try instead; undefined if this host keeps its lease. If no host takes over, this one asks again when
- * its next boots are due.
+ * Returns the host that should boot the domain instead of this one; undefined if this host keeps its lease. If no host
+ * takes over, this host asks for leases again as soon as it may retry the boot.
  */
 export function givesWayTo(
   { restarts, upkeep }: { restarts: Restarts; upkeep: GuardUpkeep },

@@ -27,7 +27,7 @@ export async function beginGuard(parts: ChangeParts, domain: GuardedDomain, wish
     present?.patience === wish.patience && present.voters.toSorted().join() === wish.voters.toSorted().join();
   if (isSame && domain.state.record?.claim.wish !== "ended") return;
   if (present !== undefined) {
-    // Wait until the voters know the present guard: until then they need the invitations that new ones replace.
+    // Wait until a majority has confirmed the present guard: they need its invitations, which the new ones overwrite.
     const isHeard = await domain.until(
       () => isGuarded(domain.state) && isConfirmed(domain.state),
       TIMES.renewMs,
@@ -40,7 +40,7 @@ export async function beginGuard(parts: ChangeParts, domain: GuardedDomain, wish
   await Promise.all(
     guard.voters.filter((host) => host !== self).map((host) => invite(parts, { host, record, guard })),
   );
-  // If the patience changes, end the old guard first: the fuse must have the new times before a voter relies on them.
+  // Another `patience` changes the lease's length. End the old guard first, so that the fuse learns that before the voters.
   if (present !== undefined && present.patience !== wish.patience) await endGuard(parts, domain);
   const { suspendMs, endMs } = timesOf(guard);
   await feed.leavingAlone(record.id, async () => {
@@ -68,7 +68,7 @@ export async function endGuard(parts: ChangeParts, domain: GuardedDomain): Promi
   await parts.feed.feed();
 }
 
-/** Returns the guard under which the domain needs a lease here. */
+/** Returns the domain's current guard; undefined if it has none, or the guard has ended and this host needs no lease. */
 export function presentGuard({ state, read }: GuardedDomain): Guard | undefined {
   if (!isGuarded(state) || (read !== undefined && isOver(state, read))) return undefined;
   return state.record.claim.guard;
@@ -136,7 +136,7 @@ async function invite(
   }
 }
 
-/** Says why the host has not answered a question. */
+/** Turns the error of a failed question to the host `name` into a sentence for the user. */
 export function silenceOf(error: unknown, name: string): string {
   if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
     return `${name} runs an earlier version of Sojourn, which knows no leases; install this version there, too`;

@@ -55,8 +55,9 @@ const Fitness = z.object({
 export type Fitness = z.infer<typeof Fitness>;
 
 /**
- * `isBound`: the host has granted a lease lately. `mayTakeOver`: it will ask for votes when the lease is over.
- * `isLeaseless`: it owns the domain, and would run it without a lease.
+ * A host's view of a guarded domain. `isBound`: the host has granted a lease lately, and may not vote for another owner
+ * yet. `mayTakeOver`: it will ask for votes when that lease is over. `isLeaseless`: it owns the domain, and would run it
+ * without a lease.
  */
 const Outlook = z.object({
   isBound: z.boolean(),
@@ -70,7 +71,7 @@ export type GuardAnswers = {
   request(peer: string, domain: string, request: Request): Promise<Answer | undefined>;
   invite(peer: string, domain: string, guard: GuardName): Promise<void>;
   fitness(domain: Guardable): Promise<Fitness>;
-  /** Resolves when this host, the domain's heir, has given its fuse a lease. */
+  /** Resolves when this host, the destination of the domain's migration, has got a lease and passed it to its fuse. */
   leased(domain: string): Promise<void>;
   outlook(domain: string): Promise<Outlook>;
 };

@@ -23,7 +23,7 @@ export type HolderLook = {
   isElected: boolean;
   /** The domain has been booted too often to be booted again now. */
   isExhausted: boolean;
-  /** This host cannot boot the domain, and lets that one take over. */
+  /** The host that should take over, because this host cannot boot the domain. */
   givesWayTo: string | undefined;
   problem: string | undefined;
   fitness: ReadonlyMap<string, Fitness | undefined>;
@@ -31,11 +31,11 @@ export type HolderLook = {
 
 export type WatcherLook = {
   role: "watcher";
-  /** Time since this host last granted a lease; undefined until that lease is over. */
+  /** Time since this host last granted the owner a lease; undefined while that lease lasts. */
   silentMs: number | undefined;
-  /** When this host may vote for another owner. */
+  /** Time until this host may vote for another owner. */
   freeInMs: number;
-  /** Only known while the owner is silent. */
+  /** Whether this host could start its copy of the domain. Undefined unless the owner is silent. */
   copy: OwnCopy | undefined;
   /** A majority of the voters has answered the last polls. */
   reachesVoters: boolean;
@@ -51,7 +51,7 @@ type LookParts = {
   upkeep: GuardUpkeep;
 };
 
-/** Undefined if the domain has no guard that this host has a part in. */
+/** Describes the domain's guard; undefined if it has none, or this host has no part in it. */
 export function lookAt(
   { nowMs, feed, copies, restarts, upkeep }: LookParts,
   domain: GuardedDomain,

@@ -25,7 +25,7 @@ export type GuardParts = {
   nameOf(host: string): string;
   /** The other members that are alive. */
   living(): readonly string[];
-  /** The hosts that publish that they have the domain. */
+  /** Returns the hosts that announce to the cluster that they own the domain. */
   claimants(domain: string): readonly { host: string; generation: number }[];
   /** Throws if another host has adopted the domain. */
   mayRun(domain: string): Promise<unknown>;

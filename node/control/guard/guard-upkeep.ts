@@ -8,7 +8,7 @@ import type { GuardedDomain } from "./guarded-domain.ts";
 
 export type UpkeepParts = ChangeParts & { replace(domain: string, wish: GuardWish): Promise<void> };
 
-/** A voter that has been silent for this long is replaced, if there is another member. */
+/** A voter that has been silent for this long is replaced, if a living member of the cluster is not a voter yet. */
 export const REPLACE_AFTER_MS = 10 * 60_000;
 const EVERY_MS = 60_000;
 
@@ -73,7 +73,9 @@ export class GuardUpkeep {
   }
 }
 
-/** Returns the voters with the first spare hosts in place of the lost ones; undefined if none is lost, or too few are spare. */
+/**
+ * Returns the voters, with each lost one replaced from `spare`; undefined if none is lost, or `spare` has too few hosts.
+ */
 export function withoutLost(
   { voters }: Pick<Guard, "voters">,
   { isLost, spare }: { isLost(host: string): boolean; spare: readonly string[] },

@@ -25,11 +25,11 @@ export type GuardedDomainParts = GuardParts & {
   link: Pick<GuardLink, "request">;
   copies: OwnCopies;
   isFit(domain: GuardedDomain): boolean;
-  /** Called after each step that has given the domain another lease, or has deposed this host. */
+  /** Called after each step of the state machine that renews the lease or changes `isDeposed`. */
   leased(): void;
 };
 
-/** The data process reports most changes of the journal, but not those of schedules and migrations. */
+/** Facts from the journal are cached only this long, because changes of schedules and migrations are not reported. */
 const FACTS_VALID_MS = 1_000;
 const CHECK_EVERY_MS = 50;
 
@@ -37,7 +37,7 @@ export class GuardedDomain {
   readonly id: string;
   readonly #parts: GuardedDomainParts;
   readonly #turns = new Turns();
-  /** When each host has last granted an ask of this one. */
+  /** For each host: when it last granted this host's request for a lease. */
   readonly #grantedAtMs = new Map<string, number>();
   #state: GuardState;
   #read: JournalFacts | undefined;
@@ -45,7 +45,7 @@ export class GuardedDomain {
   #isTicking = false;
   #isStopped = false;
   invitation: Invitation | undefined;
-  /** The destination of a migration that waits for its lease. */
+  /** The destination of the domain's migration, while the migration waits for that host to get a lease. */
   lendingTo: string | undefined;
 
   constructor(parts: GuardedDomainParts, id: string, state: GuardState) {
@@ -58,7 +58,7 @@ export class GuardedDomain {
     return this.#state;
   }
 
-  /** The journal's facts at the last step; undefined before the first one. */
+  /** The facts that the state machine last read from the journal; undefined before its first step. */
   get read(): JournalFacts | undefined {
     return this.#read;
   }
@@ -89,7 +89,7 @@ export class GuardedDomain {
     return { ms: this.#parts.nowMs() - (atMs ?? this.#state.startedAtMs), hasGranted: atMs !== undefined };
   }
 
-  /** Takes a step because time has passed. A voter skips that as long as the owner keeps asking for leases. */
+  /** Tells the state machine that time has passed. A voter skips this as long as the owner keeps asking for leases. */
   tick(): void {
     const state = this.#state;
     if (this.#isTicking || !isGuarded(state) || !this.isActive) return;
@@ -101,7 +101,7 @@ export class GuardedDomain {
     });
   }
 
-  /** Reads the journal again, and takes a step. Rejects if the record cannot be stored. */
+  /** Reads the journal again, and passes `event` to the state machine. Rejects if the guard's record cannot be stored. */
   async act(event: GuardEvent = { type: "tick" }): Promise<void> {
     await this.#turns.run(() => {
       this.#readAtMs = -Infinity;
@@ -109,7 +109,7 @@ export class GuardedDomain {
     });
   }
 
-  /** Asks for a lease now, although that is not due. */
+  /** Asks for a lease now, without waiting for the next regular renewal. */
   async askNow(): Promise<void> {
     await this.#turns.run(() => {
       this.#state = { ...this.#state, askedAtMs: undefined };
@@ -180,7 +180,10 @@ export class GuardedDomain {
     return answer;
   }
 
-  /** Whether `host` has a part in the guard. Others are ignored; this host's own polls find new parties that it missed. */
+  /**
+   * Whether this host answers requests from `host`. It ignores hosts that have no part in the guard. If it has missed that
+   * a host joined the guard, it learns that from the answers to its own polls.
+   */
   #maySpeak(host: string, { journal }: Facts): boolean {
     const claim = this.#state.record?.claim;
     if (claim === undefined || claim.wish === "ended" || host === this.#parts.self) return true;

@@ -35,7 +35,7 @@ import { adopterOf, OwnCopies } from "./own-copies.ts";
 import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
 
 const TICK_MS = 500;
-/** Ticks slow down with the patience only this far, because the waits of commands do not grow with it. */
+/** A guard's `patience` stretches the time between ticks, but only up to this limit: commands have fixed timeouts. */
 const TICK_MAX_MS = 2_000;
 /** How long a command waits for the voters. */
 const ANSWER_WITHIN_MS = 8_000;
@@ -43,7 +43,7 @@ const OUTLOOK_WITHIN_MS = 3_000;
 /** Most domains for which this host stores a guard's record at the request of other members. */
 const DOMAINS_MAX = 50_000;
 
-/** Returns the time between two ticks of a host that has a part in guards with these patiences. */
+/** Returns the time between two ticks, given the `patience` of each guard that this host has a part in. */
 export function tickMsOf(patiences: readonly number[]): number {
   if (patiences.length === 0) return TICK_MS;
   return patiences.reduce((ms, patience) => Math.min(ms, TICK_MS * patience), TICK_MAX_MS);
@@ -151,14 +151,15 @@ export class Guards {
   }
 
   /**
-   * Waits a moment for a lease, before an operator starts the domain. Without one it throws DOMAIN_GUARDED, and the domain
-   * boots with the next lease: after a shutdown of all hosts, `undrain` runs before the other voters are up.
+   * Waits briefly for a lease before an operator starts the domain. If none comes, it throws DOMAIN_GUARDED, and the domain
+   * boots later with the next lease. `undrain` needs that: after a shutdown of all hosts it runs before the other voters
+   * are up.
    */
   async beforeStart(id: string): Promise<void> {
     const { feed, restarts } = this.#parts;
     const domain = this.#domains.get(id);
     if (!domain?.isHolder) return;
-    // A host that gives way asks for no lease.
+    // Forget the failed boots first: after too many of them, this host does not ask for a lease (see `givesWayTo`).
     restarts.reset(id);
     const hasLease = await domain.until(() => feed.hasLease(id, LEASE_LEFT_MS), ANSWER_WITHIN_MS);
     const record = domain.read?.record;
@@ -206,8 +207,8 @@ export class Guards {
   }
 
   /**
-   * Returns the generation that an adoption by an operator has to outdo; 0 if the domain has no guard. Throws DOMAIN_GUARDED
-   * if the voters are there, and will settle it themselves.
+   * Returns the generation that an operator's adoption has to exceed; 0 if the domain has no guard. Throws DOMAIN_GUARDED
+   * if a majority of the voters answers, and either a lease still lasts or a host is about to be elected.
    */
   async beforeAdoption(id: string): Promise<number> {
     const { self, link, nameOf, feed, metadata } = this.#parts;
@@ -258,7 +259,8 @@ export class Guards {
     try {
       return await this.#withoutMark(id, adopt);
     } catch (error) {
-      // The new mark does not know why the guest is suspended. A start without a lease makes it go on with the next one.
+      // The adoption has failed, and the data process has forgotten that the guest is suspended for lack of a lease.
+      // Calling `start` without a lease records that again, so the next lease resumes the guest.
       const isMarked = feed.look(id) !== undefined && this.#domains.get(id)?.isHolder === true;
       if (wasHeld && isMarked)
         await data()
@@ -286,14 +288,16 @@ export class Guards {
     );
   }
 
-  /** Gets the fuse a fresh lease, so that the next daemon has as long as possible to start. Waits only a moment for it. */
+  /**
+   * Renews the lease before this daemon stops, so that the next one has as long as possible to start. Waits only briefly.
+   */
   async #renewLast(domain: GuardedDomain): Promise<void> {
     const { feed, nowMs } = this.#parts;
     const { id, state } = domain;
     if (!isGuarded(state) || !domain.isHolder || !feed.hasLease(id, 0)) return;
     const { renewMs, suspendMs } = timesIn(state);
     const wantedMs = nowMs() + suspendMs;
-    // The new lease reaches the fuse like any other: see `leased`.
+    // The `leased` callback (see `#add`) passes the new lease to the fuse.
     domain.askNow().catch(() => undefined);
     await domain.until(() => (feed.look(id)?.lease.suspendAtMs ?? 0) >= wantedMs, renewMs / 2);
   }
@@ -353,8 +357,8 @@ export class Guards {
   }
 
   /**
-   * Ends the guard if an operator has adopted the domain on a host that is no party of the guard. This host must have
-   * given the domain up to that host, and a majority of the voters must know no newer claim than this host's own.
+   * Ends the guard if an operator has adopted the domain on a host that has no part in the guard. Two conditions apply:
+   * this host's journal names that host as the owner, and a majority of the voters has just answered without a newer claim.
    */
   #yieldToOperator(domain: GuardedDomain): void {
     const { id, state, read } = domain;
@@ -400,7 +404,7 @@ export class Guards {
         feed.hasLease(id, timesIn(state).suspendMs / 2)
       );
     };
-    // The ask that names this host as the heir may still be on its way.
+    // The owner's request that names this host as the heir (the migration's destination) may still be on its way.
     await domain.until(() => domain.isHeir, TIMES.suspendMs);
     const { suspendMs } = isGuarded(domain.state) ? timesIn(domain.state) : TIMES;
     if (!(await domain.until(hasLease, suspendMs))) throw new Error("it has no lease");
@@ -412,7 +416,7 @@ export class Guards {
     const isLeaseless = isOwn && feed.look(id) === undefined;
     const state = this.#domains.get(id)?.state;
     if (state === undefined || !isGuarded(state)) return { isBound: false, mayTakeOver: false, isLeaseless };
-    // The domain's host does not wait for its data process, which may hang.
+    // On the owner, skip the check of the copy: it needs the data process, which may hang.
     const copy = isOwn ? undefined : await copies.now(id, state.record.claim);
     return {
       isLeaseless,

@@ -9,11 +9,11 @@ export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
   record: DomainRecord | undefined;
   /** The destination of the domain's unfinished migration from this host. */
   leavingFor: string | undefined;
-  /** For each host that gets points: the generation of its last whole one. */
+  /** For each host that keeps a copy of the domain: the generation of the last complete point that it has received. */
   pointsOf: ReadonlyMap<string, number | undefined>;
 };
 
-/** A copy that has missed this many points takes over after those that have not. */
+/** A host whose copy is more than this many points behind the newest copy comes last in the order of takeover. */
 const MISSED_MAX = 3;
 
 export async function readFacts({ metadata, self }: GuardParts, domain: string): Promise<JournalFacts> {
@@ -26,7 +26,7 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
       ? [entry.destination]
       : [],
   );
-  // Until the last block has arrived, the source has the newest whole state.
+  // The source of an unfinished migration to this host counts as a copy: it has the newest complete disks.
   const sources = entries.flatMap(({ role, record: entry }) =>
     role === "destination" && entry.phase === "owner" ? [entry.source] : [],
   );
@@ -43,8 +43,9 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
 }
 
 /**
- * Sorts the hosts with a copy in the order in which they take over. `archives` come late, because a takeover may destroy
- * their older points. The order ignores which point is the newest: each change of it is a synced write on all voters.
+ * Sorts the hosts with a copy in the order in which they take over. Hosts in `archives` keep older points, which a takeover
+ * may destroy, so they come late. The order ignores which host has the newest point, because every change of the order
+ * costs a synced write on all voters.
  */
 export function bestFirst(protections: readonly ProtectionRecord[], archives: readonly string[]): string[] {
   const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));

@@ -1,4 +1,7 @@
-/** Passes this host's leases to the data process, which passes them to the fuse, and marks which domains need one. */
+/**
+ * Passes this host's leases to the data process, which passes them to the fuse. Also has the data process write or remove
+ * each domain's mark: the file that says that the domain needs a lease on this host.
+ */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { isGuarded, isOver, type Lease, leaseOf } from "../../../protocol/guard/guard.ts";
@@ -15,9 +18,12 @@ export type LeaseFeedParts = GuardParts & {
 export class LeaseFeed {
   readonly #parts: LeaseFeedParts;
   readonly #turns = new Turns();
-  /** Marks wait for disks and hypervisors. Renewals must not wait for marks, or all guests of the host would be suspended. */
+  /**
+   * Changes of marks have their own queue, because they wait for disks and hypervisors. If renewals waited behind them, the
+   * leases could expire, and all guarded guests of this host would be suspended.
+   */
   readonly #markTurns = new Turns();
-  /** The domains that need a lease here; undefined until the data process has said that. */
+  /** The lease state of each domain that needs a lease here; undefined until the data process has first answered. */
   #looks: ReadonlyMap<string, LeaseLook> | undefined;
   /** `feed` does not change the marks of these domains, because a command is doing that (see `leavingAlone`). */
   readonly #leftAlone = new Set<string>();
@@ -30,7 +36,7 @@ export class LeaseFeed {
     this.#answeredAtMs = parts.nowMs();
   }
 
-  /** Whether a domain may need a lease here. */
+  /** True if any domain needs a lease on this host, or if the data process has not answered yet. */
   get hasMarks(): boolean {
     return this.#looks === undefined || this.#looks.size > 0;
   }
@@ -73,7 +79,10 @@ export class LeaseFeed {
     return this.#next;
   }
 
-  /** Runs `work`, which changes the domain's mark. Afterwards the mark is made to fit the guard again. */
+  /**
+   * Runs `work`, which changes the domain's mark, and keeps `feed` from changing that mark meanwhile. Calls `feed`
+   * afterwards.
+   */
   async leavingAlone<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#leftAlone.add(domain);
     try {
@@ -91,7 +100,10 @@ export class LeaseFeed {
     return [...this.#parts.domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
   }
 
-  /** A deposed owner's lease is over already, unless this host's clock has stood still, as in a paused virtual machine. */
+  /**
+   * Sends the leases to the data process, and revokes those of domains that another host has taken over. A revoked lease
+   * has normally expired already, but not if this host's clock stood still, as in a paused virtual machine.
+   */
   async #renew(): Promise<void> {
     const { domains, leases, nowMs } = this.#parts;
     const renewals = this.#leased.flatMap(({ id, state }) => {

@@ -18,7 +18,7 @@ type OwnCopiesParts = GuardParts & {
 
 const OWNER_WITHIN_MS = 1_500;
 const LOOK_EVERY_MS = 2_000;
-/** If the data process has not answered for this long, it could not start the domain either. */
+/** A check of the copy is valid for this long. A data process that takes longer to answer could not start the domain. */
 const VALID_MS = 10_000;
 
 export class OwnCopies {
@@ -30,7 +30,7 @@ export class OwnCopies {
     this.#parts = parts;
   }
 
-  /** Returns what was found last, and looks again if that is due. */
+  /** Returns the cached result of `now`, unless it is too old, and refreshes it in the background when that is due. */
   lately(domain: string, claim: Claim): OwnCopy | undefined {
     const { nowMs } = this.#parts;
     const found = this.#found.get(domain);
@@ -42,7 +42,7 @@ export class OwnCopies {
     return ageMs < VALID_MS ? found?.copy : undefined;
   }
 
-  /** Never rejects. */
+  /** Checks whether this host could start its copy of the domain, and caches the result. Never rejects. */
   async now(domain: string, claim: Claim): Promise<OwnCopy> {
     const copy = await this.#look(domain, claim).catch((error: unknown) => ({ obstacle: messageOf(error) }));
     this.#found.set(domain, { copy, atMs: this.#parts.nowMs() });
@@ -58,7 +58,10 @@ export class OwnCopies {
     return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };
   }
 
-  /** Whether the owner is up and would run the domain without a lease. Its guest may then run although it asks for none. */
+  /**
+   * Whether the owner is up and would run the domain without a lease. If so, its silence does not prove that the guest is
+   * off.
+   */
   async #isLeaseless(domain: string, owner: string): Promise<boolean> {
     const { link, living } = this.#parts;
     if (!living().includes(owner)) return false;
@@ -91,7 +94,7 @@ export class OwnCopies {
       };
     const fitness = await this.fitness(found.description);
     if (fitness.obstacle !== undefined) return { obstacle: fitness.obstacle };
-    // A guest that is here already has its memory.
+    // Check the free memory only for a boot: a guest that exists on this host has its memory already.
     const lack = mine.guest === "none" ? lackOfMemory(fitness, found.description) : undefined;
     return lack === undefined ? { generation } : { obstacle: `it ${lack}` };
   }

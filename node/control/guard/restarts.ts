@@ -13,14 +13,14 @@ export const BOOTS_WITHIN_MS = 10 * 60_000;
 const RETRY_MS = 5_000;
 /** A host that could not boot a domain does not take it over for this long. Otherwise hosts would pass it round and round. */
 const UNABLE_FOR_MS = 60 * 60_000;
-/** A boot begins only with so much of a lease left. */
+/** A boot begins only if the lease lasts at least this much longer. */
 export const LEASE_LEFT_MS = 3_000;
 
 type Attempts = {
   isBusy: boolean;
   notBeforeMs: number;
   bootsAtMs: number[];
-  /** The last boots, if each of them has failed before the guest ran. */
+  /** The times of the latest boots that failed before the guest ran. A successful boot clears them. */
   failedAtMs: number[];
   /** The domain has to boot, although its record does not say `crashed`. */
   isOwed: boolean;
@@ -29,7 +29,7 @@ type Attempts = {
 
 export class Restarts {
   readonly #parts: GuardParts & { feed: LeaseFeed };
-  /** Guests start one by one, so that each finds the memory that the one before has left. */
+  /** Guests start one by one, so that each start sees how much memory the previous guest has taken. */
   readonly #turns = new Turns();
   readonly #attempts = new Map<string, Attempts>();
 
@@ -52,11 +52,11 @@ export class Restarts {
     };
   }
 
-  /** Begins what is due for the domain. */
+  /** Starts to adopt the domain if this host was elected, or to boot it if it is down here. Does not wait for either. */
   tend(domain: GuardedDomain): void {
     const { nowMs, log } = this.#parts;
     const { id } = domain;
-    // It runs here, for example because it has migrated to this host.
+    // Forget the failed boots once the domain runs here, for example after a migration to this host.
     if (domain.isHolder && domain.read?.record?.state === "running")
       this.#attempts.get(id)?.failedAtMs.splice(0);
     if (this.#due(domain) === undefined) return;
@@ -81,7 +81,7 @@ export class Restarts {
     });
   }
 
-  /** An operator has started or stopped the domain, so earlier boots count no more. */
+  /** Forgets the domain's earlier boots. Call it when an operator starts or stops the domain. */
   reset(domain: string, { isOwed = false } = {}): void {
     Object.assign(this.#of(domain), { bootsAtMs: [], failedAtMs: [], isOwed, problem: undefined });
   }

@@ -7,12 +7,12 @@ import { Ordinal, StoredVotes } from "../../../storage/guard-repository.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import { verifyByHost } from "../../network/signing.ts";
 
-/** A voter signs this. */
+/** The fields that a voter signs when it votes to give the domain to the host `to`. */
 export type Ballot = Pick<Election, "term" | "generation" | "from"> & { domain: string; to: string };
 
 const LABEL = "sojourn vote 1";
 
-/** The part of an adoption's `word` that an election adds. */
+/** The member that an election adds to `word`, the JSON text in an adoption's certificate. */
 const Elected = z.object({
   election: z.object({ term: Ordinal, generation: Ordinal, from: z.string(), votes: StoredVotes }),
 });
