@@ -183,7 +183,8 @@ const Migration = z.strictObject({
 const Membership = z.strictObject({
   timings: option(choice("lan", "wan").default("lan"), {
     description: "how long this host waits for others before it suspects them: lan or wan",
-    reason: "as in memberlist: one second for each probe; wan takes five, and waits 45 s for a data connection instead of 10",
+    reason:
+      "as in memberlist: one second for each probe; wan takes five, and waits 45 s for a data connection instead of 10",
   }),
   placementExchangeMs: option(Milliseconds.default(30_000), {
     description:

@@ -45,7 +45,7 @@ export async function restarts(
   await freshPoint(scene, first);
   say(`${domain} migrates under its lease`);
   await second.must(`rm -f ${consolesOf(domain)}`);
-  const { rung } = await first.call("migrate", { domain, to: second.name, dropPoints: true });
+  const { rung } = await first.call("migrate", { domain, to: second.name, options: { dropPoints: true } });
   const errors = await run.verify(second);
   checks.push(
     check("a migration under a lease", rung === "bitmaps" && errors === 0, `${rung}, ${errors} errors`),
