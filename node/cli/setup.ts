@@ -117,8 +117,8 @@ async function refuseInUse(dataDir: string, root: string): Promise<void> {
 }
 
 /**
- * Returns the names of this host's running and suspended domains. Empty if no daemon answers: stopping the units then shuts
- * no domain down.
+ * Returns the names of this host's running and suspended domains. Empty if no daemon answers: without a daemon, stopping
+ * Sojourn's systemd units shuts no domain down.
  */
 async function runningDomains(dataDir: string): Promise<string[]> {
   const socketPath = findSocketPath({ env: { SOJOURN_DATA: dataDir } });

@@ -19,7 +19,7 @@ const M_MMAP_THRESHOLD = -3;
 
 /** How much free memory malloc may keep at the end of its area. A migration's buffers need about as much. */
 const KEPT_BYTES = 64 << 20;
-/** malloc returns larger buffers to the system as soon as they are freed. This is the highest threshold that it accepts. */
+/** malloc returns a buffer larger than this to the system when it is freed. `M_MMAP_THRESHOLD` accepts no higher value. */
 const BUFFER_BYTES_MAX = 32 << 20;
 
 /** How often the process checks its own CPU time. */

@@ -23,8 +23,8 @@ const OUTSIDE = 0.05;
 
 /**
  * Returns two factors: nine of ten migrations take between `low` and `high` times the forecast. A few earlier
- * migrations do not show how much the time can vary. If there are only a few, the range is widened towards the one that
- * is assumed without any.
+ * migrations do not show how much the time can vary. If there are only a few, the range is widened towards the
+ * default in `UNKNOWN`.
  */
 export function rangeOf(ratios: Ratios, of: keyof typeof UNKNOWN): { low: number; high: number } {
   const unknown = Math.log(UNKNOWN[of]);

@@ -182,7 +182,7 @@ export class KeptPoints {
       const { source } = (await presentPoint(metadata, { domain, self }))!;
       const arriving = { bootId: this.#parts.domains.bootId, undo };
       const record = { domain, source, state: randomUUID(), whole: wholeOf(newest), arriving };
-      // The newer state now counts as a point that was cut short.
+      // Record the newer state as a point that did not arrive completely, so that `goBackToWhole` undoes it.
       await this.commit(domain, {
         ...receivingCommit(this.#parts, record),
         keptPoints: { domain, keep: held.keep, newest, older: held.older.slice(index + 1) },

@@ -63,8 +63,8 @@ class XlTaker implements StreamTaker {
     this.#reader.push(data);
     this.#readBytes += data.length;
     const { config } = this.#reader;
-    // Hold the data back until the peer's configuration has arrived. xl gets the configuration that this host writes
-    // instead.
+    // The stream begins with the source's configuration. Write nothing until all of it is read, and then give xl this
+    // host's version in its place.
     if (config === undefined) return;
     if (!isBegun) await this.#write(xlStreamHead(this.#parts.configure(config.text)));
     await this.#write(isBegun ? data : data.subarray(config.end - before));
