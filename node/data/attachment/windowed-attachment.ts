@@ -19,7 +19,6 @@ import { assert, messageOf } from "../../../protocol/errors.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/block-store.ts";
-import type { Log } from "../../system/log.ts";
 import { Turns } from "../../system/turns.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
 import { type PointAccess, pointsInWindow } from "./domain-cut.ts";
@@ -27,20 +26,7 @@ import { addHarvest, growNative, NativeVbds, ownersOf, refuseResized, sizesOf } 
 import { NbdAttachment, type NbdAttachmentOptions } from "./nbd-attachment.ts";
 import type { VbdHolder } from "./vbd-holder.ts";
 import { atTheEnd, VbdSpace } from "./vbd-space.ts";
-
-export type WindowedOptions = NbdAttachmentOptions & {
-  log: Log;
-  /**
-   * How often the blocks that the guest wrote directly to its disk, not through our export, are added to our logs.
-   * Undefined: never.
-   */
-  harvestEveryMs?: number;
-  /**
-   * True if a write to a full disk fails while the guest uses the files directly. Each file then gets all of its
-   * disk space first (vbd-space.ts).
-   */
-  allocatesFiles?: boolean;
-};
+import type { WindowedOptions } from "./windowed-options.ts";
 
 export type Mode = { kind: "window"; window: NbdAttachment } | { kind: "native"; native: NativeVbds };
 
@@ -57,6 +43,8 @@ export abstract class WindowedAttachment implements Attachment {
   /** True while a point is taken and sent, which needs the guest's I/O on our exports, too. */
   #isRead = false;
   #isFenced: boolean;
+  /** The last attempt to end the window has failed, for example while libvirt restarted. */
+  #isEndOwed = false;
   /**
    * Per vbd: why the record of its written blocks cannot be trusted. Kept when the guest goes back to using its disks
    * directly.
@@ -199,7 +187,14 @@ export abstract class WindowedAttachment implements Attachment {
     if (this.#mode.kind === "native" || this.#isNeeded(this.#mode.window)) return;
     if (this.#closing !== undefined) return;
     const mayGoOn = (): boolean => !this.#isHeld && !this.#isRead && this.#closing === undefined;
+    this.#isEndOwed = true;
     await this.#endWindowOf(this.#mode.window, mayGoOn);
+    this.#isEndOwed = false;
+  }
+
+  /** Tries again to end the window, if that has failed. The first failure is in the log already. */
+  protected async endOwedWindow(): Promise<void> {
+    if (this.#isEndOwed) await this.#endWindow().catch(() => undefined);
   }
 
   async #endWindowOf(window: NbdAttachment, mayGoOn: () => boolean): Promise<void> {
@@ -307,7 +302,8 @@ export abstract class WindowedAttachment implements Attachment {
   async #harvest(): Promise<void> {
     // The guest had to stay on our exports because the disk was full. The disk may have space by now, so try again.
     if (this.#mode.kind === "window" && this.#space?.obstacle !== undefined) return this.#endWindow();
-    if (this.#mode.kind === "window" || this.#closing !== undefined) return;
+    if (this.#mode.kind === "window") return this.endOwedWindow();
+    if (this.#closing !== undefined) return;
     const { native } = this.#mode;
     const holder = await this.connect();
     if (holder === undefined) return;

@@ -468,7 +468,10 @@ export class HostDomains extends HostVbds {
    * detected.
    */
   async #closeEnded(record: DomainRecord, { isKnown }: { isKnown: boolean }): Promise<void> {
-    if (this.attachment(record.id) === undefined) return;
+    const attachment = this.attachment(record.id);
+    if (attachment === undefined) return;
+    // Otherwise a loss of power could change the files later, and that would look like another program's writes.
+    if (isKnown) await attachment.flush().catch(() => undefined);
     if (isKnown) await this.#parts.metadata.journal.commit({ vbds: await this.identify(record) });
     else await this.close(record.id);
   }

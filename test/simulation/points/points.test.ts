@@ -6,10 +6,22 @@ import { promisify } from "node:util";
 import { expect, it } from "vitest";
 import type { Report } from "./run.ts";
 
-it("every point is as its instant was, whatever dies, and the protection goes on after adoptions", async () => {
+async function simulate(from: number, seeds: number): Promise<Report> {
   const run = fileURLToPath(new URL("run.ts", import.meta.url));
-  const { stdout } = await promisify(execFile)(process.execPath, [run, "--worker", "--seeds", "16"]);
-  const { failures, counts } = JSON.parse(stdout) as Report;
+  const range = ["--from", `${from}`, "--seeds", `${seeds}`];
+  const { stdout } = await promisify(execFile)(process.execPath, [run, "--worker", ...range]);
+  return JSON.parse(stdout) as Report;
+}
+
+it.each([
+  { seed: 106, what: "a copy goes back to an older point while the domain is off" },
+  { seed: 828, what: "the power fails just after the domain was stopped" },
+])("the protection goes on after this: $what", async ({ seed }) => {
+  expect((await simulate(seed, 1)).failures).toEqual([]);
+});
+
+it("every point is as its instant was, whatever dies, and the protection goes on after adoptions", async () => {
+  const { failures, counts } = await simulate(1, 16);
   expect(failures).toEqual([]);
   // The worlds would prove nothing if one of these never happened.
   expect(Object.entries(counts).filter(([, count]) => count === 0)).toEqual([]);

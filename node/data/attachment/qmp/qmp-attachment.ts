@@ -12,7 +12,8 @@ import type { QmpConnections, QmpLease } from "../../qmp/qmp-connections.ts";
 import { refuseResized } from "../native-vbds.ts";
 import { NbdAttachment } from "../nbd-attachment.ts";
 import type { VbdHolder } from "../vbd-holder.ts";
-import { WindowedAttachment, type WindowedOptions } from "../windowed-attachment.ts";
+import { WindowedAttachment } from "../windowed-attachment.ts";
+import type { WindowedOptions } from "../windowed-options.ts";
 import { trackersOf } from "./dirty-tracker.ts";
 import { lookAtNodes, QmpHolder } from "./qmp-holder.ts";
 
@@ -169,7 +170,8 @@ export class QmpAttachment extends WindowedAttachment {
    */
   async #lost(): Promise<void> {
     const { tracker } = this;
-    if (tracker === undefined || this.isClosing) return;
+    if (this.isClosing) return;
+    if (tracker === undefined) return this.endOwedWindow();
     const holder = await this.connect();
     if (holder === undefined) await this.windowAfterDeath();
     else if (await holder.usesExports?.()) {

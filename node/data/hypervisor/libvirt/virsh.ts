@@ -76,6 +76,9 @@ export class VirshError extends HypervisorError {
 
 /** True if libvirt says that it has no such domain, or that the domain is off. */
 export function isNoDomain(text: string): boolean {
+  // `virsh` also "fails to get" a running domain if libvirt ends just then.
+  if (/Disconnected from|failed to connect|End of file|Broken pipe|socket is closed/i.test(text))
+    return false;
   return /failed to get domain|domain is not running|Domain not found|no domain with matching/i.test(text);
 }
 

@@ -130,6 +130,24 @@ test("a copy goes back to an older point, and is at some point after a kill at e
   expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.5"));
 });
 
+test("a copy keeps its points if its daemon is killed while it undoes a point that a lost link has cut short", async () => {
+  await send(2, 3);
+  for (const vbd of [0, 1]) await hosts.write(vbd, 7, 70);
+  let arrived = 0;
+  hosts.beta.steps.on = (step) =>
+    void (step === "destination-point-arriving" && ++arrived === 2 && hosts.cutLink());
+  await expect(hosts.send({ keep: 3 })).rejects.toThrow();
+  await hosts.points.stop();
+  // The second write to the journal would say that the copy is whole again.
+  let writes = 0;
+  hosts.beta.steps.on = () => (++writes === 2 ? "kill" : undefined);
+  void hosts.points.settle(ID);
+  await expect.poll(() => writes).toBe(2);
+  await hosts.startBeta();
+  await hosts.send({ keep: 3 });
+  expect(await names()).toEqual(["3.4", "3.2", "3.1"]);
+});
+
 test("a damaged log is noticed before the copy changes, and points behind a deleted log are not listed", async () => {
   await send(2, 3);
   const oldest = undoFiles();

@@ -74,6 +74,20 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     expect(await writtenBlocks()).toEqual([[0], [1]]);
   });
 
+  test("leaves the exports although the connection breaks when that begins", async () => {
+    await attachment.beginWindow();
+    const client = await qmp();
+    const execute = client.execute.bind(client);
+    vi.spyOn(client, "execute").mockImplementation((...request) => {
+      client.close();
+      return execute(...request);
+    });
+    await expect(attachment.endWindow()).rejects.toMatchObject({ code: "QMP_CLOSED" });
+    await until("the guest uses its files", () => attachment.isNative || undefined);
+    await stage.io(1, "write -P 2 4096 4096");
+    expect(await writtenBlocks()).toEqual([[], [1]]);
+  });
+
   test.each(["its files", "the exports"])("sees a raw disk grow while it uses %s", async (way) => {
     if (way === "the exports") await attachment.beginWindow();
     const sizes = [2 * VBD_BYTES, VBD_BYTES];

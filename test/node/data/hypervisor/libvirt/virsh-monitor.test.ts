@@ -4,7 +4,7 @@ import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { Virsh } from "../../../../../node/data/hypervisor/libvirt/virsh.ts";
+import { isNoDomain, Virsh } from "../../../../../node/data/hypervisor/libvirt/virsh.ts";
 import { VirshMonitor } from "../../../../../node/data/hypervisor/libvirt/virsh-monitor.ts";
 import { QmpClient } from "../../../../../node/data/qmp/qmp-client.ts";
 import { askedOf, standInVirsh } from "./stand-in-virsh.ts";
@@ -77,4 +77,11 @@ describe("QMP through virsh", () => {
       detail: { code: "QMP_UNREACHABLE", isAbsent: true },
     });
   });
+});
+
+it("a domain is not taken for gone if libvirt ends while `virsh` looks for it", () => {
+  expect(isNoDomain("failed to get domain 'vm'")).toBe(true);
+  expect(isNoDomain("Disconnected from qemu:///system due to end of file\nfailed to get domain 'vm'")).toBe(
+    false,
+  );
 });
