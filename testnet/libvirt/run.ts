@@ -41,10 +41,10 @@ function parseOptions(): Options {
     .option("--iothread", "give its disks a thread of their own")
     .option("--beside-virsh", "first move it as often by `virsh migrate`, and compare the pauses")
     .addOption(
-      new Option(
-        "--break <fault...>",
-        "then once for each fault at each step: a kill, or a command of virsh",
-      ).choices([...FAULT_NAMES, "all"]),
+      new Option("--break <fault...>", "then once for each fault at each step: a kill, or a command of virsh")
+        .choices([...FAULT_NAMES, "all"])
+        // The witness would use the links that are cut.
+        .conflicts("restart"),
     )
     .addOption(new Option("--at <step...>", "with --break: only at these steps").choices(STEPS))
     .option("--off", "then move it there and back while it is off")
