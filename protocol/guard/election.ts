@@ -42,10 +42,13 @@ export function watch(state: Guarded, { nowMs, chance, facts }: Moment): Step {
   const { record, round, quietUntilMs } = state;
   const { claim } = record;
   const { renewMs, promiseMs } = timesIn(state);
-  if (nowMs < quietUntilMs || !isOwnerSilent(state, nowMs)) return idle(state);
+  if (!isOwnerSilent(state, nowMs)) return idle(state);
+  const isEager = record.isBlank || mayTakeOver(state, facts);
+  // The long pause of a host that could not take over ends as soon as it can, for example when it has checked its copy.
+  const isPauseOver = nowMs >= quietUntilMs || (isEager && quietUntilMs - nowMs > 2 * renewMs);
+  if (!isPauseOver) return idle(state);
   const isAnswered = round !== undefined && isMajority(claim.guard, round.heard);
   if (round !== undefined && !isAnswered && nowMs < round.request.sentAtMs + renewMs) return idle(state);
-  const isEager = record.isBlank || mayTakeOver(state, facts);
   const quietMs = (isEager ? renewMs / 4 : promiseMs) * (1 + chance);
   const reachedSinceMs = isAnswered ? state.reachedSinceMs : undefined;
   return open(

@@ -146,6 +146,14 @@ describe("when the owner is lost", () => {
     },
   );
 
+  it("that takes no longer if the host has checked its copy only after its first poll, as a daemon does", () => {
+    const hosts = new Hosts({ facts: { beta: {} } });
+    hosts.cutOff.add("alpha");
+    const firstPollMs = hosts.pass(20_000, () => hosts.of("beta").round !== undefined)!;
+    hosts.facts.beta = { copy: 1 };
+    expect(firstPollMs + hosts.pass(60_000, () => hosts.isElected("beta"))!).toBeLessThanOrEqual(27_000);
+  });
+
   it("the first host of the claim's copies wins", () => {
     const hosts = new Hosts({ facts: { alpha: { copies: ["gamma", "beta"] }, gamma: { copy: 1 } } });
     hosts.cutOff.add("alpha");
