@@ -21,6 +21,8 @@ const RUNS = { faults: 3, power: 10, switch: 1, qemu: 1 };
 export async function runRestartsScenario(args: readonly string[]): Promise<void> {
   const { kind, runs, from, faults, atOnce, patience, isBuilt } = optionsOf(args);
   if (!isBuilt) await buildPackage();
+  // Each run removes its parts when this process exits.
+  process.setMaxListeners(10 * atOnce);
   const takeovers: number[] = [];
   const stories = {
     faults: (site: Site, seed: number) => faultsRun(site, { seed, faults }),
