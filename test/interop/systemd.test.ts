@@ -252,11 +252,13 @@ test.skipIf(!canBoot)(
         `/srv/${name}`,
         ...ports(471 + index),
       );
-      await run("systemd-run", "/usr/local/bin/sojourn", "up", "--data-dir", `/srv/${name}`);
+      await run("systemd-run", "--unit", name, "/usr/local/bin/sojourn", "up", "--data-dir", `/srv/${name}`);
     }
     await run("sojourn", "create", "web", "--memory", "16MiB", "--vbd", "root=16MiB", "--workload", "idle");
     expect(await fuse("LoadState")).toBe("not-found");
-    await eventually("the guard begins", () => run("sojourn", "protect", "web", "--restart"));
+    await eventually("the guard begins", () => run("sojourn", "protect", "web", "--on", "beta", "--restart"));
+    // Otherwise beta would take over if this host's daemon is slow to start again.
+    await run("systemctl", "stop", "beta");
     const first = await fuse();
     await expect(run("systemctl", "stop", "sojourn-fuse")).rejects.toThrow();
 
