@@ -1,5 +1,5 @@
 /**
- * `node testnet/unpack.ts [libvirt]` unpacks QEMU, and libvirt if it is named, into the project's cache folder. The tests that
+ * `npm run unpack [libvirt]` unpacks QEMU, and libvirt if it is named, into the project's cache folder. The tests that
  * need them are skipped without them.
  */
 
