@@ -7,7 +7,7 @@ import { randomUUID } from "node:crypto";
 import { join } from "node:path";
 import { DomainFolder } from "../../node/data/hypervisor/domain-folder.ts";
 import { type LaunchMode, qemuArguments } from "../../node/data/hypervisor/qemu/command-line.ts";
-import { parseQemuConfig } from "../../node/data/hypervisor/qemu/config.ts";
+import { NEW_CPU_MODEL, parseQemuConfig } from "../../node/data/hypervisor/qemu/config.ts";
 import { launchQemu } from "../../node/data/hypervisor/qemu/qemu-process.ts";
 import type { QmpClient } from "../../node/data/qmp/qmp-client.ts";
 import { QmpConnections, type QmpLease } from "../../node/data/qmp/qmp-connections.ts";
@@ -88,12 +88,18 @@ export class PlainGuest {
   ): Promise<PlainQemu> {
     const { executable, acceleration, kernelFolder, memoryBytes, config, arguments: further } = this.#options;
     const spec = { id: randomUUID(), name: "plain", memoryBytes, vbds: [], config: "" };
+    // As `create` does. With QEMU's default model, an emulated Linux does twice as many requests, and no comparison holds.
+    const processor = { cpuModel: NEW_CPU_MODEL };
     const folder = new DomainFolder({ runDir: this.#options.folder, id: `q${this.#launched++}` });
     await folder.create(spec.id, { mode, spec });
     const args = qemuArguments(
       spec,
       parseQemuConfig(
-        JSON.stringify({ ...config, arguments: [...(further ?? []), ...vbds.flatMap(vbdArguments)] }),
+        JSON.stringify({
+          ...processor,
+          ...config,
+          arguments: [...(further ?? []), ...vbds.flatMap(vbdArguments)],
+        }),
       ),
       { folder, host: { executable, acceleration, kernelFolder, extraArguments: true }, mode },
     );

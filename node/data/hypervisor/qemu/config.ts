@@ -20,7 +20,7 @@ import {
  * (x86-64-v2). Any host of the last ten years has these features, whether from Intel or AMD. The default of `cpuModel`
  * lacks some of them, but cannot change: existing domains have that processor.
  */
-const NEW_CPU_MODEL = "Nehalem";
+export const NEW_CPU_MODEL = "Nehalem";
 
 /** The machine of domains whose settings name none. It cannot change: existing domains have it. */
 export const DEFAULT_MACHINE = "pc-q35-9.0";
