@@ -98,7 +98,7 @@ type DaemonParts = {
   domainCount(): Promise<number>;
 };
 
-/** What the command line passes to the daemon: the hypervisors that this host can use, and warnings about its settings. */
+/** The command line gives the daemon the hypervisors that this host can use, and warnings about its settings. */
 type Known = { usableKinds(): Promise<readonly string[]>; doubts: readonly Doubt[] };
 
 /** Resolves when the daemon has stopped, after a signal or a `stop-daemon` request. */

@@ -1,5 +1,5 @@
 /**
- * What the two processes tell each other about leases: time-limited permissions to run a domain. The control process gets a
+ * The two processes exchange these calls about leases: time-limited permissions to run a domain. The control process gets a
  * lease from the voters. The data process and the fuse make sure that a guarded domain's guest runs only while it has one.
  */
 

@@ -192,7 +192,7 @@ export abstract class WindowedAttachment implements Attachment {
     this.#isEndOwed = false;
   }
 
-  /** Tries again to end the window, if that has failed. The first failure is in the log already. */
+  /** Tries again to end the window, if that has failed. Never rejects: the next harvest tries once more. */
   protected async endOwedWindow(): Promise<void> {
     if (this.#isEndOwed) await this.#endWindow().catch(() => undefined);
   }

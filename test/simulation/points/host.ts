@@ -32,7 +32,7 @@ export type Surroundings = {
   hub: MemoryHub;
   clock: Clock;
   note(text: string): void;
-  /** What that host says about its points; undefined if its daemon is dead. */
+  /** Returns the points that `host` has; undefined if its daemon is dead. */
   held(host: string): Promise<HeldPoints | undefined>;
   /** Called whenever the host is about to read blocks for a point. */
   sending(host: Host): Promise<void>;

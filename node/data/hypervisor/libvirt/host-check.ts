@@ -20,8 +20,8 @@ import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
 export type CheckedHost = { virsh: Pick<Virsh, "run">; imageFolder: string; root?: string };
 
 /**
- * What a running domain needs from its next host. `isHostsCpu`: the guest uses its host's own CPU model, and libvirt does
- * not check whether the next host has the same features.
+ * A running domain needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
+ * does not check whether the next host has the same features.
  */
 const Needs = z.object({
   machine: z.object({ type: z.string(), emulator: z.string(), machine: z.string() }),
