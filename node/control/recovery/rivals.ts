@@ -66,6 +66,11 @@ const RETRY_MS = 250;
  * with the host, it is asked again at once.
  */
 export const FOUND_FOR_MS = 5 * 60_000;
+/**
+ * How long the silence of a host is remembered if it is said to own the domain. Its daemon may just have been starting,
+ * and until it has answered, this host cannot give the domain up and become its copy.
+ */
+const CLAIMANT_SILENT_FOR_MS = 5_000;
 /** At most this many hosts are asked about one domain, even if their answers name more. */
 const ASKED_MAX = 64;
 
@@ -248,7 +253,10 @@ export class Rivals {
         return host !== self && !answers.has(host) && isMember(host);
       });
       const told = await Promise.all(
-        hosts.map((host) => (this.#isSilent(host) ? "silent" : this.#claimKnownTo(host, id))),
+        hosts.map((host) => {
+          const isSilent = this.#isSilent(host, said.has(host) ? CLAIMANT_SILENT_FOR_MS : FOUND_FOR_MS);
+          return isSilent ? "silent" : this.#claimKnownTo(host, id);
+        }),
       );
       for (const [index, host] of hosts.entries()) {
         const answer = told[index];
@@ -295,8 +303,8 @@ export class Rivals {
     }
   }
 
-  #isSilent(host: string): boolean {
-    return this.#isRecent(host, this.#silentAtMs.get(host));
+  #isSilent(host: string, forMs = FOUND_FOR_MS): boolean {
+    return this.#isRecent(host, this.#silentAtMs.get(host), forMs);
   }
 
   /** Ends a guest that runs here although this host's journal gives the domain to another host. */
@@ -333,9 +341,9 @@ export class Rivals {
    * Whether something that the host said at `atMs` may still be used. It may not if it is too old, or if the host has
    * connected anew since.
    */
-  #isRecent(host: string, atMs: number | undefined): boolean {
+  #isRecent(host: string, atMs: number | undefined, forMs = FOUND_FOR_MS): boolean {
     if (atMs === undefined || atMs <= (this.#metAtMs.get(host) ?? 0)) return false;
-    return this.#parts.clock.nowMs() - atMs < FOUND_FOR_MS;
+    return this.#parts.clock.nowMs() - atMs < forMs;
   }
 
   /**

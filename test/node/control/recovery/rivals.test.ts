@@ -138,6 +138,18 @@ test("an adoption by another host is found by asking it, even if gossip has not 
   expect(given).toEqual([B]);
 });
 
+test("a host that was silent after it had connected is asked again soon when it claims the domain", async () => {
+  await rivals.met(B);
+  nowMs += 1;
+  expect(await rivals.look("d")).toEqual({ claims: [], silent: [B] });
+  adoptedBy(B, 3);
+  placed = [{ host: B, generation: 3 }];
+  expect(await rivals.look("d")).toEqual({ claims: placed, silent: [B] });
+  nowMs += 10_000;
+  await rivals.look("d");
+  expect(given).toEqual([B]);
+});
+
 test("if the host with a copy names a third one as the domain's owner, that one is asked, too", async () => {
   adoptedBy(C, 3);
   answers.set(B, { claim: { owner: C, generation: 3 } });
