@@ -3,7 +3,7 @@
 import { expect, test } from "vitest";
 import { type CopySample, copyRows } from "../../testnet/bench/steady-points.ts";
 import { disksAfter, stepsOf as stepsOfBlocks } from "../../testnet/points/block-writer.ts";
-import { stepsOf as stepsOfDatabase } from "../../testnet/points/database-writer.ts";
+import { stepsOf as stepsOfDatabase } from "../../testnet/points/database.ts";
 import { breaksOf } from "../../testnet/points/point-run.ts";
 import { hopsOf, parseTourOptions } from "../../testnet/tour-options.ts";
 

@@ -11,6 +11,8 @@ import { ReconnectingNbdClient } from "../../storage/nbd/reconnecting-client.ts"
 import { Cluster, type ClusterHost } from "../cluster.ts";
 import { guestIsFilled } from "../guest.ts";
 import { pause } from "../waiting.ts";
+import { localSite } from "./local-site.ts";
+import type { Site } from "./site.ts";
 import { DOMAIN, type Writer, type WriterState } from "./writer.ts";
 
 const BLOCKS = 1024;
@@ -47,13 +49,13 @@ export function stepsOf(disks: readonly Buffer[]): number {
   throw new Error(`the vbds are not one instant: their last writes are ${lasts.join(" and ")}`);
 }
 
-export class BlockWriter implements Writer {
-  readonly cluster: Cluster;
+export class BlockWriter implements Writer<ClusterHost> {
+  readonly site: Site<ClusterHost>;
   #clients: ReconnectingNbdClient[] = [];
   #failure: unknown;
 
   private constructor(cluster: Cluster) {
-    this.cluster = cluster;
+    this.site = localSite(cluster);
   }
 
   static async start(names: readonly string[]): Promise<BlockWriter> {

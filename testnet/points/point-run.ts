@@ -1,15 +1,9 @@
 /** Takes points of a writer between two hosts, checks each on the disks of the copy's host, and breaks things at every step. */
 
-import { execFile } from "node:child_process";
 import { mkdtemp, rm } from "node:fs/promises";
 import { basename, join } from "node:path";
-import { promisify } from "node:util";
 import { FAULT_POINTS, type FaultPoint } from "../../node/system/fault-points.ts";
-import type { ClusterHost } from "../cluster.ts";
-import { sojournJson } from "../executable.ts";
-import { FaultLog, gone } from "../faults/stage.ts";
-import { killQuietly, processesOf } from "../processes.ts";
-import { until } from "../waiting.ts";
+import type { DaemonWatch, Site, SiteHost } from "./site.ts";
 import { DOMAIN, type Writer } from "./writer.ts";
 
 /** `afterwards`: the domain's host goes on, or is lost, so that the last whole point has to boot. */
@@ -37,29 +31,32 @@ export function nameOf({ step, how, afterwards }: Break): string {
   return `${step}:${how}:${afterwards}`;
 }
 
-export class PointRun {
+export class PointRun<Host extends SiteHost> {
   readonly tally: Tally = { points: 0, frozen: 0, breaks: 0, boots: 0 };
-  readonly #writer: Writer;
+  readonly #writer: Writer<Host>;
+  readonly #site: Site<Host>;
   readonly #quiesce: readonly string[];
-  #owner: ClusterHost;
-  #keeper: ClusterHost;
+  #owner: Host;
+  #keeper: Host;
   /** How far the writer had come at the last point that was checked. */
   #steps = -1;
   /** Tells when the copy's host waits at its next whole point. */
-  #held: FaultLog | undefined;
+  #held: DaemonWatch | undefined;
 
-  constructor(writer: Writer, { quiesce }: { quiesce: boolean }) {
+  constructor(writer: Writer<Host>, { quiesce }: { quiesce: boolean }) {
     this.#writer = writer;
+    this.#site = writer.site;
     this.#quiesce = quiesce ? ["--quiesce"] : [];
-    [this.#owner, this.#keeper] = writer.cluster.hosts as [ClusterHost, ClusterHost];
+    [this.#owner, this.#keeper] = writer.site.hosts;
   }
 
   /** Boots the domain. Its first copy travels in a file, and is checked like a point. */
   async begin(): Promise<void> {
     await this.#writer.create(this.#owner);
     await this.#writer.booted(this.#owner);
-    const file = join(this.#writer.cluster.folder, "first.sojourn");
-    await this.#type(this.#owner, "export", DOMAIN, file, ...this.#quiesce);
+    const file = await this.#site.carry(this.#owner, this.#keeper, (path) =>
+      this.#type(this.#owner, "export", DOMAIN, path, ...this.#quiesce),
+    );
     await this.#type(this.#keeper, "import", file);
     await this.#checkCopy(async () => undefined);
     await this.#protect();
@@ -74,32 +71,25 @@ export class PointRun {
   }
 
   async break({ step, how, afterwards }: Break): Promise<void> {
-    const { cluster } = this.#writer;
+    const site = this.#site;
     const host = step.startsWith("source-") ? this.#owner : this.#keeper;
-    const [log, pids] = [new FaultLog(host), host.pids()];
+    const watch = await site.watch(host);
     await host.call("arm-fault", { point: step, action: how === "kill" ? "kill" : HOLD });
-    await log.fired(step);
-    if (how === "kill") await Promise.all([host.exited(), gone(pids)]);
+    await watch.fired(step);
+    if (how === "kill") await watch.died();
     else {
-      await cluster.breakLink(this.#owner.name, this.#keeper.name, "cut");
+      await site.link("cut");
       await host.call("arm-fault", { point: step, action: "release" });
     }
-    if (afterwards === "lost") await this.#loseOwner();
-    await this.#keeper.start();
-    await cluster.breakLink(this.#owner.name, this.#keeper.name, "heal");
+    if (afterwards === "lost") await Promise.all([site.lose(this.#owner), this.#writer.end()]);
+    await site.start(this.#keeper);
+    await site.link("heal");
     if (afterwards === "lost") await this.#adopt();
-    else await this.#owner.start();
+    else await site.start(this.#owner);
     this.tally.breaks += 1;
     // A point that was taken before the break may still arrive. The one after it shows that the guest writes on.
     await this.point();
     await this.point();
-  }
-
-  async #loseOwner(): Promise<void> {
-    await this.#owner.kill9();
-    const guests = processesOf(this.#owner.dataDir);
-    for (const pid of guests) killQuietly(pid);
-    await Promise.all([gone(guests), this.#writer.end()]);
   }
 
   /** Boots the last whole point. Then the lost host returns, and keeps the copy from now on. */
@@ -111,12 +101,12 @@ export class PointRun {
       throw new Error(`step ${steps} has booted, but a whole point had step ${this.#steps}`);
     this.#steps = steps - 1;
     this.tally.boots += 1;
-    await this.#keeper.start();
-    await until("the returning host gives the domain up", async () => {
-      const { host } = await this.#keeper.call("show", { domain: DOMAIN });
-      return host === this.#owner.hostId ? true : undefined;
+    await this.#site.start(this.#keeper);
+    await this.#site.until("the returning host gives the domain up", async () => {
+      const { hostName } = await this.#keeper.call("show", { domain: DOMAIN });
+      return hostName === this.#owner.name;
     });
-    await this.#writer.cluster.formed();
+    await this.#site.formed();
     await this.#protect();
   }
 
@@ -134,18 +124,23 @@ export class PointRun {
     );
   }
 
-  async #hold(): Promise<FaultLog> {
-    const log = new FaultLog(this.#keeper);
+  async #hold(): Promise<DaemonWatch> {
+    const watch = await this.#site.watch(this.#keeper);
     await this.#keeper.call("arm-fault", { point: WHOLE, action: HOLD });
-    return log;
+    return watch;
   }
 
   async #checkCopy(release: () => Promise<unknown>): Promise<void> {
     const copies = await this.#keeper.call("points", { domain: DOMAIN });
-    const isFrozen = copies.find(({ host }) => host === this.#keeper.hostId)?.kept?.[0]?.isFrozen === true;
+    const isFrozen =
+      copies.find(({ hostName }) => hostName === this.#keeper.name)?.kept?.[0]?.isFrozen === true;
     const { vbdFiles = [] } = await this.#keeper.call("show", { domain: DOMAIN });
-    const folder = await mkdtemp(join(this.#writer.cluster.folder, "point-"));
-    await promisify(execFile)("cp", [...vbdFiles.map(({ path }) => path), folder]);
+    const folder = await mkdtemp(join(this.#site.folder, "point-"));
+    await this.#site.fetch(
+      this.#keeper,
+      vbdFiles.map(({ path }) => path),
+      folder,
+    );
     await release();
     const state = await this.#writer.check(vbdFiles.map(({ path }) => join(folder, basename(path))));
     if (state.steps <= this.#steps)
@@ -159,7 +154,7 @@ export class PointRun {
     await rm(folder, { recursive: true });
   }
 
-  #type(host: ClusterHost, ...words: string[]): Promise<Record<string, unknown>> {
-    return sojournJson([...words, "--address", host.socketPath], {});
+  #type(host: Host, ...words: string[]): Promise<unknown> {
+    return this.#site.type(host, words);
   }
 }

@@ -4,20 +4,32 @@ import { Command, Option } from "commander";
 import { integer } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { messageOf } from "../../protocol/errors.ts";
-import { complain } from "../complaints.ts";
 import { StatusLine } from "../status-line.ts";
 import { BlockWriter } from "./block-writer.ts";
-import { DatabaseWriter } from "./database-writer.ts";
 import { breaksOf, nameOf, PointRun } from "./point-run.ts";
+import { qemuWriter } from "./qemu-writer.ts";
+import type { SiteHost } from "./site.ts";
+import type { Writer } from "./writer.ts";
+import { xenWriter } from "./xen-writer.ts";
 
-type Options = { guest: "wasm" | "qemu"; points: number; breaks?: string; quiesce?: boolean; json?: boolean };
+const GUESTS = ["wasm", "qemu", "xen"] as const;
+
+type Options = {
+  guest: (typeof GUESTS)[number];
+  points: number;
+  breaks?: string;
+  quiesce?: boolean;
+  json?: boolean;
+};
 
 const command = new Command("points")
   .description(
     "checks that every point is one instant of all vbds, and that the last whole one boots, whatever breaks",
   )
   .addOption(
-    new Option("--guest <kind>", "the embedded guest, or a Linux").choices(["wasm", "qemu"]).default("wasm"),
+    new Option("--guest <kind>", "the embedded guest, or a Linux on QEMU or on nested Xen hosts")
+      .choices(GUESTS)
+      .default("wasm"),
   )
   .option("--points <n>", "how many are checked at least; one takes 10 s", integer({ min: 1 }), 200)
   .option("--breaks <pattern>", "only those whose name, STEP:kill|cut:goes-on|lost, matches; `none` for none")
@@ -39,9 +51,11 @@ const say = (what: string): void => {
 };
 say("starting two daemons");
 const names = ["A", "B"];
-const writer = await (guest === "wasm"
-  ? BlockWriter.start(names)
-  : DatabaseWriter.start(names, { withAgent: quiesce, say }));
+const writer: Writer<SiteHost> = await {
+  wasm: () => BlockWriter.start(names),
+  qemu: () => qemuWriter(names, { withAgent: quiesce, say }),
+  xen: () => xenWriter(names, { say }),
+}[guest]();
 const run = new PointRun(writer, { quiesce });
 let failure: string | undefined;
 try {
@@ -59,11 +73,11 @@ try {
   if (quiesce && run.tally.frozen === 0) throw new Error("no point had frozen file systems");
 } catch (error) {
   failure = `${doing}: ${messageOf(error)}`;
-  await complain(writer.cluster);
+  await writer.site.complain();
 } finally {
   status.end();
   await writer.end();
-  await writer.cluster.stop();
+  await writer.site.stop();
 }
 const elapsedMs = Math.round(performance.now() - startedAtMs);
 const { points, frozen, breaks: broken, boots } = run.tally;

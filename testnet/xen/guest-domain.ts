@@ -8,9 +8,8 @@ import { type GuestType, isJourney, type XenRunOptions } from "./xen-options.ts"
 /** One of the domains that travel. */
 export type Guest = { name: string; type: GuestType; mac: string };
 
-const KERNEL_ARGUMENTS = [
+export const KERNEL_ARGUMENTS: readonly string[] = [
   ...["console=hvc0", "quiet", "mitigations=off", "nokaslr", "random.trust_cpu=on", "panic=1"],
-  ...["work.memory_mib=8", "work.files=16"],
 ];
 /** No name is the beginning of another one, so that each finds its own consoles. */
 const GUESTS: Readonly<Record<GuestType, Guest>> = {
@@ -224,6 +223,7 @@ export function argumentsOf(options: XenRunOptions): string {
   const { pagesPerSecond, blocksPerSecond, filesPerSecond } = options;
   return [
     ...KERNEL_ARGUMENTS,
+    ...["work.memory_mib=8", "work.files=16"],
     // Each frame takes an emulated host some milliseconds, and only a journey measures pauses.
     `work.beat_ms=${isJourney(options) ? 50 : 500}`,
     ...[`work.pages_per_s=${pagesPerSecond}`, `work.blocks_per_s=${blocksPerSecond}`],

@@ -11,8 +11,7 @@ import { hostsOf } from "../tour-options.ts";
 import { type Dom0, type XenImages, xenImages } from "./dom0-image.ts";
 import { xenPackages } from "./packages.ts";
 import { tellStory } from "./story.ts";
-import { daemonLog, XenCluster } from "./xen-cluster.ts";
-import { consolesOf } from "./xen-host.ts";
+import { XenCluster } from "./xen-cluster.ts";
 import { parseXenOptions, RELEASES } from "./xen-options.ts";
 import { formatXenRun, summaryOf } from "./xen-report.ts";
 import { XenRun } from "./xen-run.ts";
@@ -57,13 +56,13 @@ async function main(): Promise<boolean> {
     if (options.json) process.stdout.write(`${JSON.stringify({ summary })}\n`);
     else process.stdout.write(formatXenRun(hops, summary));
     for (const failure of summary.failed) process.stderr.write(`FAILED ${failure}\n`);
-    if (!summary.ok) await complain(cluster);
+    if (!summary.ok) await cluster.complain();
     else if (!options.json) process.stdout.write(`All checks passed in ${formatDuration(elapsedMs)}.\n`);
     if (options.keep) await new Promise(() => {});
     return summary.ok;
   } catch (error) {
     status.end();
-    await complain(cluster);
+    await cluster.complain();
     if (options.keep) {
       process.stderr.write(`${(error as Error).stack}\n`);
       await new Promise(() => {});
@@ -71,19 +70,6 @@ async function main(): Promise<boolean> {
     throw error;
   } finally {
     await cluster.stop();
-  }
-}
-
-/** Prints the last log lines of the daemons and of Xen. */
-async function complain(cluster: XenCluster): Promise<void> {
-  for (const host of cluster.hosts) {
-    const said = await daemonLog(host, 25).catch((error: unknown) => String(error));
-    const { output = "" } = await host
-      .run(
-        `xl list; tail -n 8 ${consolesOf("")} /var/lib/sojourn/run/*/guest.log /var/log/xen/xen-hotplug.log`,
-      )
-      .catch(() => ({ output: "" }));
-    process.stderr.write(`--- ${host.name}\n${said}\n${output}\n`);
   }
 }
 

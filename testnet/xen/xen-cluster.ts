@@ -8,9 +8,11 @@ import { pause } from "../waiting.ts";
 import { prepareDebian, startBystanders } from "./debian-host.ts";
 import type { XenImages } from "./dom0-image.ts";
 import { Switch } from "./switch.ts";
-import { type Answer, DATA_DIR, XenHost } from "./xen-host.ts";
+import { type Answer, consolesOf, DATA_DIR, XenHost } from "./xen-host.ts";
 
-const DAEMON_LOG = "/var/log/sojourn.log";
+export const DAEMON_LOG = "/var/log/sojourn.log";
+/** Finds the daemon among a nested host's processes. */
+const DAEMON = "sojourn.* up --data-dir";
 const SETTINGS = {
   // Emulated hosts are about fifty times slower than real ones, so the daemons need longer time limits.
   migration: { freezeTimeoutMs: 240_000, stallTimeoutMs: 180_000 },
@@ -135,6 +137,11 @@ export class XenCluster {
     // again.
     const { token } = await first.call("invite", { uses: others.length * JOIN_TRIES });
     await Promise.all(others.map((host) => enter(host, token)));
+    await this.formed();
+  }
+
+  /** Resolves when every host believes that all others are alive. */
+  async formed(): Promise<void> {
     const deadline = performance.now() + UP_TIMEOUT_MS;
     for (const host of this.members) {
       for (;;) {
@@ -164,7 +171,25 @@ export class XenCluster {
 
   /** Whether a process of the host's daemon exists. */
   async isUp(host: XenHost): Promise<boolean> {
-    return (await host.run("pgrep -f 'sojourn.* up --data-dir'")).code === 0;
+    return (await host.run(`pgrep -f '${DAEMON}'`)).code === 0;
+  }
+
+  /** Kills the daemon's first process, if it runs. Its other one ends by itself then. */
+  async kill9(host: XenHost): Promise<void> {
+    await host.run(`pkill -KILL -f '${DAEMON}'`);
+  }
+
+  /** Prints the last log lines of the daemons and of Xen. */
+  async complain(): Promise<void> {
+    for (const host of this.hosts) {
+      const said = await daemonLog(host, 25).catch((error: unknown) => String(error));
+      const { output = "" } = await host
+        .run(
+          `xl list; tail -n 8 ${consolesOf("")} /var/lib/sojourn/run/*/guest.log /var/log/xen/xen-hotplug.log`,
+        )
+        .catch(() => ({ output: "" }));
+      process.stderr.write(`--- ${host.name}\n${said}\n${output}\n`);
+    }
   }
 }
 

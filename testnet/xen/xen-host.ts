@@ -13,6 +13,7 @@ import { openSync } from "node:fs";
 import { mkdir, readFile, rename, writeFile } from "node:fs/promises";
 import { connect, createServer, type Server } from "node:net";
 import { join } from "node:path";
+import { buffer } from "node:stream/consumers";
 import type { Api, ApiMethod } from "../../node/contract/api.ts";
 import { type CallOptions, ControlClient } from "../../node/contract/client.ts";
 import { pause, within } from "../waiting.ts";
@@ -157,6 +158,22 @@ export class XenHost {
     const { code, output } = await this.run(script, options);
     if (code !== 0) throw new Error(`${this.name}: \`${script}\` ended with ${code}: ${output.slice(-2000)}`);
     return output;
+  }
+
+  /** Returns a file of dom0. */
+  async readFile(path: string): Promise<Buffer> {
+    const socket = connect({ host: "127.0.0.1", port: this.#options.controlPort });
+    socket.write(`exec cat '${path}'\n`);
+    return buffer(socket);
+  }
+
+  async writeFile(path: string, data: Buffer): Promise<void> {
+    const socket = connect({ host: "127.0.0.1", port: this.#options.controlPort });
+    // The shell reads no further than the end of its line, so `head` gets all that follows.
+    socket.write(`exec head -c ${data.length} >'${path}'\n`);
+    socket.write(data);
+    const said = await buffer(socket);
+    if (said.length > 0) throw new Error(`${this.name}: ${said.toString()}`);
   }
 
   /** Makes one call to the daemon's API, like the command line. */
