@@ -227,7 +227,15 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   return {
     ...{ exports, exported, hypervisors, domains, migrations, leases },
     ...{ protections, points, courier },
-    readers: new Readers({ ...shared, exports, marks, protections, points, libvirt: config.libvirt }),
+    readers: new Readers({
+      ...shared,
+      exports,
+      marks,
+      protections,
+      points,
+      libvirt: config.libvirt,
+      xl: config.xen.xl,
+    }),
   };
 }
 

@@ -2,21 +2,14 @@
 
 import { writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
-import { pause, until } from "../waiting.ts";
+import { untilOnXen } from "../xen/shell.ts";
 import { DAEMON_LOG, type XenCluster } from "../xen/xen-cluster.ts";
 import { DATA_DIR, type XenHost } from "../xen/xen-host.ts";
 import type { Site } from "./site.ts";
 import { DOMAIN } from "./writer.ts";
 
 const TIMEOUT_MS = 900_000;
-/** Each look takes an emulated host time, which its points lack. */
-const POLL_MS = 2000;
 const CARRIED = "/tmp/carried";
-
-export async function untilOnXen(what: string, look: () => Promise<boolean>): Promise<void> {
-  const slowly = async (): Promise<true | undefined> => (await look()) || void (await pause(POLL_MS));
-  await until(what, slowly, { timeoutMs: TIMEOUT_MS });
-}
 
 export function xenSite(cluster: XenCluster): Site<XenHost> {
   const died = (host: XenHost): Promise<void> =>

@@ -5,11 +5,12 @@ import { basename, join } from "node:path";
 import { xenImages } from "../xen/dom0-image.ts";
 import { KERNEL_ARGUMENTS } from "../xen/guest-domain.ts";
 import { xenPackages } from "../xen/packages.ts";
+import { untilOnXen } from "../xen/shell.ts";
 import { XenCluster } from "../xen/xen-cluster.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "../xen/xen-host.ts";
 import { BOOTED, checkDisks, databaseArchive, makeDisks, stepsOf } from "./database.ts";
 import { DOMAIN, type Writer } from "./writer.ts";
-import { untilOnXen, xenSite } from "./xen-site.ts";
+import { xenSite } from "./xen-site.ts";
 
 const CACHE = join(import.meta.dirname, "..", "..", ".cache", "xen");
 /** Small, because every point is read out of an emulated host. */

@@ -1,4 +1,16 @@
-/** Shell commands that are needed for several domains of the nested hosts. */
+/** Shell commands and waits that several runs on the nested hosts need. */
+
+import { pause, until } from "../waiting.ts";
+
+const TIMEOUT_MS = 900_000;
+/** Each look takes an emulated host time, which its work lacks. */
+const POLL_MS = 2000;
+
+/** Waits until `look` returns true, with an emulated host's patience. */
+export async function untilOnXen(what: string, look: () => Promise<boolean>): Promise<void> {
+  const slowly = async (): Promise<true | undefined> => (await look()) || void (await pause(POLL_MS));
+  await until(what, slowly, { timeoutMs: TIMEOUT_MS });
+}
 
 /** Returns a shell command that writes these lines to a file. */
 export function writeLines(file: string, lines: readonly string[]): string {

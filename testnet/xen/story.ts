@@ -5,13 +5,14 @@ import { hopsOf } from "../tour-options.ts";
 import { rebootHosts } from "./host-reboots.ts";
 import { migrateWithXl } from "./plain-xl.ts";
 import { restarts } from "./restarts.ts";
+import { tryCopy } from "./trials.ts";
 import { upgradeHosts } from "./upgrade.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import { isJourney, type XenRunOptions } from "./xen-options.ts";
 import type { XenSummary } from "./xen-report.ts";
 import type { XenRun } from "./xen-run.ts";
 
-/** `--break`, `--reboot`, `--power-cut` and `--restart` are for the first domain only. */
+/** `--break`, `--reboot`, `--power-cut`, `--try` and `--restart` are for the first domain only. */
 export async function tellStory(
   cluster: XenCluster,
   runs: readonly XenRun[],
@@ -30,6 +31,7 @@ export async function tellStory(
   const domains = runs.map(({ guest }) => guest.name);
   const upgraded = options.upgrade ? await upgradeHosts(cluster, { domains, at: broken.at, say }) : undefined;
   const at = cut?.at ?? upgraded?.at ?? broken.at;
+  if (options.try) broken.checks.push(...(await tryCopy(cluster, run, { at, say })));
   const restarted = options.restart ? await restarts(cluster, run, { at, say }) : undefined;
   const last = restarted?.at ?? at;
   if (options.hostReboot) broken.checks.push(...(await rebootHosts(cluster, runs, { at: last, say })));

@@ -22,6 +22,7 @@ export type XenRunOptions = {
   reboot?: boolean;
   powerCut?: boolean;
   restart?: boolean;
+  try?: boolean;
   hostReboot?: boolean;
   upgrade?: boolean;
   besideXl?: boolean;
@@ -85,6 +86,7 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
       [],
     )
     .option("--power-cut", "after the journey the last host loses its power while the guest writes")
+    .option("--try", "a throw-away guest boots from a copy on another host; with --fast after the journey")
     .option(
       "--restart",
       "the domain restarts by itself: its host loses power, then a watchdog resets the next one; with --fast after the journey",
@@ -107,7 +109,7 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
   const options = command.opts<XenRunOptions>();
   const conflict = conflictIn(options);
   if (conflict !== undefined) command.error(`error: ${conflict}`);
-  const isShort = options.fast || options.break.length > 0 || options.restart;
+  const isShort = options.fast || options.break.length > 0 || options.restart || options.try;
   const chosen = isShort ? { ...options, route: FAST_ROUTE } : options;
   hopsOf(chosen);
   return chosen;
@@ -126,7 +128,7 @@ function withGuestOptions(command: Command): Command {
 
 /** Whether the domain travels along its route before anything is broken. */
 export function isJourney(options: XenRunOptions): boolean {
-  return options.fast === true || (options.break.length === 0 && !options.restart);
+  return options.fast === true || (options.break.length === 0 && !options.restart && !options.try);
 }
 
 /** Says which options exclude each other. Undefined if none do. */
@@ -138,12 +140,14 @@ function conflictIn({
   powerCut,
   ...options
 }: XenRunOptions): string | undefined {
-  const isBroken = options.break.length > 0 || powerCut || options.restart;
+  const isBroken = options.break.length > 0 || powerCut || options.restart || options.try;
   if (dom0 === "minimal" && (hostReboot || upgrade))
     return "--host-reboot and --upgrade need --dom0 debian or mixed: they use systemd and dpkg";
   if (dom0 !== "minimal" && isBroken)
-    return "--break, --power-cut and --restart need --dom0 minimal: systemd starts a daemon by itself";
-  return type.length > 1 && isBroken ? "--break, --power-cut and --restart take one domain" : undefined;
+    return "--break, --power-cut, --try and --restart need --dom0 minimal: systemd starts a daemon by itself";
+  return type.length > 1 && isBroken
+    ? "--break, --power-cut, --try and --restart take one domain"
+    : undefined;
 }
 
 function breaks(text: string): readonly string[] {

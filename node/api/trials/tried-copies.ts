@@ -129,12 +129,10 @@ type GuardedFacts = {
   triable?: ReadonlySet<string>;
 };
 
-/** Returns the ids of this host's domains whose copies can be tried: all but those of Xen. */
+/** Returns the ids of this host's domains. Only their host is told of their copies' trials. */
 export async function triableDomains({ metadata, self }: ApiParts): Promise<Set<string>> {
   const records = await metadata.domains.list();
-  return new Set(
-    records.flatMap(({ id, owner, hypervisor }) => (owner === self && hypervisor !== "xen" ? [id] : [])),
-  );
+  return new Set(records.flatMap(({ id, owner }) => (owner === self ? [id] : [])));
 }
 
 /** This host's domains that would restart from a copy which was never tried. */

@@ -6,10 +6,13 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdir, readdir, rm } from "node:fs/promises";
+import { existsSync } from "node:fs";
+import { mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { begun } from "../../system/child-process.ts";
 import { DomainFolder, isAlive } from "../hypervisor/domain-folder.ts";
+import { removeLogs } from "../hypervisor/xen/trial-guest.ts";
+import { xenPath } from "../hypervisor/xen/xl.ts";
 
 const MARKER = /^try-([0-9a-f-]{36})$/;
 
@@ -26,43 +29,77 @@ born=$(sed -n 's/.*"startTime":"\([0-9]*\)".*/\1/p' "$2/guest/process.json")
 [ -n "$born" ] && [ "$(sed 's/.*) //' "/proc/$pid/stat" | cut -d ' ' -f 20)" = "$born" ] && kill -KILL "$pid"
 rm -rf "$3" "$2"`;
 
-export type TrialPlaces = { runDir: string; imageFolder: string };
+/**
+ * A guest of Xen has no process. $1 is xl, $2 the guest's name; the shell does nothing if a line tells it that the trial has
+ * ended in order. The guest's devices in dom0 stay for the next daemon, which finds its name in the marker.
+ */
+const END_ON_XEN = 'read -r _ || exec "$1" destroy "$2"';
+const XEN_NAME = "xen";
+
+export type TrialPlaces = { runDir: string; imageFolder: string; xl: string };
 
 /** Returns the folder for the files that libvirt has to open for the guest. */
 export function filesFolderOf({ imageFolder }: TrialPlaces, guest: string): string {
   return join(imageFolder, `sojourn-trial-${guest}`);
 }
 
-/** Call this before the guest with this id is started. Returns the function to call when it has ended. */
-export async function watchOver(places: TrialPlaces, guest: string): Promise<() => Promise<void>> {
+/**
+ * Call this before the guest with this id is started. `xenName` is its name in Xen, if it runs there. Returns the function
+ * to call when it has ended.
+ */
+export async function watchOver(
+  places: TrialPlaces,
+  guest: string,
+  xenName?: string,
+): Promise<() => Promise<void>> {
   const { runDir } = places;
   const marker = join(runDir, `try-${guest}`);
   const { path } = new DomainFolder({ runDir, id: guest });
-  const shell = spawn("sh", ["-c", CLEAN_UP, "sojourn-try", path, marker, filesFolderOf(places, guest)], {
+  const [script, ...words] =
+    xenName === undefined
+      ? [CLEAN_UP, path, marker, filesFolderOf(places, guest)]
+      : [END_ON_XEN, places.xl, xenName];
+  const shell = spawn("sh", ["-c", script, "sojourn-try", ...words], {
     // In a session of its own, so that a signal for the daemon does not end it.
-    ...{ detached: true, cwd: "/", env: { PATH: process.env.PATH ?? "" } },
+    ...{ detached: true, cwd: "/", env: { PATH: xenPath() } },
     stdio: ["pipe", "ignore", "ignore"],
   });
   await begun(shell);
   const exited = once(shell, "exit").catch(() => undefined);
   const end = async (): Promise<void> => {
-    shell.stdin.destroy();
+    // An adapter removes the guest's folder last. If that of a Xen guest is left, so are its devices.
+    const isLeft = xenName !== undefined && existsSync(path);
+    shell.stdin.on("error", () => undefined).end(isLeft ? "" : "\n");
     await exited;
-    await rm(marker, { recursive: true, force: true });
+    if (!isLeft) await rm(marker, { recursive: true, force: true });
   };
-  await mkdir(marker, { recursive: true }).catch(async (error: unknown) => {
+  try {
+    await mkdir(marker, { recursive: true });
+    if (xenName !== undefined) await writeFile(join(marker, XEN_NAME), xenName);
+  } catch (error) {
     await end();
     throw error;
-  });
+  }
   return end;
 }
 
-/** Ends and removes the throw-away guests of earlier daemons. */
-export async function removeRemains(places: TrialPlaces): Promise<void> {
+/**
+ * Ends and removes the throw-away guests of earlier daemons. `endOnXen` removes a guest of Xen with its devices, and returns
+ * false if it could not: the next daemon then tries again.
+ */
+export async function removeRemains(
+  places: TrialPlaces,
+  endOnXen: (guest: string) => Promise<boolean>,
+): Promise<void> {
   const { runDir } = places;
   for (const name of await readdir(runDir).catch(() => [])) {
     const guest = MARKER.exec(name)?.[1];
     if (guest === undefined) continue;
+    const xenName = await readFile(join(runDir, name, XEN_NAME), "utf8").catch(() => "");
+    if (xenName !== "") {
+      if (!(await endOnXen(guest))) continue;
+      await removeLogs(xenName);
+    }
     const folder = new DomainFolder({ runDir, id: guest });
     const file = await folder.process();
     try {

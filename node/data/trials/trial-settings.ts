@@ -9,6 +9,8 @@ import { parseLibvirtConfig } from "../hypervisor/libvirt/config.ts";
 import { trialObstacle } from "../hypervisor/libvirt/trial-xml.ts";
 import { parseQemuConfig } from "../hypervisor/qemu/config.ts";
 import { standIns } from "../hypervisor/qemu/stand-ins.ts";
+import { parseXenConfig } from "../hypervisor/xen/config.ts";
+import { NO_NETWORK } from "../hypervisor/xen/trial-guest.ts";
 
 export type TrialSettingsParts = { hostName: string; networksAllowed?: readonly string[] };
 
@@ -25,7 +27,7 @@ const CHANGES: Record<HypervisorKind, Change> = {
     const obstacle = trialObstacle(definition || xml, bridge);
     return obstacle === undefined ? config : refuse(obstacle);
   },
-  xen: (_, { refuse }) => refuse("Sojourn cannot have Xen run a second guest of a domain"),
+  xen: xenSettings,
 };
 
 /** Throws TRIAL_REFUSED. `bridge`: the bridge that the guest's cards join; without it they lead nowhere. */
@@ -53,17 +55,44 @@ function qemuSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): 
   const { qmp: _qmp, nodes: _nodes, ...config } = parseQemuConfig(text);
   const args =
     standIns(config.arguments) ?? refuse("its QEMU arguments may name files or devices that the domain uses");
-  if (bridge !== undefined && config.nics.length === 0)
-    refuse("it has no network card", "leave out --bridge");
-  if (config.nics.some(({ backend }) => backend.type === "bridge" && backend.bridge === bridge))
-    refuse(
-      `the domain itself is on ${bridge}, and a second guest with its addresses would take its traffic`,
-      "name a bridge that leads to no network of the domain",
-    );
+  const bridges = config.nics.map(({ backend }) => (backend.type === "bridge" ? backend.bridge : undefined));
+  refuseBridge(bridges, { bridge, refuse });
   const backend = bridge === undefined ? { type: "user" } : { type: "bridge", bridge };
   return JSON.stringify({
     ...config,
     arguments: args,
     nics: config.nics.map((nic) => ({ ...nic, backend })),
   });
+}
+
+/** Returns the trial's Xen settings. The kernel serves its disks, because a domain's own QEMU needs files to begin with. */
+function xenSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): string {
+  const { vifs, options, ...config } = parseXenConfig(text);
+  refuseBridge(
+    vifs.map((vif) => vif.bridge),
+    { bridge, refuse },
+  );
+  // Leave the domain's display and the names of its cards free: the domain may be adopted here at any time.
+  const { vncdisplay: _display, ...others } = options;
+  return JSON.stringify({
+    ...{ ...config, backend: "phy", options: { ...others, on_crash: "preserve" } },
+    vifs: vifs.map(({ vifname: _name, script: _script, ip: _ip, ...vif }) => ({
+      ...vif,
+      bridge: bridge ?? NO_NETWORK,
+    })),
+  });
+}
+
+/** `bridges`: for each card of the domain, the bridge that it is on, if any. */
+function refuseBridge(
+  bridges: readonly (string | undefined)[],
+  { bridge, refuse }: Parameters<Change>[1],
+): void {
+  if (bridge === undefined) return;
+  if (bridges.length === 0) refuse("it has no network card", "leave out --bridge");
+  if (bridges.includes(bridge))
+    refuse(
+      `the domain itself is on ${bridge}, and a second guest with its addresses would take its traffic`,
+      "name a bridge that leads to no network of the domain",
+    );
 }

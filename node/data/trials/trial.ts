@@ -26,6 +26,7 @@ import { isOff, type TrialGuest, type VbdAttachment } from "../hypervisor/hyperv
 import type { LibvirtHostOptions } from "../hypervisor/libvirt/config.ts";
 import { LibvirtTrialGuest } from "../hypervisor/libvirt/trial-guest.ts";
 import { Virsh } from "../hypervisor/libvirt/virsh.ts";
+import { XenTrialGuest, xenTrialName } from "../hypervisor/xen/trial-guest.ts";
 import type { ReceptionRoom } from "../migration/destination/reception-room.ts";
 import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
 import type { Instant } from "./instant.ts";
@@ -36,19 +37,20 @@ import { type TrialSettingsParts, trialSettings } from "./trial-settings.ts";
 
 export type TrialParts = CopyInstantParts &
   TrialSettingsParts & {
-    domains: Pick<HostDomains, "hypervisorFor">;
+    domains: Pick<HostDomains, "hypervisor" | "hypervisorFor">;
     exports: ExportRegistry;
     room: Pick<ReceptionRoom, "refuseMemory" | "spareBytes">;
     paths: HostPaths;
     clock: Clock;
     libvirt: LibvirtHostOptions;
+    xl: string;
   };
 
 /** How often the guest's console, its state and the free disk space are looked at. */
 const LOOK_EVERY_MS = 500;
 
-export function placesOf({ paths, libvirt }: TrialParts): TrialPlaces {
-  return { runDir: paths.runDir, imageFolder: libvirt.imageFolder };
+export function placesOf({ paths, libvirt, xl }: TrialParts): TrialPlaces {
+  return { runDir: paths.runDir, imageFolder: libvirt.imageFolder, xl };
 }
 
 export class Trial extends Reading<TrialOutcome> {
@@ -78,9 +80,11 @@ export class Trial extends Reading<TrialOutcome> {
     const adapter = domains.hypervisorFor({ ...instant.domain, config });
     await room.refuseMemory(memoryBytes, adapter);
     const diskBytes = await diskSizesOf(instant, this.#parts.hostName);
-    const hypervisor = adapter.kind === "libvirt" ? this.#libvirtGuest(diskBytes) : adapter;
+    const xenName = adapter.kind === "xen" ? xenTrialName(name, this.#guest) : undefined;
+    const own = adapter.kind === "libvirt" ? this.#libvirtGuest(diskBytes) : adapter;
+    const hypervisor = xenName === undefined ? own : this.#xenGuest(adapter, xenName);
     const vbds = this.#export(instant);
-    this.defer(await watchOver(placesOf(this.#parts), this.#guest));
+    this.defer(await watchOver(placesOf(this.#parts), this.#guest, xenName));
     this.defer(() => hypervisor.destroy(this.#guest));
     const begun = { domain: id, name, point: instant.name, atMs: instant.atMs };
     try {
@@ -110,6 +114,11 @@ export class Trial extends Reading<TrialOutcome> {
       filesFolder: filesFolderOf(placesOf(this.#parts), this.#guest),
       serveExports: (unixPath) => server.listen({ unixPath }),
     });
+  }
+
+  #xenGuest(adapter: TrialGuest, name: string): TrialGuest {
+    const onText = (text: string): void => this.console.add(text);
+    return new XenTrialGuest({ adapter, name, onText, runDir: this.#parts.paths.runDir });
   }
 
   #export({ domain, vbds }: Instant): VbdAttachment[] {

@@ -39,9 +39,20 @@ export class Trials implements TrialSide {
 
   /** Removes what a killed daemon has left, and goes on with the schedules. */
   async start(): Promise<void> {
-    await removeRemains(placesOf(this.#parts));
+    await removeRemains(placesOf(this.#parts), (guest) => this.#endOnXen(guest));
     for (const record of await this.#parts.metadata.trials.list())
       this.#plan(record, Math.min(AFTER_START_MS, record.schedule?.everyMs ?? 0));
+  }
+
+  async #endOnXen(guest: string): Promise<boolean> {
+    const { domains, log } = this.#parts;
+    try {
+      await domains.hypervisor("xen").destroy(guest);
+      return true;
+    } catch (error) {
+      log.warn("the throw-away guest of an earlier daemon could not be removed from Xen", { guest, error });
+      return false;
+    }
   }
 
   async stop(): Promise<void> {

@@ -96,7 +96,10 @@ it("the metrics have the memory that a host lacks, the untried copies, and other
   const families = await takeoverFamilies(parts, { domains, tried: new TriedCopies(parts) });
   expect(Object.fromEntries(families.map(({ name, samples }) => [name, samples]))).toEqual({
     sojourn_restart_memory_lacks_bytes: [{ labels: { host: "beta" }, value: GIB }],
-    sojourn_restart_copy_untried: [{ labels: { domain: "web", host: "beta" }, value: 1 }],
+    sojourn_restart_copy_untried: ["web", "db"].map((domain) => ({
+      labels: { domain, host: "beta" },
+      value: 1,
+    })),
     sojourn_restart_waits: [{ labels: { domain: "lost-shop" }, value: 1 }],
   });
 });

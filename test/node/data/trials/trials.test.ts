@@ -48,8 +48,15 @@ describe("the settings of a throw-away guest", () => {
     expect(() => of({ nics }, "br1")).toThrow(/may not join/);
   });
 
-  test("are refused for Xen", () => {
-    expect(() => of({}, undefined, "xen")).toThrow(/web cannot be tried on beta/);
+  test("for Xen keep the cards on a bridge that leads nowhere, and take no name or display of the domain", () => {
+    const vifs = [{ mac, bridge: "br0", vifname: "web0", ip: "192.0.2.7", script: "vif-openvswitch" }];
+    const domain = { backend: "qdisk", vifs, options: { vnc: 1, vncdisplay: 3, on_crash: "restart" } };
+    const config = of(domain, undefined, "xen");
+    expect(config.vifs).toEqual([{ mac, bridge: "sojourn-none" }]);
+    expect([config.backend, config.options]).toEqual(["phy", { vnc: 1, on_crash: "preserve" }]);
+    expect(of(domain, "test0", "xen").vifs).toEqual([{ mac, bridge: "test0" }]);
+    expect(() => of(domain, "br0", "xen")).toThrow(/would take its traffic/);
+    expect(() => of({}, "test0", "xen")).toThrow(/no network card/);
   });
 
   const xml = `<domain type='kvm' id='3'><name>web</name><uuid>old-uuid</uuid><memory>1024</memory>

@@ -1,0 +1,73 @@
+/**
+ * Follows a Xen domain's console, which is a pseudo-terminal in dom0, and passes on what is typed into a unix socket. A
+ * `cat` reads the terminal, because a read of this process would take one of its few threads for files.
+ */
+
+import { type ChildProcess, spawn } from "node:child_process";
+import { once } from "node:events";
+import { closeSync, constants, openSync, writeSync } from "node:fs";
+import { createServer, type Socket } from "node:net";
+
+const { O_RDONLY, O_WRONLY, O_NOCTTY, O_NONBLOCK } = constants;
+
+export class PtyConsole {
+  readonly #onText: (text: string) => void;
+  readonly #typists = new Set<Socket>();
+  readonly #server = createServer((socket) => {
+    this.#typists.add(socket);
+    socket.on("data", (keys: Buffer) => this.#type(keys));
+    socket.on("error", () => undefined).on("close", () => this.#typists.delete(socket));
+  });
+  #terminal: { reader: ChildProcess; keysFd: number } | undefined;
+  #isClosed = false;
+
+  constructor(onText: (text: string) => void) {
+    this.#onText = onText;
+  }
+
+  /** False before `open`, and after the terminal has ended with its domain. */
+  get isOpen(): boolean {
+    return this.#terminal !== undefined;
+  }
+
+  async listen(socketPath: string): Promise<void> {
+    await once(this.#server.listen(socketPath), "listening");
+  }
+
+  /** Does nothing if the terminal is gone already. */
+  open(path: string): void {
+    if (this.#isClosed || this.isOpen) return;
+    const fds: number[] = [];
+    try {
+      for (const flags of [O_RDONLY, O_WRONLY | O_NONBLOCK]) fds.push(openSync(path, flags | O_NOCTTY));
+      const reader = spawn("cat", { stdio: [fds[0]!, "pipe", "ignore"] });
+      const keysFd = fds.pop()!;
+      this.#terminal = { reader, keysFd };
+      reader.stdout?.setEncoding("utf8").on("data", this.#onText);
+      reader.on("error", () => undefined);
+      reader.once("close", () => {
+        this.#terminal = undefined;
+        closeSync(keysFd);
+      });
+    } catch (error) {
+      if (!["ENOENT", "EIO"].includes((error as NodeJS.ErrnoException).code ?? "")) throw error;
+    } finally {
+      for (const fd of fds) closeSync(fd);
+    }
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#terminal?.reader.kill();
+    this.#server.close();
+    for (const socket of this.#typists) socket.destroy();
+  }
+
+  #type(keys: Buffer): void {
+    try {
+      if (this.#terminal !== undefined) writeSync(this.#terminal.keysFd, keys);
+    } catch {
+      // The guest reads no keys, or it has just ended.
+    }
+  }
+}

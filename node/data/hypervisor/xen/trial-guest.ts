@@ -1,0 +1,100 @@
+/**
+ * A throw-away guest on Xen (`sojourn try`). The usual adapter runs it under an id and a name of its own. This adds what
+ * a trial needs and a domain does not: its console as text, and a bridge that leads nowhere.
+ */
+
+import { execFile } from "node:child_process";
+import { existsSync } from "node:fs";
+import { readdir, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { promisify } from "node:util";
+import { DomainFolder } from "../domain-folder.ts";
+import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
+import { parseXenConfig } from "./config.ts";
+import { PtyConsole } from "./pty-console.ts";
+import { xenPath } from "./xl.ts";
+
+/** This bridge is never set up, so it passes no frame: not to dom0, and not from one trial to another. */
+export const NO_NETWORK = "sojourn-none";
+/** Each question about the guest's state starts an `xl`, so an answer is used for this long. */
+const STATUS_FOR_MS = 3_000;
+const LOG_FOLDERS = ["/var/log/xen", "/var/log/xen/console"];
+
+/** Returns the guest's name in Xen, which has 64 characters at most. */
+export function xenTrialName(domain: string, guest: string): string {
+  return `${domain.slice(0, 48)}-trial-${guest.slice(0, 8)}`;
+}
+
+export type XenTrialParts = { adapter: TrialGuest; runDir: string; name: string; onText(text: string): void };
+
+export class XenTrialGuest implements TrialGuest {
+  readonly #parts: XenTrialParts;
+  readonly #console: PtyConsole;
+  #known: { status: DomainStatus; atMs: number } | undefined;
+
+  constructor(parts: XenTrialParts) {
+    this.#parts = parts;
+    this.#console = new PtyConsole(parts.onText);
+  }
+
+  async start(spec: DomainSpec): Promise<void> {
+    const { adapter, name } = this.#parts;
+    if (parseXenConfig(spec.config).vifs.some(({ bridge }) => bridge === NO_NETWORK)) await makeDeadBridge();
+    await adapter.start({ ...spec, name });
+    await this.#console.listen(this.#socketOf(spec.id));
+    await this.#follow(spec.id);
+  }
+
+  async status(id: string): Promise<DomainStatus> {
+    if (this.#known !== undefined && performance.now() - this.#known.atMs < STATUS_FOR_MS)
+      return this.#known.status;
+    const status = await this.#parts.adapter.status(id);
+    // A guest that reboots gets a new domain, with a new console.
+    if (status.state === "running" && !this.#console.isOpen) await this.#follow(id);
+    this.#known = { status, atMs: performance.now() };
+    return status;
+  }
+
+  async inspect(id: string): Promise<Record<string, unknown>> {
+    return { consolePath: this.#socketOf(id) };
+  }
+
+  async destroy(id: string): Promise<void> {
+    this.#console.close();
+    await this.#parts.adapter.destroy(id);
+    await removeLogs(this.#parts.name);
+  }
+
+  /** Opens the console that `xl console` would show. If there is none at the moment, the next `status` tries again. */
+  async #follow(id: string): Promise<void> {
+    const { domid } = await this.#parts.adapter.inspect(id).catch(() => ({ domid: undefined }));
+    if (domid === undefined) return;
+    for (const key of ["serial/0/tty", "console/tty"]) {
+      const path = await output("xenstore-read", [`/local/domain/${domid}/${key}`]).catch(() => "");
+      if (path !== "") return this.#console.open(path);
+    }
+  }
+
+  #socketOf(id: string): string {
+    return new DomainFolder({ runDir: this.#parts.runDir, id }).serialPath;
+  }
+}
+
+async function makeDeadBridge(): Promise<void> {
+  await output("ip", ["link", "add", NO_NETWORK, "type", "bridge"]).catch((error: unknown) => {
+    if (!existsSync(`/sys/class/net/${NO_NETWORK}`)) throw error;
+  });
+  await output("ip", ["link", "set", NO_NETWORK, "down"]);
+}
+
+/** Xen's tools keep logs for each name, and each trial has a new one. */
+export async function removeLogs(name: string): Promise<void> {
+  for (const folder of LOG_FOLDERS) {
+    for (const file of await readdir(folder).catch(() => []))
+      if (file.includes(`-${name}.log`)) await rm(join(folder, file), { force: true });
+  }
+}
+
+async function output(command: string, args: readonly string[]): Promise<string> {
+  return (await promisify(execFile)(command, args, { env: { PATH: xenPath() } })).stdout.trim();
+}
