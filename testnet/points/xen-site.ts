@@ -2,7 +2,7 @@
 
 import { writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
-import { untilOnXen } from "../xen/shell.ts";
+import { insist, untilOnXen } from "../xen/shell.ts";
 import { DAEMON_LOG, type XenCluster } from "../xen/xen-cluster.ts";
 import { DATA_DIR, type XenHost } from "../xen/xen-host.ts";
 import type { Site } from "./site.ts";
@@ -11,14 +11,16 @@ import { DOMAIN } from "./writer.ts";
 const TIMEOUT_MS = 900_000;
 const CARRIED = "/tmp/carried";
 
-export function xenSite(cluster: XenCluster): Site<XenHost> {
+export function xenSite(cluster: XenCluster, say: (what: string) => void): Site<XenHost> {
   const died = (host: XenHost): Promise<void> =>
     untilOnXen(`the daemon of ${host.name} dies`, async () => !(await cluster.isUp(host)));
   return {
     hosts: cluster.hosts as [XenHost, XenHost],
     folder: cluster.folder,
     type: (host, words) =>
-      host.must(`sojourn ${words.map((word) => `'${word}'`).join(" ")} --address ${DATA_DIR}/api.sock`),
+      insist(say, () =>
+        host.must(`sojourn ${words.map((word) => `'${word}'`).join(" ")} --address ${DATA_DIR}/api.sock`),
+      ),
     async carry(from, to, write) {
       await write(CARRIED);
       await to.writeFile(CARRIED, await from.readFile(CARRIED));

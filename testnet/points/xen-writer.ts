@@ -26,7 +26,7 @@ export async function xenWriter(
   const cluster = await XenCluster.start(names, { images, qemu: "qemu-system-x86_64", say });
   const consoles = consolesOf(DOMAIN);
   return {
-    site: xenSite(cluster),
+    site: xenSite(cluster, say),
     async create(host) {
       for (const each of cluster.hosts) {
         await each.writeFile("/tmp/archive", archive);
@@ -37,9 +37,16 @@ export async function xenWriter(
         vbds.push({ name, image: `/tmp/${basename(image)}` });
         await host.writeFile(vbds.at(-1)!.image, await readFile(image));
       }
-      // Guest and dom0 share one processor, so the guest rests longer between its rows.
+      // Guest and dom0 share one processor, so the guest gets a small share of it, and rests longer between its rows.
       const append = [...KERNEL_ARGUMENTS, "rest=1"].join(" ");
-      const machine = { type: "pvh", kernel: "vmlinuz", initrd: INITRD, append, tscMode: "native" };
+      const machine = {
+        type: "pvh",
+        kernel: "vmlinuz",
+        initrd: INITRD,
+        append,
+        tscMode: "native",
+        options: { cpu_weight: 32 },
+      };
       await host.call("create", {
         ...{ name: DOMAIN, hypervisor: "xen", memoryBytes: 144 << 20 },
         ...{ vbds, config: JSON.stringify(machine) },

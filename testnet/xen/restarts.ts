@@ -4,10 +4,10 @@
  */
 
 import type { DomainDetail } from "../../node/contract/api.ts";
-import { messageOf } from "../../protocol/errors.ts";
 import type { Beats } from "../beats.ts";
 import { type Check, check } from "../tour-checks.ts";
 import { pause, until } from "../waiting.ts";
+import { insist } from "./shell.ts";
 import { WITNESS, type XenCluster } from "./xen-cluster.ts";
 import { consolesOf, type XenHost } from "./xen-host.ts";
 import type { XenRun } from "./xen-run.ts";
@@ -15,7 +15,6 @@ import type { XenRun } from "./xen-run.ts";
 /** An emulated host needs half a minute to start the fuse. */
 const PATIENCE = 5;
 const TIMEOUT_MS = 900_000;
-const TRIES = 5;
 /** An answer takes an emulated host seconds, which its points lack. */
 const POLL_MS = 20_000;
 /** The brackets keep the pattern from finding the shell that runs it. */
@@ -33,8 +32,8 @@ export async function restarts(
   const first = cluster.host(at);
   const second = cluster.hosts.find((host) => host !== first)!;
   say(`${domain} is protected on ${second.name}`);
-  await insist(scene, () => first.call("protect", { domain, host: second.name, everyMs: 30_000 }));
-  await insist(scene, () => first.call("guard", { domain, witnesses: [WITNESS], patience: PATIENCE }));
+  await insist(say, () => first.call("protect", { domain, host: second.name, everyMs: 30_000 }));
+  await insist(say, () => first.call("guard", { domain, witnesses: [WITNESS], patience: PATIENCE }));
   const ports = cluster.network.listenToPorts();
   const checks = await losePower(scene, first, second);
   await cluster.up(first);
@@ -53,18 +52,6 @@ export async function restarts(
   await second.call("unguard", { domain });
   await second.call("unprotect", { domain });
   return { at: second.name, checks };
-}
-
-/** Repeats a command: an emulated host may need longer for its first answer than the limits for real hosts allow. */
-async function insist({ say }: Scene, command: () => Promise<unknown>): Promise<void> {
-  for (let left = TRIES; ; left--) {
-    try {
-      return void (await command());
-    } catch (error) {
-      if (left === 1) throw error;
-      say(messageOf(error));
-    }
-  }
 }
 
 async function losePower(scene: Scene, lost: XenHost, next: XenHost): Promise<Check[]> {

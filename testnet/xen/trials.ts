@@ -5,7 +5,7 @@
 
 import { randomUUID } from "node:crypto";
 import { type Check, check } from "../tour-checks.ts";
-import { untilOnXen } from "./shell.ts";
+import { insist, untilOnXen } from "./shell.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import { DATA_DIR, type XenHost } from "./xen-host.ts";
 import type { XenRun } from "./xen-run.ts";
@@ -25,7 +25,7 @@ export async function tryCopy(
   const owner = cluster.host(at);
   const keeper = cluster.hosts.find((host) => host !== owner)!;
   say(`${domain} is protected on ${keeper.name}`);
-  await owner.call("protect", { domain, host: keeper.name, everyMs: 60_000 });
+  await insist(say, () => owner.call("protect", { domain, host: keeper.name, everyMs: 60_000 }));
   await untilOnXen("the first point arrives", async () => {
     const copies = await owner.call("points", { domain });
     return copies.some(({ point }) => point !== undefined);
