@@ -9,7 +9,7 @@ import { type Check, check } from "../tour-checks.ts";
 import { pause, until } from "../waiting.ts";
 import { insist } from "./shell.ts";
 import { WITNESS, type XenCluster } from "./xen-cluster.ts";
-import { consolesOf, type XenHost } from "./xen-host.ts";
+import { type Answer, consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
 import type { XenRun } from "./xen-run.ts";
 
 /** An emulated host needs half a minute to start the fuse. */
@@ -19,6 +19,8 @@ const TIMEOUT_MS = 900_000;
 const POLL_MS = 20_000;
 /** The brackets keep the pattern from finding the shell that runs it. */
 const HANG = "kill -STOP $(pgrep -f 'dist/node/[a-z-]*[.]js|[s]ojourn.* up --data-dir')";
+
+const SEEN = `${DATA_DIR}/seen.img`;
 
 type Scene = { cluster: XenCluster; run: XenRun; say(what: string): void };
 
@@ -61,11 +63,12 @@ async function losePower(scene: Scene, lost: XenHost, next: XenHost): Promise<Ch
   say(`the power of ${lost.name} is cut`);
   const [, checks] = await Promise.all([lost.cutPower(), takesOver(scene, next, "power cut")]);
   const writtenSince = await run.filesWritten(next, { isLast: true });
-  const found = (await versionsOn(scene, next)) - writtenSince;
+  const { versions, fsck } = await diskOn(scene, next);
+  const found = versions - writtenSince;
   const detail = `it had written ${written} files before the last point, and found ${found}`;
   say(detail);
   // The guest writes again after a reboot.
-  checks.push(...(await run.reboot(next.name)));
+  checks.push(check("power cut: e2fsck -fn", fsck.code === 0, fsck.output), ...(await run.reboot(next.name)));
   // The guest syncs a file's new name only with the next file.
   return [...checks, check("power cut: the last point", written > 0 && found >= written - 1, detail)];
 }
@@ -122,19 +125,23 @@ async function shown({ run }: Scene, host: XenHost, holds: (seen: DomainDetail) 
   });
 }
 
-/** Returns how often the guest's files have been written, all together. Each has its version in its head. */
-async function versionsOn({ run }: Scene, host: XenHost): Promise<number> {
+/**
+ * Checks the file system of a guest that does not write. `versions`: how often its files have been written, all together.
+ * Each has its version in its head.
+ */
+async function diskOn({ run }: Scene, host: XenHost): Promise<{ versions: number; fsck: Answer }> {
   const { id } = await host.call("show", { domain: run.guest.name });
   const versions = await host.must(
     [
       "cd $(mktemp -d)",
-      `dd if=$(ls /dev/mapper/sojourn-${id}-root*) of=/var/lib/sojourn/seen.img bs=1M iflag=direct conv=sparse status=none`,
-      "{ e2fsck -p -E journal_only /var/lib/sojourn/seen.img; debugfs -R 'rdump / .' /var/lib/sojourn/seen.img; } >/dev/null 2>&1",
+      `dd if=$(ls /dev/mapper/sojourn-${id}-root*) of=${SEEN} bs=1M iflag=direct conv=sparse status=none`,
+      `{ e2fsck -p -E journal_only ${SEEN}; debugfs -R 'rdump / .' ${SEEN}; } >/dev/null 2>&1`,
       "for file in f[0-9][0-9][0-9][0-9]; do od -An -tu4 -j8 -N4 $file; done",
-      "rm -r $PWD /var/lib/sojourn/seen.img",
+      "rm -r $PWD",
     ].join("\n"),
   );
-  return versions.split("\n").reduce((sum, line) => sum + Number(line), 0);
+  const fsck = await host.run(`e2fsck -f -n ${SEEN} && rm ${SEEN}`);
+  return { versions: versions.split("\n").reduce((sum, line) => sum + Number(line), 0), fsck };
 }
 
 /** The guest has had three lives, each behind another port of the switch. */
