@@ -9,6 +9,7 @@ import { type Entry, entry } from "./error-entry.ts";
 import { GUARD_ERRORS } from "./guard-errors.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
+import { MIGRATION_ERRORS } from "./migration-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
 import { PROTECTION_ERRORS } from "./protection-errors.ts";
 import { TRIAL_ERRORS } from "./trial-errors.ts";
@@ -190,12 +191,17 @@ const DOMAINS_AND_HOSTS = {
       `this was meant for generation ${asked} of ${domain}, which has generation ${generation} now; nothing was done`,
     ({ domain }) => `${toType`sojourn show ${domain}`} says where it is`,
   ),
-  NOT_OWNER: entry<{ domain: string; owner: string; generation: number }>(
+  NOT_OWNER: entry<{ domain: string; owner: string; generation: number; isHere?: true }>(
     1,
     "By this host's journal, another host owns the domain.",
-    ({ domain, owner, generation }) =>
-      `this host may not run ${domain}: ${owner} owns it (generation ${generation})`,
-    ({ owner }) => `run this on ${owner}`,
+    ({ domain, owner, generation, isHere }) =>
+      isHere
+        ? `${owner} still counts ${domain} as its own (generation ${generation}), and takes nothing of it from another host`
+        : `this host may not run ${domain}: ${owner} owns it (generation ${generation})`,
+    ({ domain, owner, isHere }) =>
+      isHere
+        ? `if that lasts, type ${toType`sojourn recover ${domain}`} on ${owner}`
+        : `run this on ${owner}`,
   ),
   OWNERSHIP_UNCERTAIN: entry<{ domain: string; reason: string }>(
     4,
@@ -249,86 +255,6 @@ const DOMAINS_AND_HOSTS = {
     ({ query, matches, self }) =>
       `"${query}" fits several hosts: ${matches.map((host) => (host === self ? `${host} (this host)` : host)).join(", ")}`,
     () => "give the whole id; `sojourn hosts` shows the address of each",
-  ),
-} as const;
-
-const MIGRATIONS = {
-  MIGRATION_UNKNOWN: entry<{ migration: string }>(
-    1,
-    "This host has no such migration.",
-    ({ migration }) => `no migration ${migration} is known here`,
-    () => "`sojourn history <domain>` lists a domain's migrations",
-  ),
-  MIGRATION_BUSY: entry<{ domain: string; migration: string }>(
-    1,
-    "The domain is already being migrated.",
-    ({ domain, migration }) => `${domain} is being migrated already (${migration})`,
-    ({ domain }) => `wait for it, or ${toType`sojourn cancel ${domain}`}`,
-  ),
-  MIGRATION_TO_SELF: entry<{ domain: string; host: string }>(
-    1,
-    "The domain is on the destination already.",
-    ({ domain, host }) => `${domain} is on ${host} already`,
-    () => "name another host",
-  ),
-  MIGRATION_CANCELLED: entry<{ domain: string; host: string; reason: string }>(
-    1,
-    "The migration was cancelled before its handover.",
-    ({ domain, host, reason }) => `the migration was cancelled (${reason}); ${domain} stays on ${host}`,
-    () => "`sojourn migrate` starts it again; the blocks already sent are kept",
-  ),
-  MIGRATION_TOO_LATE: entry<{ domain: string; host: string }>(
-    3,
-    "The domain was handed over before its migration could be cancelled.",
-    ({ domain, host }) => `too late to cancel: ${domain} runs on ${host}`,
-    ({ domain, host }) =>
-      `${toType`sojourn migrate ${domain}`} on ${host} brings it back, and sends only the blocks that changed`,
-  ),
-  MIGRATION_FAILED: entry<{ domain: string; host: string; reason: string; isOff?: boolean }>(
-    1,
-    "The migration ended before its handover.",
-    ({ domain, host, reason }) => `the migration failed (${reason}); ${domain} stays on ${host}`,
-    ({ domain, isOff }) =>
-      isOff === true
-        ? `${toType`sojourn start ${domain}`} boots it again`
-        : "remove the cause and run `sojourn migrate` again; the blocks already sent are kept",
-  ),
-  MIGRATION_WAITS: entry<{ domain: string; host: string; to: string }>(
-    1,
-    "The daemon stopped while the migration was waiting for its turn; it begins after the daemon's next start.",
-    ({ domain, host, to }) =>
-      `the daemon of ${host} is stopping; ${domain} stays there, and its migration to ${to} begins after the daemon's next start`,
-    ({ domain }) =>
-      `\`sojourn up\` starts the daemon; ${toType`sojourn cancel ${domain}`} then cancels the migration`,
-  ),
-  MIGRATION_REFUSED: entry<{ domain: string; host: string; to: string; cause: string; reason: string }>(
-    1,
-    "The destination refused the domain; `detail.cause` is the destination's error code.",
-    ({ domain, host, to, cause, reason }) =>
-      `${to} refuses ${domain}: ${reason} (${cause}); it stays on ${host}`,
-    () => "remove the cause and run `sojourn migrate` again; nothing was changed",
-  ),
-  MIGRATION_UNFINISHED: entry<{ domain: string; host: string; reason: string; isOff?: boolean }>(
-    3,
-    "The domain runs at the destination, but some blocks of its vbds are still at the source.",
-    ({ domain, host, reason, isOff }) =>
-      `${domain} ${isOff === true ? "is" : "runs"} on ${host} and still needs the source (${reason})`,
-    () => "keep both hosts up: the migration continues by itself once they can reach each other",
-  ),
-  MIGRATION_INTERRUPTED: entry<{ domain: string; host: string }>(
-    4,
-    "The data process died during the migration; it is not known yet on which host the domain is.",
-    ({ domain, host }) =>
-      `the data process died while ${domain} was on its way to ${host}: it is not known yet on which of the two hosts the domain is`,
-    ({ domain }) =>
-      `${toType`sojourn show ${domain}`} tells it in a moment, when the new data process has read the journal`,
-  ),
-  MIGRATION_UNDECIDED: entry<{ domain: string; host: string; reason: string; isOff?: boolean }>(
-    4,
-    "The source has committed the handover, and the destination has not confirmed it.",
-    ({ domain, host, reason, isOff }) =>
-      `${domain} was handed over to ${host}, which has not confirmed it (${reason}); it stays ${isOff === true ? "off" : "frozen"} here`,
-    ({ domain, host }) => `bring ${host} up, or run ${toType`sojourn recover ${domain}`}`,
   ),
 } as const;
 
@@ -462,7 +388,7 @@ const REFUSALS = {
 export const NODE_ERRORS = {
   ...WORDS,
   ...DOMAINS_AND_HOSTS,
-  ...MIGRATIONS,
+  ...MIGRATION_ERRORS,
   ...REFUSALS,
   ...PROTECTION_ERRORS,
   ...GUARD_ERRORS,

@@ -78,6 +78,7 @@ export async function examineCopies(
       domain: domain.name,
       owner: known.owner === self ? hostName : known.owner,
       generation: known.generation,
+      ...(known.owner === self && { isHere: true }),
     });
   }
   await refuseNamesake(parts, domain, { isNew: known === undefined });

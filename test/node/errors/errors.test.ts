@@ -320,3 +320,14 @@ test("a guest that ignores its power button is not called a failure of the hyper
   const reason = "the guest did not answer its power button for 120 s";
   expect(new NodeError("HYPERVISOR_FAILED", { reason }).message).toBe(reason);
 });
+
+test("a host that is sent a domain which it counts as its own does not say that it may not run it", () => {
+  const { message, remedy } = new NodeError("NOT_OWNER", {
+    domain: "web",
+    owner: "beta",
+    generation: 3,
+    isHere: true,
+  });
+  expect(message).toMatch(/^beta still counts web as its own/);
+  expect(remedy).toContain("sojourn recover web");
+});
