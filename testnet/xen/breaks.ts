@@ -180,11 +180,13 @@ async function withoutMemory({ destination, migrate }: BreakStage): Promise<void
   await destination.must("xl destroy ballast");
 }
 
+/** Takes away what the block script needs: `xenstore-ls` for its short way, and Xen's functions for its long one. */
 async function withoutHotplug({ destination, migrate }: BreakStage): Promise<void> {
-  const common = "/etc/xen/scripts/block-common.sh";
-  await destination.must(`mv ${common} ${common}.away`);
+  const needed =
+    `/etc/xen/scripts/block-common.sh ${await destination.must("command -v xenstore-ls")}`.trim();
+  await destination.must(`for file in ${needed}; do mv $file $file.away; done`);
   await migrate();
-  await destination.must(`mv ${common}.away ${common}`);
+  await destination.must(`for file in ${needed}; do mv $file.away $file; done`);
 }
 
 async function stallAt(host: XenHost, point: FaultPoint, migrate: () => Promise<void>): Promise<void> {
