@@ -99,7 +99,10 @@ async function pageMs(host: ClusterHost): Promise<number> {
     const { page } = await visitors.open(host);
     return await medianOf(async () => {
       await page.reload();
-      await page.getByRole("row", { name: "If it died now" }).waitFor();
+      await page
+        .locator("a", { hasText: /^domain-0$/ })
+        .last()
+        .waitFor();
     });
   } finally {
     await visitors.stop();
