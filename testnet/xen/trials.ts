@@ -61,6 +61,8 @@ async function loseDaemon(cluster: XenCluster, host: XenHost, domain: string): P
   // A domain whose disks do not answer stays in the list, without its name.
   await untilOnXen("the trial ends", async () => !(await host.must("xl list")).includes("-trial-"));
   await cluster.up(host);
+  // The daemon may answer before it has removed all. The marker goes last.
+  await untilOnXen("the daemon removes the trial", async () => !(await remainsOn(host)).includes("/try-"));
   return remainsOn(host);
 }
 

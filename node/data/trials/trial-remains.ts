@@ -1,7 +1,8 @@
 /**
  * Makes sure that nothing is left of a throw-away guest if the daemon is killed. Guests' processes outlive the daemon, so
  * each trial has a small shell beside it that ends the guest when the daemon is gone. If that shell dies too, as in a loss of
- * power, the next daemon finds the trial by its marker, the folder `try-<guest>`.
+ * power, the next daemon finds the trial by its marker, the folder `try-<guest>`. On Xen the shell only ends the guest, and
+ * the next daemon always removes its devices.
  */
 
 import { spawn } from "node:child_process";

@@ -1,6 +1,7 @@
 /** Boots throw-away guests from this host's copies, on request and by schedule, and stores whether they booted. */
 
 import { randomUUID } from "node:crypto";
+import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Metadata } from "../../../storage/metadata.ts";
@@ -21,6 +22,11 @@ export type TrialsParts = TrialParts & { self: string; metadata: Metadata; log: 
 const RETRY_MS = 60 * 60_000;
 /** Scheduled trials wait this long after the daemon's start: after a power loss, the real guests need memory first. */
 const AFTER_START_MS = 5 * 60_000;
+/**
+ * The daemon's start waits this long for the removal of earlier trials, which then goes on by itself. Xen may hold a dead
+ * guest for a minute, and guarded domains need their leases renewed before that.
+ */
+const REMAINS_WAIT_MS = 1_000;
 
 export class Trials implements TrialSide {
   readonly #parts: TrialsParts;
@@ -39,7 +45,8 @@ export class Trials implements TrialSide {
 
   /** Removes what a killed daemon has left, and goes on with the schedules. */
   async start(): Promise<void> {
-    await removeRemains(placesOf(this.#parts), (guest) => this.#endOnXen(guest));
+    const removal = removeRemains(placesOf(this.#parts), (guest) => this.#endOnXen(guest));
+    await Promise.race([removal, pause(REMAINS_WAIT_MS, undefined, { ref: false })]);
     for (const record of await this.#parts.metadata.trials.list())
       this.#plan(record, Math.min(AFTER_START_MS, record.schedule?.everyMs ?? 0));
   }
