@@ -14,6 +14,8 @@ for shared in /proc /dev "$@"; do
   if [ -d "$shared" ]; then mkdir -p "$root$shared"; elif [ ! -e "$root$shared" ]; then install -D /dev/null "$root$shared"; fi
   mount --rbind "$shared" "$root$shared"
 done
+# The guests are emulated. Where only root may use KVM, libvirt would examine its QEMU anew for each command, for half a minute.
+if [ -e /dev/kvm ]; then install -m 0 /dev/null "$folder/layer/no-kvm" && mount --bind "$folder/layer/no-kvm" "$root/dev/kvm"; fi
 mount -t sysfs sys "$root/sys"
 mount -t tmpfs run "$root/run"
 mkdir -p "$root"/run/{lock,libvirt} "$root"/var/lib/libvirt/{images,swtpm,qemu/nvram} "$root/etc/libvirt/hooks/qemu.d"

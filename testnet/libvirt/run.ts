@@ -58,7 +58,12 @@ function parseOptions(): Options {
 }
 
 async function travel(stage: LibvirtStage, options: Options, say: Say): Promise<void> {
-  await stage.verify();
+  await stage.verify().catch(async (error) => {
+    // Sojourn does not have the domain yet, so this is a fault of the emulated machine.
+    say(`the guest is booted again: ${messageOf(error)}`);
+    for (const command of ["destroy", "start"]) await stage.virsh(stage.at, command);
+    await stage.verify({ hasBooted: true });
+  });
   say("the guest works");
   const theirs = options.besideVirsh ? await byVirsh(stage, options.hops, say) : undefined;
   await stage.takeOver();

@@ -17,11 +17,14 @@ export type GuestLine = z.infer<typeof GuestLine>;
  * long is stuck.
  */
 const ANSWER_TIMEOUT_MS = 180_000;
+/** How much of the console's end an error quotes. */
+const QUOTED_MAX = 2000;
 
 export class GuestConsole {
   readonly #socket: Socket;
   readonly #listeners = new Set<(line: GuestLine) => void>();
   #rest = "";
+  #last = "";
 
   private constructor(socket: Socket) {
     this.#socket = socket;
@@ -52,10 +55,10 @@ export class GuestConsole {
   /** Like `next`, and calls `each` with every line until then. */
   async collect(matches: (line: GuestLine) => boolean, each: (line: GuestLine) => void): Promise<GuestLine> {
     const found = Promise.withResolvers<GuestLine>();
-    const timer = setTimeout(
-      () => found.reject(new Error(`the guest did not answer for ${ANSWER_TIMEOUT_MS / 1000} s`)),
-      ANSWER_TIMEOUT_MS,
-    );
+    const timer = setTimeout(() => {
+      const last = `its console ends with ${JSON.stringify(this.#last)}`;
+      found.reject(new Error(`the guest did not answer for ${ANSWER_TIMEOUT_MS / 1000} s; ${last}`));
+    }, ANSWER_TIMEOUT_MS);
     const closed = (): void => found.reject(new Error("the guest's console was closed"));
     const listener = (line: GuestLine): void => {
       each(line);
@@ -79,6 +82,7 @@ export class GuestConsole {
   }
 
   #push(text: string): void {
+    this.#last = (this.#last + text).slice(-QUOTED_MAX);
     const lines = (this.#rest + text).split("\n");
     this.#rest = lines.pop() ?? "";
     for (const line of lines) {
