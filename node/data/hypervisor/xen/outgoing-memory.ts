@@ -158,8 +158,9 @@ export class XenOutgoingMemory implements OutgoingMemory {
     const frames = new PageFrames();
     try {
       for await (const data of withTheirScript(migrate.stream.iterator({ destroyOnReturn: false }))) {
-        reader.push(data);
-        const frame = frames.take(data, reader.begunPageBytes);
+        const needed = reader.push(data);
+        const bytes = needed.length === 1 ? needed[0]! : Buffer.concat(needed);
+        const frame = frames.take(bytes, reader.begunPageBytes);
         if (frame !== undefined) yield this.#give(frame);
         if (reader.isWhole) break;
         await this.#hold(reader);

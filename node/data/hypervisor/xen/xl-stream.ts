@@ -8,6 +8,9 @@
  *
  * Numbers of libxc are little-endian; its names and versions are big-endian. Page data comes in records of up to 1024 page
  * numbers, which increase within a pass. A lower number begins the next pass.
+ *
+ * The first pass names every page up to the guest's highest one, and Xen puts a few just below 4 GiB. So a small guest's stream has
+ * up to a thousand records, 8 MiB, that name only pages which do not exist. The receiver does nothing with these, so they are left out.
  */
 
 import { badStream } from "../errors.ts";
@@ -45,6 +48,10 @@ const CONFIG_BYTES_MAX = 1 << 20;
 const RECORD_BYTES_MAX = 128 << 20;
 /** The low bits of a page's 64-bit word are its number; the higher ones have its type. */
 const PAGE_NUMBER_BITS = 52;
+/** The highest four bits of the word, if the page does not exist. */
+const NO_PAGE_TYPE = 0xf;
+/** Where libxc's headers have the kind of the domain, and the value for HVM and PVH domains. */
+const KIND = { at: 24, hvm: 2 } as const;
 
 type Expecting =
   | "xl-header"
@@ -79,6 +86,9 @@ export class XlStreamReader {
   #contentsBytes = 0;
   #pageRecordBytes = 0;
   #isWhole = false;
+  #isHvm = false;
+  /** What was read of libxc's present record, until it is known whether the record is left out. */
+  #undecided: Buffer[] = [];
 
   /** True if the stream has ended in order. */
   get isWhole(): boolean {
@@ -91,13 +101,18 @@ export class XlStreamReader {
     return this.#toSkip > 0 && read > 0 ? read % PAGE_BYTES : 0;
   }
 
-  /** Reads the next bytes of the stream. Throws HYPERVISOR_BAD_STREAM; the stream cannot be continued after that. */
-  push(bytes: Uint8Array): void {
+  /**
+   * Reads the next bytes of the stream, and returns the next parts of it that a receiver needs. A header is returned when it is
+   * complete. Throws HYPERVISOR_BAD_STREAM; the stream cannot be continued after that.
+   */
+  push(bytes: Uint8Array): Uint8Array[] {
+    const needed: Uint8Array[] = [];
     let at = 0;
     while (at < bytes.length) {
       if (this.#isWhole) throw badStream("it goes on after its end");
       if (this.#toSkip > 0) {
         const skipped = Math.min(this.#toSkip, bytes.length - at);
+        needed.push(bytes.subarray(at, at + skipped));
         this.#toSkip -= skipped;
         at += skipped;
         continue;
@@ -106,12 +121,16 @@ export class XlStreamReader {
       this.#collected.push(Buffer.from(part));
       this.#collectedBytes += part.length;
       at += part.length;
-      if (this.#collectedBytes < this.#wanted) return;
+      if (this.#collectedBytes < this.#wanted) break;
       const whole = Buffer.concat(this.#collected);
       this.#collected = [];
       this.#collectedBytes = 0;
+      this.#undecided.push(whole);
       this.#take(whole);
+      const isDecided = this.#expecting !== "pages" && this.#expecting !== "page-numbers";
+      if (isDecided) needed.push(...this.#undecided.splice(0));
     }
+    return needed;
   }
 
   #take(bytes: Buffer): void {
@@ -140,6 +159,7 @@ export class XlStreamReader {
         return;
       case "libxc-headers":
         if (bytes.readBigUInt64LE(0) !== LIBXC_MARKER) throw badStream("libxc's header is not there");
+        this.#isHvm = bytes.readUInt32LE(KIND.at) === KIND.hvm;
         this.#expect("libxc-record", RECORD_HEAD_BYTES);
         return;
       case "libxc-record":
@@ -202,6 +222,8 @@ export class XlStreamReader {
     progress.nextPage = numberAt(numbers.length - PAGE_NUMBER_BYTES) + 1;
     this.#contentsBytes = this.#pageRecordBytes - PAGES_HEAD_BYTES - numbers.length;
     this.#toSkip = this.#contentsBytes;
+    // The receiver of a PV domain keeps each page's type, so it needs every record.
+    if (this.#isHvm && this.#contentsBytes === 0 && namesNoPage(numbers)) this.#undecided = [];
   }
 
   /** Skips a record that has no pages. */
@@ -214,6 +236,13 @@ export class XlStreamReader {
     this.#expecting = what;
     this.#wanted = bytes;
   }
+}
+
+function namesNoPage(numbers: Buffer): boolean {
+  for (let at = PAGE_NUMBER_BYTES - 1; at < numbers.length; at += PAGE_NUMBER_BYTES) {
+    if (numbers[at]! >> 4 !== NO_PAGE_TYPE) return false;
+  }
+  return true;
 }
 
 function recordOf(head: Buffer): { type: number; length: number } {

@@ -90,6 +90,43 @@ describe("when a stream of `xl migrate` is read", () => {
   });
 });
 
+describe("when an xl stream names pages that do not exist", () => {
+  // Pages from 100 on do not exist, except for 900. Page 500 has no contents, but the receiver has to allocate it.
+  const typeOf = (page) => (page < 100 || page === 900 ? 0 : page === 500 ? 0xe : 0xf);
+  const passes = [[[0, 1], [2, 100], [101, 102], [499, 500], [501], [899, 900]], [[1]], [[101]]];
+  const needed = (stream, size) => {
+    const reader = new XlStreamReader();
+    const parts = [];
+    for (let at = 0; at < stream.length; at += size)
+      parts.push(...reader.push(stream.subarray(at, at + size)));
+    return Buffer.concat(parts);
+  };
+
+  it.each([1, 7, 64, 4096, 1 << 20])(
+    "only records without any page are left out, in pieces of %i bytes",
+    (size) => {
+      const without = xlStream({
+        passes: [
+          [
+            [0, 1],
+            [2, 100],
+            [499, 500],
+            [899, 900],
+          ],
+          [[1]],
+        ],
+        typeOf,
+      });
+      expect(needed(xlStream({ passes, typeOf }), size).equals(without)).toBe(true);
+    },
+  );
+
+  it("a PV domain's stream stays whole", () => {
+    const stream = xlStream({ passes, typeOf, isPv: true });
+    expect(needed(stream, 4096).equals(stream)).toBe(true);
+  });
+});
+
 function withLength(at: number, value: number): Buffer {
   const bytes = Buffer.from(STREAM);
   bytes.writeUInt32LE(value, at);

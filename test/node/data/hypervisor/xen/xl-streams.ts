@@ -8,22 +8,27 @@ export function xlStream({
   passes,
   config = '{"c_info":{}}',
   pageOf = () => Buffer.alloc(PAGE_BYTES, 0x5a),
+  isPv = false,
+  typeOf = (_, at) => (at % 2 === 0 ? 0 : 0xf),
 }: {
   /** For each pass over the memory, the numbers of the pages in each of its records. */
   passes: readonly (readonly (readonly number[])[])[];
   config?: string;
   /** Returns the contents of the page with this number. */
   pageOf?: (page: number) => Buffer;
+  isPv?: boolean;
+  /** Returns libxc's type of the page at this place of its record. Only type 0 has contents; by default every second page has. */
+  typeOf?: (page: number, at: number) => number;
 }): Buffer {
   return Buffer.concat([
     xlHeader(config),
     Buffer.from("LibxlFmt"),
     Buffer.from([0, 0, 0, 2, 0, 0, 0, 0]),
     record(1, Buffer.alloc(0)),
-    libxcHeaders(),
+    libxcHeaders(isPv),
     record(16, Buffer.alloc(0)),
     record(17, Buffer.alloc(72)),
-    ...passes.flat().map((pages) => pageData(pages, pageOf)),
+    ...passes.flat().map((pages) => pageData(pages, pageOf, pages.map(typeOf))),
     record(9, Buffer.alloc(1093)),
     record(0, Buffer.alloc(0)),
     record(2, Buffer.alloc(13)),
@@ -42,25 +47,24 @@ function xlHeader(config: string): Buffer {
   return Buffer.concat([head, length, json]);
 }
 
-function libxcHeaders(): Buffer {
+function libxcHeaders(isPv: boolean): Buffer {
   const headers = Buffer.alloc(40);
   headers.fill(0xff, 0, 8);
   headers.write("XENF", 8);
   headers.writeUInt32BE(3, 12);
-  headers.writeUInt32LE(2, 24);
+  headers.writeUInt32LE(isPv ? 1 : 2, 24);
   headers.writeUInt16LE(12, 28);
   return headers;
 }
 
-/** Makes the data of a record. Every second page has only a number and no data, like a hole in the memory. */
-function pageData(pages: readonly number[], pageOf: (page: number) => Buffer): Buffer {
+function pageData(pages: readonly number[], pageOf: (page: number) => Buffer, types: number[]): Buffer {
   const numbers = Buffer.alloc(8 + 8 * pages.length);
   numbers.writeUInt32LE(pages.length, 0);
   for (const [at, page] of pages.entries()) {
-    const type = at % 2 === 0 ? 0n : 0xfn << 60n;
+    const type = BigInt(types[at]!) << 60n;
     numbers.writeBigUInt64LE(BigInt(page) | type, 8 + 8 * at);
   }
-  return record(1, Buffer.concat([numbers, ...pages.filter((_, at) => at % 2 === 0).map(pageOf)]));
+  return record(1, Buffer.concat([numbers, ...pages.filter((_, at) => types[at] === 0).map(pageOf)]));
 }
 
 function record(type: number, body: Buffer): Buffer {
