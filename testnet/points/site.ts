@@ -29,7 +29,7 @@ export type Site<Host extends SiteHost> = {
   lose(host: Host): Promise<void>;
   link(how: "cut" | "heal"): Promise<void>;
   /** Waits until `look` returns true. */
-  until(what: string, look: () => Promise<boolean>): Promise<void>;
+  until(what: string, look: () => Promise<boolean>): Promise<unknown>;
   /** Resolves when each host believes that the other one is alive. */
   formed(): Promise<void>;
   /** Prints the last lines of the logs. */

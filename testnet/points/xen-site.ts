@@ -12,7 +12,7 @@ const TIMEOUT_MS = 900_000;
 const CARRIED = "/tmp/carried";
 
 export function xenSite(cluster: XenCluster, say: (what: string) => void): Site<XenHost> {
-  const died = (host: XenHost): Promise<void> =>
+  const died = (host: XenHost): Promise<unknown> =>
     untilOnXen(`the daemon of ${host.name} dies`, async () => !(await cluster.isUp(host)));
   return {
     hosts: cluster.hosts as [XenHost, XenHost],

@@ -5,8 +5,8 @@
 
 import type { FaultPoint } from "../../node/system/fault-points.ts";
 import { pause } from "../waiting.ts";
-import { writeLines } from "./shell.ts";
-import { daemonLog, type XenCluster } from "./xen-cluster.ts";
+import { untilOnXen, writeLines } from "./shell.ts";
+import { DAEMON_LOG, type XenCluster } from "./xen-cluster.ts";
 import type { XenHost } from "./xen-host.ts";
 
 export type BreakStage = {
@@ -29,11 +29,6 @@ export type Break = {
 /** An emulated host needs ten minutes for a migration when its machine does other things, too. */
 const REACHED_MS = 30 * 60_000;
 const OUTAGE_MS = 20_000;
-/**
- * How long to wait between two checks. Each check starts a process on a slow emulated host, which delays the
- * migration.
- */
-const POLL_MS = 2000;
 /**
  * Stops the migration at a fault point for half an hour, longer than any case needs. The action `release` ends the
  * stop.
@@ -191,7 +186,7 @@ async function withoutHotplug({ destination, migrate }: BreakStage): Promise<voi
 
 async function stallAt(host: XenHost, point: FaultPoint, migrate: () => Promise<void>): Promise<void> {
   const times = async (): Promise<number> =>
-    (await daemonLog(host, 2000)).split("\n").filter((line) => line.includes("fault point fires")).length;
+    Number((await host.run(`grep -c "fault point fires" ${DAEMON_LOG}`)).output);
   const before = await times();
   await host.call("arm-fault", { point, action: STALL });
   void migrate();
@@ -199,9 +194,5 @@ async function stallAt(host: XenHost, point: FaultPoint, migrate: () => Promise<
 }
 
 async function reached(what: string, look: () => Promise<boolean>): Promise<void> {
-  const deadline = performance.now() + REACHED_MS;
-  while (!(await look())) {
-    if (performance.now() > deadline) throw new Error(`${what}: not within ${REACHED_MS} ms`);
-    await pause(POLL_MS);
-  }
+  await untilOnXen(what, look, { timeoutMs: REACHED_MS });
 }

@@ -43,6 +43,7 @@ async function main(): Promise<boolean> {
     ...{ images, firstImages, qemu: QEMU, say },
     guestMemoryMib: (options.memory >> 20) + GUEST_OVERHEAD_MIB,
     guestCount: options.type.length,
+    hasPvhDom0: options.pvhDom0 === true,
     hasWitness: options.restart === true,
   });
   started = cluster;

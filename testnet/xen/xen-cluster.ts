@@ -7,6 +7,7 @@ import { freePorts } from "../free-ports.ts";
 import { pause } from "../waiting.ts";
 import { prepareDebian, startBystanders } from "./debian-host.ts";
 import type { XenImages } from "./dom0-image.ts";
+import { untilOnXen } from "./shell.ts";
 import { Switch } from "./switch.ts";
 import { type Answer, consolesOf, DATA_DIR, XenHost } from "./xen-host.ts";
 
@@ -32,7 +33,6 @@ const XEN_MEMORY_MIB = 160;
 const DISK_BYTES = { debian: 2 * 2 ** 30, minimal: 2 ** 30 };
 /** A host with Debian's system needs this much more memory, for systemd and for the domains of xl. */
 const DEBIAN_MEMORY_MIB = 320;
-const UP_TIMEOUT_MS = 900_000;
 const POLL_MS = 500;
 const JOIN_TRIES = 30;
 
@@ -46,6 +46,7 @@ export type XenClusterParts = {
   guestMemoryMib?: number;
   guestCount?: number;
   countsInstructions?: boolean;
+  hasPvhDom0?: boolean;
   /** Adds a host without Xen that only votes, and gives the others a watchdog. */
   hasWitness?: boolean;
 };
@@ -86,7 +87,7 @@ export class XenCluster {
       const images = (index === 0 ? parts.firstImages : undefined) ?? parts.images;
       return new XenHost({
         ...{ name, number: index + 1, folder, images, qemu, network: socket, countsInstructions },
-        isPlain: name === WITNESS,
+        ...{ isPlain: name === WITNESS, hasPvhDom0: parts.hasPvhDom0 === true && name !== WITNESS },
         ...{ controlPort: ports[2 * index]!, apiPort: ports[2 * index + 1]! },
         ...{ ...memory[images.dom0], diskBytes: DISK_BYTES[images.dom0] },
       });
@@ -142,14 +143,11 @@ export class XenCluster {
 
   /** Resolves when every host believes that all others are alive. */
   async formed(): Promise<void> {
-    const deadline = performance.now() + UP_TIMEOUT_MS;
     for (const host of this.members) {
-      for (;;) {
+      await untilOnXen(`${host.name} finds the others`, async () => {
         const rows = await host.call("members", {});
-        if (rows.filter(({ state }) => state === "alive").length >= this.members.length) break;
-        if (performance.now() > deadline) throw new Error(`${host.name} does not find the others`);
-        await pause(POLL_MS);
-      }
+        return rows.filter(({ state }) => state === "alive").length >= this.members.length;
+      });
     }
   }
 
@@ -161,12 +159,13 @@ export class XenCluster {
     const ups = `grep -c '"daemon is up"' ${DAEMON_LOG} 2>/dev/null || true`;
     const before = Number(await host.must(ups));
     await host.must(START[host.isDebian ? "debian" : "minimal"]);
-    const deadline = performance.now() + UP_TIMEOUT_MS;
-    while (!(Number(await host.must(ups)) > before)) {
-      if (!(await this.isUp(host)) || performance.now() > deadline)
-        throw new Error(`the daemon of ${host.name}: ${await daemonLog(host, 10)}`);
-      await pause(POLL_MS);
-    }
+    await untilOnXen("it is up", async () => {
+      if (Number(await host.must(ups)) > before) return true;
+      if (!(await this.isUp(host))) throw new Error("it has ended");
+      return false;
+    }).catch(async (error: Error) => {
+      throw new Error(`the daemon of ${host.name}: ${error.message}: ${await daemonLog(host, 10)}`);
+    });
   }
 
   /** Whether a process of the host's daemon exists. */

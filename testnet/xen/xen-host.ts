@@ -45,6 +45,8 @@ export type XenHostOptions = {
   countsInstructions?: boolean;
   /** Boots dom0's Linux without Xen, on two processors; this is several times faster. */
   isPlain?: boolean;
+  /** Runs dom0 as a PVH domain. Its system calls do not pass through Xen, which costs an emulated PV dom0 most of its time. */
+  hasPvhDom0?: boolean;
 };
 
 export type Answer = { code: number; output: string };
@@ -63,6 +65,16 @@ const POLL_MS = 250;
 /** Finds the end of a command's output: its last line has the exit code. */
 const END = /^([\s\S]*?)\n?=(\d+)\n$/;
 const CPU = "max,family=21,model=2,stepping=0,-smap,-xsave,-xsaveopt,-avx,-avx2,-f16c,-pku,-mpx";
+/**
+ * What a PVH dom0 needs: an IOMMU that its devices use, and a time stamp counter that Xen trusts. Otherwise Xen emulates
+ * `rdtscp`, which QEMU reports to it as another instruction.
+ */
+const PVH = {
+  machine: ["-machine", "q35", "-device", "intel-iommu,intremap=on"],
+  cpu: ",+invtsc,x-force-features=on",
+  device: ",disable-legacy=on,iommu_platform=on",
+  xen: ["dom0=pvh", "iommu=no-sharept"],
+};
 
 export class XenHost {
   readonly name: string;
@@ -235,15 +247,16 @@ export class XenHost {
   #arguments(disk: string): string[] {
     const { name, images, number, network, controlPort, apiPort, memoryMib } = this.#options;
     const { isPlain = false, countsInstructions = false } = this.#options;
+    const pvh = this.#options.hasPvhDom0 ? PVH : { machine: [], cpu: "", device: "", xen: [] };
     const mac = (kind: string): string => `52:54:00:${kind}:00:0${number}`;
-    const xen = this.#xenArguments();
+    const xen = [...this.#xenArguments(), ...pvh.xen];
     const linux = this.#linuxArguments();
     const drive = (id: string, file: string, more: string): string[] => [
       ...["-drive", `if=none,id=${id},file=${file},format=raw${more}`],
-      ...["-device", `virtio-blk-pci,drive=${id}`],
+      ...["-device", `virtio-blk-pci,drive=${id}${pvh.device}`],
     ];
     return [
-      ...["-name", `xen-${name}`, "-cpu", CPU],
+      ...["-name", `xen-${name}`, "-cpu", CPU + pvh.cpu, ...pvh.machine],
       ...["-accel", `tcg,thread=${countsInstructions ? "single" : "multi"},tb-size=256`],
       // With `shift=3`, each instruction advances the emulated clock by eight nanoseconds.
       ...(countsInstructions ? ["-icount", "shift=3"] : []),
@@ -263,9 +276,9 @@ export class XenHost {
         "-netdev",
         `user,id=control,hostfwd=tcp:127.0.0.1:${controlPort}-:2222,hostfwd=tcp:127.0.0.1:${apiPort}-:2223`,
       ],
-      ...["-device", `virtio-net-pci,netdev=control,mac=${mac("aa")},romfile=`],
+      ...["-device", `virtio-net-pci,netdev=control,mac=${mac("aa")},romfile=${pvh.device}`],
       ...["-netdev", `stream,id=hosts,server=off,addr.type=unix,addr.path=${network}`],
-      ...["-device", `virtio-net-pci,netdev=hosts,mac=${mac("bb")},romfile=`],
+      ...["-device", `virtio-net-pci,netdev=hosts,mac=${mac("bb")},romfile=${pvh.device}`],
     ];
   }
 

@@ -7,6 +7,7 @@ import { BREAKS } from "./breaks.ts";
 
 export type XenRunOptions = {
   dom0: (typeof DOM0S)[number];
+  pvhDom0?: boolean;
   debian?: keyof typeof RELEASES;
   /** One domain travels for each type. */
   type: readonly GuestType[];
@@ -58,6 +59,7 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
         .choices(DOM0S)
         .default(DOM0S[0]),
     )
+    .option("--pvh-dom0", "dom0 is a PVH domain, not a PV one")
     .addOption(
       new Option("--debian <release>", "of the hosts; by default this machine's").choices(
         Object.keys(RELEASES),

@@ -10,6 +10,7 @@ import { type Check, check } from "../tour-checks.ts";
 import type { Hop } from "../tour-options.ts";
 import { BREAKS } from "./breaks.ts";
 import { GUEST_GROUP, GUEST_VOLUME_BYTES, type Guest, guestOf, makeDomain } from "./guest-domain.ts";
+import { untilOnXen } from "./shell.ts";
 import { checkSnapshot } from "./snapshot.ts";
 import { silenceOf } from "./stages.ts";
 import { daemonLog, type XenCluster } from "./xen-cluster.ts";
@@ -175,11 +176,10 @@ export class XenRun {
       Number((await host.run(`xl domid ${this.guest.name} 2>/dev/null`)).output);
     const before = await domid();
     await this.#asks(host, "reboot", "unmounted");
-    const deadline = performance.now() + GUEST_TIMEOUT_MS;
-    while ([0, before].includes(await domid())) {
-      if (performance.now() > deadline) throw new Error("the guest did not come back from its reboot");
-      await pause(POLL_MS);
-    }
+    await untilOnXen(
+      "the guest comes back from its reboot",
+      async () => ![0, before].includes(await domid()),
+    );
     await this.#hears(host, "status", { after: Number(await host.must(`cat ${this.#consoles} | wc -l`)) });
     const { state } = await this.#show(host);
     return [check("reboot: what `show` says", state === "running", state)];
@@ -266,28 +266,21 @@ export class XenRun {
    * that host's name. Adds the daemons' different answers to `said`.
    */
   async #settled(said: Set<string>): Promise<string> {
-    const deadline = performance.now() + GUEST_TIMEOUT_MS;
-    for (;;) {
-      const running = await this.#domains();
-      const shown = await Promise.all(
-        this.#cluster.hosts.map(async (host) => {
-          const { state, hostName, migration } = await this.#show(host);
-          said.add(
-            `${host.name}: ${state} on ${hostName}${migration === undefined ? "" : `, ${migration.phase}`}`,
-          );
-          return { state, hostName, isMoving: migration !== undefined };
-        }),
-      );
-      const [only = "", ...others] = running;
-      const host = only.split(":")[0]!;
-      const isSettled = shown.every(
-        ({ state, hostName, isMoving }) => state === "running" && hostName === host && !isMoving,
-      );
-      if (isSettled && others.length === 0 && only === `${host}:${this.guest.name}`) return host;
-      if (performance.now() > deadline)
-        throw new Error(`it does not settle: in Xen ${running.join(", ")}; said ${[...said].join("; ")}`);
-      await pause(POLL_MS);
-    }
+    let running: string[] = [];
+    const look = async (): Promise<string | undefined> => {
+      const shown = await Promise.all(this.#cluster.hosts.map((host) => this.#show(host)));
+      for (const [index, { state, hostName, migration }] of shown.entries()) {
+        const phase = migration === undefined ? "" : `, ${migration.phase}`;
+        said.add(`${this.#cluster.hosts[index]!.name}: ${state} on ${hostName}${phase}`);
+      }
+      const host = shown[0]!.hostName;
+      if (shown.some((row) => row.state !== "running" || row.hostName !== host || row.migration)) return;
+      running = await this.#domains();
+      return running.join() === `${host}:${this.guest.name}` ? host : undefined;
+    };
+    return untilOnXen("the domain settles", look).catch((error: Error) => {
+      throw new Error(`${error.message}; in Xen ${running.join(", ")}; said ${[...said].join("; ")}`);
+    });
   }
 
   /**
@@ -298,8 +291,7 @@ export class XenRun {
     const host = this.#cluster.host(last);
     this.#say("the guest powers off");
     const { errors = Number.NaN } = await this.#asks(host, "halt", "unmounted");
-    const deadline = performance.now() + GUEST_TIMEOUT_MS;
-    while ((await this.#show(host)).state === "running" && performance.now() < deadline) await pause(POLL_MS);
+    await untilOnXen("the guest is off", async () => (await this.#show(host)).state !== "running");
     const { id } = await this.#show(host);
     const { vbds, file } = await host.call("release", { domain: this.guest.name });
     this.#say("xl boots the domain without Sojourn");
@@ -421,16 +413,17 @@ export class XenRun {
 
   /** Waits for the next line of this type on the guest's console. */
   async #hears(host: XenHost, type: string, { after }: { after: number }): Promise<GuestLine> {
-    const deadline = performance.now() + GUEST_TIMEOUT_MS;
-    for (;;) {
-      const text = await host.must(`cat ${this.#consoles} 2>/dev/null | tail -n +${after + 1} || true`);
+    let text = "";
+    const look = async (): Promise<GuestLine | undefined> => {
+      text = await host.must(`cat ${this.#consoles} 2>/dev/null | tail -n +${after + 1} || true`);
       const lines = text.split("\n").slice(0, -1);
       const found = lines.flatMap(lineOf).find((line) => line.type === type);
-      if (found !== undefined) return found;
-      if (performance.now() > deadline || text.includes("Kernel panic"))
-        throw new Error(`the guest does not say "${type}": ${text.slice(-1000)}`);
-      await pause(POLL_MS);
-    }
+      if (found === undefined && text.includes("Kernel panic")) throw new Error("the guest has crashed");
+      return found;
+    };
+    return untilOnXen(`the guest says "${type}"`, look).catch((error: Error) => {
+      throw new Error(`${error.message}: ${text.slice(-1000)}`);
+    });
   }
 }
 
