@@ -10,7 +10,7 @@ import { parseArgs } from "node:util";
 import { Observers } from "./cluster/observers.ts";
 import { atRest, type Rest } from "./cluster/resources.ts";
 import { Cluster, type ClusterHost } from "./cluster.ts";
-import { buildPackage } from "./executable.ts";
+import { buildPackage, sojournJson } from "./executable.ts";
 import { median } from "./statistics.ts";
 import { pause } from "./waiting.ts";
 
@@ -21,6 +21,8 @@ const KNOW_ALL_MS = 5_000;
 const DEAD_MS = 10_000;
 const BACK_MS = 5_000;
 const EXCHANGE_MS = 30_000;
+const PLAN_MS = 300;
+const PLAN_RUNS = 5;
 const CPU_PERCENT_MAX = 1;
 const RSS_MIB_MAX = 150;
 /** The cluster counts as quiet when no daemon has reported a change for this long. */
@@ -76,6 +78,7 @@ class Scenario {
     await this.#kill(killed!);
     await this.#freeze(stopped!);
     await this.#changesMissed(away!);
+    await this.#plan();
   }
 
   async stop(): Promise<void> {
@@ -182,6 +185,19 @@ class Scenario {
     const different = answers.filter(({ length }) => length > 0);
     const why = [`of ${answers.length}`, ...different.flat()].join("; ");
     this.#check("hosts that answer differently", different.length, "", 0, why);
+  }
+
+  /** Times `sojourn plan` for a domain that `#changesMissed` has created. */
+  async #plan(): Promise<void> {
+    const words = ["plan", "new", "--address", this.#cluster.hosts[0]!.socketPath];
+    const times: number[] = [];
+    for (let run = 0; run < PLAN_RUNS; run++) {
+      const sinceMs = performance.now();
+      await sojournJson(words, { build: "built" });
+      times.push(performance.now() - sinceMs);
+    }
+    const detail = `the first of ${PLAN_RUNS}: ${Math.round(times[0]!)}`;
+    this.#check("`plan` from the shell, the median", median(times), "ms", PLAN_MS, detail);
   }
 
   /** Returns the domains about which `host` says something else than `owner`, the host that has them all. */

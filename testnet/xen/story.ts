@@ -12,7 +12,7 @@ import { isJourney, type XenRunOptions } from "./xen-options.ts";
 import type { XenSummary } from "./xen-report.ts";
 import type { XenRun } from "./xen-run.ts";
 
-/** `--break`, `--reboot`, `--power-cut`, `--try` and `--restart` are for the first domain only. */
+/** `--break`, `--reboot`, `--off`, `--power-cut`, `--try` and `--restart` are for the first domain only. */
 export async function tellStory(
   cluster: XenCluster,
   runs: readonly XenRun[],
@@ -27,6 +27,11 @@ export async function tellStory(
   const travelled = isJourney(options) ? await journey(runs, options) : { at: options.route[0]!, checks: [] };
   const broken = await breakAll(run, { steps: options.break, start: travelled.at });
   if (options.reboot && options.break.length > 0) broken.checks.push(...(await run.reboot(broken.at)));
+  if (options.off) {
+    const to = options.route.find((name) => name !== broken.at)!;
+    broken.checks.push(...(await run.moveOff({ from: broken.at, to })));
+    broken.at = to;
+  }
   const cut = options.powerCut ? await powerCut(run, { options, from: broken.at }) : undefined;
   const domains = runs.map(({ guest }) => guest.name);
   const upgraded = options.upgrade ? await upgradeHosts(cluster, { domains, at: broken.at, say }) : undefined;

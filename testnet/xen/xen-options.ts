@@ -21,6 +21,7 @@ export type XenRunOptions = {
   filesPerSecond: number;
   fast?: boolean;
   reboot?: boolean;
+  off?: boolean;
   powerCut?: boolean;
   restart?: boolean;
   try?: boolean;
@@ -87,6 +88,7 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
       breaks,
       [],
     )
+    .option("--off", "after the journey and what was broken, the domain is stopped, moved and started")
     .option("--power-cut", "after the journey the last host loses its power while the guest writes")
     .option("--try", "a throw-away guest boots from a copy on another host; with --fast after the journey")
     .option(
@@ -147,8 +149,8 @@ function conflictIn({
     return "--host-reboot and --upgrade need --dom0 debian or mixed: they use systemd and dpkg";
   if (dom0 !== "minimal" && isBroken)
     return "--break, --power-cut, --try and --restart need --dom0 minimal: systemd starts a daemon by itself";
-  return type.length > 1 && isBroken
-    ? "--break, --power-cut, --try and --restart take one domain"
+  return type.length > 1 && (isBroken || options.off)
+    ? "--break, --off, --power-cut, --try and --restart take one domain"
     : undefined;
 }
 

@@ -167,6 +167,24 @@ export class XenRun {
     };
   }
 
+  /** Shuts the domain down, moves it while it is off, and starts it on the other host. */
+  async moveOff({ from, to }: Hop): Promise<Check[]> {
+    const [source, destination] = [this.#cluster.host(from), this.#cluster.host(to)];
+    const domain = this.guest.name;
+    this.#say(`the domain is stopped, and moves from ${from} to ${to}`);
+    await source.call("stop", { domain });
+    await source.call("migrate", { domain, to });
+    const running = await this.#domains();
+    await destination.must(`rm -f ${this.#consoles}`);
+    await destination.call("start", { domain });
+    await this.works(destination);
+    const errors = await this.verify(destination);
+    return [
+      check("off: it stays off when it moves", running.length === 0, running.join(", ")),
+      check("off: the guest's verification after its start", errors === 0, `${errors} errors`),
+    ];
+  }
+
   /** Reboots the guest. Xen does this by replacing the domain by a new one with the same disks. */
   async reboot(at: string): Promise<Check[]> {
     const host = this.#cluster.host(at);

@@ -151,6 +151,16 @@ export class DomainFolder {
     return (await readFile(this.logPath, "utf8").catch(() => "")).slice(-LOG_TAIL_CHARS).trim();
   }
 
+  /** The last whole lines of that log, as one line: another host shows a line break as a question mark. */
+  async lastWords(): Promise<string> {
+    const log = await readFile(this.logPath, "utf8").catch(() => "");
+    const lines = log
+      .slice(-LOG_TAIL_CHARS)
+      .trim()
+      .split(/\s*\n\s*/);
+    return (log.length > LOG_TAIL_CHARS && lines.length > 1 ? lines.slice(1) : lines).join("; ");
+  }
+
   async exit(): Promise<ExitFile | undefined> {
     return readJson(this.exitPath, ExitFile);
   }

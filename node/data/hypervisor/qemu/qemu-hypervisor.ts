@@ -310,7 +310,7 @@ export class QemuHypervisor implements Hypervisor {
         return receiveStream(folder, launched);
       },
       discard,
-      lastWords: () => folder.logTail(),
+      lastWords: () => folder.lastWords(),
     });
   }
 

@@ -268,7 +268,7 @@ export class XenHypervisor implements Hypervisor {
         return this.#shutdowns.lastAtMs;
       },
       whole: (figures) => this.#log?.info("the stream of xl is whole", { domain: id, ...figures }),
-      lastWords: () => this.#folder(id).logTail(),
+      lastWords: () => this.#folder(id).lastWords(),
     });
     this.#leaving.set(id, memory);
     return memory;
@@ -306,7 +306,7 @@ export class XenHypervisor implements Hypervisor {
         if (hasQdisks(spec)) await this.#disks.of(spec).attach();
       },
       discard: () => this.#clear(spec.id),
-      lastWords: () => folder.logTail(),
+      lastWords: () => folder.lastWords(),
     });
   }
 

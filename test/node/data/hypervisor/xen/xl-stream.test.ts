@@ -92,9 +92,9 @@ describe("when a stream of `xl migrate` is read", () => {
 
 describe("when an xl stream names pages that do not exist", () => {
   // Pages from 100 on do not exist, except for 900. Page 500 has no contents, but the receiver has to allocate it.
-  const typeOf = (page) => (page < 100 || page === 900 ? 0 : page === 500 ? 0xe : 0xf);
+  const typeOf = (page: number) => (page < 100 || page === 900 ? 0 : page === 500 ? 0xe : 0xf);
   const passes = [[[0, 1], [2, 100], [101, 102], [499, 500], [501], [899, 900]], [[1]], [[101]]];
-  const needed = (stream, size) => {
+  const needed = (stream: Buffer, size: number) => {
     const reader = new XlStreamReader();
     const parts = [];
     for (let at = 0; at < stream.length; at += size)
