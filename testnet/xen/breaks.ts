@@ -136,7 +136,9 @@ async function killXlOfSuspended({ domain, source, migrate }: BreakStage): Promi
   // Wait for the suspended domain in a script on the host itself. Checks from this machine would come too late: soon
   // after the domain is suspended, all of the memory is sent, and xl ends anyway.
   const isSuspended = `xl list ${domain} | grep -q -- '---ss-'`;
-  await source.must(`until ${isSuspended}; do sleep 0.2; done; pkill -KILL -f '^[^ ]*xl migrate -s'`);
+  // A watch fires once when it is set, and then when a domain shuts down or is suspended.
+  const change = "xenstore-watch -n 2 @releaseDomain >/dev/null";
+  await source.must(`until ${isSuspended}; do ${change}; done; pkill -KILL -f '^[^ ]*xl migrate -s'`);
 }
 
 async function unpauseByHand({ domain, source, destination, migrate, say }: BreakStage): Promise<void> {

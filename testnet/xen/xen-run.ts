@@ -293,6 +293,8 @@ export class XenRun {
       }
       const host = shown[0]!.hostName;
       if (shown.some((row) => row.state !== "running" || row.hostName !== host || row.migration)) return;
+      // A busy data process answers too late, and then the row comes from the journal.
+      if (shown.some((row) => row.waitsForDisk || row.restarting)) return;
       running = await this.#domains();
       return running.join() === `${host}:${this.guest.name}` ? host : undefined;
     };

@@ -50,11 +50,26 @@ export async function placedRow(parts: ApiParts, view: DomainView): Promise<Doma
  * Returns the progress of the domain's migration between two other hosts, if this host has asked for that migration;
  * undefined otherwise.
  */
-function askedMigration({ migrations, hostName }: ApiParts, domain: string): MigrationSummary | undefined {
-  const asked = migrations.newest(domain);
-  if (asked?.state !== "running" || asked.progress === undefined || asked.fromName === hostName)
-    return undefined;
-  const { id, fromName, toName, progress } = asked;
+function askedMigration(parts: ApiParts, domain: string): MigrationSummary | undefined {
+  const booked = bookedMigration(parts, domain);
+  return booked?.fromName === parts.hostName ? undefined : booked;
+}
+
+/**
+ * Returns the domain's migration from this host. While the data process does not answer, returns what it reported last:
+ * `drain` and scripts take a row without a migration for one whose migration has ended.
+ */
+function ownMigration(parts: ApiParts, domain: string, seen?: DomainLook): MigrationSummary | undefined {
+  if (seen !== undefined && !seen.restarting && !seen.waitsForDisk) return seen.outgoing;
+  const booked = bookedMigration(parts, domain);
+  return booked?.fromName === parts.hostName ? booked : undefined;
+}
+
+function bookedMigration({ migrations, hostName }: ApiParts, domain: string): MigrationSummary | undefined {
+  const booked = migrations.newest(domain);
+  if (booked?.progress === undefined || booked.endedAt !== undefined) return undefined;
+  if (booked.state !== "running" && booked.fromName !== hostName) return undefined;
+  const { id, fromName, toName, progress } = booked;
   return { ...progress, migration: id, fromName, toName };
 }
 
@@ -74,13 +89,14 @@ export function domainRow(parts: ApiParts, { record, look: seen, copies, older }
   const placement = isMine ? undefined : view?.claim;
   const isPlaced = placement !== undefined && placement.generation >= record.generation;
   const host = isPlaced ? placement.host : record.owner;
-  const migration = seen?.outgoing ?? (isMine ? undefined : askedMigration(parts, record.id));
+  const outgoing = ownMigration(parts, record.id, seen);
+  const migration = outgoing ?? (isMine ? undefined : askedMigration(parts, record.id));
   return withRestart(parts, {
     id: record.id,
     name: record.name,
     state: isMine
       ? ownState(record, seen)
-      : awayState(seen, isPlaced ? placedState(parts, placement) : record.state),
+      : awayState(outgoing, isPlaced ? placedState(parts, placement) : record.state),
     host,
     hostName: hostNameOf(parts, host),
     generation: isPlaced ? placement.generation : record.generation,
@@ -109,9 +125,9 @@ function ownState(record: DomainRecord, seen: DomainLook | undefined): DomainRow
   return stateOfText(seen.hypervisorState);
 }
 
-function awayState(seen: DomainLook | undefined, placed: string): DomainRowState {
+function awayState(outgoing: MigrationSummary | undefined, placed: string): DomainRowState {
   // The domain was handed over to another host, which has not confirmed yet that it runs there.
-  if (seen?.outgoing?.phase === "handing-over") return "undecided";
+  if (outgoing?.phase === "handing-over") return "undecided";
   return stateOfText(placed);
 }
 
