@@ -151,9 +151,12 @@ export class DomainFolder {
     return (await readFile(this.logPath, "utf8").catch(() => "")).slice(-LOG_TAIL_CHARS).trim();
   }
 
-  /** The last whole lines of that log, as one line: another host shows a line break as a question mark. */
-  async lastWords(): Promise<string> {
-    const log = await readFile(this.logPath, "utf8").catch(() => "");
+  /**
+   * The last whole lines of that log, as one line: another host shows a line break as a question mark. `from`: how many bytes
+   * of the log are an earlier process's.
+   */
+  async lastWords(from = 0): Promise<string> {
+    const log = (await readFile(this.logPath).catch(() => Buffer.alloc(0))).toString("utf8", from);
     const lines = log
       .slice(-LOG_TAIL_CHARS)
       .trim()

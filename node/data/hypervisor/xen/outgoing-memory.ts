@@ -32,8 +32,8 @@ export type OutgoingParts = {
   settled(): Promise<number | undefined>;
   /** Logs the stream's size and the time from `freeze` to its end. */
   whole(figures: { passes: number; bytes: number; sinceFreezeMs: number }): void;
-  /** The last lines of xl's log. */
-  lastWords(): Promise<string>;
+  /** The last lines of xl's log after this many bytes. */
+  lastWords(from: number): Promise<string>;
 };
 
 const PAGE_BYTES = 4096;
@@ -183,7 +183,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
       yield whole;
     } else if (!this.#isCancelled()) {
       await migrate.abandon();
-      const error = gone(`\`xl migrate\` ended: ${await this.#parts.lastWords()}`);
+      const error = gone(`\`xl migrate\` ended: ${await this.#parts.lastWords(migrate.logFrom)}`);
       end.reject(error);
       throw error;
     }

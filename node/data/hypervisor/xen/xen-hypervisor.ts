@@ -268,7 +268,7 @@ export class XenHypervisor implements Hypervisor {
         return this.#shutdowns.lastAtMs;
       },
       whole: (figures) => this.#log?.info("the stream of xl is whole", { domain: id, ...figures }),
-      lastWords: () => this.#folder(id).lastWords(),
+      lastWords: (from) => this.#folder(id).lastWords(from),
     });
     this.#leaving.set(id, memory);
     return memory;

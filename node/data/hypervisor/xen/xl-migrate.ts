@@ -20,12 +20,15 @@ const TRANSPORT = `printf '${BANNER.trim()}\\n'; exec 4>&1; exec cat >&${STREAM_
 
 export class XlMigrate {
   readonly pid: number;
+  /** Where this process's part of the log begins. */
+  readonly logFrom: number;
   readonly #child: ChildProcess;
   readonly #exited: Promise<void>;
 
-  private constructor(child: ChildProcess, pid: number) {
+  private constructor(child: ChildProcess, logFrom: number) {
     this.#child = child;
-    this.pid = pid;
+    this.pid = child.pid!;
+    this.logFrom = logFrom;
     this.#exited = new Promise((resolve) => child.once("exit", () => resolve()));
   }
 
@@ -41,6 +44,7 @@ export class XlMigrate {
   }): Promise<XlMigrate> {
     const log = await open(logPath, "a");
     try {
+      const { size } = await log.stat();
       const child = spawn(xl, ["migrate", "-s", "", String(domid), TRANSPORT], {
         // Run xl in a process group of its own, so that all its processes can be killed at once.
         detached: true,
@@ -48,7 +52,7 @@ export class XlMigrate {
         env: { PATH: xenPath() },
       });
       await begun(child);
-      return new XlMigrate(child, child.pid!);
+      return new XlMigrate(child, size);
     } finally {
       await log.close();
     }

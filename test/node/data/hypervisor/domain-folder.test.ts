@@ -19,4 +19,6 @@ test.each([
   });
   await writeFile(folder.logPath, log);
   expect(await folder.lastWords()).toBe(words);
+  await writeFile(folder.logPath, `früher\n${log}`);
+  expect(await folder.lastWords(Buffer.byteLength("früher\n"))).toBe(words);
 });
