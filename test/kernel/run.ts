@@ -12,12 +12,11 @@ import { rolldown } from "rolldown";
 import { integer } from "../../node/cli/arguments.ts";
 import { freePorts } from "../../testnet/free-ports.ts";
 import { type Dom0, xenImages } from "../../testnet/xen/dom0-image.ts";
-import { xenPackages } from "../../testnet/xen/packages.ts";
+import { XEN_CACHE, xenPackages } from "../../testnet/xen/packages.ts";
 import { Switch } from "../../testnet/xen/switch.ts";
 import { XenHost } from "../../testnet/xen/xen-host.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
-const CACHE = join(ROOT, ".cache", "xen");
 const SUITES = {
   "dm-attachment": join(import.meta.dirname, "dm-attachment.ts"),
   "write-tracker": join(import.meta.dirname, "write-tracker.ts"),
@@ -60,10 +59,10 @@ type Options = { only?: string; exchanges: number; dom0: Dom0 };
 type Place = { folder: string; network: string; dom0: Dom0; say: (what: string) => void };
 
 async function start({ folder, network, dom0, say }: Place): Promise<XenHost> {
-  const packages = await xenPackages(CACHE, say);
+  const packages = await xenPackages(XEN_CACHE, say);
   // The tests use the program's modules from the minimal system's image, also on Debian's system.
-  const { product } = await xenImages(packages, { cacheDir: CACHE, say });
-  const images = { ...(await xenImages(packages, { cacheDir: CACHE, say, dom0 })), product };
+  const { product } = await xenImages(packages, { cacheDir: XEN_CACHE, say });
+  const images = { ...(await xenImages(packages, { cacheDir: XEN_CACHE, say, dom0 })), product };
   const [controlPort, apiPort] = await freePorts(2);
   const host = new XenHost({
     ...{ name: "K", number: 1, folder, images, qemu: "qemu-system-x86_64", network },

@@ -17,7 +17,7 @@ import { FIO_MEMORY_BYTES, fioArchive } from "../qemu/guest-fio.ts";
 import { modulesInOrder } from "../qemu/guest-image.ts";
 import { StatusLine } from "../status-line.ts";
 import { xenImages } from "../xen/dom0-image.ts";
-import { type XenPackages, xenPackages } from "../xen/packages.ts";
+import { XEN_CACHE, type XenPackages, xenPackages } from "../xen/packages.ts";
 import { XenCluster } from "../xen/xen-cluster.ts";
 import { DATA_DIR, type XenHost } from "../xen/xen-host.ts";
 import { parseXenOptions } from "../xen/xen-options.ts";
@@ -27,7 +27,6 @@ import type { Turns } from "./tracker-turns.ts";
 
 type Options = { seconds: number; turnMs: number; json?: boolean };
 
-const CACHE = join(import.meta.dirname, "..", "..", ".cache", "xen");
 /** This machine's address, as the emulated host sees it. */
 const HERE = "10.0.2.2";
 const INITRD = "guest-fio.cpio";
@@ -66,8 +65,8 @@ export async function runXenTracker(argv: readonly string[]): Promise<boolean> {
     .opts<Options>();
   const status = new StatusLine(process.stderr);
   const say = (what: string): void => status.update(what);
-  const packages = await xenPackages(CACHE, say);
-  const images = await xenImages(packages, { cacheDir: CACHE, say });
+  const packages = await xenPackages(XEN_CACHE, say);
+  const images = await xenImages(packages, { cacheDir: XEN_CACHE, say });
   const guestMemoryMib = (FIO_MEMORY_BYTES >> 20) + 80;
   const cluster = await XenCluster.start(["A"], {
     ...{ images, qemu: "qemu-system-x86_64", say, guestMemoryMib },

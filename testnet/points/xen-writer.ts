@@ -4,7 +4,7 @@ import { readFile } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { xenImages } from "../xen/dom0-image.ts";
 import { KERNEL_ARGUMENTS } from "../xen/guest-domain.ts";
-import { xenPackages } from "../xen/packages.ts";
+import { XEN_CACHE, xenPackages } from "../xen/packages.ts";
 import { untilOnXen } from "../xen/shell.ts";
 import { XenCluster } from "../xen/xen-cluster.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "../xen/xen-host.ts";
@@ -12,7 +12,6 @@ import { BOOTED, checkDisks, databaseArchive, makeDisks, stepsOf } from "./datab
 import { DOMAIN, type Writer } from "./writer.ts";
 import { xenSite } from "./xen-site.ts";
 
-const CACHE = join(import.meta.dirname, "..", "..", ".cache", "xen");
 /** Small, because every point is read out of an emulated host. */
 const VBD_BYTES = 8 << 20;
 const INITRD = "points.gz";
@@ -21,7 +20,7 @@ export async function xenWriter(
   names: readonly string[],
   { say }: { say(what: string): void },
 ): Promise<Writer<XenHost>> {
-  const images = await xenImages(await xenPackages(CACHE, say), { cacheDir: CACHE, say });
+  const images = await xenImages(await xenPackages(XEN_CACHE, say), { cacheDir: XEN_CACHE, say });
   const archive = await databaseArchive([]);
   const cluster = await XenCluster.start(names, { images, qemu: "qemu-system-x86_64", say });
   const consoles = consolesOf(DOMAIN);

@@ -10,6 +10,9 @@ import { join, relative } from "node:path";
 import { promisify } from "node:util";
 import { Apt } from "../qemu/packages.ts";
 
+/** Where the packages and the hosts' images are kept. */
+export const XEN_CACHE: string = join(import.meta.dirname, "..", "..", ".cache", "xen");
+
 export type XenPackages = {
   /** Exists when the cache is complete. It lists the packages, and its time tells how old they are. */
   complete: string;

@@ -9,14 +9,13 @@ import { messageOf } from "../../protocol/errors.ts";
 import { StatusLine } from "../status-line.ts";
 import { hostsOf } from "../tour-options.ts";
 import { type Dom0, type XenImages, xenImages } from "./dom0-image.ts";
-import { xenPackages } from "./packages.ts";
+import { XEN_CACHE, xenPackages } from "./packages.ts";
 import { tellStory } from "./story.ts";
 import { XenCluster } from "./xen-cluster.ts";
 import { parseXenOptions, RELEASES } from "./xen-options.ts";
 import { formatXenRun, summaryOf } from "./xen-report.ts";
 import { XenRun } from "./xen-run.ts";
 
-const CACHE = join(import.meta.dirname, "..", "..", ".cache", "xen");
 const QEMU = "qemu-system-x86_64";
 /** For each guest, its host needs this much memory more than the guest has. */
 const GUEST_OVERHEAD_MIB = 76;
@@ -27,7 +26,7 @@ async function main(): Promise<boolean> {
   const status = new StatusLine(process.stderr);
   const say = (what: string): void => status.update(what);
   const release = options.debian && RELEASES[options.debian];
-  const cacheDir = join(CACHE, release ?? "");
+  const cacheDir = join(XEN_CACHE, release ?? "");
   const packages = await xenPackages(cacheDir, say, release);
   const imagesOf = (dom0: Dom0): Promise<XenImages> => xenImages(packages, { cacheDir, say, dom0 });
   const images = await imagesOf(options.dom0 === "debian" ? "debian" : "minimal");

@@ -67,13 +67,15 @@ const END = /^([\s\S]*?)\n?=(\d+)\n$/;
 const CPU = "max,family=21,model=2,stepping=0,-smap,-xsave,-xsaveopt,-avx,-avx2,-f16c,-pku,-mpx";
 /**
  * What a PVH dom0 needs: an IOMMU that its devices use, and a time stamp counter that Xen trusts. Otherwise Xen emulates
- * `rdtscp`, which QEMU reports to it as another instruction.
+ * `rdtscp`, which QEMU reports to it as another instruction. Each timer interrupt and each cleared page costs such a dom0
+ * much, so it gets fewer of them.
  */
 const PVH = {
   machine: ["-machine", "q35", "-device", "intel-iommu,intremap=on"],
   cpu: ",+invtsc,x-force-features=on",
   device: ",disable-legacy=on,iommu_platform=on",
-  xen: ["dom0=pvh", "iommu=no-sharept"],
+  xen: ["dom0=pvh", "iommu=no-sharept", "timer_slop=10000000"],
+  linux: ["transparent_hugepage=never", "init_on_alloc=0", "nowatchdog"],
 };
 
 export class XenHost {
@@ -247,10 +249,10 @@ export class XenHost {
   #arguments(disk: string): string[] {
     const { name, images, number, network, controlPort, apiPort, memoryMib } = this.#options;
     const { isPlain = false, countsInstructions = false } = this.#options;
-    const pvh = this.#options.hasPvhDom0 ? PVH : { machine: [], cpu: "", device: "", xen: [] };
+    const pvh = this.#options.hasPvhDom0 ? PVH : { machine: [], cpu: "", device: "", xen: [], linux: [] };
     const mac = (kind: string): string => `52:54:00:${kind}:00:0${number}`;
     const xen = [...this.#xenArguments(), ...pvh.xen];
-    const linux = this.#linuxArguments();
+    const linux = [...this.#linuxArguments(), ...pvh.linux];
     const drive = (id: string, file: string, more: string): string[] => [
       ...["-drive", `if=none,id=${id},file=${file},format=raw${more}`],
       ...["-device", `virtio-blk-pci,drive=${id}${pvh.device}`],
