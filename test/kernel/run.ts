@@ -16,7 +16,6 @@ import { XEN_CACHE, xenPackages } from "../../testnet/xen/packages.ts";
 import { Switch } from "../../testnet/xen/switch.ts";
 import { XenHost } from "../../testnet/xen/xen-host.ts";
 
-const ROOT = join(import.meta.dirname, "..", "..");
 const SUITES = {
   "dm-attachment": join(import.meta.dirname, "dm-attachment.ts"),
   "write-tracker": join(import.meta.dirname, "write-tracker.ts"),

@@ -1,7 +1,7 @@
 /** The writer for Xen: the Linux of database.ts as a PVH domain, whose vbds are devices of the device mapper. */
 
 import { readFile } from "node:fs/promises";
-import { basename, join } from "node:path";
+import { basename } from "node:path";
 import { xenImages } from "../xen/dom0-image.ts";
 import { KERNEL_ARGUMENTS } from "../xen/guest-domain.ts";
 import { XEN_CACHE, xenPackages } from "../xen/packages.ts";
