@@ -66,7 +66,7 @@ const POLL_MS = 250;
 const END = /^([\s\S]*?)\n?=(\d+)\n$/;
 const CPU = "max,family=21,model=2,stepping=0,-smap,-xsave,-xsaveopt,-avx,-avx2,-f16c,-pku,-mpx";
 /**
- * What a PVH dom0 needs: an IOMMU that its devices use, and a time stamp counter that Xen trusts. Otherwise Xen emulates
+ * A PVH dom0 needs an IOMMU for its devices. It also needs a time stamp counter that Xen trusts: otherwise Xen emulates
  * `rdtscp`, which QEMU reports to it as another instruction. Each timer interrupt and each cleared page costs such a dom0
  * much, so it gets fewer of them.
  */

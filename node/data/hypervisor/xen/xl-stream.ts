@@ -1,6 +1,6 @@
 /**
  * Parses the stream of `xl migrate` as it passes through, to find its end and the progress of its first pass over memory. xl
- * reports neither in any other way, and it acts on its own once the stream has ended.
+ * reports neither in any other way, and it acts on its own once the stream has ended. Also picks the parts that a receiver needs.
  *
  *   xl       magic of 32 bytes, 4 × u32 (order, flags, flags, length), configuration in JSON
  *   libxl    "LibxlFmt", version, options; records of type and length, padded to 8; type 0 ends the stream
@@ -87,7 +87,7 @@ export class XlStreamReader {
   #pageRecordBytes = 0;
   #isWhole = false;
   #isHvm = false;
-  /** What was read of libxc's present record, until it is known whether the record is left out. */
+  /** The headers of the present record. They are held back until its page numbers show whether it is left out. */
   #undecided: Buffer[] = [];
 
   /** True if the stream has ended in order. */

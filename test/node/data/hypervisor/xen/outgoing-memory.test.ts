@@ -12,7 +12,7 @@ const FIRST_PASS = Array.from({ length: PAGES / RECORD_PAGES }, (_, record) =>
   Array.from({ length: RECORD_PAGES }, (_, page) => record * RECORD_PAGES + page),
 );
 const STREAM = xlStream({ passes: [FIRST_PASS, [[3, 9]], [[3]]] });
-/** What xl writes: its first pass ends with records of pages that do not exist, which are not sent. */
+/** xl writes this stream. It has two more records than `STREAM`; they name no existing page, so they are not sent. */
 const WRITTEN = xlStream({
   passes: [[...FIRST_PASS, [PAGES, PAGES + 1], [PAGES + 2]], [[3, 9]], [[3]]],
   typeOf: (page, at) => (page < PAGES && at % 2 === 0 ? 0 : 0xf),
