@@ -10,6 +10,7 @@ import type { EarlyOptions } from "./early-streams.ts";
 import { NetworkError } from "./errors.ts";
 import type { Channel, Connection, HostId, Pace } from "./network.ts";
 import { paceOf } from "./pace.ts";
+import { watchQueue } from "./queue-watch.ts";
 import { roundTrip } from "./round-trip.ts";
 import { tcpInfo } from "./socket-options.ts";
 import { sendSteadily } from "./steady-sending.ts";
@@ -44,6 +45,7 @@ export class Libp2pConnection implements Connection {
   readonly #options: Libp2pConnectionOptions;
   readonly #channels = new Set<StreamChannel>();
   #closing: Promise<void> | undefined;
+  #isSteady = false;
 
   constructor(streams: Libp2pStreams, options: Libp2pConnectionOptions) {
     this.peer = streams.remotePeer.toString();
@@ -118,7 +120,10 @@ export class Libp2pConnection implements Connection {
   }
 
   sendSteadily(): void {
+    if (this.#isSteady) return;
+    this.#isSteady = true;
     sendSteadily(this.#socket);
+    watchQueue(this.#socket);
   }
 
   pace(): Pace | undefined {

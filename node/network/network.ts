@@ -64,7 +64,8 @@ export interface Connection {
   ping(signal?: AbortSignal): Promise<number>;
   /**
    * Tunes TCP for bulk data (`steady-sending.ts`): no pauses on a short path, because a frozen guest may wait for the
-   * data, and more data in flight on a long one. Does nothing if the system does not allow it.
+   * data, more data in flight on a long one, and no long queue on a slow one (`queue-watch.ts`). Does nothing if the
+   * system does not allow it.
    */
   sendSteadily(): void;
   /**

@@ -3,7 +3,7 @@
 import type { Pace } from "./network.ts";
 import type { TcpInfo } from "./socket-options.ts";
 
-type Measured = Omit<TcpInfo, "timeouts">;
+type Measured = Pick<TcpInfo, "minRttUs" | "bytesAcked" | "deliveryRate" | "isRateAtLeast">;
 
 /**
  * The kernel's measured speed is correct only after this many bytes have arrived. Before that, TCP is still finding

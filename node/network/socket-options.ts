@@ -6,6 +6,7 @@ import { systemCalls } from "../system/libc.ts";
 const SOL_SOCKET = 1;
 const SO_PRIORITY = 12;
 const SO_SNDBUFFORCE = 32;
+const SO_MAX_PACING_RATE = 47;
 const IPPROTO_IP = 0;
 const IP_TOS = 1;
 const IPPROTO_IPV6 = 41;
@@ -28,6 +29,9 @@ const PRIORITY_INTERACTIVE = 6;
 const TIMEOUTS_OFFSET = 2;
 const FLAGS_OFFSET = 7;
 const DELIVERY_RATE_APP_LIMITED = 1;
+const SEGMENT_BYTES_OFFSET = 16;
+const UNACKED_SEGMENTS_OFFSET = 24;
+const RTT_OFFSET = 68;
 const BYTES_ACKED_OFFSET = 120;
 const MIN_RTT_OFFSET = 148;
 const DELIVERY_RATE_OFFSET = 160;
@@ -50,6 +54,10 @@ type SocketCalls = {
 export type TcpInfo = {
   /** The shortest round trip so far, in microseconds. */
   minRttUs: number;
+  /** The mean of the latest round trips, in microseconds. */
+  rttUs: number;
+  /** Sent, and not acknowledged yet. */
+  inFlightBytes: number;
   bytesAcked: number;
   /** How often in a row the kernel has sent data again because no answer came. Each time it waits twice as long. */
   timeouts: number;
@@ -69,6 +77,8 @@ export function tcpInfo(socket: Socket): TcpInfo | undefined {
   const hasRate = info.length >= DELIVERY_RATE_OFFSET + 8;
   return {
     minRttUs: info.readUInt32LE(MIN_RTT_OFFSET),
+    rttUs: info.readUInt32LE(RTT_OFFSET),
+    inFlightBytes: info.readUInt32LE(UNACKED_SEGMENTS_OFFSET) * info.readUInt32LE(SEGMENT_BYTES_OFFSET),
     bytesAcked: Number(info.readBigUInt64LE(BYTES_ACKED_OFFSET)),
     timeouts: info[TIMEOUTS_OFFSET]!,
     isRateAtLeast: (info[FLAGS_OFFSET]! & DELIVERY_RATE_APP_LIMITED) !== 0,
@@ -97,6 +107,12 @@ export function setUnsentMax(socket: Socket, bytes: number): void {
  */
 export function setInFlightMax(socket: Socket, bytes: number): void {
   setNumber(socket, { level: SOL_SOCKET, name: SO_SNDBUFFORCE, value: bytes });
+}
+
+/** Has the kernel send no faster than this, also what it has buffered already. Undefined removes the limit. */
+export function setSendRateMax(socket: Socket, bytesPerSecond: number | undefined): void {
+  const value = bytesPerSecond === undefined || bytesPerSecond >= 2 ** 31 ? -1 : Math.ceil(bytesPerSecond);
+  setNumber(socket, { level: SOL_SOCKET, name: SO_MAX_PACING_RATE, value });
 }
 
 /**

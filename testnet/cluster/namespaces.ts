@@ -73,6 +73,24 @@ export class Namespaces {
     }
   }
 
+  /**
+   * Puts a slow modem between the host and the switch. It holds packets for up to `queueMs` before it drops one. The host
+   * sends with CUBIC, as on most distributions.
+   */
+  slowUplink(name: string, { bitsPerSecond, queueMs }: { bitsPerSecond: number; queueMs: number }): void {
+    const port = `p${this.#names.indexOf(name)}`;
+    const [modem, near, far] = ["modem", "near", "far"].map((part) => `${port}-${part}`);
+    inside(this.#hub, [
+      `link add ${modem} up type bridge`,
+      `link add ${near} type veth peer name ${far}`,
+      `link set ${far} master bridge up`,
+      ...[near, port].map((each) => `link set ${each} master ${modem} up`),
+    ]);
+    inside(this.#of(name), [`route replace ${SUBNET}.0/24 dev eth0 congctl cubic`]);
+    const queue = `tbf rate ${bitsPerSecond}bit burst 4k latency ${queueMs}ms`.split(" ");
+    execFileSync("tc", ["-n", this.#hub, "qdisc", "add", "dev", near!, "root", ...queue]);
+  }
+
   cut(cuts: readonly Cut[]): void {
     this.#changeRoutes(
       cuts,

@@ -11,12 +11,13 @@ import { pause } from "../waiting.ts";
 import { drawFault, picker } from "./faults.ts";
 import { linuxRun } from "./linux-run.ts";
 import { DOMAIN, Site } from "./site.ts";
+import { thinRun } from "./thin-run.ts";
 
 export const RESTARTS_OPTIONS =
-  "[faults|power|switch|qemu] [--runs N] [--from 1] [--faults 2] [--at-once 3] [--patience 1] [--built]";
+  "[faults|power|switch|thin|qemu] [--runs N] [--from 1] [--faults 2] [--at-once 3] [--patience 1] [--built]";
 
 const TAKEOVER_SECONDS_MAX = 35;
-const RUNS = { faults: 3, power: 10, switch: 1, qemu: 1 };
+const RUNS = { faults: 3, power: 10, switch: 1, thin: 1, qemu: 1 };
 
 export async function runRestartsScenario(args: readonly string[]): Promise<void> {
   const { kind, runs, from, faults, atOnce, patience, isBuilt } = optionsOf(args);
@@ -28,6 +29,7 @@ export async function runRestartsScenario(args: readonly string[]): Promise<void
     faults: (site: Site, seed: number) => faultsRun(site, { seed, faults }),
     power: async (site: Site, seed: number) => void takeovers.push(await powerRun(site, seed)),
     switch: switchRun,
+    thin: thinRun,
     qemu: linuxRun,
   };
   const seeds = Array.from({ length: runs }, (_, index) => from + index).values();

@@ -10,8 +10,8 @@ import { RateLimiter } from "../migration/rate-limiter.ts";
 import { OutgoingPoint, type OutgoingPointParts } from "./outgoing-point.ts";
 import { say } from "./point-link.ts";
 
-/** A host that has not answered after this time counts as absent. */
-const ANSWER_MS = 30_000;
+/** A host that has not answered after this time counts as absent. With `wan` timings, the handshake alone may take 45 s. */
+const ANSWER_MS = 60_000;
 
 /** Asks whether the host would keep a copy as the schedule says. Throws PROTECTION_REFUSED. */
 export async function greet(

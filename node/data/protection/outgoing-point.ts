@@ -221,6 +221,7 @@ export class OutgoingPoint {
     const { signal } = this.#ended;
     const connection: Connection = await network.dial(await addressOf(protection.host), signal);
     try {
+      connection.sendSteadily();
       const channel = await connection.open(POINTS_PROTOCOL, signal);
       const packer = new Packer({ clock, cores, limiter, codec });
       const talk = new PointTalk(channel, {

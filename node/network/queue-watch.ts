@@ -1,0 +1,70 @@
+/**
+ * Keeps bulk data from filling the queue of a slow link.
+ *
+ * CUBIC sends more and more until a packet is lost, and some routers and modems hold many seconds of packets before they
+ * drop one. Gossip and the requests for leases wait in the same queue, so a guarded guest would be suspended. A connection
+ * whose round trips show such a queue is therefore limited to half of the link's rate, and the limit then rises again.
+ *
+ * The kernel applies the limit, because megabytes are in the buffers already when the queue shows.
+ */
+
+import type { Socket } from "node:net";
+import { setSendRateMax, type TcpInfo, tcpInfo } from "./socket-options.ts";
+
+const LOOK_EVERY_MS = 500;
+const LONG_QUEUE_MS = 1_000;
+const SHORT_QUEUE_MS = 250;
+/** No path is longer, not even over a satellite. A longer "shortest round trip" was measured behind a queue. */
+const PATH_MAX_MS = 700;
+/** A connection with less on its way is not what fills the queue. */
+const IN_FLIGHT_BYTES_MIN = 16 << 10;
+
+/** `linkBytesPerSecond`: the rate at which the connection's data arrived when the queue was last too long. */
+export type Limit = { bytesPerSecond: number; linkBytesPerSecond: number };
+
+type Measured = Pick<TcpInfo, "rttUs" | "minRttUs" | "inFlightBytes" | "deliveryRate">;
+
+/** Watches the socket until it closes. Does nothing if the system does not measure connections. */
+export function watchQueue(socket: Socket): void {
+  let limit: Limit | undefined;
+  let [changedAtMs, loweredAtMs] = [Number.NEGATIVE_INFINITY, Number.NEGATIVE_INFINITY];
+  const look = (): void => {
+    const info = socket.destroyed ? undefined : tcpInfo(socket);
+    if (info === undefined) return;
+    setTimeout(look, LOOK_EVERY_MS).unref();
+    const next = nextLimit(limit, info);
+    const isLower = rateOf(next) < rateOf(limit);
+    // A change takes one round trip to reach the peer, and another one to show in the measured rate.
+    const isShown = performance.now() - (isLower ? loweredAtMs : changedAtMs) >= (2 * info.rttUs) / 1000;
+    if (next === limit || !isShown) return;
+    limit = next;
+    changedAtMs = performance.now();
+    if (isLower) loweredAtMs = changedAtMs;
+    setSendRateMax(socket, limit?.bytesPerSecond);
+  };
+  setTimeout(look, LOOK_EVERY_MS).unref();
+}
+
+/** Returns the limit that the connection should have now; undefined for none, and `limit` itself if nothing changes. */
+export function nextLimit(limit: Limit | undefined, measured: Measured): Limit | undefined {
+  const { rttUs, minRttUs, inFlightBytes, deliveryRate } = measured;
+  if (!deliveryRate) return limit;
+  const queueMs = rttUs / 1000 - Math.min(minRttUs / 1000, PATH_MAX_MS);
+  const arrivingShare = deliveryRate / rateOf(limit);
+  // If all arrives that the limit allows, other traffic fills the queue. Giving way to that would stop the transfer.
+  if (queueMs > LONG_QUEUE_MS && arrivingShare < 0.85 && inFlightBytes >= IN_FLIGHT_BYTES_MIN)
+    return { bytesPerSecond: deliveryRate / 2, linkBytesPerSecond: deliveryRate };
+  if (limit === undefined) return undefined;
+  const raised = (factor: number): Limit => ({ ...limit, bytesPerSecond: limit.bytesPerSecond * factor });
+  if (queueMs > SHORT_QUEUE_MS) {
+    const isDraining = queueMs > LONG_QUEUE_MS && arrivingShare > 1.1;
+    return isDraining || arrivingShare < 0.85 ? limit : raised(1.1);
+  }
+  // Twice the link's rate makes no queue, so the link has become faster.
+  if (limit.bytesPerSecond > 2 * limit.linkBytesPerSecond) return undefined;
+  return raised(limit.bytesPerSecond < 0.8 * limit.linkBytesPerSecond ? 1.25 : 1.1);
+}
+
+function rateOf(limit: Limit | undefined): number {
+  return limit?.bytesPerSecond ?? Number.POSITIVE_INFINITY;
+}
