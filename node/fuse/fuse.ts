@@ -160,6 +160,8 @@ function serve(socket: Socket): void {
 process.on("SIGTERM", () => {
   isAskedToEnd = true;
 });
+// A fuse that was killed has left its watchdog running. Open that, so that `obey` can turn it off.
+watchdog.feed(saved.order.watchdog);
 void obey({ ...saved.order, number: 0 });
 rmSync(join(folder, SOCKET_NAME), { force: true });
 createServer(serve).listen(join(folder, SOCKET_NAME));

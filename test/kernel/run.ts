@@ -1,5 +1,5 @@
 /**
- * `npm run test:kernel`: runs the tests that need kernel modules (device mapper, NBD) in an emulated machine, so that
+ * `npm run test:kernel`: runs the tests that need kernel modules (device mapper, NBD, a watchdog) in an emulated machine, so that
  * this machine does not need the modules. The emulated machine has the same system as dom0 of `npm run xen`, but
  * without Xen. The system is built if it is missing. With `--dom0 debian`, udev and LVM work on the disks as well.
  */
@@ -11,6 +11,7 @@ import { Command, Option } from "commander";
 import { rolldown } from "rolldown";
 import { integer } from "../../node/cli/arguments.ts";
 import { freePorts } from "../../testnet/free-ports.ts";
+import { modulesInOrder } from "../../testnet/qemu/guest-image.ts";
 import { type Dom0, xenImages } from "../../testnet/xen/dom0-image.ts";
 import { XEN_CACHE, xenPackages } from "../../testnet/xen/packages.ts";
 import { Switch } from "../../testnet/xen/switch.ts";
@@ -19,11 +20,13 @@ import { XenHost } from "../../testnet/xen/xen-host.ts";
 const SUITES = {
   "dm-attachment": join(import.meta.dirname, "dm-attachment.ts"),
   "write-tracker": join(import.meta.dirname, "write-tracker.ts"),
+  watchdog: join(import.meta.dirname, "watchdog.ts"),
 };
 /** Programs that the tests start. */
 const PROGRAMS = {
   "verifying-writer": join(import.meta.dirname, "verifying-writer.ts"),
   "silent-daemon": join(import.meta.dirname, "silent-daemon.ts"),
+  fuse: join(import.meta.dirname, "..", "..", "node", "fuse", "fuse.ts"),
 };
 const FOLDER = "/var/lib/sojourn/tests";
 const SUITE_SECONDS_MAX = 1800;
@@ -84,6 +87,15 @@ async function putPrograms(host: XenHost, folder: string): Promise<void> {
     if (name.endsWith(".js")) await put(host, `${FOLDER}/${name}`, await readFile(join(folder, name)));
 }
 
+/** The tests load `softdog` themselves, each with its own options. */
+async function putWatchdog(host: XenHost, say: Place["say"]): Promise<void> {
+  const { modules } = await xenPackages(XEN_CACHE, say);
+  for (const { name, data } of await modulesInOrder(modules, ["softdog"])) {
+    await put(host, `${FOLDER}/${name}`, data);
+    if (name !== "softdog.ko") await host.run(`insmod ${FOLDER}/${name}`);
+  }
+}
+
 async function runSuite(host: XenHost, name: string, { only, exchanges }: Options): Promise<boolean> {
   const command = [
     ...[`cd ${FOLDER} && TMPDIR=${FOLDER} EXCHANGES=${exchanges} timeout ${SUITE_SECONDS_MAX}`],
@@ -99,7 +111,7 @@ async function runSuite(host: XenHost, name: string, { only, exchanges }: Option
 
 async function main(): Promise<boolean> {
   const options = new Command("test:kernel")
-    .description("runs the suites that need the device mapper and the kernel's NBD client")
+    .description("runs the suites that need the device mapper, the kernel's NBD client or a watchdog")
     .option("--only <pattern>", "the tests whose names it matches")
     .option(
       "--exchanges <n>",
@@ -122,6 +134,7 @@ async function main(): Promise<boolean> {
     await bundle(folder);
     host = await start({ folder, network: join(folder, "network"), dom0: options.dom0, say });
     await putPrograms(host, folder);
+    await putWatchdog(host, say);
     let isGood = true;
     for (const name of Object.keys(SUITES)) {
       say(`${name} runs`);

@@ -51,7 +51,7 @@ export class FuseLink {
         ? "the fuse does not answer"
         : `the fuse does not start: ${this.#failure}`;
     const watchdog = this.#last?.watchdogProblem;
-    return watchdog && `the watchdog cannot be fed: ${watchdog}`;
+    return watchdog && `the watchdog does not protect this host: ${watchdog}`;
   }
 
   /** Sets or removes a domain's deadline (`Wick`) in the fuse. Resolves when the fuse has answered, which may be never. */
@@ -131,7 +131,7 @@ export class FuseLink {
     if (this.#last === undefined && lacks.length > 0)
       this.#parts.log.warn("the fuse may be late on an overloaded host", { lacks });
     if (watchdogProblem !== undefined && watchdogProblem !== this.#last?.watchdogProblem)
-      this.#parts.log.error("the watchdog cannot be fed", { reason: watchdogProblem });
+      this.#parts.log.error("the watchdog does not protect this host", { reason: watchdogProblem });
     this.#last = answer;
     for (const { number, answered } of this.#waiting) if (number <= answer.number) answered();
     this.#waiting = this.#waiting.filter(({ number }) => number > answer.number);

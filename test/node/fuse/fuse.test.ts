@@ -173,6 +173,16 @@ it("feeds the watchdog while a guarded guest may run, and turns it off afterward
   expect(textOf("watchdog")).toMatch(/^\.+V$/);
 });
 
+it.skipIf(!mayMount())("names a watchdog that waits too long, and still feeds it", async () => {
+  const settings = "/sys/class/watchdog/watchdog0";
+  const script = `mount -t tmpfs tmpfs /sys; mkdir -p ${settings}; echo 60 >${settings}/timeout; exec "$@"`;
+  await startFuse(["unshare", "--mount", "sh", "-ec", script, "sh"]);
+  const device = join(folder, "watchdog");
+  writeFileSync(device, "");
+  expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("waits for 60 s");
+  await sees("three meals", () => textOf("watchdog").startsWith("..."));
+});
+
 it.skipIf(!isInstalled("cc") || !mayMount())(
   "pauses and destroys a domain of Xen, and feeds Xen's watchdog with one timer",
   async () => {
