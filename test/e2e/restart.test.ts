@@ -1,8 +1,9 @@
 /** Tests domains that restart by themselves, with three daemons and the real times of a lease. */
 
-import { cpSync, existsSync, readdirSync, rmSync, symlinkSync } from "node:fs";
+import { cpSync, existsSync, mkdtempSync, readdirSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, expect, test } from "vitest";
+import { afterEach, expect, onTestFinished, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { CustodyReport, DomainDetail, RecoverReport, Restarting } from "../../node/contract/api.ts";
 import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
@@ -15,6 +16,7 @@ import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { removeFuse } from "../../testnet/restarts/fuses.ts";
 import { until } from "../../testnet/waiting.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
+import { mayMount } from "../privileges.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 
 let cluster: Cluster;
@@ -234,6 +236,42 @@ test("an owner that hears of an election suspends its guest before its lease is 
   await untilShown(alpha, ({ state }) => state === "suspended");
   expect(uptimeMs()).toBeLessThan(leaseEndMs);
 });
+
+test.skipIf(!mayMount())(
+  "leases are shorter if the voters' clocks run fast, and `status` says so",
+  async () => {
+    const folder = mkdtempSync(join(tmpdir(), "sojourn-clock-"));
+    const clock = join(folder, "uptime");
+    const tick = (flag: string): void =>
+      writeFileSync(clock, (uptimeMs() / 800).toFixed(2).padStart(16, "0"), { flag });
+    tick("w");
+    const timer = setInterval(tick, 20, "r+");
+    onTestFinished(() => {
+      clearInterval(timer);
+      rmSync(folder, { recursive: true });
+    });
+    const fast = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /proc/uptime; exec "$@"', clock];
+    cluster = await Cluster.start({
+      names: ["alpha", "beta", "gamma"],
+      place: (name) => ({ ip: "127.0.0.1", within: name === "alpha" ? [] : fast }),
+    });
+    const alpha = cluster.host("alpha");
+    await createDomain(alpha, "web");
+    await sojournJson(alpha, "protect", "web", "--restart", "--patience", "2");
+    const namesBoth = ({ restart }: DomainDetail): boolean =>
+      /beta.*gamma|gamma.*beta/.test(`${restart?.problem}`);
+    await untilShown(alpha, namesBoth);
+    expect((await alpha.call("status", {})).wants.map(({ says }) => says)).toContainEqual(
+      expect.stringMatching(/guard of web has a problem: time runs \d+ % faster on .* than on alpha/),
+    );
+    // A fresh lease has 24 s if the clocks agree. A promise of 50 s ends 10 s earlier on a clock that is a quarter faster.
+    const before = suspendAtMs(alpha);
+    await until("the next lease", () => suspendAtMs(alpha) > before || undefined);
+    expect(suspendAtMs(alpha) - uptimeMs()).toBeLessThan(18_000);
+    expect((await alpha.call("show", { domain: "web" })).state).toBe("running");
+  },
+  240_000,
+);
 
 test("a daemon renews its leases just before it ends", async () => {
   const [alpha] = await threeHosts();

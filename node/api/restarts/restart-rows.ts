@@ -33,7 +33,7 @@ export function withRestart<R extends Row>(parts: Parts, row: R): R & Pick<Domai
 
 function atHolder(look: HolderLook, about: About): Told {
   const { row, claim, nameOf } = about;
-  const { answering, leaseMs, problem } = look;
+  const { answering, leaseMs, problem = clockProblemOf(look, about) } = look;
   const known = { leaseSeconds: leaseMs / 1000, ...(problem !== undefined && { problem }) };
   const silent = claim.guard.voters.filter((host) => !answering.includes(host)).map(nameOf);
   const here = nameOf(claim.owner);
@@ -69,6 +69,13 @@ function atHolder(look: HolderLook, about: About): Told {
   if (row.state === "crashed")
     return { ...known, state: "restarting", says: `it has crashed, and ${here} boots it again` };
   return { ...known, ...successorOf(look, about) };
+}
+
+function clockProblemOf({ fastClocks }: HolderLook, { claim, nameOf }: About): string | undefined {
+  if (fastClocks.length === 0) return undefined;
+  const hosts = named(fastClocks.map(({ host }) => nameOf(host)));
+  const percent = Math.round(100 * (Math.max(...fastClocks.map(({ rate }) => rate)) - 1));
+  return `time runs ${percent} % faster on ${hosts} than on ${nameOf(claim.owner)}, so leases are shorter; look at the clocks and time services of these hosts`;
 }
 
 function successorOf({ fitness }: HolderLook, { row, claim, nameOf }: About): Told {

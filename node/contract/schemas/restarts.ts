@@ -37,7 +37,10 @@ export const Restart = z.strictObject({
   leaseSeconds: Seconds.describe(
     "how long the guest may run on if no voter answers any more",
   ).exactOptional(),
-  problem: z.string().describe("what is wrong with the fuse, or why the last boot failed").exactOptional(),
+  problem: z
+    .string()
+    .describe("what is wrong with the fuse or the clocks, or why the last boot failed")
+    .exactOptional(),
 });
 export type Restart = z.infer<typeof Restart>;
 

@@ -10,7 +10,9 @@ import type { Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
 import type { Links } from "../peers/links.ts";
 import { answerOn, askHost, DomainDescribed, IdText } from "../peers/question.ts";
+import { ClockRates } from "./clock-rates.ts";
 import { FreshLinks } from "./fresh-links.ts";
+import type { GuardParts } from "./guard-parts.ts";
 
 /** Most requests in one message. This many fit into a frame, and so do their answers. */
 const REQUESTS_MAX = 256;
@@ -32,6 +34,8 @@ const Answers = z.array(
       isBlank: z.boolean(),
       newer: z.exactOptional(StoredClaim),
       signature: z.exactOptional(z.string().length(128)),
+      /** The answering host's clock. */
+      atMs: z.exactOptional(z.number()),
     })
     .nullable(),
 );
@@ -67,6 +71,7 @@ const Outlook = z.object({
 export type Outlook = z.infer<typeof Outlook>;
 
 export type GuardAnswers = {
+  nowMs(): number;
   /** Resolves with undefined if this host does not answer the request. */
   request(peer: string, domain: string, request: Request): Promise<Answer | undefined>;
   invite(peer: string, domain: string, guard: GuardName): Promise<void>;
@@ -82,7 +87,8 @@ export function answerGuards(network: Pick<Network, "handle">, answers: GuardAns
       case "requests":
         return Promise.all(
           question.requests.map(async ({ domain, ...request }) => {
-            return (await answers.request(peer, domain, { ...request, sentAtMs: 0 })) ?? null;
+            const answer = await answers.request(peer, domain, { ...request, sentAtMs: 0 });
+            return answer === undefined ? null : { ...answer, atMs: answers.nowMs() };
           }),
         );
       case "invite":
@@ -105,13 +111,16 @@ type Letter = {
 };
 
 export class GuardLink {
+  readonly clocks = new ClockRates();
+  readonly #nowMs: () => number;
   readonly #links: Pick<Links, "connect">;
   readonly #fresh: FreshLinks;
   readonly #log: Log;
   readonly #waiting = new Map<string, Letter[]>();
   readonly #unanswered = new Map<string, number>();
 
-  constructor({ links, log }: { links: Pick<Links, "connect" | "revive" | "watch">; log: Log }) {
+  constructor({ links, log, nowMs }: Pick<GuardParts, "links" | "log" | "nowMs">) {
+    this.#nowMs = nowMs;
     this.#links = links;
     this.#fresh = new FreshLinks(links);
     this.#log = log;
@@ -156,13 +165,16 @@ export class GuardLink {
       domain,
       ...request,
     }));
-    let answers: (Answer | null)[] = [];
+    let answers: z.infer<typeof Answers> = [];
     count(1);
     try {
       if (this.#unanswered.get(host)! > UNANSWERED_MAX) return;
       const timeoutMs = Math.max(...letters.map((letter) => letter.timeoutMs));
       const ask = (): Promise<unknown> => this.#ask(host, { ask: "requests", requests }, timeoutMs);
+      const sentAtMs = this.#nowMs();
       answers = Answers.parse(await this.#fresh.ask(host, timeoutMs, ask));
+      const theirsMs = answers.find((answer) => answer !== null)?.atMs;
+      if (theirsMs !== undefined) this.clocks.see(host, { sentAtMs, answeredAtMs: this.#nowMs(), theirsMs });
     } catch (error) {
       this.#log.debug("a voter does not answer", { peer: host, reason: messageOf(error) });
     } finally {

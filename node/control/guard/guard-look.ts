@@ -5,7 +5,7 @@ import { isOwnerSilent } from "../../../protocol/guard/election.ts";
 import { isGuarded } from "../../../protocol/guard/guard.ts";
 import { timesIn } from "../../../protocol/guard/state.ts";
 import { givesWayTo } from "./giving-way.ts";
-import type { Fitness } from "./guard-link.ts";
+import type { Fitness, GuardLink } from "./guard-link.ts";
 import type { GuardUpkeep } from "./guard-upkeep.ts";
 import type { GuardedDomain } from "./guarded-domain.ts";
 import type { LeaseFeed } from "./lease-feed.ts";
@@ -26,6 +26,8 @@ export type HolderLook = {
   /** The host that should take over, because this host cannot boot the domain. */
   givesWayTo: string | undefined;
   problem: string | undefined;
+  /** The voters whose clocks run faster than this host's, and by which factor. */
+  fastClocks: readonly { host: string; rate: number }[];
   fitness: ReadonlyMap<string, Fitness | undefined>;
 };
 
@@ -46,6 +48,7 @@ export type GuardLook = { claim: Claim } & (HolderLook | WatcherLook);
 type LookParts = {
   nowMs(): number;
   feed: LeaseFeed;
+  link: Pick<GuardLink, "clocks">;
   copies: OwnCopies;
   restarts: Restarts;
   upkeep: GuardUpkeep;
@@ -53,7 +56,7 @@ type LookParts = {
 
 /** Describes the domain's guard; undefined if it has none, or this host has no part in it. */
 export function lookAt(
-  { nowMs, feed, copies, restarts, upkeep }: LookParts,
+  { nowMs, feed, link, copies, restarts, upkeep }: LookParts,
   domain: GuardedDomain,
 ): GuardLook | undefined {
   const { id, state, read } = domain;
@@ -74,6 +77,9 @@ export function lookAt(
   return {
     ...{ claim, role: "holder", problem, isExhausted, isHeld: fuse?.isHeld === true },
     givesWayTo: givesWayTo({ restarts, upkeep }, domain),
+    fastClocks: claim.guard.voters
+      .map((host) => ({ host, rate: link.clocks.of(host) }))
+      .filter(({ rate }) => rate > 1),
     answering: claim.guard.voters.filter((host) => {
       const { ms, hasGranted } = domain.silenceOf(host);
       return hasGranted && ms < 3 * renewMs;

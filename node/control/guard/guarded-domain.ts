@@ -22,7 +22,7 @@ import type { OwnCopies } from "./own-copies.ts";
 import { type Ballot, isVote, signVote } from "./votes.ts";
 
 export type GuardedDomainParts = GuardParts & {
-  link: Pick<GuardLink, "request">;
+  link: Pick<GuardLink, "request" | "clocks">;
   copies: OwnCopies;
   isFit(domain: GuardedDomain): boolean;
   /** Called after each step of the state machine that renews the lease or changes `isDeposed`. */
@@ -223,7 +223,10 @@ export class GuardedDomain {
     const vote = { host: to, signature: answer.signature ?? "" };
     if (answer.isYes && request.type === "stand" && !isVote(this.#ballot(request, self), vote))
       return log.warn("a vote has a false signature", { domain: this.id, peer: to });
-    await this.#quietly({ type: "answered", from: to, request, answer });
+    // A lease counts from the sending of its request. Count it from earlier if the voter's promise ends earlier.
+    const earlierMs = request.type === "ask" ? link.clocks.earlierMs(to, timesIn(state).promiseMs) : 0;
+    const dated = earlierMs > 0 ? { ...request, sentAtMs: request.sentAtMs - earlierMs } : request;
+    await this.#quietly({ type: "answered", from: to, request: dated, answer });
   }
 
   #ballot({ term, generation, claim }: Extract<Request, { type: "stand" }>, to: string): Ballot {

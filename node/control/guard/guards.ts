@@ -79,6 +79,7 @@ export class Guards {
     for (const invitation of await metadata.guards.invitations())
       this.#of(invitation.domain).invitation = invitation;
     await answerGuards(network, {
+      nowMs,
       request: async (peer, domain, request) => {
         const answer = await this.#of(domain).answer(peer, request);
         this.#wake();

@@ -35,7 +35,7 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
       whyNoVoter: async () => undefined,
       begin: async (_: string, wish: GuardWish) => void (guard = wish),
       look: () => ({
-        ...{ role: "holder", answering: guard.voters, leaseMs: 12_000, fitness },
+        ...{ role: "holder", answering: guard.voters, leaseMs: 12_000, fitness, fastClocks: [] },
         claim: { guard, owner: "alpha", copies, since: 1, term: 1, wish: "on" },
       }),
     },
