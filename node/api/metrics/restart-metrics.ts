@@ -4,7 +4,7 @@ import type { DomainRow, MetricFamily, Want } from "../../contract/api.ts";
 import type { ApiParts } from "../parts.ts";
 import { withRestart } from "../restarts/restart-rows.ts";
 import { memoryNeeds } from "../restarts/restart-wants.ts";
-import { type TriedCopies, triableDomains, untriedRestarts } from "../trials/tried-copies.ts";
+import { type TriedCopies, untriedRestarts } from "../trials/tried-copies.ts";
 import { gauge } from "./family.ts";
 
 /** `domains` are this host's own. */
@@ -37,7 +37,7 @@ export async function takeoverFamilies(
 async function untried(parts: ApiParts, domains: readonly DomainRow[], tried: TriedCopies): Promise<Want[]> {
   // Listing the trials means asking other hosts, so do it only if a domain is ready to restart elsewhere.
   if (!domains.some(({ restart }) => restart?.state === "ready")) return [];
-  return untriedRestarts({ domains, tried: await tried.all(), triable: await triableDomains(parts) });
+  return untriedRestarts({ domains, tried: await tried.all(), self: parts.self });
 }
 
 /** Returns the names of the domains that wait for a silent host. That host cannot report them itself. */

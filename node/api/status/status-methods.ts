@@ -11,7 +11,7 @@ import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migra
 import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { laterStates } from "../protection/later-states.ts";
-import { type TriedCopies, triableDomains } from "../trials/tried-copies.ts";
+import type { TriedCopies } from "../trials/tried-copies.ts";
 import type { ClockFacts } from "./clock-wants.ts";
 import { statusOf } from "./status.ts";
 
@@ -54,7 +54,7 @@ async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): P
     clock: clockFacts(parts),
     later: await laterStates(parts),
     tried: await tried.all(),
-    triable: await triableDomains(parts),
+    self: parts.self,
     narrowPaths: parts.narrowPaths(),
   });
 }

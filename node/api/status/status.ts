@@ -38,8 +38,8 @@ export type StatusFacts = {
   later?: readonly LaterState[];
   /** The copies that were booted as a trial. */
   tried?: readonly TriedCopy[];
-  /** The ids of this host's domains whose copies could be tried. */
-  triable?: ReadonlySet<string>;
+  /** This host's id. */
+  self?: string;
 };
 
 /**

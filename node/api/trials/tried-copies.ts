@@ -126,20 +126,15 @@ function endedTrials(
 type GuardedFacts = {
   domains: readonly DomainRow[];
   tried?: readonly TriedCopy[];
-  triable?: ReadonlySet<string>;
+  /** This host's id. Only a domain's own host is told of its copies' trials. */
+  self?: string;
 };
 
-/** Returns the ids of this host's domains. Only their host is told of their copies' trials. */
-export async function triableDomains({ metadata, self }: ApiParts): Promise<Set<string>> {
-  const records = await metadata.domains.list();
-  return new Set(records.flatMap(({ id, owner }) => (owner === self ? [id] : [])));
-}
-
 /** This host's domains that would restart from a copy which was never tried. */
-export function untriedRestarts({ domains, tried = [], triable }: GuardedFacts): Want[] {
-  return domains.flatMap(({ id, name, restart }): Want[] => {
+export function untriedRestarts({ domains, tried = [], self }: GuardedFacts): Want[] {
+  return domains.flatMap(({ id, name, host: owner, restart }): Want[] => {
     const host = restart?.state === "ready" ? restart.takesOver : undefined;
-    if (host === undefined || triable?.has(id) !== true) return [];
+    if (host === undefined || owner !== self) return [];
     if (tried.some((copy) => copy.domain === id && copy.hostName === host && copy.last !== undefined))
       return [];
     const says = `${name} would restart from its copy on ${host}, which was never tried`;

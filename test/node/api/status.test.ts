@@ -47,13 +47,13 @@ describe("when a user asks for the status", () => {
   test("the status names a domain that would restart from a copy which was never tried", () => {
     const restart = { state: "ready", says: "", voters: [], takesOver: "beta" };
     const facts = { ...fine, domains: [{ ...domainRow, restart } as unknown as DomainRow] };
-    const triable = new Set([domainRow.id]);
-    expect(statusOf({ ...facts, triable }).wants).toMatchObject([{ code: "COPY_NOT_TRIED", host: "beta" }]);
+    const self = domainRow.host;
+    expect(statusOf({ ...facts, self }).wants).toMatchObject([{ code: "COPY_NOT_TRIED", host: "beta" }]);
     const last = { at: "2026-01-01T00:00:00Z", point: "1.1", hasBooted: true, reason: "" };
     const tried = [{ domain: domainRow.id, name: "web", hostName: "beta", last }];
-    expect(statusOf({ ...facts, triable, tried }).wants).toEqual([]);
+    expect(statusOf({ ...facts, self, tried }).wants).toEqual([]);
     const elsewhere = [{ ...tried[0]!, hostName: "gamma" }];
-    expect(statusOf({ ...facts, triable, tried: elsewhere }).wants).toMatchObject([{ host: "beta" }]);
+    expect(statusOf({ ...facts, self, tried: elsewhere }).wants).toMatchObject([{ host: "beta" }]);
     expect(statusOf(facts).wants).toEqual([]);
   });
 
