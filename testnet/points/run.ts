@@ -12,7 +12,7 @@ import type { SiteHost } from "./site.ts";
 import type { Writer } from "./writer.ts";
 import { xenWriter } from "./xen-writer.ts";
 
-const GUESTS = ["wasm", "qemu", "xen"] as const;
+const GUESTS = ["wasm", "qemu", "xen", "xen-qdisk"] as const;
 
 type Options = {
   guest: (typeof GUESTS)[number];
@@ -54,7 +54,8 @@ const names = ["A", "B"];
 const writer: Writer<SiteHost> = await {
   wasm: () => BlockWriter.start(names),
   qemu: () => qemuWriter(names, { withAgent: quiesce, say }),
-  xen: () => xenWriter(names, { say }),
+  xen: () => xenWriter(names, { say, backend: "phy" }),
+  "xen-qdisk": () => xenWriter(names, { say, backend: "qdisk" }),
 }[guest]();
 const run = new PointRun(writer, { quiesce });
 let failure: string | undefined;

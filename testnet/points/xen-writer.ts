@@ -1,4 +1,4 @@
-/** The writer for Xen: the Linux of database.ts as a PVH domain, whose vbds are devices of the device mapper. */
+/** The writer for Xen: the Linux of database.ts as a PVH domain, whose vbds are devices of the device mapper, or qdisks. */
 
 import { readFile } from "node:fs/promises";
 import { basename } from "node:path";
@@ -18,11 +18,16 @@ const INITRD = "points.gz";
 
 export async function xenWriter(
   names: readonly string[],
-  { say }: { say(what: string): void },
+  { say, backend }: { say(what: string): void; backend: "phy" | "qdisk" },
 ): Promise<Writer<XenHost>> {
   const images = await xenImages(await xenPackages(XEN_CACHE, say), { cacheDir: XEN_CACHE, say });
   const archive = await databaseArchive([]);
-  const cluster = await XenCluster.start(names, { images, qemu: "qemu-system-x86_64", say });
+  const cluster = await XenCluster.start(names, {
+    images,
+    qemu: "qemu-system-x86_64",
+    hasPvhDom0: true,
+    say,
+  });
   const consoles = consolesOf(DOMAIN);
   return {
     site: xenSite(cluster, say),
@@ -40,6 +45,7 @@ export async function xenWriter(
       const append = [...KERNEL_ARGUMENTS, "rest=1"].join(" ");
       const machine = {
         type: "pvh",
+        backend,
         kernel: "vmlinuz",
         initrd: INITRD,
         append,
