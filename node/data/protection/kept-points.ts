@@ -149,13 +149,15 @@ export class KeptPoints {
     for (const vbd of withFormats(known, await domains.vbdsOf(known))) {
       const { name, sizeBytes } = vbd;
       const file = paths.undoLog(domain, name, arriving.undo);
-      if (!existsSync(file)) continue;
+      const hasLog = existsSync(file);
+      if (!hasLog && !existsSync(vbd.path)) continue;
       const store = openCopy(vbd);
       try {
         const tellReaders = (): void => {
           for (const pin of this.#pinsOf(domain)) pin.rollBacks += 1;
         };
-        await this.logs.with(file, sizeBytes, (undo) => undo.rollBack(store, tellReaders));
+        if (hasLog) await this.logs.with(file, sizeBytes, (undo) => undo.rollBack(store, tellReaders));
+        // Also without a log: the daemon may have died while it enlarged the file, and a loss of power would undo that.
         await store.flush();
       } finally {
         await store.close();

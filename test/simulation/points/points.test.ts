@@ -16,6 +16,8 @@ async function simulate(from: number, seeds: number): Promise<Report> {
 it.each([
   { seed: 106, what: "a copy goes back to an older point while the domain is off" },
   { seed: 828, what: "the power fails just after the domain was stopped" },
+  { seed: 9772, what: "the copy's daemon dies while a vbd grows, and then the power fails" },
+  { seed: 14398, what: "the same while the domain is off" },
 ])("the protection goes on after this: $what", async ({ seed }) => {
   expect((await simulate(seed, 1)).failures).toEqual([]);
 });
