@@ -138,6 +138,10 @@ export class Libp2pConnection implements Connection {
     return this.#socket.bytesRead;
   }
 
+  bytesArrived(): number {
+    return tcpInfo(this.#socket)?.bytesAcked ?? 0;
+  }
+
   onClose(listener: (error: Error | undefined) => void): () => void {
     const controller = new AbortController();
     const { signal } = controller;

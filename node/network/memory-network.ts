@@ -185,6 +185,10 @@ export class MemoryConnection implements Connection {
     return this.#received;
   }
 
+  bytesArrived(): number {
+    return 0;
+  }
+
   onClose(listener: (error: Error | undefined) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);

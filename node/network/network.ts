@@ -79,6 +79,8 @@ export interface Connection {
    */
   bytesSent(): number;
   bytesReceived(): number;
+  /** How many of the sent bytes the peer's kernel has acknowledged; 0 if that cannot be known. */
+  bytesArrived(): number;
   /** Calls `listener` once, when the connection ends for any reason. Returns a function that removes the listener. */
   onClose(listener: (error: Error | undefined) => void): () => void;
   /**

@@ -13,14 +13,23 @@ import { setSendRateMax, type TcpInfo, tcpInfo } from "./socket-options.ts";
 
 const LOOK_EVERY_MS = 500;
 const LONG_QUEUE_MS = 1_000;
+/** From here on, a lease is in danger, whoever fills the queue. */
+const LONGEST_QUEUE_MS = 3_000;
 const SHORT_QUEUE_MS = 250;
 /** No path is longer, not even over a satellite. A longer "shortest round trip" was measured behind a queue. */
 const PATH_MAX_MS = 700;
 /** A connection with less on its way is not what fills the queue. */
-const IN_FLIGHT_BYTES_MIN = 16 << 10;
+const IN_FLIGHT_BYTES_MIN = 32 << 10;
+/** Each rise of a limit adds this, besides its factor. So a slow connection catches up with a fast one on the same link. */
+const RISE_BYTES_PER_SECOND = 4 << 10;
 
-/** `linkBytesPerSecond`: the rate at which the connection's data arrived when the queue was last too long. */
-export type Limit = { bytesPerSecond: number; linkBytesPerSecond: number };
+export type Limit = {
+  bytesPerSecond: number;
+  /** The rate at which the connection's data arrived when the queue was last too long. */
+  linkBytesPerSecond: number;
+  /** The queue has been short since then. */
+  hasHelped: boolean;
+};
 
 type Measured = Pick<TcpInfo, "rttUs" | "minRttUs" | "inFlightBytes" | "deliveryRate">;
 
@@ -51,18 +60,23 @@ export function nextLimit(limit: Limit | undefined, measured: Measured): Limit |
   if (!deliveryRate) return limit;
   const queueMs = rttUs / 1000 - Math.min(minRttUs / 1000, PATH_MAX_MS);
   const arrivingShare = deliveryRate / rateOf(limit);
-  // If all arrives that the limit allows, other traffic fills the queue. Giving way to that would stop the transfer.
-  if (queueMs > LONG_QUEUE_MS && arrivingShare < 0.85 && inFlightBytes >= IN_FLIGHT_BYTES_MIN)
-    return { bytesPerSecond: deliveryRate / 2, linkBytesPerSecond: deliveryRate };
+  // Other traffic fills the queue if the limit has not helped, or if all arrives that it allows. Giving way to that
+  // would stop the transfer.
+  const isTooLong = queueMs > (limit?.hasHelped === false ? LONGEST_QUEUE_MS : LONG_QUEUE_MS);
+  if (isTooLong && arrivingShare < 0.85 && inFlightBytes >= IN_FLIGHT_BYTES_MIN)
+    return { bytesPerSecond: deliveryRate / 2, linkBytesPerSecond: deliveryRate, hasHelped: false };
   if (limit === undefined) return undefined;
-  const raised = (factor: number): Limit => ({ ...limit, bytesPerSecond: limit.bytesPerSecond * factor });
+  const raised = (factor: number): Limit => ({
+    ...limit,
+    bytesPerSecond: limit.bytesPerSecond * factor + RISE_BYTES_PER_SECOND,
+  });
   if (queueMs > SHORT_QUEUE_MS) {
     const isDraining = queueMs > LONG_QUEUE_MS && arrivingShare > 1.1;
     return isDraining || arrivingShare < 0.85 ? limit : raised(1.1);
   }
   // Twice the link's rate makes no queue, so the link has become faster.
   if (limit.bytesPerSecond > 2 * limit.linkBytesPerSecond) return undefined;
-  return raised(limit.bytesPerSecond < 0.8 * limit.linkBytesPerSecond ? 1.25 : 1.1);
+  return { ...raised(limit.bytesPerSecond < 0.8 * limit.linkBytesPerSecond ? 1.25 : 1.1), hasHelped: true };
 }
 
 function rateOf(limit: Limit | undefined): number {

@@ -87,6 +87,8 @@ export class Namespaces {
       ...[near, port].map((each) => `link set ${each} master ${modem} up`),
     ]);
     inside(this.#of(name), [`route replace ${SUBNET}.0/24 dev eth0 congctl cubic`]);
+    // The kernel sends 64 KiB at once if round trips are as short as here. Those of a modem are longer.
+    inside(this.#of(name), ["link set eth0 gso_max_segs 2"]);
     const queue = `tbf rate ${bitsPerSecond}bit burst 4k latency ${queueMs}ms`.split(" ");
     execFileSync("tc", ["-n", this.#hub, "qdisc", "add", "dev", near!, "root", ...queue]);
   }

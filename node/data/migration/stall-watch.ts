@@ -2,24 +2,35 @@
 
 import type { Connection } from "../../network/network.ts";
 
-/** Calls `onStall` once the peer has neither answered a ping nor sent a byte for `stallTimeoutMs`. */
+/** More than pings amount to. The kernel of a peer that hangs acknowledges those, too. */
+const PROGRESS_BYTES_MIN = 4096;
+
+/** Calls `onStall` once the peer has neither answered a ping nor sent a byte for `stallTimeoutMs`, and takes no more data. */
 export function watchForStall(
-  connection: Connection,
+  connection: Pick<Connection, "ping" | "bytesReceived" | "bytesArrived">,
   { stallTimeoutMs, onStall }: { stallTimeoutMs: number; onStall: (error: Error) => void },
 ): { stop(): Promise<void> } {
   const stopped = new AbortController();
   const run = async (): Promise<void> => {
     while (!stopped.signal.aborted) {
       const before = connection.bytesReceived();
+      // A peer that hangs takes data until its buffers are full, so only the second half of the time counts.
+      let arrived = Number.POSITIVE_INFINITY;
+      const late = setTimeout(() => {
+        arrived = connection.bytesArrived();
+      }, stallTimeoutMs / 2);
       try {
         await connection.ping(AbortSignal.any([stopped.signal, AbortSignal.timeout(stallTimeoutMs)]));
       } catch {
-        // A ping queues behind the data being sent. On a slow link, received bytes also prove that the peer is alive.
-        const isStalled = connection.bytesReceived() === before;
+        // On a slow link the ping waits behind data, and the peer answers only when a whole message has arrived.
+        const isTaking = connection.bytesArrived() - arrived >= PROGRESS_BYTES_MIN;
+        const isStalled = connection.bytesReceived() === before && !isTaking;
         if (isStalled && !stopped.signal.aborted) {
           onStall(new Error(`no answer for ${stallTimeoutMs} ms`));
           return;
         }
+      } finally {
+        clearTimeout(late);
       }
       await wait(stallTimeoutMs / 4, stopped.signal);
     }

@@ -7,7 +7,7 @@ import { setSendRateMax, tcpInfo } from "../../../node/network/socket-options.ts
 import { isInstalled } from "../../../testnet/is-installed.ts";
 
 const LINK = 250_000;
-const halved: Limit = { bytesPerSecond: LINK / 2, linkBytesPerSecond: LINK };
+const halved: Limit = { bytesPerSecond: LINK / 2, linkBytesPerSecond: LINK, hasHelped: false };
 
 function seen(rttMs: number, deliveryRate: number | undefined, more: object = {}) {
   return { rttUs: rttMs * 1000, minRttUs: 1000, inFlightBytes: 1 << 20, deliveryRate, ...more };
@@ -16,7 +16,9 @@ function seen(rttMs: number, deliveryRate: number | undefined, more: object = {}
 it("a queue of over a second halves the rate, also that of a connection which has a limit", () => {
   expect(nextLimit(undefined, seen(900, LINK))).toBeUndefined();
   expect(nextLimit(undefined, seen(1100, LINK))).toEqual(halved);
-  expect(nextLimit({ ...halved, bytesPerSecond: 1.3 * LINK }, seen(1100, LINK))).toEqual(halved);
+  expect(nextLimit({ ...halved, bytesPerSecond: 1.3 * LINK, hasHelped: true }, seen(1100, LINK))).toEqual(
+    halved,
+  );
 });
 
 it("a satellite is no queue, but a queue that was there first is one", () => {
@@ -34,11 +36,16 @@ it("the limit stays while the queue drains, and rises behind the queue of other 
   expect(nextLimit(halved, seen(2000, LINK / 2))!.bytesPerSecond).toBeGreaterThan(LINK / 2);
 });
 
+it("a limit that has not helped is halved again only for a much longer queue", () => {
+  expect(nextLimit(halved, seen(2000, LINK / 4))).toBe(halved);
+  expect(nextLimit(halved, seen(3500, LINK / 4))!.bytesPerSecond).toBe(LINK / 8);
+});
+
 it("without a queue the limit rises, and then ends", () => {
   let looks = 0;
   for (let limit: Limit | undefined = halved; limit !== undefined && looks < 100; looks++)
     limit = nextLimit(limit, seen(10, limit.bytesPerSecond));
-  expect(looks).toBeGreaterThan(8);
+  expect(looks).toBeGreaterThan(6);
   expect(looks).toBeLessThan(20);
 });
 
