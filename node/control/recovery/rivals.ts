@@ -73,6 +73,7 @@ export const FOUND_FOR_MS = 5 * 60_000;
 const CLAIMANT_SILENT_FOR_MS = 5_000;
 /** At most this many hosts are asked about one domain, even if their answers name more. */
 const ASKED_MAX = 64;
+const UNSHOWN = "it does not show its chain of custody";
 
 export class Rivals {
   readonly #parts: RivalsParts;
@@ -132,7 +133,7 @@ export class Rivals {
    * open, and the hosts that did not answer.
    */
   async look(domain: string): Promise<Found> {
-    const { metadata, self, log, nameOf } = this.#parts;
+    const { metadata, self, log, nameOf, giveUp } = this.#parts;
     const nothing = { claims: [], silent: [] };
     const record = await metadata.domains.get(domain);
     if (record?.owner !== self) {
@@ -144,16 +145,25 @@ export class Rivals {
     const left: Claim[] = [];
     for (const claim of claims) {
       const { host, generation } = claim;
-      if (silent.includes(host)) left.push(claim);
-      else if (generation > record.generation) {
-        await this.#parts.giveUp(domain, host);
-        if ((await metadata.domains.get(domain))?.owner !== self) return nothing;
-      } else if ((await this.doubt(domain, claim)) === undefined) {
+      if (silent.includes(host)) {
+        left.push(claim);
+        continue;
+      }
+      if (generation > record.generation) {
+        await giveUp(domain, host);
+        const now = await metadata.domains.get(domain);
+        if (now?.owner !== self) return nothing;
+        // The domain has come back meanwhile.
+        if (now.generation > generation) continue;
+      }
+      // Only a chain that is shown can refute the claim. A busy host may answer one question, and miss the next one.
+      const doubt = await this.doubt(domain, claim);
+      if (doubt === UNSHOWN) silent.push(host);
+      if (doubt === UNSHOWN || doubt === undefined) left.push(claim);
+      if (doubt === undefined && generation === record.generation)
         log.error("another host has the same generation of a domain; neither is touched", {
           ...{ domain, generation, host, hostName: nameOf(host) },
         });
-        left.push(claim);
-      }
     }
     return { claims: left, silent };
   }
@@ -226,7 +236,7 @@ export class Rivals {
   async doubt(domain: string, { host: owner, generation }: Claim): Promise<string | undefined> {
     const { metadata, self, custody } = this.#parts;
     const shown = await custody.shownBy(owner, domain);
-    if (shown === undefined) return "it does not show its chain of custody";
+    if (shown === undefined) return UNSHOWN;
     const record = await metadata.domains.get(domain);
     // The rival's chain must prove each generation after `held`. If the rival claims the same generation as this
     // host, that one must be proved, too, so `held` is then the generation before it.

@@ -26,6 +26,8 @@ let nowMs: number;
 /** What each host answers. A host that is not in this map does not answer. */
 let answers: Map<string, Partial<Testimony> | "no such protocol">;
 let chains: Map<string, SignedCertificate[]>;
+/** The step that a busy host misses. */
+let missed: "giving up" | "chain" | undefined;
 let placed: Claim[];
 let asked: string[];
 let given: string[];
@@ -42,6 +44,7 @@ beforeEach(async () => {
   [nowMs, answers, chains, placed, asked, given] = [1000, new Map(), new Map(), [], [], []];
   isTwice = false;
   later = undefined;
+  missed = undefined;
   metadata = new MemoryMetadata();
   await metadata.domains.put(record(A, 2), SYNC);
   const copy = { domain: "d", host: B, generation: 1, updatedAt: 0, state: "whole" } as const;
@@ -58,7 +61,7 @@ beforeEach(async () => {
     testify: async () => testimony(A, { guest: "running" }),
     giveUp: async (_: string, owner: string) => {
       given.push(owner);
-      if (chains.has(owner)) await metadata.domains.put(record(owner, 3), SYNC);
+      if (chains.has(owner) && missed === undefined) await metadata.domains.put(record(owner, 3), SYNC);
     },
     idle: async () => [],
     asker: {
@@ -68,10 +71,8 @@ beforeEach(async () => {
     },
     custody: {
       chain: async () => [],
-      shownBy: async (host: string) => {
-        const chain = chains.get(host);
-        return chain === undefined ? undefined : { chain, crypto: custodyCrypto };
-      },
+      shownBy: async (host: string) =>
+        missed === "chain" ? undefined : { chain: chains.get(host) ?? [], crypto: custodyCrypto },
     },
   };
   rivals = new Rivals(parts, { answerWithinMs: 1 });
@@ -209,6 +210,21 @@ test.each([
     answers.set(B, {}).set(C, answer);
     expect(await rivals.refuse("d")).toEqual([]);
     expect((await metadata.domains.get("d"))!.owner).toBe(A);
+  },
+);
+
+test.each([
+  { step: "chain", generation: 3 },
+  { step: "chain", generation: 2 },
+  { step: "giving up", generation: 3 },
+] as const)(
+  "a domain does not start if a host claims generation $generation, and then misses a question: $step",
+  async ({ step, generation }) => {
+    adoptedBy(B, generation);
+    missed = step;
+    await expect(rivals.refuse("d")).rejects.toMatchObject({ code: "OWNERSHIP_UNCERTAIN" });
+    // An open claim is checked again soon.
+    expect((await rivals.look("d")).claims).toEqual([{ host: B, generation }]);
   },
 );
 
