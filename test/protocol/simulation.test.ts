@@ -20,6 +20,7 @@ const FOUND: readonly { seed: number; what: string }[] = [
   { seed: 100, what: "the handover was sent before it was durable" },
   { seed: 204, what: "a destination that restarted after it had prepared ran the domain without owning it" },
   { seed: 549, what: "digests from before a lost link were compared with blocks from after it" },
+  { seed: 750827629, what: "the simulated hypervisor took memory for a guest that had ended" },
 ];
 
 async function verdictOn(seed: number): Promise<string | undefined> {

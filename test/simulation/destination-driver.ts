@@ -113,6 +113,11 @@ export class DestinationDriver {
       // Ignore a memory stream that belongs to an earlier attempt to send the memory. The source has opened it before
       // it heard that this attempt is over.
       if (incoming?.attempt !== frame.attempt) return;
+      // A guest that ended while this host was prepared has only cost the link. Now the hypervisor refuses the stream.
+      if (incoming.isReady && this.daemon.host.hypervisor.domain === undefined) {
+        this.guestEnded({ type: "failed", code: "HYPERVISOR_FAILED", reason: "the guest has ended" });
+        return;
+      }
       if (!incoming.isReady || frame.offset > taken) {
         this.daemon.around.wrong(`a memory stream at ${frame.offset}, taken were ${taken}`);
       }
