@@ -225,7 +225,7 @@ export class GuardedDomain {
       return log.warn("a vote has a false signature", { domain: this.id, peer: to });
     // A lease counts from the sending of its request. Count it from earlier if the voter's promise ends earlier.
     const earlierMs = request.type === "ask" ? link.clocks.earlierMs(to, timesIn(state).promiseMs) : 0;
-    const dated = earlierMs > 0 ? { ...request, sentAtMs: request.sentAtMs - earlierMs } : request;
+    const dated = { ...request, sentAtMs: request.sentAtMs - earlierMs };
     await this.#quietly({ type: "answered", from: to, request: dated, answer });
   }
 
