@@ -22,9 +22,9 @@ export const program = defineConfig({
     // They lie beside one another, and find each other by these names.
     bin: "node/bin.ts",
     main: "node/data/main.ts",
-    fuse: "node/fuse/fuse.ts",
-    "guest-process": "node/data/hypervisor/wasm/guest-process.ts",
-    "libxl-resume": "node/data/hypervisor/xen/libxl-resume.ts",
+    fuse: "node/fencing/fuse.ts",
+    "guest-process": "node/hypervisors/wasm/guest-process.ts",
+    "libxl-resume": "node/hypervisors/xen/libxl-resume.ts",
   },
   platform: "node",
   // Native code, which looks for its binaries beside itself.

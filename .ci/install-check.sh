@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # What users get: the packed file and the repository's address, each installed into an empty folder, and the session of
-# node/docs/getting-started.md with the program that lies there then.
+# docs/getting-started.md with the program that lies there then.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 ROOT=$PWD

@@ -2,14 +2,14 @@
  * Builds the control process's parts, starts them in order and stops them in reverse.
  *
  * The control process holds the database and answers the command line and the other hosts. Its child, the
- * data process, moves disk and memory data (ARCHITECTURE.md), so a running copy never delays an answer.
+ * data process, moves disk and memory data (architecture.md), so a running copy never delays an answer.
  */
 
 import { mkdirSync } from "node:fs";
 import { PROTOCOL_VERSION } from "../protocol/limits.ts";
 import type { HostDescription } from "../protocol/membership/messages.ts";
-import { LevelMetadata } from "../storage/metadata.ts";
-import { SpaceReserve } from "../storage/space-reserve.ts";
+import { SpaceReserve } from "../storage/files/space-reserve.ts";
+import { LevelMetadata } from "../storage/metadata/metadata.ts";
 import { Dispatcher } from "./api/dispatch.ts";
 import { EventFile } from "./api/events/event-file.ts";
 import { Happenings } from "./api/events/happenings.ts";
@@ -42,8 +42,8 @@ import { AllowedHosts, allowMembersOnly } from "./control/commands/allowed-hosts
 import { CommandSender } from "./control/commands/command-sender.ts";
 import { CommandTaker } from "./control/commands/command-taker.ts";
 import { DataProcess } from "./control/data-process.ts";
-import { guardParts } from "./control/guard/guard-parts.ts";
-import { Guards } from "./control/guard/guards.ts";
+import { guardParts } from "./control/failover/guard-parts.ts";
+import { Guards } from "./control/failover/guards.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
 import { heardBy } from "./control/membership/heard.ts";
 import { answerReading, FarReader } from "./control/peers/far-reading.ts";

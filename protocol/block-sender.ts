@@ -1,7 +1,7 @@
 /**
  * The source's record of which blocks it still has to send, and which are on their way. A block's bit is cleared when
  * the block is handed out for sending, before its contents are read, so a later guest write marks it again
- * (ARCHITECTURE.md rule 1).
+ * (architecture.md rule 1).
  *
  * Blocks are sent in shipments. The destination acknowledges each shipment by its number, the ticket. If the link is
  * lost, the blocks of all unacknowledged shipments have to be sent again.

@@ -1,6 +1,6 @@
 /**
  * The source's part of a migration from the moment when the guest is frozen: the handover, post-copy, and the ways in
- * which a migration ends. The step from `preparing` to `handing-over` cannot be undone (ARCHITECTURE.md rule 5, rule
+ * which a migration ends. The step from `preparing` to `handing-over` cannot be undone (architecture.md rule 5, rule
  * 6).
  */
 

@@ -15,14 +15,15 @@ const MAY_IMPORT: Record<string, readonly string[]> = {
 };
 
 /** Parts of the daemon that must not import each other. Only the files that start the daemon import them all. */
-const STRANGERS = ["node/data/hypervisor/", "node/data/attachment/", "node/network/"];
+const STRANGERS = ["node/hypervisors/", "node/data/attachment/", "node/network/"];
 
-/** For each folder of `node/`, the folders that it must never import: see node/ARCHITECTURE.md. */
+/** For each folder of `node/`, the folders that it must never import: see docs/internals/architecture.md. */
 const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   api: ["data", "cli"],
   control: ["api", "data", "cli"],
   data: ["api", "control", "cli"],
-  fuse: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
+  hypervisors: ["api", "control", "data", "cli"],
+  fencing: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
   ipc: ["api", "control", "data", "cli"],
   page: ["api", "control", "data", "ipc", "network", "cli"],
   contract: ["api", "control", "data", "ipc", "network", "cli"],
@@ -81,13 +82,13 @@ export const CLI_MAY_IMPORT = [
   "node/control/recovery/chain-report.ts",
   // For `repair`, which works on a folder that no daemon can use.
   "node/control/recovery/repair.ts",
-  "node/data/hypervisor/libvirt/elsewhere.ts",
+  "node/hypervisors/libvirt/elsewhere.ts",
   // For `export` and `import`, which have a file and a passphrase that the daemon never sees.
-  "node/data/courier/file-link.ts",
-  "node/data/courier/file/file-reader.ts",
-  "node/data/courier/file/file-writer.ts",
+  "node/data/export/file-link.ts",
+  "node/data/export/file/file-reader.ts",
+  "node/data/export/file/file-writer.ts",
   // For `backup --to`, which writes to a folder that the daemon never sees.
-  "node/data/trials/backup-folder.ts",
+  "node/data/backup/backup-folder.ts",
   // For `nbd-serve`, which runs Sojourn's NBD server without a daemon.
   "storage/nbd/serve-file.ts",
   "protocol/units.ts",
@@ -96,9 +97,9 @@ export const CLI_MAY_IMPORT = [
 
 /** Classes that implement an interface, and where they are. All other code in `node/` must use the interface. */
 const ADAPTERS: Record<string, string> = {
-  WasmHypervisor: "node/data/hypervisor/",
-  QemuHypervisor: "node/data/hypervisor/",
-  XenHypervisor: "node/data/hypervisor/",
+  WasmHypervisor: "node/hypervisors/",
+  QemuHypervisor: "node/hypervisors/",
+  XenHypervisor: "node/hypervisors/",
   Libp2pNetwork: "node/network/",
   LevelMetadata: "storage/",
   NbdAttachment: "node/data/attachment/",

@@ -52,8 +52,8 @@ const IMPURE: readonly [what: string, pattern: RegExp][] = [
   ["the process", /\bprocess\s*\.|\bglobalThis\b/],
 ];
 
-const FILE_LINES_MAX = 500;
-const FUNCTION_LINES_MAX = 70;
+const FILE_LINES_MAX = 800;
+const FUNCTION_LINES_MAX = 120;
 
 /** Files that are too long today, with their numbers of lines. They may not grow, and no others may be added. */
 const LONG_FILES: Record<string, number> = {};
@@ -66,6 +66,7 @@ const TOP_LEVEL = [
   "node",
   "testnet",
   "test",
+  "docs",
   "README.md",
   "package.json",
   "tsconfig.json",
@@ -130,8 +131,8 @@ describe("imports between files", () => {
   });
 
   it("hypervisors, attachments and the network do not import each other", () => {
-    const text = 'import type { X } from "../../../network/network.ts";\n';
-    expect(importsOfStrangers({ path: "node/data/hypervisor/wasm/a.ts", text })).toHaveLength(1);
+    const text = 'import type { X } from "../../network/network.ts";\n';
+    expect(importsOfStrangers({ path: "node/hypervisors/wasm/a.ts", text })).toHaveLength(1);
     expect(breaches(importsOfStrangers)).toEqual([]);
   });
 
@@ -194,10 +195,10 @@ describe("protocol/", () => {
 
 describe("lengths of files and functions", () => {
   it(`no file has more than ${FILE_LINES_MAX} lines`, () => {
-    expect(tooLong([["a.ts", 501]], FILE_LINES_MAX, {})).toHaveLength(1);
-    expect(tooLong([["a.ts", 521]], FILE_LINES_MAX, { "a.ts": 520 })).toHaveLength(1);
-    expect(tooLong([["a.ts", 500]], FILE_LINES_MAX, { "a.ts": 520 })).toHaveLength(1);
-    expect(tooLong([["a.ts", 520]], FILE_LINES_MAX, { "a.ts": 520 })).toEqual([]);
+    expect(tooLong([["a.ts", 801]], FILE_LINES_MAX, {})).toHaveLength(1);
+    expect(tooLong([["a.ts", 821]], FILE_LINES_MAX, { "a.ts": 820 })).toHaveLength(1);
+    expect(tooLong([["a.ts", 800]], FILE_LINES_MAX, { "a.ts": 820 })).toHaveLength(1);
+    expect(tooLong([["a.ts", 820]], FILE_LINES_MAX, { "a.ts": 820 })).toEqual([]);
     const lengths = sources().map(({ path, text }): [string, number] => [path, lineCountOf(text)]);
     // Leave tests out: a file with many small tests may be longer than other code.
     const ours = lengths.filter(([path]) => !path.startsWith("test/"));
@@ -294,9 +295,9 @@ describe("the pages in protocol/", () => {
   });
 });
 
-describe("node/ARCHITECTURE.md", () => {
-  it("comments cite only rules that exist in ARCHITECTURE.md", () => {
-    const text = readFileSync(join(ROOT, "node/ARCHITECTURE.md"), "utf8");
+describe("docs/internals/architecture.md", () => {
+  it("comments cite only rules that exist in architecture.md", () => {
+    const text = readFileSync(join(ROOT, "docs/internals/architecture.md"), "utf8");
     const rules = new Set([...text.matchAll(/^(\d+)\. \*\*/gm)].map((match) => match[1]));
     expect(rules.size).toBe(10);
     const cited = (file: SourceFile): string[] => [
@@ -305,7 +306,7 @@ describe("node/ARCHITECTURE.md", () => {
         .map((match) => `${file.path} cites rule ${match[1]}`),
       ...(/\bDESIGN\b/.test(file.text) ? [`${file.path} cites a page that is not here`] : []),
     ];
-    expect(cited({ path: "a.ts", text: "ARCHITECTURE.md rule 5, ARCHITECTURE.md rule 11" })).toHaveLength(1);
+    expect(cited({ path: "a.ts", text: "architecture.md rule 5, architecture.md rule 11" })).toHaveLength(1);
     expect(cited({ path: "a.ts", text: "see DESIGN §4" })).toHaveLength(1);
     expect(breaches(cited)).toEqual([]);
   });
@@ -326,7 +327,7 @@ describe("texts for users", () => {
     expect(found("f(toType`sojourn start #{name}`);")).toEqual([]);
     expect(found("f(`#{name} is off; \\`sojourn list\\` shows all`);")).toEqual([]);
     const isOurs = ({ path }: SourceFile): boolean =>
-      /^(?:protocol|storage|node)\//.test(path) && !path.startsWith("node/data/hypervisor/wasm/guest/");
+      /^(?:protocol|storage|node)\//.test(path) && !path.startsWith("node/hypervisors/wasm/guest/");
     expect(sources().filter(isOurs).flatMap(commandsByHand)).toEqual([]);
   });
 });

@@ -6,7 +6,7 @@
 import type { z } from "zod";
 import type { Api, ApiEvent, ApiMethod } from "../node/contract/api.ts";
 import { type CallOptions, ControlClient } from "../node/contract/client.ts";
-import { questionOf } from "../node/contract/questions.ts";
+import { questionOf } from "../node/contract/methods.ts";
 
 export class CheckedClient {
   readonly #client: ControlClient;

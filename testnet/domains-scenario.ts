@@ -8,7 +8,7 @@ import { copyFileSync } from "node:fs";
 import { loadavg } from "node:os";
 import { parseArgs } from "node:util";
 import { hostPaths, makeDomainFolder } from "../node/config/host-paths.ts";
-import { LevelMetadata } from "../storage/metadata.ts";
+import { LevelMetadata } from "../storage/metadata/metadata.ts";
 import { LACKING, Visitors } from "./browser.ts";
 import { atRest } from "./cluster/resources.ts";
 import { Cluster, type ClusterHost } from "./cluster.ts";

@@ -10,7 +10,7 @@ import { Cluster, type ClusterHost } from "./cluster.ts";
 import { guestIsFilled } from "./guest.ts";
 import { until } from "./waiting.ts";
 
-const FOLDER = join(import.meta.dirname, "../node/docs");
+const FOLDER = join(import.meta.dirname, "../docs");
 const MIB = 2 ** 20;
 const WIDTH = 1100;
 /** How much space the picture has below the last row of the overview. */

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The session of node/docs/getting-started.md, word for word between the two marks; CI runs it. Two hosts on this machine, in
+# The session of docs/getting-started.md, word for word between the two marks; CI runs it. Two hosts on this machine, in
 # a folder of their own, which is removed at the end. `quick-start.sh PROGRAM` has the same session with an installed `sojourn`.
 set -euo pipefail
 cd "$(dirname "$0")/.."

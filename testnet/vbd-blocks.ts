@@ -8,7 +8,7 @@ import { createReadStream } from "node:fs";
 import { setImmediate } from "node:timers/promises";
 import { crc32 } from "node:zlib";
 import { BLOCK_SIZE_BYTES } from "../protocol/units.ts";
-import { FileBlockStore } from "../storage/file-block-store.ts";
+import { FileBlockStore } from "../storage/blocks/file-block-store.ts";
 
 /**
  * One checksum (CRC-32) for each block. The chance that two different blocks have the same is one in four thousand

@@ -8,7 +8,7 @@ import type { Answer, Answerer, Call, Client } from "../contract/answerer.ts";
 import type { Api, ApiErrorBody, ApiHandlers, ApiMethod, AskedChange } from "../contract/api.ts";
 import { type ChangeEnding, changeOf, doneEnding, failedEnding } from "../contract/audited-calls.ts";
 import { callerKey } from "../contract/caller-name.ts";
-import { explainIssues, isApiMethod, QUESTIONS } from "../contract/questions.ts";
+import { explainIssues, isApiMethod, QUESTIONS } from "../contract/methods.ts";
 import { Allowance } from "../control/peers/allowance.ts";
 import { controlError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";

@@ -3,7 +3,7 @@
  * by the unix socket or by HTTP.
  */
 
-import type { Metadata } from "../../storage/metadata.ts";
+import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { Doubt } from "../config/config-doubts.ts";
 import type { MigrationSummary } from "../contract/api.ts";
 import type { AuditLog } from "../control/audit/audit-log.ts";
@@ -11,7 +11,7 @@ import type { Cluster } from "../control/cluster/cluster.ts";
 import type { HostCluster } from "../control/cluster/host-cluster.ts";
 import type { AllowedHosts } from "../control/commands/allowed-hosts.ts";
 import type { CommandSender } from "../control/commands/command-sender.ts";
-import type { Guards } from "../control/guard/guards.ts";
+import type { Guards } from "../control/failover/guards.ts";
 import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
 import type { FarReader } from "../control/peers/far-reading.ts";

@@ -4,7 +4,7 @@
  */
 
 import type { ApiHandlers, ApiMethod } from "../contract/api.ts";
-import { questionOf } from "../contract/questions.ts";
+import { questionOf } from "../contract/methods.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError, type NodeErrorCode, type NodeErrorFacts } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";

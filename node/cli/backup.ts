@@ -84,7 +84,7 @@ async function toFolder(
   wish: Wish,
   options: ApiOptions & { folder: string },
 ): Promise<void> {
-  const { BackupFolder } = await import("../data/trials/backup-folder.ts");
+  const { BackupFolder } = await import("../data/backup/backup-folder.ts");
   const folder = await BackupFolder.open(options.folder);
   try {
     let readBytes = 0;

@@ -18,7 +18,7 @@ export function addRepair(program: Command): void {
     .option("--json", "print JSON")
     .action(async ({ dataDir, ...options }: RepairOptions) => {
       const { repairHost } = await import("../control/recovery/repair.ts");
-      const { forbidStart } = await import("../data/hypervisor/libvirt/elsewhere.ts");
+      const { forbidStart } = await import("../hypervisors/libvirt/elsewhere.ts");
       const folder = dataFolder(dataDir);
       const report = await repairHost(folder, (record, disks) => forbidStart(folder, record, disks));
       printResult(options, report, formatReport);

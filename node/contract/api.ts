@@ -7,12 +7,12 @@
 
 import type { z } from "zod";
 import type { ApiErrorBody } from "../errors/control-errors.ts";
-import type { QUESTIONS } from "./questions.ts";
+import type { QUESTIONS } from "./methods.ts";
 import type { Caller } from "./schemas/audit.ts";
 
 export type { BandwidthRule } from "./fields.ts";
-export type { CreateParams, SetParams, VbdRequest } from "./questions/domains.ts";
-export type { MigrateOptions } from "./questions/migrations.ts";
+export type { CreateParams, SetParams, VbdRequest } from "./methods/domains.ts";
+export type { MigrateOptions } from "./methods/migrations.ts";
 export type * from "./schemas/access.ts";
 export type * from "./schemas/audit.ts";
 export type * from "./schemas/cluster.ts";

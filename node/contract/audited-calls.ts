@@ -1,7 +1,7 @@
 /** Turns a call of the control API into a line of the audit log. */
 
 import type { Api, ApiMethod, AskedChange, AuditEntry, Caller } from "./api.ts";
-import { questionOf } from "./questions.ts";
+import { questionOf } from "./methods.ts";
 
 /** How a change ended: its result, and the other fields of its audit entry that are known only at the end. */
 export type ChangeEnding = Pick<AuditEntry, "result"> & Partial<AuditEntry>;

@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { LAN, type MembershipConfig, WAN } from "../../protocol/membership/config.ts";
 import type { HostDescription } from "../../protocol/membership/messages.ts";
 import { hostNameOrId } from "../../protocol/names.ts";
-import type { Metadata } from "../../storage/metadata.ts";
+import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { NodeConfig } from "../config/config.ts";
 import { hostSigner, hostVerifier } from "../network/host-signer.ts";
 import type { Identity } from "../network/identity.ts";

@@ -3,9 +3,9 @@
 import type { Testimony } from "../../protocol/recovery.ts";
 import { isOffState, unpacked } from "../../protocol/travelling-state.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import type { ToldMove } from "../../storage/forecast-repository.ts";
-import type { Metadata } from "../../storage/metadata.ts";
-import type { DomainRecord, VbdRecord } from "../../storage/records.ts";
+import type { ToldMove } from "../../storage/metadata/forecast-repository.ts";
+import type { Metadata } from "../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../storage/metadata/records.ts";
 import type {
   BandwidthRule,
   CreateParams,
@@ -18,6 +18,8 @@ import type {
 } from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
 import { refusalOf } from "../errors/peer-words.ts";
+import { type Hypervisor, isOff } from "../hypervisors/hypervisor.ts";
+import { isMachineOpen, withMachine } from "../hypervisors/qemu/new-machine.ts";
 import type {
   AdoptionWord,
   Candidate,
@@ -47,7 +49,6 @@ import type { DialBackNetwork } from "../network/dial-back.ts";
 import type { FaultPoints } from "../system/fault-points.ts";
 import { type ProcessUsage, processUsage } from "../system/process-usage.ts";
 import { untilAborted } from "../system/turns.ts";
-import type { Couriers } from "./courier/couriers.ts";
 import { changeDomain } from "./domains/change-domain.ts";
 import { type CopiesParts, examineCopies } from "./domains/copies.ts";
 import { fullDisksOf, fullPathsOf } from "./domains/full-disks.ts";
@@ -56,16 +57,15 @@ import { LackingBlocks } from "./domains/lacking-blocks.ts";
 import { filesOf, leftOverOf, removeLeftOver } from "./domains/left-over.ts";
 import { releaseDomain } from "./domains/release.ts";
 import { resizeVbd } from "./domains/resize-vbd.ts";
-import { VbdMaps } from "./domains/vbd-maps.ts";
-import { planVbds } from "./domains/vbd-plans.ts";
+import type { Couriers } from "./export/couriers.ts";
 import type { Forecasts } from "./forecast/forecasts.ts";
-import { type Hypervisor, isOff } from "./hypervisor/hypervisor.ts";
-import { isMachineOpen, withMachine } from "./hypervisor/qemu/new-machine.ts";
-import type { ReceptionRoom } from "./migration/destination/reception-room.ts";
 import type { Migrations } from "./migration/migrations.ts";
-import type { IncomingPoints } from "./protection/incoming-points.ts";
-import type { Protections } from "./protection/protections.ts";
+import { VbdMaps } from "./plan/vbd-maps.ts";
+import { planVbds } from "./plan/vbd-plans.ts";
 import type { DomainRecovery } from "./recovery/domain-recovery.ts";
+import type { IncomingPoints } from "./replication/incoming-points.ts";
+import type { Protections } from "./replication/protections.ts";
+import type { ReceptionRoom } from "./transfer/reception-room.ts";
 
 export type DataServiceParts = CopiesParts & {
   metadata: Metadata;

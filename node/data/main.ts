@@ -1,5 +1,5 @@
 /**
- * The data process: it handles all bulk data (ARCHITECTURE.md), that is NBD exports, the data network, the stores and the
+ * The data process: it handles all bulk data (architecture.md), that is NBD exports, the data network, the stores and the
  * migrations. It is a child of the control process, shares its key, and ends with it. Its durable state is in the control
  * process's LevelDB and in files beside the vbds. Guests outlive both processes.
  */
@@ -13,6 +13,8 @@ import { keyFile } from "../config/data-folder.ts";
 import { hooksFolder } from "../config/hooks-folder.ts";
 import { type HostPaths, hostPaths } from "../config/host-paths.ts";
 import { listenMultiaddrs } from "../config/listen.ts";
+import { Virsh } from "../hypervisors/libvirt/virsh.ts";
+import { listenForGuests } from "../hypervisors/qmp/guest-sockets.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
 import { type AdmissionSnapshot, ClusterKeys } from "../network/cluster-keys.ts";
 import { DialBackNetwork } from "../network/dial-back.ts";
@@ -28,7 +30,7 @@ import { keepFreedBuffers, returnMemoryAtRest } from "../system/memory-return.ts
 import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
-import { Couriers } from "./courier/couriers.ts";
+import { BackupMarks } from "./backup/backup-marks.ts";
 import { DataService } from "./data-service.ts";
 import { lookForEnds, noteEnd } from "./domains/guest-end.ts";
 import { lookForStarts } from "./domains/guest-start.ts";
@@ -36,22 +38,20 @@ import { refuseGuestsLeftBehind } from "./domains/guests-left-behind.ts";
 import { HostDomains, type HostDomainsParts } from "./domains/host-domains.ts";
 import { KeptMemory } from "./domains/kept-memory.ts";
 import { watchSizes } from "./domains/size-watch.ts";
+import { Couriers } from "./export/couriers.ts";
 import { Forecasts } from "./forecast/forecasts.ts";
 import { answerMeasurements, measureLink } from "./forecast/link-measurement.ts";
 import { Hooks } from "./hooks/hooks.ts";
-import { Virsh } from "./hypervisor/libvirt/virsh.ts";
 import { hypervisorsOf } from "./hypervisors.ts";
 import { hostLeases } from "./leases/host-leases.ts";
 import type { Leases } from "./leases/leases.ts";
-import { ReceptionRoom } from "./migration/destination/reception-room.ts";
 import { Migrations } from "./migration/migrations.ts";
-import { IncomingPoints } from "./protection/incoming-points.ts";
-import { Protections } from "./protection/protections.ts";
-import { listenForGuests } from "./qmp/guest-sockets.ts";
 import { Freezer } from "./quiesce/freezer.ts";
+import { Readers } from "./readers.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
-import { BackupMarks } from "./trials/backup-marks.ts";
-import { Readers } from "./trials/readers.ts";
+import { IncomingPoints } from "./replication/incoming-points.ts";
+import { Protections } from "./replication/protections.ts";
+import { ReceptionRoom } from "./transfer/reception-room.ts";
 
 /**
  * How often the daemon asks QEMU and the kernel which blocks the guests have written, which costs the guests nothing

@@ -3,7 +3,7 @@
  * it starts.
  */
 
-import type { Metadata } from "../../storage/metadata.ts";
+import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
 import type { HeldPoints } from "./held-points.ts";
 

@@ -8,8 +8,8 @@ import type { Election } from "../../protocol/guard/state.ts";
 import type { CopyAtDestination, DomainDescription } from "../../protocol/messages.ts";
 import type { Testimony } from "../../protocol/recovery.ts";
 import type { Generation } from "../../protocol/units.ts";
-import type { ToldMove } from "../../storage/forecast-repository.ts";
-import type { DomainRecord, PointName, VbdRecord } from "../../storage/records.ts";
+import type { ToldMove } from "../../storage/metadata/forecast-repository.ts";
+import type { DomainRecord, PointName, VbdRecord } from "../../storage/metadata/records.ts";
 import type {
   BandwidthRule,
   CreateParams,

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { KEEP_MAX } from "../../protocol/limits.ts";
-import { PointName } from "../../storage/records.ts";
+import { PointName } from "../../storage/metadata/records.ts";
 
 /** One kept point. Unknown fields are ignored, because hosts of later versions may send more. */
 const HeldPoint = z.object({

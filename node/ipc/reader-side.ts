@@ -1,6 +1,6 @@
 /** What the control process asks the data process about backups and trials. Both read a domain's disks as of one instant. */
 
-import type { TrialSchedule } from "../../storage/trial-record.ts";
+import type { TrialSchedule } from "../../storage/metadata/trial-record.ts";
 
 /** The point (snapshot) that a backup or trial reads. `point` is its name, such as `7.412`; `name` is the domain's. */
 export type ReadPoint = { domain: string; name: string; point: string; atMs: number };

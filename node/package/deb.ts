@@ -117,7 +117,7 @@ function writeTexts(tree: string): void {
   }
   // Skip the files in /etc: `sojourn setup` writes them when the package is configured.
   for (const { path, text, mode } of files) if (!path.startsWith("/etc/")) write(tree, path, text, mode);
-  const manual = readFileSync(join(ROOT, "node/docs/sojourn.1"));
+  const manual = readFileSync(join(ROOT, "docs/reference/sojourn.1"));
   write(tree, "/usr/share/man/man1/sojourn.1.gz", gzipSync(manual, { level: 9 }), 0o644);
   const completions = {
     bash: "/usr/share/bash-completion/completions/sojourn",

@@ -1,13 +1,13 @@
 /**
  * The scripts that dpkg runs when the package is installed, updated or removed. The daemon is restarted, but never the
  * unit `sojourn-domains`, because stopping it would end the host's domains. Guests run on, but a guarded one only while
- * its lease lasts: the fuse ends it if the daemon stays away for longer (docs/fuse.md).
+ * its lease lasts: the fuse ends it if the daemon stays away for longer (docs/guides/fencing.md).
  */
 
 import { limitFiles } from "../cli/setup/shutdown-limits.ts";
 import { DAEMON_UNIT, DOMAINS_UNIT, UNIT_FOLDER } from "../cli/setup/systemd.ts";
-import { blockScriptEntry } from "../data/hypervisor/xen/block-script.ts";
-import { vifScriptEntry } from "../data/hypervisor/xen/vif-script.ts";
+import { blockScriptEntry } from "../hypervisors/xen/block-script.ts";
+import { vifScriptEntry } from "../hypervisors/xen/vif-script.ts";
 import { MARK } from "../system/marked-file.ts";
 import { PACKAGED_DATA_FOLDER, PACKAGED_PROGRAM } from "./places.ts";
 

@@ -1,7 +1,7 @@
 /** Writes the warning about a nearly full file system: its path, what will happen, and what the user can do. */
 
 import { toType } from "../../protocol/command-text.ts";
-import type { Shortage } from "../../storage/space-left.ts";
+import type { Shortage } from "../../storage/files/space-left.ts";
 import { formatSize } from "./sizes.ts";
 
 export function describeShortage({ path, freeBytes, growthBytes }: Shortage): {

@@ -10,7 +10,7 @@
  * A reserved export is suspended until it is added. Clients can connect to it before that, which saves time later.
  */
 import { assert } from "../../protocol/errors.ts";
-import type { BlockStore } from "../block-store.ts";
+import type { BlockStore } from "../blocks/block-store.ts";
 import { StorageError } from "../errors.ts";
 import { NBD_FLAG } from "./constants.ts";
 import { NbdError } from "./errors.ts";

@@ -6,7 +6,7 @@
  * bit 0 is set for their ranges. The code that knows in which generation which blocks were written provides this
  * context.
  */
-import type { Extent } from "../block-store.ts";
+import type { Extent } from "../blocks/block-store.ts";
 import { EXTENTS_MAX, NBD_STATE_HOLE, NBD_STATE_ZERO } from "./constants.ts";
 
 export const BASE_ALLOCATION = "base:allocation";

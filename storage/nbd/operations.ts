@@ -3,7 +3,7 @@
  *
  * The export counts them too, because a write in flight can still reach the store after its client has gone.
  */
-import type { Completion } from "../block-store.ts";
+import type { Completion } from "../blocks/block-store.ts";
 import { NBD_CMD_FLAG, SIMPLE_REPLY_SIZE_BYTES } from "./constants.ts";
 import type { ExportEntry } from "./export-registry.ts";
 import type { ReplyWriter } from "./reply-writer.ts";

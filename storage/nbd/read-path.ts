@@ -5,7 +5,7 @@
  * A long read is answered in pieces if the client has structured replies. The pieces fit the processor's cache, and a
  * client that reads slowly cannot make us hold 32 MiB.
  */
-import type { Completion } from "../block-store.ts";
+import type { Completion } from "../blocks/block-store.ts";
 import type { BufferLease, PooledBuffer } from "./buffer-pool.ts";
 import { DATA_CHUNK_HEADER_SIZE_BYTES, SIMPLE_REPLY_SIZE_BYTES } from "./constants.ts";
 import type { Operations } from "./operations.ts";

@@ -1,9 +1,9 @@
 /** Serves one file or block device as an NBD export: `sojourn nbd-serve FILE --unix PATH`. */
 import { stat } from "node:fs/promises";
-import { DeviceBlockStore } from "../device-block-store.ts";
+import { DeviceBlockStore } from "../blocks/device-block-store.ts";
+import { FileBlockStore } from "../blocks/file-block-store.ts";
 import { StorageError } from "../errors.ts";
-import { FileBlockStore } from "../file-block-store.ts";
-import { findOpenElsewhere, isClaimed } from "../file-identity.ts";
+import { findOpenElsewhere, isClaimed } from "../files/file-identity.ts";
 import { ExportRegistry } from "./export-registry.ts";
 import { type NbdAddress, type NbdLog, NbdServer } from "./server.ts";
 

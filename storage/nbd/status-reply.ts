@@ -1,5 +1,5 @@
 /** Builds the reply to a BLOCK_STATUS: one chunk per context that the client selected. */
-import type { Extent } from "../block-store.ts";
+import type { Extent } from "../blocks/block-store.ts";
 import { EXTENTS_MAX } from "./constants.ts";
 import type { SelectedContext } from "./handshake.ts";
 import { allocationExtents, BASE_ALLOCATION, boundedExtents } from "./metadata-contexts.ts";

@@ -9,7 +9,7 @@
  * not complete at once, the connection is pinned: it receives nothing until the store has completed the write. The
  * store can also ask for a copy, because it has to wait for space on a full disk; then the connection continues.
  */
-import type { Completion, Writer } from "../block-store.ts";
+import type { Completion, Writer } from "../blocks/block-store.ts";
 import type { BufferLease, PooledBuffer } from "./buffer-pool.ts";
 import { BLOCK_SIZE_BYTES_PREFERRED } from "./constants.ts";
 import type { Operations } from "./operations.ts";

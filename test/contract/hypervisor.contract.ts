@@ -9,7 +9,7 @@ import type {
   Hypervisor,
   IncomingMemory,
   OutgoingMemory,
-} from "../../node/data/hypervisor/hypervisor.ts";
+} from "../../node/hypervisors/hypervisor.ts";
 
 export type HypervisorFixture = {
   /** A domain that can run on either host. Both hosts see the same contents on its disks. */

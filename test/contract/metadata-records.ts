@@ -1,5 +1,5 @@
 /** Makes valid records for tests of the metadata. Each function takes the fields that a test wants to change. */
-import type { JournalEntry } from "../../storage/journal-records.ts";
+import type { JournalEntry } from "../../storage/metadata/journal-records.ts";
 import type {
   DomainRecord,
   FailureRecord,
@@ -7,7 +7,7 @@ import type {
   PlacementRecord,
   ReplicaRecord,
   VbdRecord,
-} from "../../storage/records.ts";
+} from "../../storage/metadata/records.ts";
 
 export function domainRecord(changes: Partial<DomainRecord> = {}): DomainRecord {
   return {

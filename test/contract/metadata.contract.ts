@@ -3,13 +3,13 @@ import { createHash } from "node:crypto";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { NOBODY } from "../../protocol/recovery.ts";
-import { FAILURES_PER_DOMAIN_MAX } from "../../storage/failure-repository.ts";
-import { FORECASTS_MAX } from "../../storage/forecast-repository.ts";
-import { BITMAP_CHUNK_SIZE } from "../../storage/generation-repository.ts";
-import type { JournalEntry } from "../../storage/journal-records.ts";
-import type { Metadata } from "../../storage/metadata.ts";
-import { HISTORY_PER_DOMAIN_MAX } from "../../storage/migration-history.ts";
-import type { DomainRecord, StoredLogEntry } from "../../storage/records.ts";
+import { FAILURES_PER_DOMAIN_MAX } from "../../storage/metadata/failure-repository.ts";
+import { FORECASTS_MAX } from "../../storage/metadata/forecast-repository.ts";
+import { BITMAP_CHUNK_SIZE } from "../../storage/metadata/generation-repository.ts";
+import type { JournalEntry } from "../../storage/metadata/journal-records.ts";
+import type { Metadata } from "../../storage/metadata/metadata.ts";
+import { HISTORY_PER_DOMAIN_MAX } from "../../storage/metadata/migration-history.ts";
+import type { DomainRecord, StoredLogEntry } from "../../storage/metadata/records.ts";
 import {
   domainRecord,
   failureRecord,

@@ -4,7 +4,7 @@ import { existsSync } from "node:fs";
 import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
-import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { refusal } from "./hosts.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 

@@ -8,7 +8,7 @@ import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { configFile } from "../../node/config/data-folder.ts";
 import type { Purged } from "../../node/contract/api.ts";
-import { findOpenElsewhere } from "../../storage/file-identity.ts";
+import { findOpenElsewhere } from "../../storage/files/file-identity.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { guestFigures } from "../../testnet/guest.ts";
 import { isRunning, processesOf } from "../../testnet/processes.ts";

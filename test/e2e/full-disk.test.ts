@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, test } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
-import { SECTOR_GUEST_MEMORY_BYTES, saidBy } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { SECTOR_GUEST_MEMORY_BYTES, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { mayMount } from "../privileges.ts";
 import { expectUnharmed, refusal, sojourn } from "./hosts.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";

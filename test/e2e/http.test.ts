@@ -9,7 +9,7 @@ import { isInstalled } from "../../testnet/is-installed.ts";
 import { brokenLines, metricLines } from "../released/interface-lines.ts";
 import { createDomain, expectUnharmed, sojourn, sojournJson } from "./hosts.ts";
 
-const MONITORING = new URL("../../node/docs/monitoring/", import.meta.url);
+const MONITORING = new URL("../../docs/monitoring/", import.meta.url);
 const hasPromtool = isInstalled("promtool");
 
 let cluster: Cluster;

@@ -12,7 +12,7 @@ import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { commandLine } from "../../testnet/executable.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../testnet/waiting.ts";
-import { HAS_ASSEMBLER } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
 import { DISK_BYTES, makeImage } from "./qcow2-images.ts";
 
 const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";

@@ -13,7 +13,7 @@ import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { commandLine } from "../../testnet/executable.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../testnet/waiting.ts";
-import { bootSector, HAS_ASSEMBLER } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { bootSector, HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
 
 const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
 const DISK = "/var/lib/libvirt/images/vm.img";

@@ -11,7 +11,7 @@ import { join } from "node:path";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { guestIsFilled } from "../../testnet/guest.ts";
 import { killProcessesOf } from "../../testnet/processes.ts";
-import { bootSector, QEMU_EXECUTABLE } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { bootSector, QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { releasedProgram, releasedSources } from "./released-program.ts";
 
 const VBD_BYTES = 4 << 20;
@@ -63,8 +63,8 @@ async function fill(alpha: ClusterHost, beta: ClusterHost): Promise<void> {
  */
 async function addXenDomain({ dataDir, hostId }: ClusterHost): Promise<void> {
   const { LevelMetadata } = (await import(
-    join(await releasedSources("e57dcd9"), "storage/metadata.ts")
-  )) as typeof import("../../storage/metadata.ts");
+    join(await releasedSources("e57dcd9"), "storage/metadata/metadata.ts")
+  )) as typeof import("../../storage/metadata/metadata.ts");
   const metadata = await LevelMetadata.open({ folder: join(dataDir, "metadata") });
   const id = "5d0c2f0e-6a43-4c39-9a53-0f6c1c0c7a11";
   const config = { type: "pvh", kernel: "vmlinuz", append: "root=/dev/xvda ro" };

@@ -10,7 +10,7 @@ import type { Api, ApiMethod } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";
-import { QEMU_EXECUTABLE } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 
 let cluster: Cluster;
 let alpha: ClusterHost;

@@ -4,7 +4,7 @@ import { execFile } from "node:child_process";
 import { open, rm, writeFile } from "node:fs/promises";
 import { promisify } from "node:util";
 import { expect } from "vitest";
-import { bootSector } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { bootSector } from "../node/hypervisors/qemu/sector-guest.ts";
 
 /** The guest's writes reach as far as this. */
 export const DISK_BYTES = 2 ** 30 + (1 << 20);

@@ -5,18 +5,14 @@ import { once } from "node:events";
 import { copyFile, mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import { DomainFolder } from "../../node/data/hypervisor/domain-folder.ts";
-import { qemuArguments } from "../../node/data/hypervisor/qemu/command-line.ts";
-import { parseQemuConfig } from "../../node/data/hypervisor/qemu/config.ts";
-import { QmpClient } from "../../node/data/qmp/qmp-client.ts";
-import { childNode, nativeOptions, upperOptions } from "../../node/data/qmp/vbd-nodes.ts";
+import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
+import { qemuArguments } from "../../node/hypervisors/qemu/command-line.ts";
+import { parseQemuConfig } from "../../node/hypervisors/qemu/config.ts";
+import { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
+import { childNode, nativeOptions, upperOptions } from "../../node/hypervisors/qmp/vbd-nodes.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
-import {
-  QEMU_EXECUTABLE,
-  SECTOR_GUEST_MEMORY_BYTES,
-  saidBy,
-} from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
 /**

@@ -4,10 +4,10 @@ import { execFileSync, spawnSync } from "node:child_process";
 import { copyFileSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
-import { guardingOf } from "../../node/data/hypervisor/qemu/guard.ts";
+import { guardingOf } from "../../node/hypervisors/qemu/guard.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
-import { QEMU_EXECUTABLE } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
 const lacks = CAN_RUN_QEMU ? (await guardingOf({ executable: QEMU_EXECUTABLE! })).lacks : "QEMU";

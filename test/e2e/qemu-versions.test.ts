@@ -6,8 +6,8 @@
 import { spawnSync } from "node:child_process";
 import { dirname, isAbsolute } from "node:path";
 import { beforeAll, describe, expect, test } from "vitest";
-import { versionIn } from "../../node/data/hypervisor/qemu/version.ts";
-import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { versionIn } from "../../node/hypervisors/qemu/version.ts";
+import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 
 const installed = versionIn(

@@ -8,7 +8,7 @@ import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { killQuietly } from "../../testnet/processes.ts";
 import { pause, until } from "../../testnet/waiting.ts";
-import { tellToReset } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { tellToReset } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
 const POLL_MS = 20;

@@ -13,7 +13,7 @@ import { configFile } from "../../node/config/data-folder.ts";
 import { Cluster, ClusterHost } from "../../testnet/cluster.ts";
 import { freePorts } from "../../testnet/free-ports.ts";
 import { until } from "../../testnet/waiting.ts";
-import { HAS_ASSEMBLER, QEMU_EXECUTABLE, saidBy } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { HAS_ASSEMBLER, QEMU_EXECUTABLE, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { expectUnharmed, refusal, vbdPath } from "./hosts.ts";
 
 const ARCHIVE = join(import.meta.dirname, "released-folders.tar.gz");

@@ -21,7 +21,7 @@ import {
   SECTOR_GUEST_MEMORY_BYTES,
   saidBy,
   tellToReset,
-} from "../node/data/hypervisor/qemu/sector-guest.ts";
+} from "../node/hypervisors/qemu/sector-guest.ts";
 import { createDomain, expectUnharmed, refusal } from "./hosts.ts";
 import { makeImage } from "./qcow2-images.ts";
 import { type ReleasedVersion, releasedProgram, whyMissing } from "./released-program.ts";

@@ -15,7 +15,7 @@ import {
   QEMU_EXECUTABLE,
   SECTOR_GUEST_MEMORY_BYTES,
   saidBy,
-} from "../node/data/hypervisor/qemu/sector-guest.ts";
+} from "../node/hypervisors/qemu/sector-guest.ts";
 
 export const CAN_RUN_QEMU = QEMU_EXECUTABLE !== undefined && HAS_ASSEMBLER;
 export const VBD_BYTES = 4 << 20;

@@ -9,11 +9,11 @@ import { promisify } from "node:util";
 import { expect, it, onTestFinished } from "vitest";
 import { CopyAttachment } from "../../node/data/attachment/copy-attachment.ts";
 import { NbdAttachment } from "../../node/data/attachment/nbd-attachment.ts";
-import { readBlocks } from "../../node/data/migration/source/block-reader.ts";
+import { readBlocks } from "../../node/data/transfer/block-reader.ts";
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../protocol/units.ts";
-import { FdByteFile } from "../../storage/byte-file.ts";
-import { DirtyLog } from "../../storage/dirty-log.ts";
+import { FdByteFile } from "../../storage/files/byte-file.ts";
+import { DirtyLog } from "../../storage/logs/dirty-log.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { serve, temporaryDirectory } from "../storage/nbd/fixtures.ts";
 

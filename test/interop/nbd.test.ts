@@ -8,7 +8,7 @@ import { readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { beforeEach, describe, expect, it, onTestFinished } from "vitest";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { NbdExport } from "../../storage/nbd/export-registry.ts";
 import { generationContextName } from "../../storage/nbd/metadata-contexts.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";

@@ -8,7 +8,7 @@ import { existsSync, mkdirSync, mkdtempSync, rmSync, truncateSync, writeFileSync
 import { basename, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { xenEntries } from "../../node/cli/setup/xen.ts";
-import { attachLoop, detachLoop } from "../../node/data/block-devices/loop-device.ts";
+import { attachLoop, detachLoop } from "../../node/hypervisors/kernel/loop-device.ts";
 import { mayMount } from "../privileges.ts";
 
 const PACKAGES = join(import.meta.dirname, "..", "..", ".cache", "xen", "packages", "root");

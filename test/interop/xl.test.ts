@@ -9,19 +9,15 @@ import { existsSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSy
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
-import type { DomainSpec } from "../../node/data/hypervisor/hypervisor.ts";
-import { blockScriptEntry } from "../../node/data/hypervisor/xen/block-script.ts";
-import {
-  parseXenConfig,
-  type XenConfig,
-  type XenHostOptions,
-} from "../../node/data/hypervisor/xen/config.ts";
-import type { XenOptions } from "../../node/data/hypervisor/xen/options.ts";
-import { ownConfig } from "../../node/data/hypervisor/xen/received-config.ts";
-import { xlConfig } from "../../node/data/hypervisor/xen/xl-config.ts";
-import { BANNER } from "../../node/data/hypervisor/xen/xl-handshake.ts";
-import { importXl } from "../../node/data/hypervisor/xen/xl-import.ts";
-import { xlStreamHead } from "../../node/data/hypervisor/xen/xl-stream.ts";
+import type { DomainSpec } from "../../node/hypervisors/hypervisor.ts";
+import { blockScriptEntry } from "../../node/hypervisors/xen/block-script.ts";
+import { parseXenConfig, type XenConfig, type XenHostOptions } from "../../node/hypervisors/xen/config.ts";
+import type { XenOptions } from "../../node/hypervisors/xen/options.ts";
+import { ownConfig } from "../../node/hypervisors/xen/received-config.ts";
+import { xlConfig } from "../../node/hypervisors/xen/xl-config.ts";
+import { BANNER } from "../../node/hypervisors/xen/xl-handshake.ts";
+import { importXl } from "../../node/hypervisors/xen/xl-import.ts";
+import { xlStreamHead } from "../../node/hypervisors/xen/xl-stream.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { mayMount } from "../privileges.ts";
 

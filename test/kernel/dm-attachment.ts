@@ -11,13 +11,13 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { DmAttachment, type DmAttachmentOptions } from "../../node/data/attachment/dm/dm-attachment.ts";
-import { VbdDevice } from "../../node/data/block-devices/vbd-device.ts";
-import { WriteTracker } from "../../node/data/block-devices/write-tracker.ts";
+import { VbdDevice } from "../../node/hypervisors/kernel/vbd-device.ts";
+import { WriteTracker } from "../../node/hypervisors/kernel/write-tracker.ts";
 import { createLog } from "../../node/system/log.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
+import { occupiedBytes } from "../../storage/files/path-size.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../storage/nbd/server.ts";
-import { occupiedBytes } from "../../storage/path-size.ts";
 import {
   attachmentContract,
   type Guest,

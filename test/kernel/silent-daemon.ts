@@ -3,11 +3,11 @@
  * for the flush. At this moment the test kills it.
  */
 
-import { VbdDevice } from "../../node/data/block-devices/vbd-device.ts";
-import type { Completion } from "../../storage/block-store.ts";
+import { VbdDevice } from "../../node/hypervisors/kernel/vbd-device.ts";
+import type { Completion } from "../../storage/blocks/block-store.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../storage/nbd/server.ts";
-import { MemoryBlockStore } from "../storage/memory-block-store.ts";
+import { MemoryBlockStore } from "../storage/blocks/memory-block-store.ts";
 
 const [, , domain = "", socketPath = ""] = process.argv;
 const sizeBytes = 1 << 20;

@@ -8,7 +8,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { afterEach, expect, it } from "vitest";
-import { type Answer, readSaved, SAVED_NAME, SOCKET_NAME } from "../../node/fuse/orders.ts";
+import { type Answer, readSaved, SAVED_NAME, SOCKET_NAME } from "../../node/fencing/orders.ts";
 import { connectUnix } from "../../node/system/connect-unix.ts";
 import { uptimeMs } from "../../node/system/uptime.ts";
 import { until } from "../../testnet/waiting.ts";

@@ -8,7 +8,7 @@ import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import { WriteTracker } from "../../node/data/block-devices/write-tracker.ts";
+import { WriteTracker } from "../../node/hypervisors/kernel/write-tracker.ts";
 
 const SIZE_BYTES = 1 << 20;
 /**

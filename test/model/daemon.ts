@@ -9,9 +9,9 @@ import { destinationCommit } from "../../node/data/migration/destination/destina
 import { sourceCommit } from "../../node/data/migration/source/source-commits.ts";
 import { ProtocolError } from "../../protocol/errors.ts";
 import { isBeforeHandover } from "../../protocol/source.ts";
-import type { JournalEntry } from "../../storage/journal-records.ts";
-import type { Commit } from "../../storage/migration-journal.ts";
-import type { DomainRecord } from "../../storage/records.ts";
+import type { JournalEntry } from "../../storage/metadata/journal-records.ts";
+import type { Commit } from "../../storage/metadata/migration-journal.ts";
+import type { DomainRecord } from "../../storage/metadata/records.ts";
 import { certified } from "./custody.ts";
 import { performDestination } from "./destination-half.ts";
 import { contextOf, DOMAIN_ID, travelsOff } from "./domain.ts";

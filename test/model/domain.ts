@@ -6,7 +6,7 @@ import type { DomainDescription, ReplicaNote } from "../../protocol/messages.ts"
 import type { SourceContext } from "../../protocol/source.ts";
 import { isOffState, travellingConfig, unpacked } from "../../protocol/travelling-state.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
-import type { DomainRecord, StoredLogEntry } from "../../storage/records.ts";
+import type { DomainRecord, StoredLogEntry } from "../../storage/metadata/records.ts";
 
 export const DOMAIN_ID = "d";
 

@@ -1,6 +1,6 @@
 /** The moves on the link of a migration, with the messages that it carries. */
 
-import { blocksIn, runsOf } from "../../node/data/migration/block-runs.ts";
+import { blocksIn, runsOf } from "../../node/data/transfer/block-runs.ts";
 import { initial } from "../../protocol/destination.ts";
 import type { BlockRun } from "../../protocol/units.ts";
 import {

@@ -8,7 +8,7 @@
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { BlockSender } from "../../protocol/block-sender.ts";
 import { HashDescent } from "../../protocol/hash-descent.ts";
-import type { DomainRecord } from "../../storage/records.ts";
+import type { DomainRecord } from "../../storage/metadata/records.ts";
 import { type Journal, maskOf, type World } from "./state.ts";
 
 /**

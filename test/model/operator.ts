@@ -10,7 +10,7 @@ import type { CertificateKind } from "../../protocol/custody.ts";
 import { GenerationLog } from "../../protocol/generation-log.ts";
 import type { Decision, Testimony } from "../../protocol/recovery.ts";
 import { isOffState } from "../../protocol/travelling-state.ts";
-import type { DomainRecord } from "../../storage/records.ts";
+import type { DomainRecord } from "../../storage/metadata/records.ts";
 import { certified, doubted } from "./custody.ts";
 import { type Cut, commit, feed, inOrder, removeMachine } from "./daemon.ts";
 import { DOMAIN_ID, domainRecord } from "./domain.ts";

@@ -18,8 +18,8 @@ import { HashDescent } from "../../protocol/hash-descent.ts";
 import type { DestinationMessage, SourceMessage } from "../../protocol/messages.ts";
 import type { Testimony } from "../../protocol/recovery.ts";
 import type { SourceContext, SourceEffect, SourceEvent, SourceState } from "../../protocol/source.ts";
-import type { JournalEntry } from "../../storage/journal-records.ts";
-import type { DomainRecord, ReplicaRecord, StoredLogEntry } from "../../storage/records.ts";
+import type { JournalEntry } from "../../storage/metadata/journal-records.ts";
+import type { DomainRecord, ReplicaRecord, StoredLogEntry } from "../../storage/metadata/records.ts";
 
 export type HostName = "A" | "B" | "C";
 

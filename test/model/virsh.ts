@@ -1,5 +1,5 @@
 /**
- * Models a domain of libvirt: its hook (`node/data/hypervisor/libvirt/elsewhere.ts`), and a person who types commands of `virsh`
+ * Models a domain of libvirt: its hook (`node/hypervisors/libvirt/elsewhere.ts`), and a person who types commands of `virsh`
  * at any step. The person defines the domain again wherever that is needed, so `undefine` changes nothing. `migrate` starts the
  * domain on another host past the same hook as `start`, and `managedsave` ends the guest's process as `destroy` does.
  */

@@ -16,7 +16,7 @@ type Panel = {
 };
 type Dashboard = { panels: Panel[]; annotations: { list: { expr: string }[] } };
 
-const FILE = new URL("../../node/docs/monitoring/dashboard.json", import.meta.url);
+const FILE = new URL("../../docs/monitoring/dashboard.json", import.meta.url);
 const { panels, annotations } = JSON.parse(readFileSync(FILE, "utf8")) as Dashboard;
 
 test("a table of the dashboard shows all its queries side by side, each with a name of its own", () => {

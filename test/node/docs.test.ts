@@ -5,14 +5,14 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { expect, test } from "vitest";
-import { pages } from "../../node/docs/build.ts";
+import { pages } from "../../node/package/docs/build.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
 
 test.each(Object.entries(await pages()))(
   "%s is as `npm run docs` writes it from the present code",
   (name, text) => {
-    expect(readFileSync(join(ROOT, "node/docs", name), "utf8")).toBe(text);
+    expect(readFileSync(join(ROOT, "docs/reference", name), "utf8")).toBe(text);
   },
 );
 
@@ -22,11 +22,9 @@ test("every link in the documentation leads to a file that exists", () => {
     "test/README.md",
     "testnet/README.md",
     "testnet/xen/README.md",
-    "node/ARCHITECTURE.md",
-    "node/data/hypervisor/README.md",
   ];
-  const docs = readdirSync(join(ROOT, "node/docs")).filter((name) => name.endsWith(".md"));
-  const all = [...found, ...docs.map((name) => join("node/docs", name))];
+  const docs = readdirSync(join(ROOT, "docs"), { recursive: true, encoding: "utf8" }).filter((name) => name.endsWith(".md"));
+  const all = [...found, ...docs.map((name) => join("docs", name))];
   expect(all.length).toBeGreaterThan(10);
   const dead = all.flatMap((page) => {
     const links = readFileSync(join(ROOT, page), "utf8").matchAll(/\]\(([^)#\s]+)(?:#[^)]*)?\)/g);
@@ -52,7 +50,7 @@ test("README.md has the same figures as testnet/README.md, which says how they w
 });
 
 test("every promise in security.md has a test that exists, and the table of tests names only promises there", () => {
-  const text = readFileSync(join(ROOT, "node/docs/security.md"), "utf8");
+  const text = readFileSync(join(ROOT, "docs/reference/security.md"), "utf8");
   const [lists, table] = text.split("\n## Tests\n");
   // Promises are numbered in each section, and the table calls them by both, such as "Local users 3".
   const promises = lists!.split("\n## ").flatMap((section) => {

@@ -3,7 +3,7 @@
  * Shows how much of the disk is sent more than once, without a network, a hypervisor or a clock.
  */
 
-import { blocksIn } from "../../node/data/migration/block-runs.ts";
+import { blocksIn } from "../../node/data/transfer/block-runs.ts";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { GenerationLog } from "../../protocol/generation-log.ts";
 import {

@@ -20,7 +20,7 @@ type OpenApi = { paths: Record<string, Record<string, Schema>>; components: { sc
 export async function interfaceLines(root: string, openApi: unknown): Promise<string[]> {
   const [{ API_METHODS, questionOf }, { NodeConfigSchema }, { NODE_ERRORS }, { buildProgram }, zod] =
     await Promise.all([
-      load<typeof import("../../node/contract/questions.ts")>(root, "node/contract/questions.ts"),
+      load<typeof import("../../node/contract/methods.ts")>(root, "node/contract/methods.ts"),
       load<typeof import("../../node/config/config.ts")>(root, "node/config/config.ts"),
       load<typeof import("../../node/errors/errors.ts")>(root, "node/errors/errors.ts"),
       load<typeof import("../../node/cli/main.ts")>(root, "node/cli/main.ts"),

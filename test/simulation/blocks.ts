@@ -1,4 +1,4 @@
-/** Reads, digests and compares the blocks of a simulated vbd. The real drivers do this with `storage/digests.ts`. */
+/** Reads, digests and compares the blocks of a simulated vbd. The real drivers do this with `storage/blocks/digests.ts`. */
 import { createHash } from "node:crypto";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { DIGEST_SIZE_BYTES, HASH_REGION_BLOCKS } from "../../protocol/limits.ts";
@@ -10,7 +10,7 @@ import {
   blockCountOf,
   byteRangeOf,
 } from "../../protocol/units.ts";
-import type { BlockStore } from "../../storage/block-store.ts";
+import type { BlockStore } from "../../storage/blocks/block-store.ts";
 
 type Blocks = Extract<SourceMessage, { type: "blocks" }>;
 

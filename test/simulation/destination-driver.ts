@@ -12,8 +12,8 @@ import {
 import type { CopyAtDestination, DestinationMessage, HostId, MigrationId } from "../../protocol/messages.ts";
 import { unpacked } from "../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../protocol/units.ts";
+import { UnflushedBlocks } from "../../storage/blocks/unflushed-blocks.ts";
 import { StorageError } from "../../storage/errors.ts";
-import { UnflushedBlocks } from "../../storage/unflushed-blocks.ts";
 import { digestsOf } from "./blocks.ts";
 import type { Daemon } from "./daemon.ts";
 import type { SimBlockStore } from "./disk.ts";

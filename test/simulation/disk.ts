@@ -2,10 +2,10 @@
  * Simulates a host's files: a page cache over a disk. Every process of the current boot sees all writes. A loss of
  * power drops any subset of the writes that were not synced; each sector of 512 octets survives wholly or not at all.
  */
-import type { BlockStore, Completion, Extent } from "../../storage/block-store.ts";
-import { checkRange, pushExtent } from "../../storage/block-store.ts";
-import type { ByteFile } from "../../storage/byte-file.ts";
+import type { BlockStore, Completion, Extent } from "../../storage/blocks/block-store.ts";
+import { checkRange, pushExtent } from "../../storage/blocks/block-store.ts";
 import { StorageError } from "../../storage/errors.ts";
+import type { ByteFile } from "../../storage/files/byte-file.ts";
 import type { Prng } from "./prng.ts";
 import type { Process } from "./process.ts";
 

@@ -269,7 +269,7 @@ const destination: readonly Mutant[] = [
 const stores: readonly Mutant[] = [
   {
     name: "a write is not marked in the round",
-    file: "storage/tracked-block-store.ts",
+    file: "storage/logs/tracked-block-store.ts",
     find: `    if (this.#round === undefined || count === 0) return;
 `,
     replace: `    if (this.#round === undefined || count >= 0) return;
@@ -277,7 +277,7 @@ const stores: readonly Mutant[] = [
   },
   {
     name: "a write is marked before it has reached the disk",
-    file: "storage/tracked-block-store.ts",
+    file: "storage/logs/tracked-block-store.ts",
     find: `      await covered;
       await issue();
     } finally {
@@ -289,7 +289,7 @@ const stores: readonly Mutant[] = [
   },
   {
     name: "a fence does not wait for writes in flight",
-    file: "storage/tracked-block-store.ts",
+    file: "storage/logs/tracked-block-store.ts",
     find: `    if (this.#inFlight === 0) return Promise.resolve();
 `,
     replace: `    if (this.#inFlight >= 0) return Promise.resolve();
@@ -298,7 +298,7 @@ const stores: readonly Mutant[] = [
   },
   {
     name: "a write is issued before its intent is durable",
-    file: "storage/tracked-block-store.ts",
+    file: "storage/logs/tracked-block-store.ts",
     find: `      await covered;
 `,
     replace: `      void covered;
@@ -306,76 +306,76 @@ const stores: readonly Mutant[] = [
   },
   {
     name: "a late block is stored",
-    file: "storage/missing-block-store.ts",
+    file: "storage/logs/missing-block-store.ts",
     find: `      const missing = this.#missing.nextRun(at, end - at, end);`,
     replace: `      const missing = { start: at, count: end - at };`,
   },
   {
     name: "an arriving block does not wait for a superseding write",
-    file: "storage/missing-block-store.ts",
+    file: "storage/logs/missing-block-store.ts",
     find: `    const write = this.#superseding.first(run);`,
     replace: `    const write = undefined as ReturnType<BlockRangeLocks["first"]>;`,
   },
   {
     name: "a superseding write does not wait for an arriving block",
-    file: "storage/missing-block-store.ts",
+    file: "storage/logs/missing-block-store.ts",
     find: `    return this.#arriving.released(covered);`,
     replace: `    return undefined;`,
   },
   {
     name: "a write of a part of a missing block does not pull it first",
-    file: "storage/missing-block-store.ts",
+    file: "storage/logs/missing-block-store.ts",
     find: `    if (wanted.length > 0) return`,
     replace: `    if (wanted.length > 99) return`,
   },
   {
     name: "a read does not wait for missing blocks",
-    file: "storage/missing-block-store.ts",
+    file: "storage/logs/missing-block-store.ts",
     find: `    await this.#waits.wait(this.#missingRuns(touched));
 `,
     replace: "",
   },
   {
     name: "a trimmed missing block keeps the replica's content",
-    file: "storage/missing-block-store.ts",
+    file: "storage/logs/missing-block-store.ts",
     find: `    return this.writeZeroes(start, end - start, { mayUnmap: true });`,
     replace: `    return this.#supersede("trim", start, end - start, () => this.#store.trim(start, end - start));`,
   },
   {
     name: "a flush does not make presence durable",
-    file: "storage/missing-block-store.ts",
+    file: "storage/logs/missing-block-store.ts",
     find: `    if (!this.#presence.flushNeeded && this.#flushesRunning === 0) return this.#store.flush();`,
     replace: `    if (this.#flushesRunning === 0) return this.#store.flush();`,
   },
   {
     name: "presence becomes durable before the data",
-    file: "storage/presence-log.ts",
+    file: "storage/logs/presence-log.ts",
     find: `      await flushData();
 `,
     replace: "",
   },
   {
     name: "after a power loss, blocks count as present that were not flushed",
-    file: "storage/presence-log.ts",
+    file: "storage/logs/presence-log.ts",
     find: `if (header.bootId === bootId) {`,
     replace: `if (header.bootId !== "") {`,
   },
   {
     name: "a block is present in memory before it is in the log",
-    file: "storage/presence-log.ts",
+    file: "storage/logs/presence-log.ts",
     find: `    this.#volatile.storeRun(run, false, (block) => this.#missing.has(block));
 `,
     replace: "",
   },
   {
     name: "after a power loss, the active regions of the dirty log are ignored",
-    file: "storage/dirty-log.ts",
+    file: "storage/logs/dirty-log.ts",
     find: `if (header.state === "open" && header.bootId !== this.#bootId) {`,
     replace: `if (header.state === "open" && header.bootId === "") {`,
   },
   {
     name: "a region counts as active before it is durable",
-    file: "storage/dirty-log.ts",
+    file: "storage/logs/dirty-log.ts",
     find: `          this.#activity.store(this.#generation);
           return this.#sync.request();`,
     replace: `          this.#activity.store(this.#generation);
@@ -383,7 +383,7 @@ const stores: readonly Mutant[] = [
   },
   {
     name: "a region stops being active before its marks are durable",
-    file: "storage/active-regions.ts",
+    file: "storage/logs/active-regions.ts",
     find: `await syncBits(Math.max(0, ...leaving.map(([, { lastSet }]) => lastSet)));`,
     replace: "",
     survives: "the sync of the regions that come makes those bits durable, too, but for an instant",

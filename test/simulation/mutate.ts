@@ -18,12 +18,12 @@ const COPIED = [
   "storage",
   "node/data/migration/source/last-writes.ts",
   "node/data/migration/source/carried-blocks.ts",
-  "node/data/migration/block-runs.ts",
+  "node/data/transfer/block-runs.ts",
   "test/simulation",
   "package.json",
 ];
 /** The simulation of points runs the daemon's own parts, which need npm packages. */
-const COPIED_FOR_POINTS = [...COPIED, "node", "test/storage/memory-metadata.ts"];
+const COPIED_FOR_POINTS = [...COPIED, "node", "test/storage/metadata/memory-metadata.ts"];
 const WORKERS = 2;
 /** The simulation of guards gets this many times the seeds, because its worlds are that much quicker. */
 const GUARD_SEEDS_FACTOR = 50;

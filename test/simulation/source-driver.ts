@@ -4,9 +4,10 @@
  * are performed in order. An effect that takes long only starts the work, and a later event reports the result; only
  * `persist` is awaited. The only decision that this driver makes itself is when a session ends.
  */
-import { splitRuns } from "../../node/data/migration/block-runs.ts";
+
 import { CarriedBlocks } from "../../node/data/migration/source/carried-blocks.ts";
 import { LastWrites } from "../../node/data/migration/source/last-writes.ts";
+import { splitRuns } from "../../node/data/transfer/block-runs.ts";
 import type {
   BlocksPurpose,
   DestinationMessage,
@@ -24,7 +25,7 @@ import {
 } from "../../protocol/source.ts";
 import { unpacked } from "../../protocol/travelling-state.ts";
 import type { BlockRun } from "../../protocol/units.ts";
-import type { BlockStore } from "../../storage/block-store.ts";
+import type { BlockStore } from "../../storage/blocks/block-store.ts";
 import { allocatedBlocks, differingDigests, digestsOf, readBlocks } from "./blocks.ts";
 import type { Daemon } from "./daemon.ts";
 import type { MemoryRecord, OutgoingMemory } from "./hypervisor.ts";

@@ -2,12 +2,12 @@
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import type { PostCopyCounts, SourceMessage } from "../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, byteRangeOf, type Generation } from "../../protocol/units.ts";
-import type { BlockStore } from "../../storage/block-store.ts";
-import { DirtyLog } from "../../storage/dirty-log.ts";
-import { MissingBlockStore } from "../../storage/missing-block-store.ts";
-import { PresenceLog } from "../../storage/presence-log.ts";
-import { TrackedBlockStore } from "../../storage/tracked-block-store.ts";
-import type { UnflushedBlocks } from "../../storage/unflushed-blocks.ts";
+import type { BlockStore } from "../../storage/blocks/block-store.ts";
+import type { UnflushedBlocks } from "../../storage/blocks/unflushed-blocks.ts";
+import { DirtyLog } from "../../storage/logs/dirty-log.ts";
+import { MissingBlockStore } from "../../storage/logs/missing-block-store.ts";
+import { PresenceLog } from "../../storage/logs/presence-log.ts";
+import { TrackedBlockStore } from "../../storage/logs/tracked-block-store.ts";
 import { type DiskFaults, SimBlockStore, SimByteFile, SimFile, type StoreOptions } from "./disk.ts";
 import type { Process } from "./process.ts";
 

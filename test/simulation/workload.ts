@@ -2,7 +2,7 @@
  * The simulated guest. It changes its memory, and has several reads, writes, trims and flushes in flight at once. Its
  * NBD client survives the daemon, and sends unanswered requests again once the vbds can be reached.
  */
-import type { BlockStore, Completion } from "../../storage/block-store.ts";
+import type { BlockStore, Completion } from "../../storage/blocks/block-store.ts";
 import type { Clock } from "./clock.ts";
 import type { Host } from "./daemon.ts";
 import { SECTOR_BYTES } from "./disk.ts";

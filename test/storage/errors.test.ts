@@ -3,8 +3,8 @@ import { closeSync, mkdtempSync, openSync, readSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { describe, expect, it } from "vitest";
-import { writeFully } from "../../storage/byte-file.ts";
 import { isDiskFull, StorageError, storageErrorOf } from "../../storage/errors.ts";
+import { writeFully } from "../../storage/files/byte-file.ts";
 
 describe("storage errors", () => {
   it("a write to a full disk fails with STORAGE_FULL", () => {

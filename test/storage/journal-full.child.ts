@@ -1,8 +1,8 @@
 /** Fills the journal in the folder given as its first argument until a write fails, and prints the error's kind. */
 
 import { isDiskFull } from "../../storage/errors.ts";
-import { LevelStore } from "../../storage/level-store.ts";
-import type { MetadataError } from "../../storage/metadata-errors.ts";
+import { LevelStore } from "../../storage/metadata/level-store.ts";
+import type { MetadataError } from "../../storage/metadata/metadata-errors.ts";
 
 const store = await LevelStore.open(process.argv[2]!);
 try {

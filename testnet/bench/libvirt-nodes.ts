@@ -1,7 +1,7 @@
 /** Gives a QEMU the block nodes that libvirt would give it, so that `pivots` can switch them as for a domain of libvirt. */
 
 import type { NbdVbd } from "../../node/data/attachment/nbd-attachment.ts";
-import type { FormatOptions } from "../../node/data/qmp/libvirt-disks.ts";
+import type { FormatOptions } from "../../node/hypervisors/qmp/libvirt-disks.ts";
 
 export function formatsOf(vbds: readonly NbdVbd[]): FormatOptions {
   return new Map(vbds.map(({ name }) => [name, { discard: "unmap" }]));

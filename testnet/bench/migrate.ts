@@ -17,7 +17,7 @@ import { type Column, formatTable } from "../../node/cli/output.ts";
 import { copyImage } from "../../node/data/domains/vbd-image.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { Cluster, ClusterHost } from "../cluster.ts";
 import { processesOf } from "../processes.ts";
 import { BeatListener } from "../qemu/beat-listener.ts";

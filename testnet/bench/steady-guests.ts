@@ -6,8 +6,8 @@
 import { copyFile, mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import { QmpClient } from "../../node/data/qmp/qmp-client.ts";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { Cluster, ClusterHost } from "../cluster.ts";
 import { processesOf } from "../processes.ts";
 import { GuestConsole } from "../qemu/guest-console.ts";

@@ -4,9 +4,9 @@
  */
 
 import { type Column, formatTable } from "../../node/cli/output.ts";
-import type { QmpClient } from "../../node/data/qmp/qmp-client.ts";
-import { vbdNode } from "../../node/data/qmp/vbd-nodes.ts";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import type { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
+import { vbdNode } from "../../node/hypervisors/qmp/vbd-nodes.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { ClusterHost } from "../cluster.ts";
 import type { FioFigures } from "../qemu/guest-fio.ts";
 import { median } from "../statistics.ts";

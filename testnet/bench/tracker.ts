@@ -12,7 +12,7 @@ import { promisify } from "node:util";
 import { Command } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { formatTable } from "../../node/cli/output.ts";
-import { BPF_FOLDER, WriteTracker } from "../../node/data/block-devices/write-tracker.ts";
+import { BPF_FOLDER, WriteTracker } from "../../node/hypervisors/kernel/write-tracker.ts";
 import { isInstalled } from "../is-installed.ts";
 import { StatusLine } from "../status-line.ts";
 import { COLUMNS, rowOf } from "./tracker-report.ts";

@@ -4,8 +4,8 @@
  * guest ever ran on both hosts.
  */
 
-import type { Hypervisor } from "../../node/data/hypervisor/hypervisor.ts";
-import { WasmHypervisor } from "../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
+import type { Hypervisor } from "../../node/hypervisors/hypervisor.ts";
+import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { pause } from "../waiting.ts";
 

@@ -2,7 +2,7 @@
 
 import { closeSync, openSync, readFileSync, readSync, statSync } from "node:fs";
 import type { DomainRow, HopReport } from "../../node/contract/api.ts";
-import { WasmHypervisor } from "../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
+import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import type { FaultPoint } from "../../node/system/fault-points.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";
 import { type GuestFigures, guestFigures, guestIsFilled } from "../guest.ts";

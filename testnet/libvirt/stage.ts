@@ -3,7 +3,7 @@
 import { hash } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import type { HopReport } from "../../node/contract/api.ts";
-import { readDomain } from "../../node/data/hypervisor/libvirt/domain-xml.ts";
+import { readDomain } from "../../node/hypervisors/libvirt/domain-xml.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";
 import { commandLine } from "../executable.ts";
 import { GuestConsole, type GuestLine } from "../qemu/guest-console.ts";

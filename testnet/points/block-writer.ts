@@ -5,7 +5,7 @@
  */
 
 import { readFile } from "node:fs/promises";
-import { DomainFolder } from "../../node/data/hypervisor/domain-folder.ts";
+import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { ReconnectingNbdClient } from "../../storage/nbd/reconnecting-client.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";

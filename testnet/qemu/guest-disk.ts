@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { crc32 } from "node:zlib";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 
 const run = promisify(execFile);
 const FILL_FILE_BYTES = 16 << 20;

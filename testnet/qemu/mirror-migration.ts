@@ -6,8 +6,8 @@
 
 import { execFile } from "node:child_process";
 import { promisify } from "node:util";
-import type { QmpClient } from "../../node/data/qmp/qmp-client.ts";
-import { vbdNode } from "../../node/data/qmp/vbd-nodes.ts";
+import type { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
+import { vbdNode } from "../../node/hypervisors/qmp/vbd-nodes.ts";
 import { freePorts } from "../free-ports.ts";
 import { DOWNTIME_LIMIT_MS, type PlainGuest, type PlainQemu, type PlainVbd } from "./plain-guest.ts";
 import { CLIENT_KEY, SERVER_KEY } from "./tls-keys.ts";

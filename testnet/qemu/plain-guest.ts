@@ -5,13 +5,13 @@
 
 import { randomUUID } from "node:crypto";
 import { join } from "node:path";
-import { DomainFolder } from "../../node/data/hypervisor/domain-folder.ts";
-import { type LaunchMode, qemuArguments } from "../../node/data/hypervisor/qemu/command-line.ts";
-import { NEW_CPU_MODEL, parseQemuConfig } from "../../node/data/hypervisor/qemu/config.ts";
-import { launchQemu } from "../../node/data/hypervisor/qemu/qemu-process.ts";
-import type { QmpClient } from "../../node/data/qmp/qmp-client.ts";
-import { QmpConnections, type QmpLease } from "../../node/data/qmp/qmp-connections.ts";
-import { childNode, nativeOptions, upperOptions, vbdNode } from "../../node/data/qmp/vbd-nodes.ts";
+import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
+import { type LaunchMode, qemuArguments } from "../../node/hypervisors/qemu/command-line.ts";
+import { NEW_CPU_MODEL, parseQemuConfig } from "../../node/hypervisors/qemu/config.ts";
+import { launchQemu } from "../../node/hypervisors/qemu/qemu-process.ts";
+import type { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
+import { QmpConnections, type QmpLease } from "../../node/hypervisors/qmp/qmp-connections.ts";
+import { childNode, nativeOptions, upperOptions, vbdNode } from "../../node/hypervisors/qmp/vbd-nodes.ts";
 import { isRunning } from "../processes.ts";
 import { pause } from "../waiting.ts";
 import { GuestConsole } from "./guest-console.ts";

@@ -1,8 +1,8 @@
 /** Finds and ends the fuse of a host that a test has started. */
 
 import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
-import { startTimeOf } from "../../node/data/hypervisor/domain-folder.ts";
 import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { startTimeOf } from "../../node/hypervisors/domain-folder.ts";
 import { until } from "../waiting.ts";
 
 /** Returns the process ids of the fuses that have this folder as their argument. */

@@ -10,8 +10,8 @@ import { generateKeyPair } from "@libp2p/crypto/keys";
 import { CopyAttachment } from "../../node/data/attachment/copy-attachment.ts";
 import { FlushBehind } from "../../node/data/migration/destination/flush-behind.ts";
 import { codec, Session } from "../../node/data/migration/session.ts";
-import { readBlocks } from "../../node/data/migration/source/block-reader.ts";
 import { PushWindow } from "../../node/data/migration/source/push-window.ts";
+import { readBlocks } from "../../node/data/transfer/block-reader.ts";
 import { Libp2pNetwork } from "../../node/network/libp2p-network.ts";
 import type { Channel, Connection } from "../../node/network/network.ts";
 import { systemClock } from "../../node/system/clock.ts";
@@ -21,7 +21,7 @@ import { BlockSender } from "../../protocol/block-sender.ts";
 import { MIGRATION_PROTOCOL } from "../../protocol/limits.ts";
 import type { DestinationMessage, SourceMessage } from "../../protocol/messages.ts";
 import { blockCountOf } from "../../protocol/units.ts";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import { reached, type StreamFigures, told } from "./ends.ts";
 
 /** As the default of `migration.inFlightBlocksMax`. */

@@ -8,8 +8,8 @@ import { once } from "node:events";
 import { copyFile, mkdir, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { QmpClient } from "../../node/data/qmp/qmp-client.ts";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { Place } from "../cluster.ts";
 import { until } from "../waiting.ts";
 

@@ -60,7 +60,7 @@ const VOLUME_PROGRAMS = ["usr/sbin/lvm", "usr/sbin/mke2fs"];
 /** The files and folders that dom0's root is made from, besides the packages. */
 export const ROOT_SOURCES: readonly string[] = [
   ...["testnet/xen/dom0", "testnet/xen/guest", "testnet/qemu/guest", "node/cli/setup"],
-  ...["node/system/marked-file.ts", "node/data/hypervisor/xen/block-script.ts"],
+  ...["node/system/marked-file.ts", "node/hypervisors/xen/block-script.ts"],
   ...["testnet/xen/debian", "testnet/xen/debian-root.ts", "testnet/xen/dom0-image.ts"],
 ].map((path) => join(ROOT, path));
 export const PRODUCT_SOURCES: readonly string[] = [

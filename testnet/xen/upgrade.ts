@@ -1,5 +1,5 @@
 /**
- * Upgrades the hosts one after the other, as `node/docs/xen.md` tells an administrator to: the domains move away from a
+ * Upgrades the hosts one after the other, as `docs/guides/xen.md` tells an administrator to: the domains move away from a
  * host, which gets the package and reboots. The domains run all the time.
  */
 

@@ -5,8 +5,8 @@
  */
 
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { type BlockStore, blocksTouched, type Completion } from "../../storage/block-store.ts";
-import { FileBlockStore } from "../../storage/file-block-store.ts";
+import { type BlockStore, blocksTouched, type Completion } from "../../storage/blocks/block-store.ts";
+import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../storage/nbd/server.ts";
 

@@ -5,9 +5,9 @@ import { callerName } from "../../contract/caller-name.ts";
 import type { Cluster } from "../../control/cluster/cluster.ts";
 import { type Invitation, invitationId } from "../../control/cluster/invitations.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { refuseLastVoter } from "../failover/guarded-commands.ts";
 import { hostCalled, hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
-import { refuseLastVoter } from "../restarts/guarded-commands.ts";
 import { admittedRow, octets } from "./operator-methods.ts";
 
 /**

@@ -2,10 +2,10 @@
 
 import type { ApiCall, ApiHandlers, WatchEvent } from "../../contract/api.ts";
 import { placedState } from "../domains/placed-rows.ts";
+import { refuseLeaving } from "../failover/guarded-commands.ts";
 import { FarMigrations } from "../migrations/far-migrations.ts";
 import type { BookedMigration } from "../migrations/migration-book.ts";
 import type { ApiParts } from "../parts.ts";
-import { refuseLeaving } from "../restarts/guarded-commands.ts";
 import { hostMaps } from "./host-map.ts";
 import { listedMembers, memberRows, quarrelEvents } from "./member-rows.ts";
 

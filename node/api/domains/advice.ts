@@ -3,7 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
-import type { HistoryRecord } from "../../../storage/records.ts";
+import type { HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow } from "../../contract/api.ts";
 import type { DomainLook } from "../../ipc/data-side.ts";
 import { olderText } from "./older-rows.ts";

@@ -2,9 +2,9 @@
 
 import { existsSync } from "node:fs";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
-import { occupiedBytes } from "../../../storage/path-size.ts";
-import { readLayout } from "../../../storage/qcow2-layout.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
+import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
 import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";

@@ -4,8 +4,8 @@
  */
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { copiesOf, type KnownCopy } from "../../../storage/known-copies.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import { copiesOf, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow, ReplicaSummary } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { DomainLook, LookedAt, WholeLook } from "../../ipc/data-side.ts";

@@ -3,12 +3,12 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
+import { toldOff } from "../failover/guarded-commands.ts";
 import { domainHere } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
-import { protectNew } from "../protection/protection-methods.ts";
-import { toldOff } from "../restarts/guarded-commands.ts";
+import { protectNew } from "../replication/protection-methods.ts";
 import { changeDomain } from "./change-domain.ts";
 import { showDomain } from "./domain-detail.ts";
 import { domainRows, withRevocation } from "./domain-rows.ts";

@@ -1,14 +1,14 @@
 /** Lists the domains that this host has or has heard of, in the form that the control API returns. */
 
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow, DomainRowState, MigrationSummary } from "../../contract/api.ts";
 import type { DomainView } from "../../control/placement/host-placements.ts";
 import type { DomainLook } from "../../ipc/data-side.ts";
 import { revocationOf } from "../cluster/member-rows.ts";
+import { withRestart } from "../failover/restart-rows.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
-import { protections } from "../protection/protection-rows.ts";
-import { withRestart } from "../restarts/restart-rows.ts";
+import { protections } from "../replication/protection-rows.ts";
 import { looksOf, type SeenDomain } from "./domain-looks.ts";
 import { olderRow } from "./older-rows.ts";
 import { conflictOf, placedAgeSeconds, placedReplicas, placedState } from "./placed-rows.ts";

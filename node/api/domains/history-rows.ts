@@ -3,8 +3,8 @@
  * which host had the domain when. This host's own records say how long each migration took and how much it sent.
  */
 
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { FailureRecord, HistoryRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { FailureRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { CustodyReport, HistoryRow, HopReport } from "../../contract/api.ts";
 
 export type HistoryRowsParts = { metadata: Pick<Metadata, "history">; nameOf(host: string): string };

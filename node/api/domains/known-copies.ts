@@ -1,6 +1,6 @@
 /** Lists the copies of a domain on other hosts: those that migrations have left, and those that have got points. */
 
-import { copiesOf, type KnownCopy } from "../../../storage/known-copies.ts";
+import { copiesOf, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
 import type { ApiParts } from "../parts.ts";
 
 /** Returns one entry for each host, the newest copy first. */

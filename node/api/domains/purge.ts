@@ -6,10 +6,10 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, Purged, Released } from "../../contract/api.ts";
-import type { Guards } from "../../control/guard/guards.ts";
+import type { Guards } from "../../control/failover/guards.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { Peers } from "../../control/peers/peers.ts";
 import type { HostPlacements } from "../../control/placement/host-placements.ts";

@@ -4,7 +4,7 @@
  * that another host has a newer copy.
  */
 
-import { isReplaced } from "../../../storage/replaced-vbd.ts";
+import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { knownCopies } from "./known-copies.ts";

@@ -3,7 +3,7 @@
  * disks.
  */
 
-import { shortagesOf } from "../../../storage/space-left.ts";
+import { shortagesOf } from "../../../storage/files/space-left.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { describeShortage } from "../../system/space-words.ts";
 

@@ -17,7 +17,7 @@ import type {
   HopReport,
 } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
-import { QUESTIONS } from "../../contract/questions.ts";
+import { QUESTIONS } from "../../contract/methods.ts";
 import { knownPart, MovedOn, TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { isShort } from "../../control/peers/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";

@@ -1,6 +1,6 @@
 /**
  * Answers HTTP requests. Checks where a request comes from, who sends it and what it contains, then calls the route
- * that matches it. The order of the checks is a part of the interface: see `node/docs/http.md`.
+ * that matches it. The order of the checks is a part of the interface: see `docs/reference/http.md`.
  */
 
 import { randomUUID } from "node:crypto";
@@ -9,7 +9,7 @@ import { type Context, Hono } from "hono";
 import { z } from "zod";
 import { failedEnding } from "../../contract/audited-calls.ts";
 import { callerName } from "../../contract/caller-name.ts";
-import { explainIssues } from "../../contract/questions.ts";
+import { explainIssues } from "../../contract/methods.ts";
 import { escapedJson } from "../../system/escaped-json.ts";
 import type { Log } from "../../system/log.ts";
 import type { DispatcherParts } from "../dispatch.ts";

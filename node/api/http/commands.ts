@@ -5,7 +5,7 @@
 
 import { z } from "zod";
 import type { Migration as MigrationRow } from "../../contract/api.ts";
-import { QUESTIONS } from "../../contract/questions.ts";
+import { QUESTIONS } from "../../contract/methods.ts";
 import { Done } from "../../contract/schemas/domains.ts";
 import { Migration } from "../../contract/schemas/records.ts";
 import { NodeError } from "../../errors/errors.ts";

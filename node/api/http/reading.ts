@@ -1,7 +1,7 @@
 /** The routes that only read: status, hosts, domains, migrations and events. */
 
 import { z } from "zod";
-import { API_METHODS, questionOf } from "../../contract/questions.ts";
+import { API_METHODS, questionOf } from "../../contract/methods.ts";
 import { TakenCommands } from "../../contract/schemas/commands.ts";
 import { DomainRow, DomainRowState } from "../../contract/schemas/domains.ts";
 import { HostHears, MemberRow } from "../../contract/schemas/hosts.ts";

@@ -1,7 +1,7 @@
 /** Collects this host's metrics for a monitoring system, at the time when they are requested. */
 
 import { PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import { occupiedBytes } from "../../../storage/path-size.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { MemberRow, MetricFamily } from "../../contract/api.ts";
 import { offenceCounts } from "../../control/peers/offence-log.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";

@@ -1,9 +1,9 @@
 /** Metrics about restarts that depend on other hosts: their memory, the trials of their copies, and their silence. */
 
 import type { DomainRow, MetricFamily, Want } from "../../contract/api.ts";
+import { withRestart } from "../failover/restart-rows.ts";
+import { memoryNeeds } from "../failover/restart-wants.ts";
 import type { ApiParts } from "../parts.ts";
-import { withRestart } from "../restarts/restart-rows.ts";
-import { memoryNeeds } from "../restarts/restart-wants.ts";
 import { type TriedCopies, untriedRestarts } from "../trials/tried-copies.ts";
 import { gauge } from "./family.ts";
 

@@ -4,7 +4,7 @@
  */
 
 import { createHash } from "node:crypto";
-import { copiesOf } from "../../../storage/known-copies.ts";
+import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import type { ApiParts } from "../parts.ts";
 

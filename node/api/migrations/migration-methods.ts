@@ -4,9 +4,9 @@ import type { Api, ApiCall, ApiHandlers, HopReport } from "../../contract/api.ts
 import { callerName } from "../../contract/caller-name.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
+import { recoverGuarded, refuseLeaseless } from "../failover/guarded-commands.ts";
 import { domainHere, hostCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
-import { recoverGuarded, refuseLeaseless } from "../restarts/guarded-commands.ts";
 import { differencesOf } from "./host-differences.ts";
 import { learnMoves, plan } from "./plan.ts";
 

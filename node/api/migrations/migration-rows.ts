@@ -3,7 +3,7 @@
  * has asked other hosts for. The older ones come from the database.
  */
 
-import type { FailureRecord, HistoryRecord } from "../../../storage/records.ts";
+import type { FailureRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { HopReport, Migration } from "../../contract/api.ts";
 import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";

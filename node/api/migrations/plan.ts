@@ -6,8 +6,8 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
-import { occupiedBytes } from "../../../storage/path-size.ts";
-import type { ProtectionRecord } from "../../../storage/records.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import type { ProtectionRecord } from "../../../storage/metadata/records.ts";
 import type { PlanRow } from "../../contract/api.ts";
 import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-questions.ts";
@@ -18,7 +18,7 @@ import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from ".
 import { filesOf } from "../domains/domain-detail.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
 import type { ApiParts } from "../parts.ts";
-import { protectionOf } from "../protection/protection-methods.ts";
+import { protectionOf } from "../replication/protection-methods.ts";
 import { differencesOf } from "./host-differences.ts";
 import { likelyFirst } from "./likely-hosts.ts";
 

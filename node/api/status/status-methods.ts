@@ -10,7 +10,7 @@ import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
 import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
-import { laterStates } from "../protection/later-states.ts";
+import { laterStates } from "../replication/later-states.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
 import type { ClockFacts } from "./clock-wants.ts";
 import { statusOf } from "./status.ts";

@@ -6,7 +6,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { Api, ApiCall, ApiHandlers, Caller, TrialNews, TrialReport } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
-import { questionOf } from "../../contract/questions.ts";
+import { questionOf } from "../../contract/methods.ts";
 import { TrialNews as News } from "../../contract/schemas/trials.ts";
 import { knownPart, TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { NodeError } from "../../errors/errors.ts";

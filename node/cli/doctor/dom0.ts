@@ -6,8 +6,8 @@
 import { existsSync } from "node:fs";
 import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
-import { MappedDevice } from "../../data/block-devices/mapped-device.ts";
-import { MARKED_LOOPS_FOLDER, NBD_IDENTIFIER_WORD } from "../../data/block-devices/udev-rules.ts";
+import { MappedDevice } from "../../hypervisors/kernel/mapped-device.ts";
+import { MARKED_LOOPS_FOLDER, NBD_IDENTIFIER_WORD } from "../../hypervisors/kernel/udev-rules.ts";
 import type { UnitOptions } from "../setup/systemd.ts";
 import type { Finding, Run } from "./finding.ts";
 import { examineSetup } from "./service.ts";

@@ -1,7 +1,7 @@
 /** `sojourn doctor` for the disk space taken by files of domains that have left this host. */
 
 import { readdir, stat } from "node:fs/promises";
-import { spaceOfFile } from "../../../storage/path-size.ts";
+import { spaceOfFile } from "../../../storage/files/path-size.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { ControlClient } from "../../contract/client.ts";
 import { formatSize } from "../../system/sizes.ts";

@@ -4,12 +4,12 @@ import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { HypervisorError } from "../../data/hypervisor/errors.ts";
-import type { LibvirtHostOptions } from "../../data/hypervisor/libvirt/config.ts";
-import { refuseChains } from "../../data/hypervisor/libvirt/disks.ts";
-import { readDomain } from "../../data/hypervisor/libvirt/domain-xml.ts";
-import { HOOK_PATH, hasHook, hasLibvirt, hookText } from "../../data/hypervisor/libvirt/elsewhere.ts";
-import { type Version, whyTooOld } from "../../data/hypervisor/qemu/version.ts";
+import { HypervisorError } from "../../hypervisors/errors.ts";
+import type { LibvirtHostOptions } from "../../hypervisors/libvirt/config.ts";
+import { refuseChains } from "../../hypervisors/libvirt/disks.ts";
+import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
+import { HOOK_PATH, hasHook, hasLibvirt, hookText } from "../../hypervisors/libvirt/elsewhere.ts";
+import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { MARK } from "../../system/marked-file.ts";
 import type { Finding, Run } from "./finding.ts";
 

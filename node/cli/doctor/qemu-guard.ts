@@ -4,9 +4,9 @@
  */
 
 import type { NodeConfig } from "../../config/config.ts";
-import { HypervisorError } from "../../data/hypervisor/errors.ts";
-import { type Guarding, guardingOf } from "../../data/hypervisor/qemu/guard.ts";
-import { canLimitQemu } from "../../data/hypervisor/qemu/limits.ts";
+import { HypervisorError } from "../../hypervisors/errors.ts";
+import { type Guarding, guardingOf } from "../../hypervisors/qemu/guard.ts";
+import { canLimitQemu } from "../../hypervisors/qemu/limits.ts";
 import type { Finding } from "./finding.ts";
 
 type Options = Pick<NodeConfig["qemu"], "executable" | "user">;

@@ -2,7 +2,7 @@
 
 import { readFile } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
-import { isOlder, QEMU_EMULATING_MIN, QEMU_MIN, textOf } from "../../data/hypervisor/qemu/version.ts";
+import { isOlder, QEMU_EMULATING_MIN, QEMU_MIN, textOf } from "../../hypervisors/qemu/version.ts";
 import type { Run } from "./finding.ts";
 
 const PACKAGE = "qemu-system-x86";

@@ -5,10 +5,10 @@ import { constants, type FileHandle, mkdtemp, open, readdir, rm, statfs } from "
 import { dirname, join } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
 import { isDiskFull } from "../../../storage/errors.ts";
-import { LevelStore } from "../../../storage/level-store.ts";
-import { FALLOC_PUNCH_HOLE, linuxCalls } from "../../../storage/linux.ts";
-import { MetadataError } from "../../../storage/metadata-errors.ts";
-import { shortagesOf } from "../../../storage/space-left.ts";
+import { FALLOC_PUNCH_HOLE, linuxCalls } from "../../../storage/files/linux.ts";
+import { shortagesOf } from "../../../storage/files/space-left.ts";
+import { LevelStore } from "../../../storage/metadata/level-store.ts";
+import { MetadataError } from "../../../storage/metadata/metadata-errors.ts";
 import { tooLongForDomains } from "../../config/socket-path.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { describeShortage } from "../../system/space-words.ts";

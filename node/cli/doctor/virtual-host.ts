@@ -2,7 +2,7 @@
 
 import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
-import { marksFolder } from "../../data/leases/marks.ts";
+import { marksFolder } from "../../hypervisors/marks.ts";
 import type { Finding, Run } from "./finding.ts";
 
 /** `root`: the folder in which `proc` is. */

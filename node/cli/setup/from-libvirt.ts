@@ -1,9 +1,9 @@
 /** Reads a domain of libvirt that Sojourn is to take over. libvirt goes on managing it. */
 
 import type { CreateParams } from "../../contract/api.ts";
-import { qcow2Of, refuseChains } from "../../data/hypervisor/libvirt/disks.ts";
-import { readDomain } from "../../data/hypervisor/libvirt/domain-xml.ts";
-import { isNoDomain, Virsh, VirshError } from "../../data/hypervisor/libvirt/virsh.ts";
+import { qcow2Of, refuseChains } from "../../hypervisors/libvirt/disks.ts";
+import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
+import { isNoDomain, Virsh, VirshError } from "../../hypervisors/libvirt/virsh.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { UsageError } from "../output.ts";
 

@@ -8,17 +8,17 @@ import { readdir, readFile, realpath } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { promisify } from "node:util";
+import { NodeError } from "../../errors/errors.ts";
 import {
   importXl,
   type PvWay,
   type XlImport,
   XlImportError,
   type XlImportOptions,
-} from "../../data/hypervisor/xen/xl-import.ts";
-import { afterShutdown, parseXlList, type XenDomain } from "../../data/hypervisor/xen/xl-list.ts";
-import { parseXlSyntax } from "../../data/hypervisor/xen/xl-syntax.ts";
-import type { XlDefaults } from "../../data/hypervisor/xen/xl-vif.ts";
-import { NodeError } from "../../errors/errors.ts";
+} from "../../hypervisors/xen/xl-import.ts";
+import { afterShutdown, parseXlList, type XenDomain } from "../../hypervisors/xen/xl-list.ts";
+import { parseXlSyntax } from "../../hypervisors/xen/xl-syntax.ts";
+import type { XlDefaults } from "../../hypervisors/xen/xl-vif.ts";
 import { decodeText } from "../../system/handed-text.ts";
 
 const ENDING_TIMEOUT_MS = 60_000;

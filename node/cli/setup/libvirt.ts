@@ -2,7 +2,7 @@
 
 import { existsSync, readdirSync } from "node:fs";
 import { join } from "node:path";
-import { elsewhereFolder, HOOK_PATH, hookText } from "../../data/hypervisor/libvirt/elsewhere.ts";
+import { elsewhereFolder, HOOK_PATH, hookText } from "../../hypervisors/libvirt/elsewhere.ts";
 import { MARK } from "../../system/marked-file.ts";
 import type { HostEntry } from "./host-entries.ts";
 

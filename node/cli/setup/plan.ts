@@ -2,8 +2,8 @@
 
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { blockScriptEntry } from "../../data/hypervisor/xen/block-script.ts";
-import { vifScriptEntry } from "../../data/hypervisor/xen/vif-script.ts";
+import { blockScriptEntry } from "../../hypervisors/xen/block-script.ts";
+import { vifScriptEntry } from "../../hypervisors/xen/vif-script.ts";
 import { isPackaged, PACKAGED_DATA_FOLDER } from "../../package/places.ts";
 import { type HostEntry, type PlannedStep, stepsToSetUp, stepsToUndo } from "./host-entries.ts";
 import { hookEntry } from "./libvirt.ts";

@@ -5,8 +5,8 @@
 
 import { readdirSync } from "node:fs";
 import { join } from "node:path";
-import { DEVICES_FOLDER, guestDiskRules } from "../../data/block-devices/udev-rules.ts";
-import { blockScriptEntry } from "../../data/hypervisor/xen/block-script.ts";
+import { DEVICES_FOLDER, guestDiskRules } from "../../hypervisors/kernel/udev-rules.ts";
+import { blockScriptEntry } from "../../hypervisors/xen/block-script.ts";
 import { MARK, withChecksum } from "../../system/marked-file.ts";
 import type { HostEntry } from "./host-entries.ts";
 import { type UnitOptions, unitEntries } from "./systemd.ts";

@@ -3,8 +3,8 @@
  * have taken over (adopted). If a user of this host has requested the move, the log already has a line about it.
  */
 
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { AuditEntry } from "../../contract/api.ts";
 import type { AuditLog } from "./audit-log.ts";
 

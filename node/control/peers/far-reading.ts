@@ -8,7 +8,7 @@ import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Answerer } from "../../contract/answerer.ts";
 import type { Api, ReadableMethod } from "../../contract/api.ts";
-import { API_METHODS, questionOf } from "../../contract/questions.ts";
+import { API_METHODS, questionOf } from "../../contract/methods.ts";
 import { ApiError, controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../network/network.ts";

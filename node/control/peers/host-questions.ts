@@ -7,7 +7,7 @@
 import { z } from "zod";
 import { HOSTS_PROTOCOL, NAME_LENGTH_MAX, PROTOCOL_VERSION, VBDS_MAX } from "../../../protocol/limits.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
-import { ToldMove } from "../../../storage/forecast-repository.ts";
+import { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Candidate, HostDifference, Needy, Probe } from "../../ipc/data-side.ts";
 import { HeldPoints } from "../../ipc/held-points.ts";

@@ -4,7 +4,7 @@
  */
 
 import type { Placement } from "../../../protocol/placement.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Log } from "../../system/log.ts";
 
 /**

@@ -21,7 +21,7 @@ import {
   summaryOf,
 } from "../../../protocol/placement-messages.ts";
 import { FUTURE_MAX_MS, PlacementTable, type Verdict } from "../../../protocol/placement-table.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
 import type { Log } from "../../system/log.ts";

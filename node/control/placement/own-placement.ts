@@ -1,8 +1,8 @@
 /** Makes the record with which this host tells the others about one of its domains. */
 
 import { type Placement, type PlacementState, REPLICAS_MAX } from "../../../protocol/placement.ts";
-import type { KnownCopy } from "../../../storage/known-copies.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { KnownCopy } from "../../../storage/metadata/known-copies.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 
 export type Word = Omit<Placement, "seq" | "timeMs">;
 

@@ -1,8 +1,8 @@
 /** Reads what this host's journal has on its domains, to tell the other hosts where they are. */
 
-import { copiesOf } from "../../../storage/known-copies.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { ProtectionRecord } from "../../../storage/records.ts";
+import { copiesOf } from "../../../storage/metadata/known-copies.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { ProtectionRecord } from "../../../storage/metadata/records.ts";
 import type { OwnPlacementParts } from "./own-placement.ts";
 
 /**

@@ -1,7 +1,7 @@
 /** Keeps the placement records in the metadata, so that a restarted host can answer at once. */
 
 import type { Placement, SignedPlacement } from "../../../protocol/placement.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Log } from "../../system/log.ts";
 
 export class StoredPlacements {

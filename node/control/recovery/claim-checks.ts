@@ -3,7 +3,7 @@
  * about the domain, and regularly. A host with a thousand domains has hardly anything to do while there is no news.
  */
 
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import { Lanes } from "../../system/turns.ts";

@@ -9,7 +9,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import { type CustodyCrypto, merged, type SignedCertificate } from "../../../protocol/custody.ts";
 import { arrivalDoubtOf } from "../../../protocol/custody-claim.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { custodyCrypto } from "../../network/certificates.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { CustodyKeeper, ShownChain } from "./custody-keeper.ts";

@@ -14,8 +14,8 @@ import {
   verifyChain,
 } from "../../../protocol/custody.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { countersigned, custodyCrypto } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Log } from "../../system/log.ts";

@@ -4,7 +4,7 @@
  * them since.
  */
 
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Log } from "../../system/log.ts";
 import { disown } from "./repair.ts";
 

@@ -8,7 +8,7 @@
 
 import { stat } from "node:fs/promises";
 import type { PlacedReplica, Placement } from "../../../protocol/placement.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 
 export type OlderStateParts = {

@@ -8,7 +8,7 @@ import { CERTIFICATES_MAX, type SignedCertificate } from "../../../protocol/cust
 import { NAME_LENGTH_MAX } from "../../../protocol/limits.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import type { Testimony } from "../../../protocol/recovery.ts";
-import { CustodyRecord } from "../../../storage/records.ts";
+import { CustodyRecord } from "../../../storage/metadata/records.ts";
 import type { RecoverReport } from "../../contract/api.ts";
 import type { Network } from "../../network/network.ts";
 import type { Links } from "../peers/links.ts";

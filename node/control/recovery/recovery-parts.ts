@@ -1,12 +1,12 @@
 /** Connects `Recovery` with the parts of a running daemon, over which it asks other hosts. */
 
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
 import { hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
 import type { Log } from "../../system/log.ts";
 import type { ClusterView } from "../cluster-view.ts";
-import type { Guards } from "../guard/guards.ts";
+import type { Guards } from "../failover/guards.ts";
 import { FirstAnswers } from "../placement/first-answers.ts";
 import type { AdoptionParts } from "./adoption-checks.ts";
 import { CustodyKeeper } from "./custody-keeper.ts";

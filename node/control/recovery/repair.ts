@@ -8,10 +8,10 @@
 
 import { repaired } from "../../../protocol/guard/guard.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
-import { LevelMetadata, type Metadata } from "../../../storage/metadata.ts";
-import { repairMetadata } from "../../../storage/metadata-repair.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
-import { SpaceReserve } from "../../../storage/space-reserve.ts";
+import { SpaceReserve } from "../../../storage/files/space-reserve.ts";
+import { LevelMetadata, type Metadata } from "../../../storage/metadata/metadata.ts";
+import { repairMetadata } from "../../../storage/metadata/metadata-repair.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { keyFile } from "../../config/data-folder.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";

@@ -11,8 +11,8 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { doubtOf } from "../../../protocol/custody-claim.ts";
 import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";

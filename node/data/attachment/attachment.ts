@@ -8,7 +8,7 @@
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import type { BlockRun, Generation } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/block-store.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { PointAccess } from "./domain-cut.ts";
 
 /**
@@ -38,7 +38,7 @@ export interface Copies {
   store(vbd: VbdIndex): BlockStore;
   /**
    * Writes received blocks to the vbd, except those that are no longer missing: the guest has overwritten them
-   * meanwhile, and its data is newer. The check and the write are one step (ARCHITECTURE.md rule 3).
+   * meanwhile, and its data is newer. The check and the write are one step (architecture.md rule 3).
    */
   arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void>;
   /** Resolves when every write that was acknowledged, to the guest or to the migration's other host, is durable. */

@@ -5,9 +5,9 @@
  * A long range leaves the cache once it is on disk. Short ranges stay.
  */
 
-import type { Completion } from "../../../storage/block-store.ts";
-import { LONG_BYTES } from "../../../storage/bulk-reader.ts";
-import type { ByteRange, FdBlockStore } from "../../../storage/fd-block-store.ts";
+import type { Completion } from "../../../storage/blocks/block-store.ts";
+import { LONG_BYTES } from "../../../storage/blocks/bulk-reader.ts";
+import type { ByteRange, FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
 
 /** Ranges that are no further apart than this count as one. The blocks between them are mostly zero. */
 const GAP_BYTES_MAX = 64 << 10;

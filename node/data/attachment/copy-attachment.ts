@@ -8,12 +8,12 @@ import { statSync } from "node:fs";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/block-store.ts";
-import { DeviceBlockStore } from "../../../storage/device-block-store.ts";
-import type { FdBlockStore } from "../../../storage/fd-block-store.ts";
-import { FileBlockStore } from "../../../storage/file-block-store.ts";
-import { Qcow2FileStore } from "../../../storage/qcow2-file-store.ts";
-import { UnflushedBlocks } from "../../../storage/unflushed-blocks.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
+import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
+import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
+import { UnflushedBlocks } from "../../../storage/blocks/unflushed-blocks.ts";
 import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
 

@@ -6,9 +6,9 @@
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import type { BlockRun } from "../../../protocol/units.ts";
-import type { Completion } from "../../../storage/block-store.ts";
-import type { Cut } from "../../../storage/cut.ts";
-import type { CutStore } from "../../../storage/cut-store.ts";
+import type { Completion } from "../../../storage/blocks/block-store.ts";
+import type { Cut } from "../../../storage/blocks/cut.ts";
+import type { CutStore } from "../../../storage/blocks/cut-store.ts";
 import type { WritesSince } from "./writes-since.ts";
 
 export type AsideFile = { file: string; maxBytes: number };

@@ -5,7 +5,7 @@
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { Generation } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/block-store.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { ArrivalCounts, Attachment, Copies, FencedWrites, WrittenBlocks } from "./attachment.ts";
 
 export class FencedAttachment implements Attachment {

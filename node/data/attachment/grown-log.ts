@@ -6,9 +6,9 @@
 import { existsSync, renameSync, rmSync } from "node:fs";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf, type Generation } from "../../../protocol/units.ts";
-import { FdByteFile, syncDirectoryOf } from "../../../storage/byte-file.ts";
-import { DirtyLog } from "../../../storage/dirty-log.ts";
-import { sizeOfPath } from "../../../storage/path-size.ts";
+import { FdByteFile, syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import type { WritesSince } from "./writes-since.ts";
 
 type Vbd = { path: string; sizeBytes: number; isQcow2?: true; dirtyLogPath: string };

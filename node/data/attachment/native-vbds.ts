@@ -5,10 +5,10 @@
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf, type Generation } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/block-store.ts";
-import { FdByteFile } from "../../../storage/byte-file.ts";
-import { DirtyLog } from "../../../storage/dirty-log.ts";
-import { sizeOfPath } from "../../../storage/path-size.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { FdByteFile } from "../../../storage/files/byte-file.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { openCopy } from "./copy-attachment.ts";
 import { growQcow2Log, growWritesSince } from "./grown-log.ts";

@@ -4,9 +4,9 @@
  * block.
  */
 
-import type { BlockStore, Completion } from "../../../storage/block-store.ts";
-import { blocksCovered, blocksTouched } from "../../../storage/block-store.ts";
-import type { MissingBlockStore } from "../../../storage/missing-block-store.ts";
+import type { BlockStore, Completion } from "../../../storage/blocks/block-store.ts";
+import { blocksCovered, blocksTouched } from "../../../storage/blocks/block-store.ts";
+import type { MissingBlockStore } from "../../../storage/logs/missing-block-store.ts";
 
 export class SupersedingStore implements BlockStore {
   readonly #store: MissingBlockStore;

@@ -5,7 +5,7 @@
  */
 
 import type { Generation } from "../../../protocol/units.ts";
-import { type AllocationProblem, allocateInFull } from "../../../storage/full-allocation.ts";
+import { type AllocationProblem, allocateInFull } from "../../../storage/files/full-allocation.ts";
 import type { Log } from "../../system/log.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { NbdAttachment, NbdVbd } from "./nbd-attachment.ts";

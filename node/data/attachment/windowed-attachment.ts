@@ -18,7 +18,7 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { assert, messageOf } from "../../../protocol/errors.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, type Generation } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/block-store.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { Turns } from "../../system/turns.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
 import { type PointAccess, pointsInWindow } from "./domain-cut.ts";

@@ -6,7 +6,7 @@
  * process, and stopping the domain's writes does not take longer.
  */
 
-import type { BlockStore, Completion } from "../../../storage/block-store.ts";
+import type { BlockStore, Completion } from "../../../storage/blocks/block-store.ts";
 import type { Clock } from "../../system/clock.ts";
 
 /** A domain may exceed its rate for this long, because writes come in bursts. */

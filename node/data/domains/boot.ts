@@ -1,10 +1,10 @@
 /** Starts a domain so that its disk I/O goes through our NBD exports. A domain that runs already is moved to them. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { type DomainSpec, type Hypervisor, hasEnded } from "../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../attachment/attachment.ts";
-import { type DomainSpec, type Hypervisor, hasEnded } from "../hypervisor/hypervisor.ts";
 
 /**
  * True if another program, not Sojourn, starts the domain's process whenever it has ended. That holds only until the

@@ -1,7 +1,7 @@
 /**
  * Examines this host's copies of a domain that is about to migrate here, and decides whether they can be trusted, and
  * whether the source may write to them. Changes nothing: an old copy may save work, but never prevents a migration
- * (ARCHITECTURE.md rule 7).
+ * (architecture.md rule 7).
  */
 
 import { existsSync, statSync } from "node:fs";
@@ -12,14 +12,14 @@ import { isPlainName } from "../../../protocol/names.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import type { Generation } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import { occupiedBytes, sizeOfPath } from "../../../storage/path-size.ts";
-import type { ReplicaRecord, VbdRecord } from "../../../storage/records.ts";
+import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { ReplicaRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { type ArrivingNetworksParts, refuseNetworks } from "../arriving-networks.ts";
-import type { Hypervisor } from "../hypervisor/hypervisor.ts";
-import type { Need, ReceptionRoom } from "../migration/destination/reception-room.ts";
+import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
+import type { Need, ReceptionRoom } from "../transfer/reception-room.ts";
+import { type ArrivingNetworksParts, refuseNetworks } from "./arriving-networks.ts";
 import { KEPT_MAX } from "./kept-copies.ts";
 import { changeOf } from "./vbd-identity.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";

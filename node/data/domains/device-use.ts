@@ -2,10 +2,10 @@
 
 import { readFileSync, realpathSync, statSync } from "node:fs";
 import { basename } from "node:path";
-import { listSysfs, readSysfs, sysfsOf } from "../../../storage/device-number.ts";
-import { isClaimed } from "../../../storage/file-identity.ts";
-import { MappedDevice } from "../block-devices/mapped-device.ts";
-import { type UpperDevice, uppersOf } from "../block-devices/upper-devices.ts";
+import { listSysfs, readSysfs, sysfsOf } from "../../../storage/files/device-number.ts";
+import { isClaimed } from "../../../storage/files/file-identity.ts";
+import { MappedDevice } from "../../hypervisors/kernel/mapped-device.ts";
+import { type UpperDevice, uppersOf } from "../../hypervisors/kernel/upper-devices.ts";
 
 /** In sysfs, each disk that this host's kernel serves to a domain of Xen has a folder here, named `vbd-DOMID-NUMBER`. */
 const XEN_DISKS = "/sys/bus/xen-backend/devices";

@@ -4,7 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { changeDrainNotes, type DrainNote } from "../../config/drained-file.ts";
 import type { Log } from "../../system/log.ts";
 import { Turns } from "../../system/turns.ts";

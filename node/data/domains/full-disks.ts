@@ -3,10 +3,10 @@
 import { statSync } from "node:fs";
 import { dirname } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { FullDisk } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { DomainStatus } from "../hypervisor/hypervisor.ts";
+import type { DomainStatus } from "../../hypervisors/hypervisor.ts";
 import type { HostVbds } from "./host-vbds.ts";
 
 /** Returns the vbds whose disk is full: those whose writes wait in our export, and those that the hypervisor reports. */

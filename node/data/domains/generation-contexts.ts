@@ -7,13 +7,13 @@
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { GenerationLog } from "../../../protocol/generation-log.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, type Generation } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import {
   generationContextName,
   type MetadataContext,
   type StatusExtent,
 } from "../../../storage/nbd/metadata-contexts.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
 import { readGenerationLog } from "./stored-log.ts";
 
 const FLAG_WRITTEN = 1;

@@ -2,9 +2,9 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Log } from "../../system/log.ts";
-import { isOff } from "../hypervisor/hypervisor.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { HostDomains } from "./host-domains.ts";
 

@@ -2,8 +2,8 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
-import type { Hypervisor } from "../hypervisor/hypervisor.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { GuestEndParts } from "./guest-end.ts";
 
 export type GuestStartParts = Omit<GuestEndParts, "migrations"> & {

@@ -6,12 +6,12 @@
 import { existsSync } from "node:fs";
 import { dirname } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
-import { nodeOfPath } from "../../../storage/file-identity.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import { nodeOfPath } from "../../../storage/files/file-identity.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { DomainFolder, isAlive } from "../hypervisor/domain-folder.ts";
-import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
+import { DomainFolder, isAlive } from "../../hypervisors/domain-folder.ts";
+import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 
 export type FolderWithGuests = {
   metadata: Pick<Metadata, "domains">;

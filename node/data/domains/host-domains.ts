@@ -1,7 +1,7 @@
 /**
  * Creates, starts, stops and removes the domains of this host. `HostVbds` handles their vbds. A generation is one
  * stay of a domain on one host. A domain runs here only if the journal gives its newest generation to this host
- * (ARCHITECTURE.md rule 5), also after a restart.
+ * (architecture.md rule 5), also after a restart.
  *
  * `exclusive` allows one operation on a domain at a time. A migration does not hold this lock, so callers check
  * whether the domain migrates before they do anything else with it.
@@ -14,13 +14,13 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
-import type { Commit } from "../../../storage/migration-journal.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
 import type { CreateParams } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { HypervisorError } from "../hypervisor/errors.ts";
-import { type Hypervisor, hasEnded, isOff } from "../hypervisor/hypervisor.ts";
+import { HypervisorError } from "../../hypervisors/errors.ts";
+import { type Hypervisor, hasEnded, isOff } from "../../hypervisors/hypervisor.ts";
 import { boot, isTheirs, takeOver } from "./boot.ts";
 import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";

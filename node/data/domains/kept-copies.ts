@@ -8,8 +8,8 @@
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { KeptCopy, VbdRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { KeptCopy, VbdRecord } from "../../../storage/metadata/records.ts";
 
 /**
  * At most this many old copies of one vbd are kept. Without a limit, a source that proves nothing could fill the disk

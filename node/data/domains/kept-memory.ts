@@ -10,7 +10,7 @@
 import { existsSync } from "node:fs";
 import { type FileHandle, open, readdir, rm, stat, truncate } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
-import { spaceOfFile } from "../../../storage/path-size.ts";
+import { spaceOfFile } from "../../../storage/files/path-size.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { Log } from "../../system/log.ts";

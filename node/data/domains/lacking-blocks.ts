@@ -4,8 +4,8 @@
  */
 
 import type { Generation } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDomains } from "./host-domains.ts";
 import { readGenerationLog } from "./stored-log.ts";
 

@@ -8,9 +8,9 @@
 import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { dirname } from "node:path";
-import type { Metadata } from "../../../storage/metadata.ts";
-import { occupiedBytes } from "../../../storage/path-size.ts";
-import type { DomainRecord, KeptCopy, VbdRecord } from "../../../storage/records.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, KeptCopy, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import { isOwnFile, type PurgeParts, removeDomain } from "./purge.ts";
 

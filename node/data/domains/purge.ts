@@ -3,12 +3,12 @@
 import { existsSync } from "node:fs";
 import { readdir, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
-import { removeUndoLogs } from "../protection/undo-files.ts";
+import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
+import { removeUndoLogs } from "./undo-files.ts";
 
 export type PurgeParts = {
   metadata: Metadata;

@@ -1,6 +1,6 @@
 /**
  * Virtual disks (vbds) that are qcow2 images. The vbd is the image's file, not the disk that the guest sees, so
- * snapshots travel inside it. The vbd's size is the length to which the file may grow (storage/qcow2-file-store.ts).
+ * snapshots travel inside it. The vbd's size is the length to which the file may grow (storage/blocks/qcow2-file-store.ts).
  */
 
 import { statSync } from "node:fs";
@@ -8,9 +8,15 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { toType } from "../../../protocol/command-text.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
-import { findOpenElsewhere } from "../../../storage/file-identity.ts";
-import { readQcow2Header } from "../../../storage/qcow2-header.ts";
-import { openingRanges, otherFileOf, readLayout, roomOf, shorten } from "../../../storage/qcow2-layout.ts";
+import { readQcow2Header } from "../../../storage/blocks/qcow2-header.ts";
+import {
+  openingRanges,
+  otherFileOf,
+  readLayout,
+  roomOf,
+  shorten,
+} from "../../../storage/blocks/qcow2-layout.ts";
+import { findOpenElsewhere } from "../../../storage/files/file-identity.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { CopyFile } from "../attachment/copy-attachment.ts";
 

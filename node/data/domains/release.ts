@@ -8,14 +8,14 @@ import { existsSync, readFileSync } from "node:fs";
 import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
-import { nodeOfPath } from "../../../storage/file-identity.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
+import { nodeOfPath } from "../../../storage/files/file-identity.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { isOff, type Release } from "../../hypervisors/hypervisor.ts";
 import type { ReleasedHere } from "../../ipc/data-side.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { isOff, type Release } from "../hypervisor/hypervisor.ts";
 import type { HostDomains } from "./host-domains.ts";
 import { nameAlso, releasedPlace } from "./released-files.ts";
 

@@ -5,8 +5,8 @@ import { link, mkdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { domainNameOrId } from "../../../protocol/names.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
-import { nodeOfPath } from "../../../storage/file-identity.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
+import { nodeOfPath } from "../../../storage/files/file-identity.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 
 const FOLDER = "released";

@@ -7,8 +7,8 @@ import { closeSync, fsyncSync, ftruncateSync, openSync, statSync, truncateSync }
 import { toType } from "../../../protocol/command-text.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Resize } from "../../ipc/data-side.ts";
 import { formatSize } from "../../system/sizes.ts";

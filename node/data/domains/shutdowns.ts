@@ -1,6 +1,6 @@
 /** Lists the shutdowns in progress. A shutdown may take minutes, so other commands fail instead of waiting for it. */
 
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 
 /** `isDrain`: `undrain` has to start the domain again. `isOvertaken`: `destroy` was called during the shutdown. */

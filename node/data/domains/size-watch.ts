@@ -2,10 +2,10 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import { sizeOfPath } from "../../../storage/path-size.ts";
-import { roomOf } from "../../../storage/qcow2-layout.ts";
-import type { VbdRecord } from "../../../storage/records.ts";
+import { roomOf } from "../../../storage/blocks/qcow2-layout.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "./host-domains.ts";
 

@@ -1,7 +1,7 @@
 /** Keeps a test guest from writing to a file or device that existed before, unless the request allows it. */
 
 import type { CreateParams } from "../../contract/api.ts";
-import type { Hypervisor } from "../hypervisor/hypervisor.ts";
+import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 
 /** Returns the config, changed so that a test guest does not write to existing disks. `note` tells the user about that. */
 export function sparingConfig(

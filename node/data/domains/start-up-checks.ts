@@ -2,8 +2,8 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
-import { hasEnded } from "../hypervisor/hypervisor.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { hasEnded } from "../../hypervisors/hypervisor.ts";
 import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
 import { twinsOf } from "./twins.ts";
 import { tellSizes } from "./vbd-growth.ts";

@@ -6,8 +6,8 @@
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { GenerationLog, type GenerationLogEntry } from "../../../protocol/generation-log.ts";
 import { blockCountOf, type Generation } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord, StoredLogEntry } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, StoredLogEntry } from "../../../storage/metadata/records.ts";
 
 /**
  * Returns the log of the blocks that the domain wrote in each generation (one stay on one host) before the present

@@ -3,10 +3,10 @@
  * released and taken over again gets a new id, and other hosts may still have a copy under the old one.
  */
 
-import { nodeOfPath } from "../../../storage/file-identity.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
-import type { Hypervisor } from "../hypervisor/hypervisor.ts";
+import { nodeOfPath } from "../../../storage/files/file-identity.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 
 export async function twinsOf(
   { domains }: Pick<Metadata, "domains">,

@@ -3,7 +3,7 @@
 import { existsSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
 import { VBDS_MAX } from "../../../protocol/limits.ts";
-import type { VbdRecord } from "../../../storage/records.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { SetParams, VbdRequest } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";

@@ -10,8 +10,8 @@ import {
   type FileIdentity,
   fingerprint,
   isUncountedAndAlike,
-} from "../../../storage/file-identity.ts";
-import type { VbdRecord } from "../../../storage/records.ts";
+} from "../../../storage/files/file-identity.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
 
 /**
  * Returns the record with the file's identity. Call it when no process has the vbd open. If the file cannot be read, the

@@ -2,7 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { sizeOfPath } from "../../../storage/path-size.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
 
 const SECTOR_SIZE_BYTES = 512;

@@ -1,8 +1,8 @@
 /** Finds other users of the file or device of a virtual disk (vbd): two writers would destroy each other's data. */
 
-import { findOpenElsewhere, nodeOfPath } from "../../../storage/file-identity.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/records.ts";
+import { findOpenElsewhere, nodeOfPath } from "../../../storage/files/file-identity.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { hostsUseOf } from "./device-use.ts";
 

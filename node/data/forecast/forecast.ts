@@ -1,6 +1,6 @@
 /** Forecasts how long a migration will take, from measurements of earlier ones. */
 
-import type { MoveRecord } from "../../../storage/forecast-repository.ts";
+import type { MoveRecord } from "../../../storage/metadata/forecast-repository.ts";
 import type { Forecast } from "../../contract/api.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { type Accuracy, accuracyOf, OUTCOMES_MIN, type Ratios, rangeOf } from "./accuracy.ts";

@@ -13,9 +13,9 @@ import {
   type MoveRecord,
   type ToldMove,
   type Transfer,
-} from "../../../storage/forecast-repository.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+} from "../../../storage/metadata/forecast-repository.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { PlanVbd } from "../../contract/api.ts";
 import type { Foretold, Outrun, ProtectionWish, Way } from "../../ipc/data-side.ts";
 import type { Clock } from "../../system/clock.ts";

@@ -7,7 +7,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { SourceContext } from "../../../protocol/source.ts";
 import type { SourceState, Trip } from "../../../protocol/source-state.ts";
 import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
-import type { MoveRecord } from "../../../storage/forecast-repository.ts";
+import type { MoveRecord } from "../../../storage/metadata/forecast-repository.ts";
 import type { Forecast, HopReport, Progress } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";

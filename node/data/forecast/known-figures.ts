@@ -3,7 +3,12 @@
  * host.
  */
 
-import type { LinkRecord, MoveOutcome, MoveRecord, Transfer } from "../../../storage/forecast-repository.ts";
+import type {
+  LinkRecord,
+  MoveOutcome,
+  MoveRecord,
+  Transfer,
+} from "../../../storage/metadata/forecast-repository.ts";
 import type { Conditions } from "./played-migration.ts";
 import { NO_WRITES, writesOf } from "./writes.ts";
 

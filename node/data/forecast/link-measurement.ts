@@ -5,7 +5,7 @@
 
 import { randomBytes } from "node:crypto";
 import { MEASURE_PROTOCOL } from "../../../protocol/limits.ts";
-import type { Transfer } from "../../../storage/forecast-repository.ts";
+import type { Transfer } from "../../../storage/metadata/forecast-repository.ts";
 import type { Network } from "../../network/network.ts";
 import type { Clock } from "../../system/clock.ts";
 

@@ -2,7 +2,11 @@
 
 import type { SourceState, Trip } from "../../../protocol/source-state.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { type MoveOutcome, PASSES_MAX, type Transfer } from "../../../storage/forecast-repository.ts";
+import {
+  type MoveOutcome,
+  PASSES_MAX,
+  type Transfer,
+} from "../../../storage/metadata/forecast-repository.ts";
 import type { HopReport } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Errand } from "./forecast.ts";

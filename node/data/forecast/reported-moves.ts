@@ -1,6 +1,6 @@
 /** Learns from migrations that were recorded before there were forecasts: their reports have sizes and times only. */
 
-import type { DomainRecord, HistoryRecord } from "../../../storage/records.ts";
+import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { HopReport } from "../../contract/api.ts";
 import type { EndedMove } from "./known-figures.ts";
 

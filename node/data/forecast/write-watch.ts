@@ -3,7 +3,7 @@
  * that is rewritten between the two counts adds nothing, so the result may be too low.
  */
 
-import type { Transfer } from "../../../storage/forecast-repository.ts";
+import type { Transfer } from "../../../storage/metadata/forecast-repository.ts";
 import type { Clock } from "../../system/clock.ts";
 
 /** The time between the two counts. */

@@ -5,7 +5,7 @@
  *     written(t) = rate · τ · (1 − e^(−t/τ))
  */
 
-import type { Transfer } from "../../../storage/forecast-repository.ts";
+import type { Transfer } from "../../../storage/metadata/forecast-repository.ts";
 
 /** `settlingMs`: the τ of the formula above. Infinite for a guest that always writes to new places. */
 export type Writes = { bytesPerMs: number; settlingMs: number };

@@ -6,7 +6,7 @@ import { lstatSync, mkdirSync, readFileSync, realpathSync } from "node:fs";
 import type { Socket } from "node:net";
 import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
-import { xenPath } from "../hypervisor/xen/xl.ts";
+import { xenPath } from "../../hypervisors/xen/xl.ts";
 
 export const FUSE_UNIT = "sojourn-fuse.service";
 
@@ -50,7 +50,7 @@ export function makeFuseFolder(folder: string): void {
 /** Starts a fuse. Resolves when `systemd-run` or the child process has ended, with the reason if it has failed. */
 export function launchFuse(folder: string, dataDir: string): Promise<string | undefined> {
   // In the bundled build, fuse.js is in the same folder as this code.
-  const script = import.meta.url.endsWith(".ts") ? "../../fuse/fuse.ts" : "./fuse.js";
+  const script = import.meta.url.endsWith(".ts") ? "../../fencing/fuse.ts" : "./fuse.js";
   const args = [...NODE_FLAGS, fileURLToPath(new URL(script, import.meta.url)), folder, dataDir];
   return isService() ? asUnit(args) : asChild(args);
 }

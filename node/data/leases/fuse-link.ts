@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
-import { type Answer, type Order, SOCKET_NAME, type Wick } from "../../fuse/orders.ts";
+import { type Answer, type Order, SOCKET_NAME, type Wick } from "../../fencing/orders.ts";
 import { connectUnix } from "../../system/connect-unix.ts";
 import type { Log } from "../../system/log.ts";
 import { uptimeMs } from "../../system/uptime.ts";

@@ -9,11 +9,11 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Wick } from "../../fuse/orders.ts";
+import type { Wick } from "../../fencing/orders.ts";
+import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import type { Lease, LeaseLook } from "../../ipc/lease-side.ts";
 import type { Log } from "../../system/log.ts";
 import { uptimeMs } from "../../system/uptime.ts";
-import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
 import type { FuseLink } from "./fuse-link.ts";
 
 export type GuardedGuestParts = {
@@ -231,7 +231,7 @@ export class GuardedGuest {
   }
 
   async #end(): Promise<void> {
-    const { guestAt } = await import("../../fuse/guests.ts");
+    const { guestAt } = await import("../../fencing/guests.ts");
     const guest = guestAt(this.#wick.guest);
     await guest.find();
     if (!this.mayRun && this.#quiet === undefined && guest.end(false)) this.#endedAtMs = uptimeMs();

@@ -1,7 +1,7 @@
 /** Connects the leases to the journal and to the migrations of this host. */
 
 import { isBeforeHandover } from "../../../protocol/source.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { OutgoingMigration } from "../migration/source/outgoing-migration.ts";

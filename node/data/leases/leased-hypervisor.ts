@@ -4,8 +4,13 @@
  */
 
 import { NodeError } from "../../errors/errors.ts";
+import {
+  type DomainSpec,
+  type Hypervisor,
+  isOff,
+  type OutgoingMemory,
+} from "../../hypervisors/hypervisor.ts";
 import { uptimeMs } from "../../system/uptime.ts";
-import { type DomainSpec, type Hypervisor, isOff, type OutgoingMemory } from "../hypervisor/hypervisor.ts";
 import type { GuardedGuest } from "./guarded-guest.ts";
 
 export type LeasedParts = {

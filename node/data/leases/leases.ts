@@ -5,17 +5,17 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { NodeError } from "../../errors/errors.ts";
-import { readSaved, type Wick } from "../../fuse/orders.ts";
+import { readSaved, type Wick } from "../../fencing/orders.ts";
+import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
+import { withPermit } from "../../hypervisors/libvirt-starts.ts";
+import { type Mark, readMarks, removeMark, writeMark } from "../../hypervisors/marks.ts";
 import type { Guardable, Lease, LeaseLook, LeaseSide } from "../../ipc/lease-side.ts";
 import type { Log } from "../../system/log.ts";
 import { uptimeMs } from "../../system/uptime.ts";
-import { type Hypervisor, isOff } from "../hypervisor/hypervisor.ts";
 import { fuseFolder, makeFuseFolder } from "./fuse-launch.ts";
 import { FuseLink } from "./fuse-link.ts";
 import { GRACE_MS, GuardedGuest } from "./guarded-guest.ts";
 import { leased } from "./leased-hypervisor.ts";
-import { withPermit } from "./libvirt-starts.ts";
-import { type Mark, readMarks, removeMark, writeMark } from "./marks.ts";
 import { type HostFacts, markOf, obstacleOf, placeOf, watchdogOf } from "./obstacles.ts";
 
 export type LeasesParts = HostFacts & {

@@ -6,13 +6,13 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { NodeConfig } from "../../config/config.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
-import type { GuestPlace } from "../../fuse/orders.ts";
+import type { GuestPlace } from "../../fencing/orders.ts";
+import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
+import { HOOK_PATH } from "../../hypervisors/libvirt/elsewhere.ts";
+import { guardedLines } from "../../hypervisors/libvirt-starts.ts";
+import type { Mark } from "../../hypervisors/marks.ts";
+import { xenRole } from "../../hypervisors/xen/dom0.ts";
 import type { Guardable } from "../../ipc/lease-side.ts";
-import { parseLibvirtConfig } from "../hypervisor/libvirt/config.ts";
-import { HOOK_PATH } from "../hypervisor/libvirt/elsewhere.ts";
-import { xenRole } from "../hypervisor/xen/dom0.ts";
-import { guardedLines } from "./libvirt-starts.ts";
-import type { Mark } from "./marks.ts";
 
 export type HostFacts = { paths: HostPaths; config: Pick<NodeConfig, "restart" | "xen"> };
 
@@ -47,7 +47,7 @@ export async function obstacleOf(
   if (watchdog !== undefined && watchdog !== "xen" && !existsSync(watchdog))
     return `restart.watchdog is set, and there is no ${watchdog}; \`modprobe softdog\` makes one on a machine without a watchdog`;
   try {
-    const calls = await import("../../fuse/calls.ts");
+    const calls = await import("../../fencing/calls.ts");
     if (hypervisor === "xen") calls.xen();
     return undefined;
   } catch (error) {

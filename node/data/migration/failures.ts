@@ -1,7 +1,7 @@
 /** Notes why a migration away from this host failed, so that users can read it also after a restart of the daemon. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { WaitingRecord } from "../../../storage/records.ts";
+import type { WaitingRecord } from "../../../storage/metadata/records.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { OutgoingParts } from "./source/outgoing-parts.ts";
 

@@ -1,6 +1,6 @@
 /** One migration out of this host, from the request until the end. The caller that asked for it waits on `result`. */
 
-import type { WaitingRecord } from "../../../storage/records.ts";
+import type { WaitingRecord } from "../../../storage/metadata/records.ts";
 import type { HopReport } from "../../contract/api.ts";
 
 export class MigrationPlace {

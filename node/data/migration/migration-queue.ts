@@ -9,8 +9,8 @@
 import { randomUUID } from "node:crypto";
 import { messageOf, toError } from "../../../protocol/errors.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import type { DomainRecord, WaitingRecord } from "../../../storage/records.ts";
-import type { WaitingMigrations } from "../../../storage/waiting-repository.ts";
+import type { DomainRecord, WaitingRecord } from "../../../storage/metadata/records.ts";
+import type { WaitingMigrations } from "../../../storage/metadata/waiting-repository.ts";
 import type { BandwidthRule, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";

@@ -7,14 +7,14 @@
 import { messageOf, toError } from "../../../protocol/errors.ts";
 import { MEMORY_PROTOCOL, MIGRATION_PROTOCOL } from "../../../protocol/limits.ts";
 import * as source from "../../../protocol/source.ts";
-import { occupiedBytes } from "../../../storage/path-size.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Network } from "../../network/network.ts";
 import type { CopiesParts } from "../domains/copies.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
-import { isOff } from "../hypervisor/hypervisor.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingDomainParts } from "./destination/incoming-domain.ts";
 import { IncomingMigrations, type IncomingParts } from "./destination/incoming-migrations.ts";

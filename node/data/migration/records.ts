@@ -5,8 +5,8 @@
 
 import { isDeepStrictEqual } from "node:util";
 import { isDiskFull } from "../../../storage/errors.ts";
-import type { JournalEntry } from "../../../storage/journal-records.ts";
-import type { MigrationJournal, RecordCommit } from "../../../storage/migration-journal.ts";
+import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
+import type { MigrationJournal, RecordCommit } from "../../../storage/metadata/migration-journal.ts";
 
 /** The journal refused the record because its disk is full or fails. The message is for users on both hosts. */
 export class RecordRefused extends Error {

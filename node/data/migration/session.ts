@@ -10,12 +10,12 @@ import { messageOf, ProtocolError, toError } from "../../../protocol/errors.ts";
 import type { Message } from "../../../protocol/messages.ts";
 import { createCodec, type Decoder, type Frame } from "../../../protocol/wire.ts";
 import type { Channel } from "../../network/network.ts";
+import { Outbox, type Precedence } from "../transfer/outbox.ts";
+import type { PackOptions } from "../transfer/packing/packer.ts";
+import { unpack } from "../transfer/packing/zstd.ts";
+import { PackingStream, UnpackingStream } from "../transfer/packing/zstd-stream.ts";
+import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import { crashIfOurs } from "./machine-driver.ts";
-import { Outbox, type Precedence } from "./outbox.ts";
-import type { PackOptions } from "./packing/packer.ts";
-import { unpack } from "./packing/zstd.ts";
-import { PackingStream, UnpackingStream } from "./packing/zstd-stream.ts";
-import type { RateLimiter } from "./rate-limiter.ts";
 
 export const codec = createCodec({ crc32: (bytes, seed) => crc32(bytes, seed) });
 

@@ -5,8 +5,8 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import type { JournalEntry } from "../../../storage/journal-records.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
+import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 

@@ -1,12 +1,12 @@
 /** Reaches the QEMU guest agent of a running domain: through libvirt, or through the socket of Sojourn's own QEMU. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
-import { DomainFolder } from "../hypervisor/domain-folder.ts";
-import { parseLibvirtConfig } from "../hypervisor/libvirt/config.ts";
-import { isNoDomain, type Virsh, VirshError } from "../hypervisor/libvirt/virsh.ts";
-import { agentSocketOf } from "../hypervisor/qemu/agent-channel.ts";
-import { parseQemuConfig } from "../hypervisor/qemu/config.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { DomainFolder } from "../../hypervisors/domain-folder.ts";
+import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
+import { isNoDomain, type Virsh, VirshError } from "../../hypervisors/libvirt/virsh.ts";
+import { agentSocketOf } from "../../hypervisors/qemu/agent-channel.ts";
+import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
 import { AgentError, AgentSocket, type GuestAgent } from "./agent-socket.ts";
 
 export type AgentParts = { runDir: string; virsh: Virsh };

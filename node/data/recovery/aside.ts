@@ -6,8 +6,8 @@
 import { existsSync, readdirSync, statSync } from "node:fs";
 import { rename } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { DomainRecord, HistoryRecord } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
 import { newFileOf } from "../domains/copies.ts";

@@ -8,17 +8,22 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { Testimony } from "../../../protocol/recovery.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import type { TermsRecord } from "../../../storage/point-records.ts";
-import type { CustodyRecord, DomainRecord, HistoryRecord, StoredLogEntry } from "../../../storage/records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
+import type {
+  CustodyRecord,
+  DomainRecord,
+  HistoryRecord,
+  StoredLogEntry,
+} from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
 import { certify } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { refuseOtherFile, withFormats } from "../domains/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/stored-log.ts";
-import { isOff } from "../hypervisor/hypervisor.ts";
 
 export type OwnershipParts = {
   self: string;

@@ -5,13 +5,13 @@
 import { existsSync } from "node:fs";
 import type { GuestState, Testimony } from "../../../protocol/recovery.ts";
 import { blockCountOf, type Generation } from "../../../protocol/units.ts";
-import { FdByteFile } from "../../../storage/byte-file.ts";
-import type { JournalEntry } from "../../../storage/journal-records.ts";
-import type { Metadata } from "../../../storage/metadata.ts";
-import { presentPoint } from "../../../storage/point-repository.ts";
-import { PresenceLog } from "../../../storage/presence-log.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
-import { isBootable } from "../../../storage/replica-repository.ts";
+import { FdByteFile } from "../../../storage/files/byte-file.ts";
+import { PresenceLog } from "../../../storage/logs/presence-log.ts";
+import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 

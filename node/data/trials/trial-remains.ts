@@ -10,10 +10,10 @@ import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { DomainFolder, isAlive } from "../../hypervisors/domain-folder.ts";
+import { removeLogs } from "../../hypervisors/xen/trial-guest.ts";
+import { xenPath } from "../../hypervisors/xen/xl.ts";
 import { begun } from "../../system/child-process.ts";
-import { DomainFolder, isAlive } from "../hypervisor/domain-folder.ts";
-import { removeLogs } from "../hypervisor/xen/trial-guest.ts";
-import { xenPath } from "../hypervisor/xen/xl.ts";
 
 const MARKER = /^try-([0-9a-f-]{36})$/;
 

@@ -1,16 +1,16 @@
 /** Turns a domain's settings into those of a throw-away guest, which must reach nothing that the domain itself uses. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { isNetworkAllowed } from "../arriving-networks.ts";
-import type { HypervisorKind } from "../hypervisor/hypervisor.ts";
-import { parseLibvirtConfig } from "../hypervisor/libvirt/config.ts";
-import { trialObstacle } from "../hypervisor/libvirt/trial-xml.ts";
-import { parseQemuConfig } from "../hypervisor/qemu/config.ts";
-import { standIns } from "../hypervisor/qemu/stand-ins.ts";
-import { parseXenConfig } from "../hypervisor/xen/config.ts";
-import { NO_NETWORK } from "../hypervisor/xen/trial-guest.ts";
+import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
+import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
+import { trialObstacle } from "../../hypervisors/libvirt/trial-xml.ts";
+import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
+import { standIns } from "../../hypervisors/qemu/stand-ins.ts";
+import { parseXenConfig } from "../../hypervisors/xen/config.ts";
+import { NO_NETWORK } from "../../hypervisors/xen/trial-guest.ts";
+import { isNetworkAllowed } from "../domains/arriving-networks.ts";
 
 export type TrialSettingsParts = { hostName: string; networksAllowed?: readonly string[] };
 

@@ -3,7 +3,7 @@ import { domainRows } from "../../../node/api/domains/domain-rows.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { progress } from "./samples.ts";
 
 /**

@@ -10,7 +10,7 @@ import type { ApiParts } from "../../../node/api/parts.ts";
 import type { ApiCall } from "../../../node/contract/api.ts";
 import type { HostDifference, Needy } from "../../../node/ipc/data-side.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { hopReport } from "./samples.ts";
 
 const OLDER = { text: "its Xen is 4.14", isFatal: false };

@@ -3,7 +3,7 @@
 import { expect, test } from "vitest";
 import { settingsOfNew } from "../../../node/api/domains/machines-elsewhere.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
-import { isMachineOpen, withMachine } from "../../../node/data/hypervisor/qemu/new-machine.ts";
+import { isMachineOpen, withMachine } from "../../../node/hypervisors/qemu/new-machine.ts";
 
 const OLD = ["pc-q35-6.2", "pc-q35-7.2"];
 const NEW = [...OLD, "pc-q35-8.2", "pc-q35-9.0", "pc-q35-10.0"];

@@ -2,9 +2,9 @@ import { expect, test } from "vitest";
 import { domainElsewhere, rowCalled } from "../../../node/api/names.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
 import { presentDomain } from "../../../node/api/typed-names.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { domainRow } from "./samples.ts";
 
 type Claim = {

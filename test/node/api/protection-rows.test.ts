@@ -1,7 +1,7 @@
 /** Tests what people are told about fresh copies: how far one is behind, and why. */
 
 import { expect, test } from "vitest";
-import { protections } from "../../../node/api/protection/protection-rows.ts";
+import { protections } from "../../../node/api/replication/protection-rows.ts";
 import { formatReplica } from "../../../node/cli/list.ts";
 import { formatFreshness, formatPoints, formatProtection } from "../../../node/cli/points.ts";
 import type { Known } from "../../../node/data/forecast/known-figures.ts";

@@ -2,8 +2,8 @@ import { expect, test } from "vitest";
 import { type PurgeParts, purge } from "../../../node/api/domains/purge.ts";
 import { Recovery } from "../../../node/control/recovery/recovery.ts";
 import type { RecoveryParts } from "../../../node/control/recovery/recovery-parts.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 
 const RECORD: DomainRecord = {
   ...{ id: "d", name: "web", hypervisor: "wasm", memoryBytes: 1, config: "{}", vbds: [] },

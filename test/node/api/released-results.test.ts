@@ -6,8 +6,8 @@ import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { z } from "zod";
 import { hostPaths } from "../../../node/config/host-paths.ts";
-import { QUESTIONS } from "../../../node/contract/questions.ts";
-import { LevelMetadata } from "../../../storage/metadata.ts";
+import { QUESTIONS } from "../../../node/contract/methods.ts";
+import { LevelMetadata } from "../../../storage/metadata/metadata.ts";
 import { runSojourn } from "../cli/run-sojourn.ts";
 import { releasedEvents, releasedOutputs, releasedResults } from "./released-schemas.ts";
 

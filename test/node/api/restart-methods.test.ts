@@ -1,15 +1,15 @@
 /** Tests which host `protect --restart` chooses for the copy, and what it then says. */
 
 import { expect, test } from "vitest";
+import { restartHandlers } from "../../../node/api/failover/restart-methods.ts";
+import { withRestart } from "../../../node/api/failover/restart-rows.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
-import { restartHandlers } from "../../../node/api/restarts/restart-methods.ts";
-import { withRestart } from "../../../node/api/restarts/restart-rows.ts";
 import { formatRestarting } from "../../../node/cli/restart.ts";
 import type { Protection, Restarting } from "../../../node/contract/api.ts";
-import type { GuardWish } from "../../../node/control/guard/guard-changes.ts";
+import type { GuardWish } from "../../../node/control/failover/guard-changes.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 
 const GIB = 2 ** 30;
 const WEB = domainRecord({ id: "web", name: "web", owner: "alpha", memoryBytes: 2 * GIB });

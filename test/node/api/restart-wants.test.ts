@@ -1,13 +1,13 @@
 /** Tests what `status` and the metrics say about domains that restart by themselves. */
 
 import { expect, it } from "vitest";
+import { stuckRestarts, unreadyRestarts } from "../../../node/api/failover/restart-wants.ts";
 import { takeoverFamilies } from "../../../node/api/metrics/restart-metrics.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
-import { stuckRestarts, unreadyRestarts } from "../../../node/api/restarts/restart-wants.ts";
 import { TriedCopies } from "../../../node/api/trials/tried-copies.ts";
 import type { DomainRow, Restart } from "../../../node/contract/api.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 
 const GIB = 2 ** 30;
 

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "vitest";
 import { z } from "zod";
-import { API_METHODS, QUESTIONS, questionOf } from "../../../node/contract/questions.ts";
+import { API_METHODS, QUESTIONS, questionOf } from "../../../node/contract/methods.ts";
 import { CheckedClient } from "../../../testnet/checked-client.ts";
 import * as samples from "./samples.ts";
 import { startTestDaemon } from "./test-daemon.ts";

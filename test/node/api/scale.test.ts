@@ -11,8 +11,8 @@ import { withTypedNames } from "../../../node/api/typed-names.ts";
 import type { ApiHandlers } from "../../../node/contract/api.ts";
 import type { LookedAt } from "../../../node/ipc/data-side.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
-import { CountingStore } from "../../storage/counting-store.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import { CountingStore } from "../../storage/blocks/counting-store.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { GossipHosts } from "../control/peers/gossip-hosts.ts";
 import { crowdHandlers } from "./crowd.ts";
 

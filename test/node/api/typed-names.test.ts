@@ -6,7 +6,7 @@ import { namedHost } from "../../../node/contract/named-host.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { nearestName } from "../../../node/system/nearest-name.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { handlersOf } from "./test-daemon.ts";
 
 const ID = "d8a1b2c3-4a55-4c2f-9a3c-7e0d9b110b8f";

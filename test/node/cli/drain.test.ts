@@ -8,7 +8,7 @@ import { DrainNotes } from "../../../node/data/domains/drain-notes.ts";
 import { controlError } from "../../../node/errors/control-errors.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
-import type { DomainRecord } from "../../../storage/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { environmentOf } from "../../../testnet/executable.ts";
 import { domainDetail, domainRow, progress, readyRestart } from "../api/samples.ts";
 import { startTestDaemon, type TestDaemon } from "../api/test-daemon.ts";

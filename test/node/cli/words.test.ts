@@ -8,7 +8,7 @@ import { arrange } from "../../../node/cli/early-options.ts";
 import { formatFittingTable } from "../../../node/cli/fitting-table.ts";
 import { buildProgram } from "../../../node/cli/main.ts";
 import type { Column } from "../../../node/cli/output.ts";
-import { DOMAIN_SETTINGS } from "../../../node/docs/build.ts";
+import { DOMAIN_SETTINGS } from "../../../node/package/docs/build.ts";
 import { domainRow, hostInfo, hostRows } from "../api/samples.ts";
 import { startTestDaemon } from "../api/test-daemon.ts";
 import { runSojourn } from "./run-sojourn.ts";

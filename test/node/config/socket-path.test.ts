@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { hostPaths } from "../../../node/config/host-paths.ts";
 import { dataFolder, findSocketPath, tooLongForDomains } from "../../../node/config/socket-path.ts";
-import { DomainFolder } from "../../../node/data/hypervisor/domain-folder.ts";
+import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
 
 describe("when a command looks for the daemon's socket", () => {
   let dataDir: string;

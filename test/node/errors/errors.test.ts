@@ -1,8 +1,6 @@
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, test } from "vitest";
-import { DeviceError } from "../../../node/data/block-devices/errors.ts";
-import { HypervisorError } from "../../../node/data/hypervisor/errors.ts";
 import { ApiError } from "../../../node/errors/control-errors.ts";
 import { EXIT_CODES } from "../../../node/errors/error-entry.ts";
 import {
@@ -12,11 +10,13 @@ import {
   type NodeErrorFacts,
 } from "../../../node/errors/errors.ts";
 import { nodeErrorOf } from "../../../node/errors/told-errors.ts";
+import { HypervisorError } from "../../../node/hypervisors/errors.ts";
+import { DeviceError } from "../../../node/hypervisors/kernel/errors.ts";
 import { NetworkError } from "../../../node/network/errors.ts";
 import { RpcError } from "../../../node/system/rpc.ts";
 import { ProtocolError } from "../../../protocol/errors.ts";
 import { StorageError } from "../../../storage/errors.ts";
-import { MetadataError, type MetadataErrorDetail } from "../../../storage/metadata-errors.ts";
+import { MetadataError, type MetadataErrorDetail } from "../../../storage/metadata/metadata-errors.ts";
 
 /** An example of the details of every error code. The compiler reports a code without an example. */
 const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {

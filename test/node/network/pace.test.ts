@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { type AddressInfo, connect, createServer } from "node:net";
 import { expect, it } from "vitest";
-import { isSlow } from "../../../node/data/migration/source/slow-link.ts";
+import { isSlow } from "../../../node/data/transfer/slow-link.ts";
 import { paceOf } from "../../../node/network/pace.ts";
 import { tcpInfo } from "../../../node/network/socket-options.ts";
 

@@ -6,7 +6,7 @@ import { promisify } from "node:util";
 import { rolldown } from "rolldown";
 import { describe, expect, it, onTestFinished } from "vitest";
 import { program } from "../../../rolldown.config.ts";
-import { linuxCalls } from "../../../storage/linux.ts";
+import { linuxCalls } from "../../../storage/files/linux.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..", "..");
 const SOURCE = join(ROOT, "node", "system", "memory-return.ts");

@@ -5,8 +5,8 @@
 import { spawn } from "node:child_process";
 import { closeSync, openSync } from "node:fs";
 import { Hooks } from "../../../node/data/hooks/hooks.ts";
-import { DomainFolder } from "../../../node/data/hypervisor/domain-folder.ts";
-import { launchGuest } from "../../../node/data/hypervisor/wasm/guest-launch.ts";
+import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
+import { launchGuest } from "../../../node/hypervisors/wasm/guest-launch.ts";
 import { begun } from "../../../node/system/child-process.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 

@@ -1,5 +1,5 @@
 /**
- * One simulated host. Its daemon drives the real state machine as `node/control/guard/` does, and keeps the guest within
+ * One simulated host. Its daemon drives the real state machine as `node/control/failover/` does, and keeps the guest within
  * its lease as `node/data/leases/` does. Its fuse goes on while the daemon is paused or dead, but may be late.
  */
 

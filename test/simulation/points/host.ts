@@ -4,12 +4,12 @@ import { mkdirSync, readFileSync } from "node:fs";
 import { type HostPaths, hostPaths } from "../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../node/data/attachment/nbd-attachment.ts";
 import { HostDomains } from "../../../node/data/domains/host-domains.ts";
-import type { DomainState, Hypervisor } from "../../../node/data/hypervisor/hypervisor.ts";
-import { ReceptionRoom } from "../../../node/data/migration/destination/reception-room.ts";
 import type { Migrations } from "../../../node/data/migration/migrations.ts";
-import { IncomingPoints } from "../../../node/data/protection/incoming-points.ts";
-import { Protections } from "../../../node/data/protection/protections.ts";
 import { DomainRecovery } from "../../../node/data/recovery/domain-recovery.ts";
+import { IncomingPoints } from "../../../node/data/replication/incoming-points.ts";
+import { Protections } from "../../../node/data/replication/protections.ts";
+import { ReceptionRoom } from "../../../node/data/transfer/reception-room.ts";
+import type { DomainState, Hypervisor } from "../../../node/hypervisors/hypervisor.ts";
 import type { HeldPoints } from "../../../node/ipc/held-points.ts";
 import type { MemoryConnection, MemoryHub, MemoryNetwork } from "../../../node/network/memory-network.ts";
 import type { ChannelHandler } from "../../../node/network/network.ts";
@@ -18,9 +18,9 @@ import { type FaultPoint, FaultPoints } from "../../../node/system/fault-points.
 import { type Log, NO_LOG } from "../../../node/system/log.ts";
 import { SpareCores } from "../../../node/system/spare-cores.ts";
 import { POINTS_PROTOCOL } from "../../../protocol/limits.ts";
-import type { Durability, Scan, WriteOperation } from "../../../storage/key-value-store.ts";
+import type { Durability, Scan, WriteOperation } from "../../../storage/metadata/key-value-store.ts";
 import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
-import { MemoryMetadata, MemoryStore } from "../../storage/memory-metadata.ts";
+import { MemoryMetadata, MemoryStore } from "../../storage/metadata/memory-metadata.ts";
 import type { Prng } from "../prng.ts";
 import { Machine } from "./machine.ts";
 

@@ -2,12 +2,12 @@
 
 import type { Mutant } from "../mutants.ts";
 
-const FOLDER = "node/data/protection";
+const FOLDER = "node/data/replication";
 
 export const POINT_MUTANTS: readonly Mutant[] = [
   {
     name: "a block is overwritten before its undo record is synced",
-    file: "storage/undo-log.ts",
+    file: "storage/logs/undo-log.ts",
     find: "contentsCrc32 }));\n      await this.#sync();",
     replace: "contentsCrc32 }));",
   },

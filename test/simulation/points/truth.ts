@@ -1,7 +1,7 @@
 /** Knows what the domain's disks had at each instant of each generation, and checks hosts' points against that. */
 
 import { readFileSync } from "node:fs";
-import type { PinnedPoint } from "../../../node/data/protection/point-pins.ts";
+import type { PinnedPoint } from "../../../node/data/replication/point-pins.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 
 export class Violation extends Error {}

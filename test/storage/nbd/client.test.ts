@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import type { NbdAddress } from "../../../storage/nbd/server.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import { exportOf, GatedStore, octets, serve, temporaryDirectory } from "./fixtures.ts";
 
 const GREETING = "4e42444d41474943 49484156454f5054 0003";

@@ -1,5 +1,5 @@
 /** A store that delays its operations, to try how clients behave with a slow disk. */
-import type { BlockStore, Completion, Extent } from "../../../storage/block-store.ts";
+import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
 
 export type DelayOptions = { readMs?: number; writeMs?: number; flushMs?: number };
 

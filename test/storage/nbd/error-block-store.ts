@@ -2,7 +2,7 @@
  * A store that fails at random, to try how clients behave with a faulty disk. The seed alone determines which
  * operations fail, so a failure can be reproduced.
  */
-import type { BlockStore, Completion, Extent } from "../../../storage/block-store.ts";
+import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
 import { StorageError } from "../../../storage/errors.ts";
 
 export type FailingOperation = "read" | "write" | "writeZeroes" | "trim" | "flush";

@@ -1,6 +1,6 @@
 import { describe, expect, it } from "vitest";
 import { blockStoreContract } from "../../contract/block-store.contract.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import { DelayBlockStore } from "./delay-block-store.ts";
 import { ErrorBlockStore } from "./error-block-store.ts";
 

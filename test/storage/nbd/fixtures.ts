@@ -7,13 +7,13 @@ import { connect, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { onTestFinished } from "vitest";
-import type { BlockStore, Completion, Extent } from "../../../storage/block-store.ts";
+import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import { encodeGo, encodeOption, encodeRequest } from "../../../storage/nbd/client-codec.ts";
 import { NBD_OPT } from "../../../storage/nbd/constants.ts";
 import { ExportRegistry, type NbdExport } from "../../../storage/nbd/export-registry.ts";
 import { type NbdAddress, NbdServer, type NbdServerOptions } from "../../../storage/nbd/server.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 
 /** A store in memory whose operations complete at once, or wait until the test releases them. */
 export class GatedStore implements BlockStore {

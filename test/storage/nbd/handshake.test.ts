@@ -3,7 +3,7 @@ import { encodeGo, encodeMetaContexts, encodeOption } from "../../../storage/nbd
 import { NBD_OPT, OPTION_SIZE_BYTES_MAX, OPTIONS_MAX } from "../../../storage/nbd/constants.ts";
 import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { greeting, type HandshakeState, octetsWanted, step } from "../../../storage/nbd/handshake.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import { exportOf, octets } from "./fixtures.ts";
 
 const REPLY = "0003e889045565a9";

@@ -10,7 +10,7 @@ import {
 } from "../../../storage/nbd/reconnecting-client.ts";
 import { type NbdAddress, NbdServer } from "../../../storage/nbd/server.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import { ErrorBlockStore } from "./error-block-store.ts";
 import { exportOf, GatedStore, serve, temporaryDirectory } from "./fixtures.ts";
 

@@ -1,7 +1,7 @@
 import { describe, expect, it } from "vitest";
 import { NBD_CMD, NBD_ERRNO, NBD_FLAG } from "../../../storage/nbd/constants.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import {
   connected,
   exportOf,

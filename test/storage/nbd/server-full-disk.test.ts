@@ -1,8 +1,8 @@
 import { expect, it } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { SpaceWaitingStore } from "../../../storage/blocks/space-waiting-store.ts";
 import { NBD_CMD } from "../../../storage/nbd/constants.ts";
-import { SpaceWaitingStore } from "../../../storage/space-waiting-store.ts";
-import { ThinBlockStore } from "../thin-block-store.ts";
+import { ThinBlockStore } from "../blocks/thin-block-store.ts";
 import { exportOf, raw, rawConnected, SIZE_BYTES, serve, simpleReply } from "./fixtures.ts";
 
 const { WRITE, FLUSH } = NBD_CMD;

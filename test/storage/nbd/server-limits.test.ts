@@ -7,7 +7,7 @@ import { NBD_CMD, NBD_OPT } from "../../../storage/nbd/constants.ts";
 import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../storage/nbd/server.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import {
   connected,
   exportOf,

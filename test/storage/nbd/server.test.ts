@@ -1,7 +1,7 @@
 import { describe, expect, it } from "vitest";
 import { NBD_CMD, NBD_CMD_FLAG, NBD_ERRNO } from "../../../storage/nbd/constants.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
-import { MemoryBlockStore } from "../memory-block-store.ts";
+import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import { forSeeds } from "../random.ts";
 import {
   connected,

@@ -2,7 +2,7 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { FileBlockStore } from "../../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import { VolatileDisk } from "../../../testnet/xen/volatile-disk.ts";
 

@@ -5,7 +5,7 @@
  * the daemon or of the guest, but not of the host.
  */
 
-import { WriteTracker } from "../../block-devices/write-tracker.ts";
+import { WriteTracker } from "../../../hypervisors/kernel/write-tracker.ts";
 import { NativeVbds, refuseResized } from "../native-vbds.ts";
 import { NbdAttachment } from "../nbd-attachment.ts";
 import type { VbdHolder } from "../vbd-holder.ts";

@@ -14,10 +14,10 @@ import { join } from "node:path";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { NbdClient } from "../../../../storage/nbd/client.ts";
+import { QmpError } from "../../../hypervisors/qmp/errors.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
+import { mapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import { descriptorCalls } from "../../../system/descriptors.ts";
-import { QmpError } from "../../qmp/errors.ts";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
-import { mapNode } from "../../qmp/vbd-nodes.ts";
 
 /**
  * The bitmaps of one of QEMU's block nodes, `node`; their union is read. They are disabled, so they record no further

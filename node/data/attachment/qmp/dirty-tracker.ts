@@ -15,8 +15,8 @@
 import { randomBytes } from "node:crypto";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, type Generation } from "../../../../protocol/units.ts";
-import type { BlockNodeInfo, TransactionAction } from "../../qmp/commands.ts";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
+import type { BlockNodeInfo, TransactionAction } from "../../../hypervisors/qmp/commands.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { Harvest } from "../vbd-holder.ts";
 import { type ReadingOptions, readBitmaps } from "./bitmap-reader.ts";
 

@@ -4,7 +4,7 @@
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
-import type { BlockdevOptions, BlockNodeInfo } from "../../qmp/commands.ts";
+import type { BlockdevOptions, BlockNodeInfo } from "../../../hypervisors/qmp/commands.ts";
 import {
   activate,
   connectVbds,
@@ -15,9 +15,9 @@ import {
   putUpperNodes,
   qcow2NodesOf,
   takeUpperNodes,
-} from "../../qmp/libvirt-disks.ts";
-import { formatOptions, type Qcow2Nodes } from "../../qmp/qcow2-nodes.ts";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
+} from "../../../hypervisors/qmp/libvirt-disks.ts";
+import { formatOptions, type Qcow2Nodes } from "../../../hypervisors/qmp/qcow2-nodes.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { Harvest, VbdHolder } from "../vbd-holder.ts";
 import { DirtyTracker } from "./dirty-tracker.ts";
 import { renewLength, withinVbds } from "./qcow2-storage.ts";

@@ -5,7 +5,7 @@
  */
 
 import { closeSync, openSync } from "node:fs";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 
 /** The names by which QEMU can open the vbds' files. Call `forget` once QEMU has opened them. */
 export type NamedFiles = { readonly names: readonly string[]; forget(): Promise<void> };

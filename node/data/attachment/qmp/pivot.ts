@@ -5,10 +5,10 @@
  */
 
 import { NodeError } from "../../../errors/errors.ts";
-import type { BlockdevOptions } from "../../qmp/commands.ts";
-import { QmpError } from "../../qmp/errors.ts";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
-import { isChildOf } from "../../qmp/vbd-nodes.ts";
+import type { BlockdevOptions } from "../../../hypervisors/qmp/commands.ts";
+import { QmpError } from "../../../hypervisors/qmp/errors.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
+import { isChildOf } from "../../../hypervisors/qmp/vbd-nodes.ts";
 
 /**
  * The switch of one vbd. `reopened`: the new options of the upper node, whose `file` names its new child node. `child`:

@@ -3,9 +3,9 @@
 import { statSync } from "node:fs";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
-import { shorten } from "../../../../storage/qcow2-layout.ts";
+import { shorten } from "../../../../storage/blocks/qcow2-layout.ts";
 import { NodeError } from "../../../errors/errors.ts";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
 
 /**

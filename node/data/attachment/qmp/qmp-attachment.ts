@@ -5,10 +5,10 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import type { BlockNodeInfo } from "../../qmp/commands.ts";
-import { QmpError } from "../../qmp/errors.ts";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
-import type { QmpConnections, QmpLease } from "../../qmp/qmp-connections.ts";
+import type { BlockNodeInfo } from "../../../hypervisors/qmp/commands.ts";
+import { QmpError } from "../../../hypervisors/qmp/errors.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
+import type { QmpConnections, QmpLease } from "../../../hypervisors/qmp/qmp-connections.ts";
 import { refuseResized } from "../native-vbds.ts";
 import { NbdAttachment } from "../nbd-attachment.ts";
 import type { VbdHolder } from "../vbd-holder.ts";

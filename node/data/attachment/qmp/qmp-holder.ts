@@ -6,10 +6,10 @@
 import { statSync } from "node:fs";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { Generation } from "../../../../protocol/units.ts";
-import type { BlockdevOptions, BlockNodeInfo } from "../../qmp/commands.ts";
-import { guestSocketPath } from "../../qmp/guest-sockets.ts";
-import { formatOptions, ownQcow2Nodes, type Qcow2Nodes } from "../../qmp/qcow2-nodes.ts";
-import type { QmpClient } from "../../qmp/qmp-client.ts";
+import type { BlockdevOptions, BlockNodeInfo } from "../../../hypervisors/qmp/commands.ts";
+import { guestSocketPath } from "../../../hypervisors/qmp/guest-sockets.ts";
+import { formatOptions, ownQcow2Nodes, type Qcow2Nodes } from "../../../hypervisors/qmp/qcow2-nodes.ts";
+import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import {
   childNode,
   exportOptions,
@@ -17,7 +17,7 @@ import {
   nativeOptions,
   upperOptions,
   vbdNode,
-} from "../../qmp/vbd-nodes.ts";
+} from "../../../hypervisors/qmp/vbd-nodes.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
 import type { Harvest, VbdHolder } from "../vbd-holder.ts";
 import { DirtyTracker, nodesOf, type TrackerOptions } from "./dirty-tracker.ts";

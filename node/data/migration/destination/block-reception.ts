@@ -9,7 +9,7 @@ import type { DestinationEffect, DestinationEvent } from "../../../../protocol/d
 import { VBDS_MAX } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
-import { digestsOf } from "../../../../storage/digests.ts";
+import { digestsOf } from "../../../../storage/blocks/digests.ts";
 import type { Copies } from "../../attachment/attachment.ts";
 import type { DestinationRun } from "./destination-parts.ts";
 import { FlushBehind } from "./flush-behind.ts";

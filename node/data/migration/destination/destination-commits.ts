@@ -8,9 +8,9 @@ import { GenerationLog } from "../../../../protocol/generation-log.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
 import { unpacked } from "../../../../protocol/travelling-state.ts";
 import { blockCountOf, type Generation } from "../../../../protocol/units.ts";
-import type { Metadata } from "../../../../storage/metadata.ts";
-import type { Commit, RecordCommit } from "../../../../storage/migration-journal.ts";
-import type { DomainRecord, ReplicaRecord } from "../../../../storage/records.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { Commit, RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
+import type { DomainRecord, ReplicaRecord } from "../../../../storage/metadata/records.ts";
 import { closeGeneration, storedEntries } from "../../domains/stored-log.ts";
 import type { PreparedState } from "./destination-parts.ts";
 

@@ -19,8 +19,8 @@ import type { DomainDescription, MigrationId, Point, SourceMessage } from "../..
 import type { Generation } from "../../../../protocol/units.ts";
 import { isDiskFull, spaceLimitOf } from "../../../../storage/errors.ts";
 import { whyNoSpace } from "../../../system/space-limit.ts";
+import { presentAbilities } from "../../transfer/packing/packer.ts";
 import { MachineDriver } from "../machine-driver.ts";
-import { presentAbilities } from "../packing/packer.ts";
 import { RecordRefused } from "../records.ts";
 import { reasonOf, type Session } from "../session.ts";
 import { BlockReception, pullsOf } from "./block-reception.ts";

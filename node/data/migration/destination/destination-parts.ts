@@ -20,10 +20,10 @@ import type {
   Schedule,
 } from "../../../../protocol/messages.ts";
 import type { Generation } from "../../../../protocol/units.ts";
+import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { FaultPoints } from "../../../system/fault-points.ts";
 import type { Log } from "../../../system/log.ts";
 import type { Copies } from "../../attachment/attachment.ts";
-import type { IncomingMemory } from "../../hypervisor/hypervisor.ts";
 import type { MachineDriver } from "../machine-driver.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 

@@ -11,13 +11,14 @@ import type { DomainDescription, MigrationId, RungChoice, VbdIndex } from "../..
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isOffState, type TravellingState } from "../../../../protocol/travelling-state.ts";
 import type { Generation } from "../../../../protocol/units.ts";
-import { FdByteFile } from "../../../../storage/byte-file.ts";
-import { FileBlockStore } from "../../../../storage/file-block-store.ts";
-import type { Metadata } from "../../../../storage/metadata.ts";
-import { sizeOfPath } from "../../../../storage/path-size.ts";
-import { PresenceLog } from "../../../../storage/presence-log.ts";
-import type { DomainRecord, VbdRecord } from "../../../../storage/records.ts";
+import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
+import { FdByteFile } from "../../../../storage/files/byte-file.ts";
+import { sizeOfPath } from "../../../../storage/files/path-size.ts";
+import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { type HostPaths, makeDomainFolder } from "../../../config/host-paths.ts";
+import type { DomainSpec, DomainStatus, IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Clock } from "../../../system/clock.ts";
 import type { FaultPoints } from "../../../system/fault-points.ts";
 import type { Log } from "../../../system/log.ts";
@@ -33,12 +34,11 @@ import { filesOf } from "../../domains/left-over.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/qcow2-vbds.ts";
 import { enlarge } from "../../domains/resize-vbd.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
-import type { DomainSpec, DomainStatus, IncomingMemory } from "../../hypervisor/hypervisor.ts";
+import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { DestinationParts, ResumeHooks } from "./destination-parts.ts";
 import { disksKnownTo, type KnownDisksParts } from "./known-disks.ts";
 import { ArrivedCopies, NO_MEMORY } from "./no-guest.ts";
 import type { KnownDisks } from "./offer-reception.ts";
-import type { ReceptionRoom } from "./reception-room.ts";
 
 export type IncomingDomainParts = Pick<KnownDisksParts, "templates"> & {
   self: string;

@@ -4,9 +4,9 @@
  */
 
 import { ProtocolError, toError } from "../../../../protocol/errors.ts";
+import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
-import type { IncomingMemory } from "../../hypervisor/hypervisor.ts";
-import { UnpackingStream } from "../packing/zstd-stream.ts";
+import { UnpackingStream } from "../../transfer/packing/zstd-stream.ts";
 import { codec, decode } from "../session.ts";
 import type { ShortMemory } from "./kept-pages.ts";
 

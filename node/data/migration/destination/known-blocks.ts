@@ -8,8 +8,8 @@ import { type FileHandle, open } from "node:fs/promises";
 import { setImmediate } from "node:timers/promises";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
-import { digestOf, isZero } from "../../../../storage/digests.ts";
-import { sizeOfPath } from "../../../../storage/path-size.ts";
+import { digestOf, isZero } from "../../../../storage/blocks/digests.ts";
+import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { DigestTable } from "../digest-table.ts";
 
 const PIECE_BYTES = 1 << 20;

@@ -5,7 +5,7 @@
  * source. A certificate that both hosts have signed proves such a handover.
  */
 
-import type { Metadata } from "../../../../storage/metadata.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 
 export type KnownDisksParts = {
   self: string;

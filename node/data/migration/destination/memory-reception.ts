@@ -2,7 +2,7 @@
 
 import type { DestinationEffect } from "../../../../protocol/destination.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
-import type { IncomingMemory } from "../../hypervisor/hypervisor.ts";
+import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import { rehearseHandover } from "../rehearsal.ts";
 import type { DestinationRun } from "./destination-parts.ts";
 import { IncomingStream } from "./incoming-stream.ts";

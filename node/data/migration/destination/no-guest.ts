@@ -3,9 +3,9 @@
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { VbdDescription } from "../../../../protocol/messages.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
-import type { BlockStore } from "../../../../storage/block-store.ts";
+import type { BlockStore } from "../../../../storage/blocks/block-store.ts";
+import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { ArrivalCounts, Copies } from "../../attachment/attachment.ts";
-import type { IncomingMemory } from "../../hypervisor/hypervisor.ts";
 
 export const NO_MEMORY: IncomingMemory = {
   write: () => Promise.reject(new Error("a domain that is off has no memory")),

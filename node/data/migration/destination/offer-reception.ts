@@ -8,7 +8,7 @@ import { ProtocolError, toError } from "../../../../protocol/errors.ts";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { DestinationMessage, SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../../protocol/units.ts";
-import { blocksIn, runsOf } from "../block-runs.ts";
+import { blocksIn, runsOf } from "../../transfer/block-runs.ts";
 import { KnownBlocks } from "./known-blocks.ts";
 
 type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;

@@ -1,7 +1,7 @@
 /**
  * Keeps the source's connection to the destination. The source dials whenever the migration needs its destination, waits
  * longer after each failure, and drops a connection whose peer has not answered a ping for `stallTimeoutMs`. A lost
- * connection pauses a migration and does not end it (ARCHITECTURE.md rule 9).
+ * connection pauses a migration and does not end it (architecture.md rule 9).
  */
 
 import { messageOf, toError } from "../../../../protocol/errors.ts";
@@ -10,8 +10,8 @@ import type { Ability, DestinationMessage } from "../../../../protocol/messages.
 import { hasEnded, isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
 import { TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../../errors/peer-words.ts";
 import type { Connection, Pace } from "../../../network/network.ts";
+import { wait, watchForStall } from "../../transfer/stall-watch.ts";
 import { codec, Session } from "../session.ts";
-import { wait, watchForStall } from "../stall-watch.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
 import { FirstContact, type Refusal, refusalOfOlder } from "./refusal.ts";
 import type { SourceRun } from "./source-parts.ts";

@@ -4,7 +4,7 @@
  * it again and reports it.
  */
 
-import { wait } from "../stall-watch.ts";
+import { wait } from "../../transfer/stall-watch.ts";
 
 const FLUSH_EVERY_MS = 5;
 /**

@@ -7,8 +7,8 @@
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { SourceContext, SourceRecord } from "../../../../protocol/source.ts";
-import type { RecordCommit } from "../../../../storage/migration-journal.ts";
-import type { CustodyRecord, DomainRecord } from "../../../../storage/records.ts";
+import type { RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
+import type { CustodyRecord, DomainRecord } from "../../../../storage/metadata/records.ts";
 import { certify } from "../../../network/certificates.ts";
 import { Records } from "../records.ts";
 import type { OutgoingParts } from "./outgoing-parts.ts";

@@ -6,11 +6,12 @@
 import { messageOf, toError } from "../../../../protocol/errors.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { SourceState } from "../../../../protocol/source.ts";
+import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { MemoryFile } from "../../domains/kept-memory.ts";
-import type { OutgoingMemory } from "../../hypervisor/hypervisor.ts";
+import { isSlow, paceFrom } from "../../transfer/slow-link.ts";
+import { wait } from "../../transfer/stall-watch.ts";
 import { rehearseHandover } from "../rehearsal.ts";
 import type { Session } from "../session.ts";
-import { wait } from "../stall-watch.ts";
 import type { DestinationLink } from "./destination-link.ts";
 import { FlushAhead } from "./flush-ahead.ts";
 import { HeldTail } from "./held-tail.ts";
@@ -19,7 +20,6 @@ import { KnownPages, MemoryPages } from "./memory-pages.ts";
 import { MemoryRelay } from "./memory-relay.ts";
 import { NoMemory } from "./no-memory.ts";
 import { PreFreeze } from "./pre-freeze.ts";
-import { isSlow, paceFrom } from "./slow-link.ts";
 import type { SourceRun } from "./source-parts.ts";
 import { Standstill } from "./standstill.ts";
 

@@ -6,9 +6,9 @@
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
-import { digestOf } from "../../../../storage/digests.ts";
+import { digestOf } from "../../../../storage/blocks/digests.ts";
+import type { ExtentFinder, MemoryExtent } from "../../../hypervisors/memory-extents.ts";
 import type { MemoryFile } from "../../domains/kept-memory.ts";
-import type { ExtentFinder, MemoryExtent } from "../../hypervisor/memory-extents.ts";
 import { DigestTable } from "../digest-table.ts";
 
 type Piece = { offset: number; data: Uint8Array };

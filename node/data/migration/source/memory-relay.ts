@@ -4,13 +4,13 @@
  */
 
 import { MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
+import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
-import type { OutgoingMemory } from "../../hypervisor/hypervisor.ts";
-import { lengthOf } from "../outbox.ts";
-import { PackingStream } from "../packing/zstd-stream.ts";
-import type { RateLimiter } from "../rate-limiter.ts";
+import { lengthOf } from "../../transfer/outbox.ts";
+import { PackingStream } from "../../transfer/packing/zstd-stream.ts";
+import type { RateLimiter } from "../../transfer/rate-limiter.ts";
+import { wait } from "../../transfer/stall-watch.ts";
 import { codec, type PackFrame } from "../session.ts";
-import { wait } from "../stall-watch.ts";
 import type { MemoryPages } from "./memory-pages.ts";
 
 /**

@@ -1,9 +1,9 @@
 /** Decides whether a domain can leave this host now, and in which state it travels. */
 
-import type { DomainRecord } from "../../../../storage/records.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
+import { isOff } from "../../../hypervisors/hypervisor.ts";
 import { refuseOpenElsewhere } from "../../domains/vbd-users.ts";
-import { isOff } from "../../hypervisor/hypervisor.ts";
 import type { OutgoingParts } from "./outgoing-parts.ts";
 
 /** Journal phases in which a guest may be frozen by its migration. */

@@ -3,7 +3,7 @@
  * the same steps as a running one, with the same records and promises.
  */
 
-import type { OutgoingMemory } from "../../hypervisor/hypervisor.ts";
+import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Resting } from "./source-parts.ts";
 
 /** An empty pass is reported at this interval, because the migration freezes a domain only after a pass. */

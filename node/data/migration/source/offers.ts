@@ -7,11 +7,11 @@ import { ProtocolError } from "../../../../protocol/errors.ts";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { Ability, DestinationMessage, SourceMessage, VbdIndex } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
-import { digestOf } from "../../../../storage/digests.ts";
+import { digestOf } from "../../../../storage/blocks/digests.ts";
 import type { Pace } from "../../../network/network.ts";
-import { blocksIn, runsOf } from "../block-runs.ts";
-import type { RateLimiter } from "../rate-limiter.ts";
-import { isSlow } from "./slow-link.ts";
+import { blocksIn, runsOf } from "../../transfer/block-runs.ts";
+import type { RateLimiter } from "../../transfer/rate-limiter.ts";
+import { isSlow } from "../../transfer/slow-link.ts";
 
 type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;
 type OfferMessage = Extract<SourceMessage, { type: "offer" }>;

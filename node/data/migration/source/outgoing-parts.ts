@@ -6,8 +6,8 @@
 import { randomUUID } from "node:crypto";
 import type { SourceContext } from "../../../../protocol/source.ts";
 import { travellingConfig } from "../../../../protocol/travelling-state.ts";
-import type { Metadata } from "../../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../../storage/records.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import type { HostSigner } from "../../../network/host-signer.ts";
 import type { Network } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
@@ -18,7 +18,7 @@ import type { HostDomains } from "../../domains/host-domains.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
 import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
-import type { Protections } from "../../protection/protections.ts";
+import type { Protections } from "../../replication/protections.ts";
 import type { Turn } from "../turn.ts";
 import type { SourceOptions } from "./source-parts.ts";
 

@@ -6,8 +6,8 @@
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { SourceContext, SourceRecord } from "../../../../protocol/source.ts";
 import { isOffState } from "../../../../protocol/travelling-state.ts";
-import type { Commit, RecordCommit } from "../../../../storage/migration-journal.ts";
-import type { DomainRecord } from "../../../../storage/records.ts";
+import type { Commit, RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { closeGeneration, storedEntries } from "../../domains/stored-log.ts";
 
 export type SourceFacts = {

@@ -11,6 +11,7 @@ import type {
   SourceRecord,
   SourceState,
 } from "../../../../protocol/source.ts";
+import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { Network } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
 import type { FaultPoints } from "../../../system/fault-points.ts";
@@ -18,10 +19,9 @@ import type { Log } from "../../../system/log.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
-import type { Hypervisor } from "../../hypervisor/hypervisor.ts";
+import type { Packer } from "../../transfer/packing/packer.ts";
+import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import type { MachineDriver } from "../machine-driver.ts";
-import type { Packer } from "../packing/packer.ts";
-import type { RateLimiter } from "../rate-limiter.ts";
 import type { Offers } from "./offers.ts";
 import type { SourceMeter } from "./source-figures.ts";
 import type { ProtectionAccess } from "./travelling-protection.ts";

@@ -4,7 +4,7 @@
  */
 
 import type { SourceState } from "../../../../protocol/source.ts";
-import { Limit } from "../stall-watch.ts";
+import { Limit } from "../../transfer/stall-watch.ts";
 import type { SharedTurns } from "./outgoing-parts.ts";
 
 /** After this time without a link, a migration lets others go first. */

@@ -27,7 +27,7 @@ import { howToInstallQemu } from "../../../../node/cli/doctor/qemu-package.ts";
 import { examineStorage } from "../../../../node/cli/doctor/storage.ts";
 import { buildProgram } from "../../../../node/cli/main.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
-import { LevelStore } from "../../../../storage/level-store.ts";
+import { LevelStore } from "../../../../storage/metadata/level-store.ts";
 import { hostInfo } from "../../api/samples.ts";
 import { startTestDaemon } from "../../api/test-daemon.ts";
 import { runSojourn } from "../run-sojourn.ts";

@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import { examineVirtualHost } from "../../../../node/cli/doctor/virtual-host.ts";
-import { writeMark } from "../../../../node/data/leases/marks.ts";
+import { writeMark } from "../../../../node/hypervisors/marks.ts";
 
 it.each([
   { isGuarded: true, kind: "kvm\n", xen: "", warns: true },

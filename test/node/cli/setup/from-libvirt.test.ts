@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, expect, test } from "vitest";
 import { readLibvirtDomain } from "../../../../node/cli/setup/from-libvirt.ts";
-import { Virsh } from "../../../../node/data/hypervisor/libvirt/virsh.ts";
+import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
 
 const folder = mkdtempSync(join(tmpdir(), "sojourn-virsh-"));
 afterAll(() => rmSync(folder, { recursive: true }));

@@ -20,8 +20,8 @@ import {
   takeSteps,
 } from "../../../../node/cli/setup/host-entries.ts";
 import { xenEntries } from "../../../../node/cli/setup/xen.ts";
-import { DEVICES_FOLDER } from "../../../../node/data/block-devices/udev-rules.ts";
-import { installBlockScript } from "../../../../node/data/hypervisor/xen/block-script.ts";
+import { DEVICES_FOLDER } from "../../../../node/hypervisors/kernel/udev-rules.ts";
+import { installBlockScript } from "../../../../node/hypervisors/xen/block-script.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
 import { runSojourn } from "../run-sojourn.ts";
 

@@ -1,9 +1,9 @@
 import { expect, test } from "vitest";
 import type { AuditEntry } from "../../../../node/contract/api.ts";
 import { DomainMoves } from "../../../../node/control/audit/domain-moves.ts";
-import type { DomainRecord } from "../../../../storage/records.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { domainRecord, historyRecord, replicaRecord } from "../../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const SYNC = { sync: true };
 const web = domainRecord({ id: "d", generation: 3, owner: "alpha" });

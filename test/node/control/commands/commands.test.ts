@@ -1,6 +1,6 @@
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { ApiCall } from "../../../../node/contract/api.ts";
-import { API_METHODS } from "../../../../node/contract/questions.ts";
+import { API_METHODS } from "../../../../node/contract/methods.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";
 import { decodeJson, encodeJson } from "../../../../node/control/peers/question.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";

@@ -33,7 +33,7 @@ import type { ChannelHandler } from "../../../../node/network/network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { handlersOf } from "../../api/test-daemon.ts";
 
 export const ANNA: Caller = { kind: "user", name: "anna", uid: 1000 };

@@ -2,7 +2,7 @@
 
 import { afterEach, expect, it } from "vitest";
 import { MEMBERSHIP_PROTOCOL } from "../../../../protocol/membership/limits.ts";
-import { MemoryStore } from "../../../storage/memory-metadata.ts";
+import { MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
 
 const all = new GossipHosts();

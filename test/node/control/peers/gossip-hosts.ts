@@ -18,7 +18,7 @@ import { verifyByHost } from "../../../../node/network/signing.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { createLog, type Log } from "../../../../node/system/log.ts";
 import { LAN, type MembershipConfig } from "../../../../protocol/membership/config.ts";
-import { MemoryMetadata, MemoryStore } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
 
 /**
  * Timings ten times as fast as for a LAN, so that tests need not wait long. They still leave enough time for probes

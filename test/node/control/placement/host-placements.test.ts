@@ -4,8 +4,8 @@ import { afterEach, expect, it } from "vitest";
 import { joinPlacement, type Placement, placementOctets } from "../../../../protocol/placement.ts";
 import { encodePlacementMessage, PLACEMENT_PROTOCOL } from "../../../../protocol/placement-messages.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { CountingStore } from "../../../storage/counting-store.ts";
-import { MemoryStore } from "../../../storage/memory-metadata.ts";
+import { CountingStore } from "../../../storage/blocks/counting-store.ts";
+import { MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
 
 const all = new GossipHosts();

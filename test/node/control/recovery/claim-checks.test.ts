@@ -2,7 +2,7 @@ import { afterEach, expect, test } from "vitest";
 import { ClaimChecks, type ClaimChecksParts } from "../../../../node/control/recovery/claim-checks.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const QUIET_MS = 300_000;
 

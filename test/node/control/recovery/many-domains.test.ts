@@ -14,8 +14,8 @@ import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { CountingStore } from "../../../storage/counting-store.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { CountingStore } from "../../../storage/blocks/counting-store.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
 
 const all = new GossipHosts();

@@ -11,7 +11,7 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import { takeOverFolder } from "../../../../node/control/recovery/new-key.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { NOBODY } from "../../../../protocol/recovery.ts";
-import { LevelMetadata } from "../../../../storage/metadata.ts";
+import { LevelMetadata } from "../../../../storage/metadata/metadata.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 
 let folder: string;

@@ -12,7 +12,7 @@ import { custodyCrypto } from "../../../../node/network/certificates.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import type { Placement } from "../../../../protocol/placement.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const nothing = { claim: undefined, outgoing: undefined, incoming: undefined, replica: undefined };
 const word = { reason: "B burnt down", user: "root" };

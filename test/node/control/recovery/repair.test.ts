@@ -10,11 +10,11 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import { keyFile } from "../../../../node/config/data-folder.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { repairHost } from "../../../../node/control/recovery/repair.ts";
-import { elsewhereFolder } from "../../../../node/data/hypervisor/libvirt/elsewhere.ts";
+import { elsewhereFolder } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
 import { decide, NOBODY, type Testimony } from "../../../../protocol/recovery.ts";
-import { LevelMetadata } from "../../../../storage/metadata.ts";
-import type { DomainRecord } from "../../../../storage/records.ts";
+import { LevelMetadata } from "../../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { runSojourn } from "../../cli/run-sojourn.ts";
 
 let dataDir: string;

@@ -14,8 +14,8 @@ import { NO_LOG } from "../../../../node/system/log.ts";
 import type { SignedCertificate } from "../../../../protocol/custody.ts";
 import type { Placement } from "../../../../protocol/placement.ts";
 import { NOBODY, type Testimony } from "../../../../protocol/recovery.ts";
-import type { DomainRecord } from "../../../../storage/records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const SYNC = { sync: true };
 const keys = await Promise.all(["A", "B", "C"].map(() => generateKeyPair("Ed25519")));

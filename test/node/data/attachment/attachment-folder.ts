@@ -12,12 +12,12 @@ import { WritesSince } from "../../../../node/data/attachment/writes-since.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
-import { FdByteFile } from "../../../../storage/byte-file.ts";
-import { DirtyLog } from "../../../../storage/dirty-log.ts";
-import { FileBlockStore } from "../../../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
+import { FdByteFile } from "../../../../storage/files/byte-file.ts";
+import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
+import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";
-import { PresenceLog } from "../../../../storage/presence-log.ts";
 import { type Incoming, VBD_BYTES, VBD_COUNT } from "../../../contract/attachment.contract.ts";
 
 export const GENERATION = 3;

@@ -5,8 +5,8 @@ import { join } from "node:path";
 import { afterAll, describe, expect, test, vi } from "vitest";
 import { CopyAttachment } from "../../../../node/data/attachment/copy-attachment.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
-import { FileBlockStore } from "../../../../storage/file-block-store.ts";
-import { linuxCalls } from "../../../../storage/linux.ts";
+import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
+import { linuxCalls } from "../../../../storage/files/linux.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
 import { pattern } from "../../../contract/block-store.contract.ts";
 

@@ -2,11 +2,11 @@ import { expect, test } from "vitest";
 import { SupersedingStore } from "../../../../node/data/attachment/superseding-store.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
-import { MissingBlockStore } from "../../../../storage/missing-block-store.ts";
-import { PresenceLog } from "../../../../storage/presence-log.ts";
+import { MissingBlockStore } from "../../../../storage/logs/missing-block-store.ts";
+import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import { blockStoreContract } from "../../../contract/block-store.contract.ts";
-import { CrashingByteFile } from "../../../storage/crashing-byte-file.ts";
-import { MemoryBlockStore } from "../../../storage/memory-block-store.ts";
+import { MemoryBlockStore } from "../../../storage/blocks/memory-block-store.ts";
+import { CrashingByteFile } from "../../../storage/files/crashing-byte-file.ts";
 import { Random } from "../../../storage/random.ts";
 
 const IDENTITY = { generation: 2, migration: "m-1", bootId: "boot-1" };

@@ -3,10 +3,10 @@ import { rmSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { QmpAttachment } from "../../../../node/data/attachment/qmp/qmp-attachment.ts";
-import { isAllocated } from "../../../../storage/full-allocation.ts";
+import { isAllocated } from "../../../../storage/files/full-allocation.ts";
 import { VBD_BYTES } from "../../../contract/attachment.contract.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";
-import { hasQemu } from "../qmp/qemu.ts";
+import { hasQemu } from "../../hypervisors/qmp/qemu.ts";
 import { QemuStage } from "./qmp/qemu-stage.ts";
 
 const lacks = hasQemu ? lackFor("ext4") : "QEMU";

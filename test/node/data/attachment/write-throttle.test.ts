@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 import { ThrottledStore, WriteThrottle } from "../../../../node/data/attachment/write-throttle.ts";
 import type { Clock } from "../../../../node/system/clock.ts";
 import { blockStoreContract } from "../../../contract/block-store.contract.ts";
-import { MemoryBlockStore } from "../../../storage/memory-block-store.ts";
+import { MemoryBlockStore } from "../../../storage/blocks/memory-block-store.ts";
 
 const MIB = 1 << 20;
 

@@ -2,11 +2,11 @@ import { join } from "node:path";
 import { expect, test } from "vitest";
 import { QmpAttachment } from "../../../../node/data/attachment/qmp/qmp-attachment.ts";
 import { boot } from "../../../../node/data/domains/boot.ts";
-import { DomainFolder } from "../../../../node/data/hypervisor/domain-folder.ts";
-import { QemuHypervisor } from "../../../../node/data/hypervisor/qemu/qemu-hypervisor.ts";
-import type { DomainRecord } from "../../../../storage/records.ts";
+import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
+import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { qemuMajor } from "../../hypervisors/qmp/qemu.ts";
 import { QemuStage } from "../attachment/qmp/qemu-stage.ts";
-import { qemuMajor } from "../qmp/qemu.ts";
 
 const ID = "6f9619ff-8b86-4d01-b42d-00c04fc964ff";
 

@@ -9,11 +9,11 @@ import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { doubtOfArrival } from "../../../../node/control/recovery/custody-arrival.ts";
 import { CustodyKeeper } from "../../../../node/control/recovery/custody-keeper.ts";
 import { type CopiesParts, examineCopies } from "../../../../node/data/domains/copies.ts";
-import type { Hypervisor } from "../../../../node/data/hypervisor/hypervisor.ts";
-import { ReceptionRoom } from "../../../../node/data/migration/destination/reception-room.ts";
+import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
+import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const ID = "3f2a0c11-0000-4000-8000-000000000001";
 const SIZE_BYTES = 1 << 20;

@@ -6,12 +6,12 @@ import { readDrainNotes } from "../../../../node/config/drained-file.ts";
 import { type HostPaths, hostPaths } from "../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
-import { WasmHypervisor } from "../../../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
+import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 let paths: HostPaths;
 let nbd: NbdServer;

@@ -6,14 +6,14 @@ import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
 import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
-import type { DomainSpec } from "../../../../node/data/hypervisor/hypervisor.ts";
-import { WasmHypervisor } from "../../../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
+import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
+import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 /**
  * A hypervisor that starts a domain only when the test allows it. It stands for a busy host, on which a start takes

@@ -7,14 +7,14 @@ import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.t
 import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
 import { type GuestStartParts, noteStart } from "../../../../node/data/domains/guest-start.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
-import { WasmHypervisor } from "../../../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
+import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";
-import type { DomainRecord } from "../../../../storage/records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 /** Its domains are also started by others, as libvirt's are. Here the test does that. */
 class SharedHypervisor extends WasmHypervisor {

@@ -4,9 +4,9 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { refuseGuestsLeftBehind } from "../../../../node/data/domains/guests-left-behind.ts";
-import { DomainFolder } from "../../../../node/data/hypervisor/domain-folder.ts";
+import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 let folder: string;
 let first: string;

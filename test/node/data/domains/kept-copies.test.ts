@@ -10,7 +10,7 @@ import { dirname, join } from "node:path";
 import { afterAll, expect, test } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { besideKept, forgetNotes, restoreKept } from "../../../../node/data/domains/kept-copies.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const dataDir = mkdtempSync(join(tmpdir(), "sj-kept-"));
 const paths = hostPaths(dataDir);

@@ -15,7 +15,7 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import { type HostPaths, hostPaths, makeDomainFolder } from "../../../../node/config/host-paths.ts";
 import type { VbdRequest } from "../../../../node/contract/api.ts";
 import { newVbds } from "../../../../node/data/domains/new-vbd.ts";
-import type { VbdRecord } from "../../../../storage/records.ts";
+import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
 
 const DOMAIN = "3f2a";

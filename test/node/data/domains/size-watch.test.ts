@@ -5,7 +5,7 @@ import { withQcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
 import { until } from "../../../../testnet/waiting.ts";
 import { qemuImg } from "../../../e2e/qcow2-images.ts";
-import { ID, TwoHosts } from "../protection/two-hosts.ts";
+import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
 test.skipIf(!isInstalled("qemu-img"))(
   "the vbd of an enlarged qcow2 image grows before its file does",

@@ -4,7 +4,7 @@ import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { hostPaths, makeDomainFolder } from "../../../../node/config/host-paths.ts";
 import { vbdChanges } from "../../../../node/data/domains/vbd-changes.ts";
-import type { VbdRecord } from "../../../../storage/records.ts";
+import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 
 const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
 const MIB = 2 ** 20;

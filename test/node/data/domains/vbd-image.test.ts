@@ -15,8 +15,8 @@ import { join } from "node:path";
 import { gzipSync } from "node:zlib";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { copyImage, refuseImage } from "../../../../node/data/domains/vbd-image.ts";
-import { isZero } from "../../../../storage/digests.ts";
-import { readQcow2Header } from "../../../../storage/qcow2-header.ts";
+import { isZero } from "../../../../storage/blocks/digests.ts";
+import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
 
 const SIZE_BYTES = 1 << 20;

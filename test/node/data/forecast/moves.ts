@@ -1,7 +1,7 @@
 /** Makes records of finished migrations, as a host stores them, for tests of forecasts. */
 
 import type { EndedMove } from "../../../../node/data/forecast/known-figures.ts";
-import type { MoveOutcome } from "../../../../storage/forecast-repository.ts";
+import type { MoveOutcome } from "../../../../storage/metadata/forecast-repository.ts";
 
 export const MIB = 2 ** 20;
 

@@ -7,14 +7,14 @@ import { finished } from "node:stream/promises";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { parseConfig } from "../../../../node/config/config.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
-import { DomainFolder, startTimeOf } from "../../../../node/data/hypervisor/domain-folder.ts";
-import type { DomainSpec, Hypervisor } from "../../../../node/data/hypervisor/hypervisor.ts";
-import { QemuHypervisor } from "../../../../node/data/hypervisor/qemu/qemu-hypervisor.ts";
-import { WasmHypervisor } from "../../../../node/data/hypervisor/wasm/wasm-hypervisor.ts";
 import { fuseFolder } from "../../../../node/data/leases/fuse-launch.ts";
 import { Leases, type LeasesParts } from "../../../../node/data/leases/leases.ts";
-import { QmpConnections } from "../../../../node/data/qmp/qmp-connections.ts";
-import { readSaved } from "../../../../node/fuse/orders.ts";
+import { readSaved } from "../../../../node/fencing/orders.ts";
+import { DomainFolder, startTimeOf } from "../../../../node/hypervisors/domain-folder.ts";
+import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
+import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
+import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
+import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import type { Guardable, Lease } from "../../../../node/ipc/lease-side.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { uptimeMs } from "../../../../node/system/uptime.ts";
@@ -25,8 +25,8 @@ import {
   HAS_ASSEMBLER,
   QEMU_EXECUTABLE,
   SECTOR_GUEST_MEMORY_BYTES,
-} from "../hypervisor/qemu/sector-guest.ts";
-import { type NbdVbds, serveVbds } from "../hypervisor/wasm/nbd-vbds.ts";
+} from "../../hypervisors/qemu/sector-guest.ts";
+import { type NbdVbds, serveVbds } from "../../hypervisors/wasm/nbd-vbds.ts";
 
 const MIB = 1 << 20;
 const ID = "6f9619ff-8b86-4d01-b42d-00c04fc964ff";

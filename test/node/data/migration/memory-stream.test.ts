@@ -1,9 +1,9 @@
 import { describe, expect, it, vi } from "vitest";
-import type { IncomingMemory, OutgoingMemory } from "../../../../node/data/hypervisor/hypervisor.ts";
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
-import { RateLimiter } from "../../../../node/data/migration/rate-limiter.ts";
 import { codec } from "../../../../node/data/migration/session.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
+import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
+import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";
 import { MemoryHub } from "../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../node/network/network.ts";
 

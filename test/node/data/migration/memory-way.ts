@@ -3,17 +3,17 @@
  * ones: they leave out what the destination has kept, and put it in again.
  */
 
-import type { IncomingMemory, OutgoingMemory } from "../../../../node/data/hypervisor/hypervisor.ts";
-import type { ExtentFinder } from "../../../../node/data/hypervisor/memory-extents.ts";
-import { WasmExtents } from "../../../../node/data/hypervisor/wasm/stream-extents.ts";
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
-import { lengthOf } from "../../../../node/data/migration/outbox.ts";
-import type { PackOptions } from "../../../../node/data/migration/packing/packer.ts";
-import { RateLimiter } from "../../../../node/data/migration/rate-limiter.ts";
 import { codec, type PackFrame } from "../../../../node/data/migration/session.ts";
 import { KnownPages, MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
+import { lengthOf } from "../../../../node/data/transfer/outbox.ts";
+import type { PackOptions } from "../../../../node/data/transfer/packing/packer.ts";
+import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
+import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";
+import type { ExtentFinder } from "../../../../node/hypervisors/memory-extents.ts";
+import { WasmExtents } from "../../../../node/hypervisors/wasm/stream-extents.ts";
 import { MemoryHub } from "../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../node/network/network.ts";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";

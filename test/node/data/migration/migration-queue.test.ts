@@ -5,7 +5,7 @@ import { type BegunMigration, MigrationQueue } from "../../../../node/data/migra
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 type Begun = BegunMigration & { place: MigrationPlace };
 

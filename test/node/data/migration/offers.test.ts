@@ -12,8 +12,8 @@ import {
   type KnownDisks,
   OfferReception,
 } from "../../../../node/data/migration/destination/offer-reception.ts";
-import { RateLimiter } from "../../../../node/data/migration/rate-limiter.ts";
 import { Offers } from "../../../../node/data/migration/source/offers.ts";
+import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { until } from "../../../../testnet/waiting.ts";
 

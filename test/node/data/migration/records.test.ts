@@ -1,7 +1,7 @@
 import { expect, it } from "vitest";
 import { Records } from "../../../../node/data/migration/records.ts";
 import type { SourceRecord } from "../../../../protocol/source.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const HANDOVER: SourceRecord = { phase: "handed-over", migration: "m", destination: "host-b", generation: 1 };
 

@@ -1,8 +1,8 @@
 import { randomBytes } from "node:crypto";
 import { expect, it, vi } from "vitest";
-import { Packer } from "../../../../node/data/migration/packing/packer.ts";
-import { RateLimiter } from "../../../../node/data/migration/rate-limiter.ts";
 import { codec, Session } from "../../../../node/data/migration/session.ts";
+import { Packer } from "../../../../node/data/transfer/packing/packer.ts";
+import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import { MemoryHub } from "../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../node/network/network.ts";
 import { SpareCores } from "../../../../node/system/spare-cores.ts";

@@ -7,9 +7,9 @@ import { expect, test } from "vitest";
 import type { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import { type ThawParts, untilMayRun, wouldThaw } from "../../../../node/data/migration/thaw.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
-import type { JournalEntry } from "../../../../storage/journal-records.ts";
+import type { JournalEntry } from "../../../../storage/metadata/journal-records.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const attempt = { migration: "m", destination: "B", generation: 1 } as const;
 const begun: JournalEntry = { role: "source", domain: "d", record: { phase: "begun", ...attempt } };

@@ -5,8 +5,8 @@ import { createServer, type Server, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { Virsh } from "../../../../node/data/hypervisor/libvirt/virsh.ts";
 import { Freezer, type FreezeTimes } from "../../../../node/data/quiesce/freezer.ts";
+import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
 import { FaultPoints } from "../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 

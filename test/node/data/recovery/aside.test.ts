@@ -11,9 +11,9 @@ import { hostPaths } from "../../../../node/config/host-paths.ts";
 import type { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import { setAside } from "../../../../node/data/recovery/aside.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
-import type { DomainRecord, HistoryRecord, VbdRecord } from "../../../../storage/records.ts";
+import type { DomainRecord, HistoryRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { MemoryMetadata } from "../../../storage/memory-metadata.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 let folder: string;
 beforeEach(async () => {

@@ -16,10 +16,10 @@ import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
-import { PtyConsole } from "../../../../node/data/hypervisor/xen/pty-console.ts";
-import { xenTrialName } from "../../../../node/data/hypervisor/xen/trial-guest.ts";
-import { isXenName } from "../../../../node/data/hypervisor/xen/xl-config.ts";
 import { removeRemains, watchOver } from "../../../../node/data/trials/trial-remains.ts";
+import { PtyConsole } from "../../../../node/hypervisors/xen/pty-console.ts";
+import { xenTrialName } from "../../../../node/hypervisors/xen/trial-guest.ts";
+import { isXenName } from "../../../../node/hypervisors/xen/xl-config.ts";
 import { until } from "../../../../testnet/waiting.ts";
 
 function newFolder() {

@@ -4,12 +4,12 @@ import { truncateSync } from "node:fs";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { libvirtHolding } from "../../../../../node/data/attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
-import type { QmpClient } from "../../../../../node/data/qmp/qmp-client.ts";
-import { nativeOptions } from "../../../../../node/data/qmp/vbd-nodes.ts";
+import type { QmpClient } from "../../../../../node/hypervisors/qmp/qmp-client.ts";
+import { nativeOptions } from "../../../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { blockCountOf } from "../../../../../protocol/units.ts";
 import { until } from "../../../../../testnet/waiting.ts";
 import { VBD_BYTES } from "../../../../contract/attachment.contract.ts";
-import { hasQemu } from "../../qmp/qemu.ts";
+import { hasQemu } from "../../../hypervisors/qmp/qemu.ts";
 import { QemuStage } from "./qemu-stage.ts";
 
 describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {

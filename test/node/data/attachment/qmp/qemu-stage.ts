@@ -8,18 +8,18 @@ import {
   QmpAttachment,
   type QmpAttachmentOptions,
 } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
-import type { QmpClient } from "../../../../../node/data/qmp/qmp-client.ts";
-import { QmpConnections } from "../../../../../node/data/qmp/qmp-connections.ts";
+import type { QmpClient } from "../../../../../node/hypervisors/qmp/qmp-client.ts";
+import { QmpConnections } from "../../../../../node/hypervisors/qmp/qmp-connections.ts";
 import {
   childNode,
   exportOptions,
   nativeOptions,
   upperOptions,
   vbdNode,
-} from "../../../../../node/data/qmp/vbd-nodes.ts";
+} from "../../../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { createLog } from "../../../../../node/system/log.ts";
 import type { Guest, Incoming } from "../../../../contract/attachment.contract.ts";
-import { type Qemu, QemuFolder } from "../../qmp/qemu.ts";
+import { type Qemu, QemuFolder } from "../../../hypervisors/qmp/qemu.ts";
 import { AttachmentFolder } from "../attachment-folder.ts";
 
 export class QemuStage {

@@ -5,12 +5,12 @@ import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
-import { nativeOptions, upperOptions } from "../../../../../node/data/qmp/vbd-nodes.ts";
+import { nativeOptions, upperOptions } from "../../../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../../protocol/units.ts";
 import { attachmentContract, readBlock, VBD_BYTES } from "../../../../contract/attachment.contract.ts";
 import { mayMount } from "../../../../privileges.ts";
 import { Random } from "../../../../storage/random.ts";
-import { hasQemu } from "../../qmp/qemu.ts";
+import { hasQemu } from "../../../hypervisors/qmp/qemu.ts";
 import { QemuStage, qemuGuest } from "./qemu-stage.ts";
 
 if (hasQemu) {

@@ -9,15 +9,15 @@ import type { Copies } from "../../../../../node/data/attachment/attachment.ts";
 import { CopyAttachment } from "../../../../../node/data/attachment/copy-attachment.ts";
 import { DestinationDriver } from "../../../../../node/data/migration/destination/destination-driver.ts";
 import type { DestinationParts } from "../../../../../node/data/migration/destination/destination-parts.ts";
-import { PackingStream } from "../../../../../node/data/migration/packing/zstd-stream.ts";
 import { codec, Session } from "../../../../../node/data/migration/session.ts";
+import { PackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
 import { MemoryHub } from "../../../../../node/network/memory-network.ts";
 import { FaultPoints } from "../../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import type { DestinationState } from "../../../../../protocol/destination.ts";
 import type { Reception } from "../../../../../protocol/destination-state.ts";
 import type { DestinationMessage, SourceMessage } from "../../../../../protocol/messages.ts";
-import { FileBlockStore } from "../../../../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
 import { until } from "../../../../../testnet/waiting.ts";
 import { BLOCK_COUNT, blocks, DestinationStory, DOMAIN } from "../../../../protocol/destination-story.ts";
 

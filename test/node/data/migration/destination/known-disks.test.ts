@@ -1,7 +1,7 @@
 import { expect, it } from "vitest";
 import { disksKnownTo } from "../../../../../node/data/migration/destination/known-disks.ts";
-import { type Metadata, StoredMetadata } from "../../../../../storage/metadata.ts";
-import { MemoryStore } from "../../../../storage/memory-metadata.ts";
+import { type Metadata, StoredMetadata } from "../../../../../storage/metadata/metadata.ts";
+import { MemoryStore } from "../../../../storage/metadata/memory-metadata.ts";
 
 const NOW = { updatedAt: 1 };
 

@@ -1,12 +1,12 @@
 import { expect, it } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
 import { HostDomains, type HostDomainsParts } from "../../../../../node/data/domains/host-domains.ts";
-import type { Hypervisor } from "../../../../../node/data/hypervisor/hypervisor.ts";
 import {
   DomainReception,
   type IncomingDomainParts,
 } from "../../../../../node/data/migration/destination/incoming-domain.ts";
-import { ReceptionRoom } from "../../../../../node/data/migration/destination/reception-room.ts";
+import { ReceptionRoom } from "../../../../../node/data/transfer/reception-room.ts";
+import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import { DOMAIN } from "../../../../protocol/destination-story.ts";
 

@@ -4,10 +4,10 @@
  */
 
 import { expect, it } from "vitest";
-import { RateLimiter } from "../../../../../node/data/migration/rate-limiter.ts";
 import type { DestinationLink } from "../../../../../node/data/migration/source/destination-link.ts";
 import { MemoryCopy } from "../../../../../node/data/migration/source/memory-copy.ts";
 import type { SourceRun } from "../../../../../node/data/migration/source/source-parts.ts";
+import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
 import { MemoryHub } from "../../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../../node/network/network.ts";
 import { MEMORY_PROTOCOL } from "../../../../../protocol/limits.ts";

@@ -3,10 +3,10 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import type { Attachment } from "../../../../../node/data/attachment/attachment.ts";
-import { RateLimiter } from "../../../../../node/data/migration/rate-limiter.ts";
 import { codec, Session } from "../../../../../node/data/migration/session.ts";
 import { SourceDriver } from "../../../../../node/data/migration/source/source-driver.ts";
 import type { SourceOptions, SourceParts } from "../../../../../node/data/migration/source/source-parts.ts";
+import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
 import { MemoryHub } from "../../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../../node/network/network.ts";
 import { FaultPoints } from "../../../../../node/system/fault-points.ts";
@@ -20,7 +20,7 @@ import type { DestinationMessage, SourceMessage } from "../../../../../protocol/
 import type { SourceState } from "../../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
 import { SPARSE } from "../../../../../protocol/wire.ts";
-import { FileBlockStore } from "../../../../../storage/file-block-store.ts";
+import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
 import { within } from "../../../../../testnet/waiting.ts";
 import { SourceStory } from "../../../../protocol/source-story.ts";
 

@@ -1,0 +1,42 @@
+/** Reports the points that this host keeps because their domain's host went back to an earlier state. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { nameOfState } from "../../../protocol/points/kept.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { Want } from "../../contract/api.ts";
+import type { ApiParts } from "../parts.ts";
+
+export type LaterState = { name: string; point: string; atMs: number; untilMs: number };
+
+export async function laterStates({
+  metadata,
+  self,
+}: Pick<ApiParts, "metadata" | "self">): Promise<LaterState[]> {
+  const found: LaterState[] = [];
+  for (const { domain, older } of await metadata.keptPoints.list()) {
+    for (const state of older) {
+      const { isLaterState, atMs, ownEndUntilMs: untilMs = 0 } = state;
+      if (!isLaterState || untilMs <= Date.now()) continue;
+      const record = await metadata.domains.get(domain);
+      // Skip the point if a migration to this host, or an adoption, has overwritten the copy since.
+      if (record === undefined || (await presentPoint(metadata, { domain, self })) === undefined) continue;
+      found.push({ name: record.name, point: nameOfState(state), atMs, untilMs });
+    }
+  }
+  return found;
+}
+
+export function newerCopies({
+  hostName: host,
+  later = [],
+}: {
+  hostName: string;
+  later?: readonly LaterState[];
+}): Want[] {
+  const timeOf = (ms: number): string => `${new Date(ms).toISOString().slice(0, 16).replace("T", " ")} UTC`;
+  return later.map(({ name, point, atMs, untilMs }) => ({
+    ...{ code: "COPY_NEWER", isUrgent: true, domain: name, host },
+    says: `The host of ${name} has gone back to an earlier state; ${host} keeps the later one, of ${timeOf(atMs)}, until ${timeOf(untilMs)}`,
+    remedy: `${toType`sojourn backup ${name} --point ${point} --to FOLDER`} on ${host} saves its disks; ${toType`sojourn purge ${name}`} there deletes it`,
+  }));
+}

@@ -1,0 +1,161 @@
+/** Begins and ends the protection of a domain, and lists its points on all hosts. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
+import { namedHost } from "../../contract/named-host.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { HeldPoint } from "../../ipc/held-points.ts";
+import { untilAborted } from "../../system/turns.ts";
+import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { pointOf, protections, ratesText } from "./protection-rows.ts";
+
+/** How long `points` waits for a host's answer. */
+const ASKED_MS = 5_000;
+
+export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect" | "unprotect" | "points"> {
+  return {
+    protect: (params) => protect(parts, params),
+    unprotect: async ({ domain: query, host }) => {
+      const domain = await domainHere(parts, query);
+      const { name } = (await parts.metadata.domains.get(domain))!;
+      const one = host === undefined ? undefined : await keeperCalled(parts, domain, host);
+      // If no host gets points any more, turn automatic restarts off: a lost lease would only stop the domain.
+      if (one === undefined) await parts.guards.end(domain);
+      const ended = await parts.data().unprotect(domain, one?.host);
+      if (one !== undefined && ended.length === 0)
+        throw new NodeError("USAGE", { reason: `${one.hostName} gets no points of ${name}` });
+      return { domain, name, protection: await protectionOf(parts, domain) };
+    },
+    points: ({ domain }) => points(parts, domain),
+  };
+}
+
+/**
+ * Finds a host by its name or id. Looks first among the hosts that get points of the domain, which may have left the
+ * cluster.
+ */
+async function keeperCalled(
+  parts: ApiParts,
+  domain: string,
+  query: string,
+): Promise<{ host: string; hostName: string }> {
+  const keepers = (await parts.metadata.protections.list(domain)).flatMap(({ host, everyMs }) =>
+    everyMs === undefined ? [] : [{ host, hostName: parts.peers.nameOf(host) }],
+  );
+  try {
+    return namedHost(keepers, query);
+  } catch (error) {
+    if ((error as NodeError).code !== "HOST_UNKNOWN") throw error;
+    return hostCalled(parts, query);
+  }
+}
+
+async function protect(
+  parts: ApiParts,
+  { domain: query, host: wanted, quiesce, ...schedule }: Api["protect"]["params"],
+): Promise<Api["protect"]["result"]> {
+  const domain = await domainHere(parts, query);
+  const { host, hostName } = hostCalled(parts, wanted);
+  const wish = { host, name: hostName, ...schedule, ...(quiesce && { quiesce }) };
+  const { name } = await parts.data().protect(domain, wish);
+  const outrun = await parts.data().outrun(domain, wish);
+  const notes = [
+    ...(outrun === undefined
+      ? []
+      : [
+          `${hostName} will fall behind: ${ratesText(outrun.writtenBytesPerSecond, outrun.sentBytesPerSecond)}; a longer --every sends less`,
+        ]),
+    ...((schedule.keep ?? 1) > 1
+      ? [`if ${name} ever runs on ${hostName}, the older points there are lost`]
+      : []),
+  ];
+  return { domain, name, protection: await protectionOf(parts, domain), ...(notes.length > 0 && { notes }) };
+}
+
+/** Protects a new domain on the hosts in `protect.on` of config.json. Returns a note for each failure. Never rejects. */
+export async function protectNew(parts: ApiParts, { id, name }: DomainRecord): Promise<string[]> {
+  const { on, ...schedule } = parts.protectByDefault;
+  const notes: string[] = [];
+  for (const wanted of on) {
+    try {
+      const { host, hostName } = hostCalled(parts, wanted);
+      // Skip this host, so that all hosts can share one list. A host that is down gets its copy when it is back.
+      if (host !== parts.self)
+        await parts.data().protect(id, { host, name: hostName, ...schedule, isUnasked: true });
+    } catch (error) {
+      const remedy = `correct protect.on in config.json; ${toType`sojourn protect ${name} --on HOST`} protects it now`;
+      notes.push(`${name} is not protected on ${wanted}: ${messageOf(error)}; ${remedy}`);
+    }
+  }
+  return notes;
+}
+
+/** Lists the domain's points by host: first the hosts that this one sends points to, then any other host with points. */
+async function points(parts: ApiParts, query: string): Promise<Api["points"]["result"]> {
+  const { metadata, self } = parts;
+  const record = await metadata.domains.find(query);
+  const isMine = record?.owner === self;
+  const id = isMine
+    ? record.id
+    : ((await domainElsewhere(parts, query).catch(() => undefined))?.id ?? record?.id);
+  const domain = id ?? (await domainHere(parts, query));
+  const scheduled = isMine ? await protectionOf(parts, domain) : [];
+  const hosts = [{ host: self, hostName: parts.hostName }, ...parts.peers.views()];
+  const held = new Map(
+    await Promise.all(hosts.map(async ({ host }) => [host, await heldBy(parts, host, domain)] as const)),
+  );
+  const withKept = (row: Protection): Protection => {
+    const found = held.get(row.host);
+    return found === undefined ? row : { ...row, kept: found.map(keptOf) };
+  };
+  const others = hosts.flatMap(({ host, hostName }): Protection[] => {
+    const [newest] = held.get(host) ?? [];
+    // Skip copies that a migration left behind (`.end`): `sojourn replicas` lists those.
+    if (newest === undefined || newest.name.endsWith(".end") || scheduled.some((row) => row.host === host))
+      return [];
+    return [{ host, hostName, point: pointOf(newest) }];
+  });
+  if (!isMine && others.length === 0) await domainHere(parts, query);
+  return [...scheduled, ...others].map(withKept);
+}
+
+/**
+ * Asks a host which points of the domain it keeps. Returns undefined if it does not answer, or runs an earlier
+ * version.
+ */
+async function heldBy(
+  parts: ApiParts,
+  host: string,
+  domain: string,
+): Promise<readonly HeldPoint[] | undefined> {
+  if (host === parts.self) return (await parts.data().heldPoints(domain)).points;
+  if (parts.membership.view(host)?.status === "dead") return undefined;
+  const signal = AbortSignal.timeout(ASKED_MS);
+  const asked = parts.peers.ask(host).then((asker) => asker.points(domain, signal));
+  return (await untilAborted(asked, signal).catch(() => undefined))?.points;
+}
+
+function keptOf({
+  bytes,
+  isFrozen,
+  ownEndUntilMs,
+  isLaterState,
+  ...point
+}: HeldPoint): NonNullable<Protection["kept"]>[number] {
+  const until = ownEndUntilMs === undefined ? undefined : new Date(ownEndUntilMs).toISOString();
+  return {
+    ...{ ...pointOf(point), bytes, isFrozen },
+    ...(until !== undefined && (isLaterState ? { laterStateUntil: until } : { ownEndUntil: until })),
+  };
+}
+
+/** For a domain of this host: returns the state of each copy that this host sends points to. */
+export async function protectionOf(parts: ApiParts, domain: string): Promise<readonly Protection[]> {
+  const record = await parts.metadata.domains.get(domain);
+  if (record === undefined) return [];
+  const [look] = await parts.data().lookAtAll([{ record, generations: [] }]);
+  return protections(parts, look?.protection);
+}

@@ -1,0 +1,304 @@
+/** The questions about domains, their disks and their copies. */
+
+import { z } from "zod";
+import { VBD_SIZE_BYTES_MAX, VBDS_MAX } from "../../../protocol/limits.ts";
+import { withPlainMacs } from "../../system/mac-address.ts";
+import { formatSize } from "../../system/sizes.ts";
+import {
+  commandParams,
+  domainParams,
+  name,
+  noParams,
+  path,
+  reference,
+  sizeBytes,
+  Texts,
+  travellingParams,
+} from "../fields.ts";
+import { question } from "../method.ts";
+import { CustodyReport, RecoverReport } from "../schemas/custody.ts";
+import {
+  DomainDetail,
+  DomainRow,
+  Done,
+  LeftOver,
+  Purged,
+  Released,
+  ReplicaRow,
+  VerifyReport,
+} from "../schemas/domains.ts";
+import { HistoryRow } from "../schemas/migrations.ts";
+import { VbdMap } from "../schemas/vbd-map.ts";
+
+const CONFIG_LENGTH_MAX = 64 << 10;
+
+const vbdSizeBytes = sizeBytes.max(VBD_SIZE_BYTES_MAX, `a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
+
+/**
+ * A virtual disk (vbd) of a new domain. `sizeBytes` alone: a new, empty disk. `path`: this file or device becomes the
+ * disk and is not copied. `image`: a new disk that starts as a copy of this file and has at least `sizeBytes`.
+ * `flatten`: `image` may be in a format such as qcow2; the copy gets what a guest would see in it. `overwrite`: the
+ * test guest (`wasm`) may write to `path`; otherwise it only reads it.
+ */
+const vbd = z
+  .strictObject({
+    name,
+    sizeBytes: vbdSizeBytes.exactOptional(),
+    path: path.exactOptional(),
+    image: path.exactOptional(),
+    flatten: z.boolean().exactOptional(),
+    overwrite: z.boolean().exactOptional(),
+  })
+  .refine((value) => value.overwrite !== true || value.path !== undefined, "only a path can be overwritten")
+  .refine((value) => value.flatten !== true || value.image !== undefined, "only an image can be flattened")
+  .refine(
+    (value) => value.sizeBytes !== undefined || value.path !== undefined || value.image !== undefined,
+    "needs sizeBytes, path or image",
+  )
+  .refine(
+    (value) => value.path === undefined || (value.sizeBytes === undefined && value.image === undefined),
+    "a path is taken as it is: neither sizeBytes nor image may stand beside it",
+  );
+
+const config = z
+  .string()
+  .max(CONFIG_LENGTH_MAX)
+  .refine((text) => {
+    try {
+      JSON.parse(text);
+      return true;
+    } catch {
+      return false;
+    }
+  }, "must be JSON")
+  // Normalise MAC addresses now: the stored settings may reach an earlier version, which expects the plain form.
+  .overwrite(withPlainMacs);
+
+const vbds = z
+  .array(vbd)
+  .max(VBDS_MAX)
+  .refine((all) => new Set(all.map((entry) => entry.name)).size === all.length, "two vbds of one name")
+  .readonly();
+
+const create = z.strictObject({
+  name,
+  hypervisor: name,
+  memoryBytes: sizeBytes,
+  vbds,
+  config: config.describe("the settings that only the chosen hypervisor knows, as JSON"),
+});
+
+const set = z.strictObject({
+  domain: reference,
+  name: name.describe("the domain's new name; all other changes need a domain that is off").exactOptional(),
+  memoryBytes: sizeBytes.exactOptional(),
+  cpus: z.int().min(1).exactOptional(),
+  vbds: vbds
+    .describe("new disks; one that the domain has already is enlarged to `sizeBytes`")
+    .exactOptional(),
+  renamedVbds: z
+    .array(z.strictObject({ from: reference, to: name }))
+    .max(VBDS_MAX)
+    .exactOptional(),
+  removedVbds: z.array(reference).max(VBDS_MAX).exactOptional(),
+  deletesFiles: z
+    .boolean()
+    .describe("delete the files of the removed disks that Sojourn created; otherwise they stay")
+    .exactOptional(),
+  nics: z
+    .array(z.strictObject({ mac: z.string().min(1).max(64).exactOptional(), bridge: reference }))
+    .max(64)
+    .describe("new network cards; one whose address the domain has already gets another bridge")
+    .exactOptional(),
+  removedNics: z.array(z.string().min(1).max(64)).max(64).exactOptional(),
+  config: config
+    .describe("settings of the hypervisor to change, as JSON; null removes one, and the others stay")
+    .exactOptional(),
+});
+
+export type CreateParams = z.output<typeof create>;
+export type SetParams = z.output<typeof set>;
+export type VbdRequest = z.output<typeof vbd>;
+
+const Ended = Done.extend({
+  notes: Texts.describe(
+    "says if the voters of a domain that restarts by itself have not heard of it",
+  ).exactOptional(),
+});
+
+export const domainQuestions = {
+  create: question({
+    params: create,
+    result: Done.extend({
+      notes: Texts.describe("how the new domain differs from the request").exactOptional(),
+    }),
+    audited: ["hypervisor", "memoryBytes", "vbds"],
+  }),
+  start: question({
+    params: travellingParams,
+    result: Done.extend({
+      unheard: Texts.describe(
+        "hosts that do not answer; if one of them has adopted the domain, it runs there, too",
+      ).exactOptional(),
+      notes: Texts.describe("disks that another program wrote while the domain was off").exactOptional(),
+    }),
+    audited: [],
+  }),
+  /**
+   * Stops a domain. `drain`: only because the host is shutting down. `undrain` later starts it again, unless a user
+   * has started or stopped it since.
+   */
+  stop: question({
+    params: z.strictObject({ ...travellingParams.shape, drain: z.boolean().exactOptional() }),
+    result: Ended,
+    audited: ["drain"],
+  }),
+  destroy: question({
+    params: commandParams,
+    result: Ended,
+    audited: [],
+  }),
+  /**
+   * Enlarges a virtual disk. If it is a file, Sojourn enlarges the file; a device must have the new size already. A
+   * running guest sees the new size at once.
+   */
+  resize: question({
+    params: z.strictObject({ domain: reference, vbd: reference, sizeBytes: vbdSizeBytes }),
+    result: z.strictObject({
+      domain: z.string(),
+      name: z.string(),
+      vbd: z.string(),
+      sizeBytes: z.int().describe("the vbd's new size, which may be rounded up"),
+    }),
+    audited: ["vbd", "sizeBytes"],
+  }),
+  /** Changes a domain: its name, and while it is off also its memory, processors, disks and network cards. */
+  set: question({
+    params: set,
+    result: z.strictObject({
+      domain: z.string(),
+      name: z.string().describe("the domain's name from now on"),
+      notes: Texts.describe("what else the user has to know, such as where the file of a removed disk is"),
+    }),
+    audited: [
+      "name",
+      "memoryBytes",
+      "cpus",
+      "vbds",
+      "renamedVbds",
+      "removedVbds",
+      "deletesFiles",
+      "nics",
+      "removedNics",
+    ],
+  }),
+  /** Removes the domain, or this host's replica of it, from this host for good. */
+  purge: question({
+    params: z.strictObject({ domain: reference, onlyCopy: z.boolean().exactOptional() }),
+    result: Purged,
+    audited: ["onlyCopy"],
+    findsRemovedDomains: true,
+  }),
+  /** Ends Sojourn's management of a domain. From its next start on, the domain runs on this host without Sojourn. */
+  release: question({
+    params: domainParams,
+    result: Released,
+    audited: [],
+  }),
+  /** Lists left-over files: files of domains that are still on this host, although it does not use them any more. */
+  "left-over": question({
+    params: z.strictObject({ domain: reference.exactOptional() }),
+    result: z.array(LeftOver).readonly(),
+    audited: false,
+    findsRemovedDomains: true,
+  }),
+  /** Deletes the left-over files of one domain. */
+  "remove-left-over": question({
+    params: domainParams,
+    result: z.strictObject({
+      removed: z.array(LeftOver).readonly(),
+      left: Texts.describe("files and devices that Sojourn did not create"),
+    }),
+    audited: [],
+    findsRemovedDomains: true,
+  }),
+  list: question({
+    params: noParams,
+    result: z.array(DomainRow).readonly(),
+    audited: false,
+  }),
+  show: question({
+    params: domainParams,
+    result: DomainDetail,
+    audited: false,
+  }),
+  recover: question({
+    params: z.strictObject({
+      domain: reference,
+      adopt: z
+        .strictObject({
+          reason: z.string().min(1).max(1024),
+          // Clients of earlier versions send a user's name here. It is ignored: the name that the kernel reports is
+          // recorded.
+          user: z.string().min(1).max(256).exactOptional(),
+          althoughAlive: z.boolean().exactOptional(),
+          althoughOlder: z.boolean().exactOptional(),
+          point: z
+            .string()
+            .min(1)
+            .max(64)
+            .describe("an older point of this host, such as 7.380")
+            .exactOptional(),
+        })
+        .exactOptional(),
+    }),
+    result: RecoverReport,
+    audited: ["adopt", "althoughAlive", "althoughOlder"],
+  }),
+  replicas: question({
+    params: z.strictObject({ domain: reference.exactOptional() }),
+    result: z.array(ReplicaRow).readonly(),
+    audited: false,
+    findsRemovedDomains: true,
+  }),
+  history: question({
+    params: domainParams,
+    result: z.array(HistoryRow).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+    http: {
+      path: "/domains/{domain}/stays",
+      summary: "The domain's stays on hosts, and what each migration has cost",
+    },
+  }),
+  custody: question({
+    params: domainParams,
+    result: CustodyReport,
+    audited: false,
+    http: {
+      path: "/domains/{domain}/custody",
+      summary: "The signed record of the domain's moves, and its problems",
+    },
+  }),
+  verify: question({
+    params: domainParams,
+    result: VerifyReport,
+    audited: false,
+  }),
+  /**
+   * Returns a map of a virtual disk (the first one, if `vbd` is absent): which generation last wrote each part. The
+   * map has at most `cells` parts.
+   */
+  map: question({
+    params: z.strictObject({
+      domain: reference,
+      vbd: reference.exactOptional(),
+      cells: z.int().min(1).max(2048).exactOptional(),
+      from: z.int().min(0).exactOptional(),
+      to: z.int().min(1).exactOptional(),
+    }),
+    result: VbdMap,
+    audited: false,
+    isOpenToMembers: true,
+  }),
+};

@@ -1,0 +1,145 @@
+/** The questions about migrations. */
+
+import { z } from "zod";
+import { anywhere, bandwidth, generation, reference, travellingParams } from "../fields.ts";
+import { question } from "../method.ts";
+import { DrainedDomain } from "../schemas/commands.ts";
+import { HopReport, HostDifference, MigrationSummary, PlanRow, RatePoint } from "../schemas/migrations.ts";
+import { Migration } from "../schemas/records.ts";
+
+/** Settings for one migration, in place of the host's configuration. */
+const migrateOptions = z.strictObject({
+  iterationsMax: z.int().min(1).max(1000).exactOptional(),
+  hotSendsMax: z
+    .int()
+    .min(1)
+    .max(1000)
+    .describe(
+      "how often a block is sent in pre-copy; if the guest writes it again after that, it waits for post-copy",
+    )
+    .exactOptional(),
+  sentInVainMax: z
+    .number()
+    .min(0)
+    .max(1)
+    .describe(
+      "the share of the sent blocks that the guest may write again before the rest of its disk waits for post-copy",
+    )
+    .exactOptional(),
+  writeSlowdownMax: z
+    .number()
+    .min(0)
+    .max(0.95)
+    .describe("the part of its write rate by which the domain may be slowed down")
+    .exactOptional(),
+  withinSeconds: z
+    .int()
+    .min(1)
+    .describe(
+      "how long the migration may take from its start: it sends no faster than that needs, and slows the guest's writes if it is late",
+    )
+    .exactOptional(),
+  dropPoints: z
+    .boolean()
+    .describe("the destination may give up the older points that it keeps of the domain")
+    .exactOptional(),
+  bandwidthMaxBytesPerSecond: z.int().min(1).exactOptional(),
+  bandwidth: bandwidth.describe("limits by the hour, instead of bandwidthMaxBytesPerSecond").exactOptional(),
+});
+
+const migrate = z.strictObject({
+  domain: reference,
+  to: reference,
+  generation,
+  anywhere,
+  first: z
+    .boolean()
+    .describe("put this migration before all waiting ones, even if it waits already")
+    .exactOptional(),
+  options: migrateOptions.exactOptional(),
+});
+
+export type MigrateOptions = z.output<typeof migrateOptions>;
+
+export const migrationQuestions = {
+  /**
+   * Forecasts a migration to each host. `measure`: first measures the links that were not measured within the last
+   * hour. `nearest`: asks the hosts that are likely to lack least of the domain, until this many would take it.
+   * Daemons of earlier versions refuse these two parameters.
+   */
+  plan: question({
+    params: z.strictObject({
+      domain: reference,
+      measure: z.boolean().exactOptional(),
+      nearest: z.int().min(1).exactOptional(),
+    }),
+    result: z.array(PlanRow).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+  }),
+  differences: question({
+    params: z.strictObject({ domain: reference, to: reference }),
+    /**
+     * The differences between the two hosts that matter to the domain. Empty if there are none, or if the other host
+     * cannot be asked.
+     */
+    result: z.array(HostDifference).readonly(),
+    audited: false,
+  }),
+  /**
+   * Moves a domain. The migration continues when the client disconnects. `cancel` can end it until the destination
+   * takes the domain over.
+   */
+  migrate: question({
+    params: migrate,
+    result: HopReport,
+    event: MigrationSummary,
+    audited: ["to", "first", "options"],
+  }),
+  /** Cancels a migration. Answers when it is certain that the domain stays on this host. */
+  cancel: question({
+    params: travellingParams,
+    result: z.strictObject({
+      domain: z.string(),
+      name: z.string(),
+      migration: z.string(),
+      hostName: z.string().describe("where the domain certainly stays"),
+    }),
+    audited: [],
+  }),
+  /** Lists the domains that `drain` has shut down on a host, by default on this one. */
+  drained: question({
+    params: z.strictObject({ host: reference.exactOptional() }),
+    result: z.array(DrainedDomain).readonly(),
+    audited: false,
+  }),
+  /** Changes the speed limit of a migration that runs or waits. An empty list removes all limits. */
+  bandwidth: question({
+    params: z.strictObject({ ...travellingParams.shape, bandwidth }),
+    result: z.strictObject({ domain: z.string(), name: z.string(), migration: z.string() }),
+    audited: ["bandwidth"],
+  }),
+  /**
+   * Lists the migrations of this host's domains, the newest first. `migration`: only the one with this id. `lately`:
+   * only those from this host that run, or ended within the last minute.
+   */
+  migrations: question({
+    params: z.strictObject({
+      migration: reference.exactOptional(),
+      lately: z.literal(true).exactOptional(),
+    }),
+    result: z.array(Migration).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+  }),
+  /** Returns how fast a migration was over its whole time. Empty if it ended before this daemon started. */
+  rates: question({
+    params: z.strictObject({ migration: reference }),
+    result: z.array(RatePoint).readonly(),
+    audited: false,
+    http: {
+      path: "/migrations/{migration}/rates",
+      summary: "How fast it was, over its whole time; empty if it ended in an earlier life of this daemon",
+    },
+  }),
+};

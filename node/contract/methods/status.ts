@@ -1,0 +1,50 @@
+/** The questions about what needs attention, and what has happened. */
+
+import { z } from "zod";
+import { noParams, reference } from "../fields.ts";
+import { question } from "../method.ts";
+import { MetricFamily } from "../schemas/metrics.ts";
+import { Happening } from "../schemas/records.ts";
+import { Status } from "../schemas/status.ts";
+
+const events = z.strictObject({
+  host: reference.describe("a host's name").exactOptional(),
+  domain: reference.describe("a domain's name or id").exactOptional(),
+  since: z.iso.datetime({ offset: true }).exactOptional(),
+  wrong: z.boolean().describe("only what somebody may have to do something about").exactOptional(),
+  before: z.int().min(0).describe("only events with a lower number").exactOptional(),
+  limit: z.int().min(1).max(1000).describe("100 unless given").exactOptional(),
+});
+
+export const statusQuestions = {
+  /** Returns one sentence that says whether all is fine, and a list of what needs attention. */
+  status: question({
+    params: noParams,
+    result: Status,
+    audited: false,
+    http: { path: "/status", summary: "Whether all is fine, and what needs attention" },
+  }),
+  /**
+   * Tells `status` that the domain is meant to have a single copy, so that it stops warning about that. `back`: it
+   * warns again.
+   */
+  "put-away": question({
+    params: z.strictObject({ domain: reference, back: z.boolean().exactOptional() }),
+    result: z.strictObject({ domain: z.string(), name: z.string(), isPutAway: z.boolean() }),
+    audited: ["back"],
+  }),
+  /** Lists the events that this host has kept, the newest first. */
+  events: question({
+    params: events,
+    result: z.array(Happening).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+    findsRemovedDomains: true,
+  }),
+  /** Returns metrics for a monitoring system. */
+  metrics: question({
+    params: noParams,
+    result: z.array(MetricFamily).readonly(),
+    audited: false,
+  }),
+};

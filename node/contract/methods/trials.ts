@@ -1,0 +1,76 @@
+/** The questions that read a point of a domain: for a backup, or to boot a throw-away guest. */
+
+import { z } from "zod";
+import { DAY_MS, noParams, reference } from "../fields.ts";
+import { question } from "../method.ts";
+import { Backup, TrialNews, TrialReport, TriedCopy } from "../schemas/trials.ts";
+
+/** The caller chooses the id of a backup or trial, so that it can end one that has not answered yet. */
+const id = z.uuid();
+const expect = z.string().min(1).max(1000);
+const forMs = z
+  .int()
+  .min(1000)
+  .max(7 * DAY_MS);
+/** The host with the copy; by default this one. */
+const host = reference.exactOptional();
+const Nothing = z.strictObject({});
+
+export const trialQuestions = {
+  /**
+   * Serves the domain's disks over NBD, and sends one event when they can be read. Answers after `end-backup`. The data
+   * read is valid only if this call succeeds. The backup also ends when the client disconnects.
+   */
+  backup: question({
+    params: z.strictObject({
+      id,
+      domain: reference,
+      point: reference.exactOptional(),
+      since: reference.exactOptional(),
+    }),
+    event: Backup,
+    result: Backup,
+    audited: ["point", "since"],
+  }),
+  "end-backup": question({ params: z.strictObject({ id }), result: Nothing, audited: [] }),
+  /** Boots a throw-away guest from a copy. Answers when that guest is gone. Throws TRIAL_FAILED if it did not boot. */
+  try: question({
+    params: z.strictObject({
+      ...{ id, domain: reference, host, point: reference.exactOptional() },
+      ...{ expect: expect.exactOptional(), forMs: forMs.exactOptional() },
+      bridge: z
+        .string()
+        .regex(/^[\w.-]{1,15}$/, "must be the name of a bridge")
+        .exactOptional(),
+    }),
+    event: TrialNews,
+    result: TrialReport,
+    audited: ["host", "point", "expect", "bridge"],
+  }),
+  "end-try": question({ params: z.strictObject({ id, host }), result: Nothing, audited: ["host"] }),
+  /** Sets the schedule on which a host boots its copy as a trial. Without `schedule`, removes it. */
+  "try-every": question({
+    params: z.strictObject({
+      ...{ domain: reference, host },
+      schedule: z
+        .strictObject({
+          everyMs: z
+            .int()
+            .min(10_000, "at least 10 s")
+            .max(365 * DAY_MS),
+          expect,
+          forMs,
+        })
+        .exactOptional(),
+    }),
+    result: TriedCopy,
+    audited: ["host", "schedule"],
+  }),
+  /** Lists the last trials of the copies on this host, and of the copies of this host's domains on other hosts. */
+  tried: question({
+    params: noParams,
+    result: z.array(TriedCopy).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+  }),
+};

@@ -1,0 +1,235 @@
+/** Drives the state machine of one guarded domain: gives it facts and time, syncs its record, and sends its requests. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { partiesOf } from "../../../protocol/guard/claim.ts";
+import { isOwnerSilent } from "../../../protocol/guard/election.ts";
+import { type GuardEvent, isActive, isGuarded, step } from "../../../protocol/guard/guard.ts";
+import { isHolder } from "../../../protocol/guard/owner.ts";
+import {
+  type Answer,
+  type Facts,
+  type GuardState,
+  type Request,
+  type Send,
+  timesIn,
+} from "../../../protocol/guard/state.ts";
+import type { Invitation } from "../../../storage/metadata/guard-repository.ts";
+import { Turns } from "../../system/turns.ts";
+import type { GuardLink } from "./guard-link.ts";
+import type { GuardParts } from "./guard-parts.ts";
+import { type JournalFacts, readFacts } from "./journal-facts.ts";
+import type { OwnCopies } from "./own-copies.ts";
+import { type Ballot, isVote, signVote } from "./votes.ts";
+
+export type GuardedDomainParts = GuardParts & {
+  link: Pick<GuardLink, "request" | "clocks">;
+  copies: OwnCopies;
+  isFit(domain: GuardedDomain): boolean;
+  /** Called after each step of the state machine that renews the lease or changes `isDeposed`. */
+  leased(): void;
+};
+
+/** Facts from the journal are cached only this long, because changes of schedules and migrations are not reported. */
+const FACTS_VALID_MS = 1_000;
+const CHECK_EVERY_MS = 50;
+
+export class GuardedDomain {
+  readonly id: string;
+  readonly #parts: GuardedDomainParts;
+  readonly #turns = new Turns();
+  /** For each host: when it last granted this host's request for a lease. */
+  readonly #grantedAtMs = new Map<string, number>();
+  #state: GuardState;
+  #read: JournalFacts | undefined;
+  #readAtMs = -Infinity;
+  #isTicking = false;
+  #isStopped = false;
+  invitation: Invitation | undefined;
+  /** The destination of the domain's migration, while the migration waits for that host to get a lease. */
+  lendingTo: string | undefined;
+
+  constructor(parts: GuardedDomainParts, id: string, state: GuardState) {
+    this.#parts = parts;
+    this.id = id;
+    this.#state = state;
+  }
+
+  get state(): GuardState {
+    return this.#state;
+  }
+
+  /** The facts that the state machine last read from the journal; undefined before its first step. */
+  get read(): JournalFacts | undefined {
+    return this.#read;
+  }
+
+  get isActive(): boolean {
+    return isGuarded(this.#state) && isActive(this.#state);
+  }
+
+  get isHolder(): boolean {
+    return isGuarded(this.#state) && this.#read !== undefined && isHolder(this.#state, this.#read);
+  }
+
+  get isHeir(): boolean {
+    return this.#state.record?.claim.heir === this.#parts.self;
+  }
+
+  /** The journal still gives the domain to this host, but another host has got it by an election or an adoption. */
+  get isDeposed(): boolean {
+    const { self } = this.#parts;
+    const [claim, journal] = [this.#state.record?.claim, this.#read?.journal];
+    if (claim === undefined || journal?.owner !== self || this.isHeir) return false;
+    return claim.owner !== self && claim.since > journal.generation;
+  }
+
+  /** Time since `host` last granted this host a lease, or since this process began if it never did. */
+  silenceOf(host: string): { ms: number; hasGranted: boolean } {
+    const atMs = this.#grantedAtMs.get(host);
+    return { ms: this.#parts.nowMs() - (atMs ?? this.#state.startedAtMs), hasGranted: atMs !== undefined };
+  }
+
+  /** Tells the state machine that time has passed. A voter skips this as long as the owner keeps asking for leases. */
+  tick(): void {
+    const state = this.#state;
+    if (this.#isTicking || !isGuarded(state) || !this.isActive) return;
+    const isOwn = state.record.claim.owner === state.self || this.isHeir;
+    if (!isOwn && !state.record.isBlank && !isOwnerSilent(state, this.#parts.nowMs())) return;
+    this.#isTicking = true;
+    void this.#quietly({ type: "tick" }).finally(() => {
+      this.#isTicking = false;
+    });
+  }
+
+  /** Reads the journal again, and passes `event` to the state machine. Rejects if the guard's record cannot be stored. */
+  async act(event: GuardEvent = { type: "tick" }): Promise<void> {
+    await this.#turns.run(() => {
+      this.#readAtMs = -Infinity;
+      return this.#step(event);
+    });
+  }
+
+  /** Asks for a lease now, without waiting for the next regular renewal. */
+  async askNow(): Promise<void> {
+    await this.#turns.run(() => {
+      this.#state = { ...this.#state, askedAtMs: undefined };
+      return this.#step({ type: "tick" });
+    });
+  }
+
+  async answer(from: string, request: Request): Promise<Answer | undefined> {
+    const answer = await this.#quietly({ type: "asked", from, request });
+    if (answer?.isYes !== true || request.type !== "stand") return answer;
+    return { ...answer, signature: signVote(this.#ballot(request, from), this.#parts.sign) };
+  }
+
+  /** Resolves with false if the condition has not come true in time. */
+  async until(holds: () => boolean, timeoutMs: number): Promise<boolean> {
+    const { nowMs } = this.#parts;
+    const endMs = nowMs() + timeoutMs;
+    while (!holds()) {
+      if (this.#isStopped || nowMs() >= endMs) return false;
+      await new Promise((resolve) => setTimeout(resolve, CHECK_EVERY_MS));
+    }
+    return true;
+  }
+
+  stop(): Promise<void> {
+    this.#isStopped = true;
+    return this.#turns.idle();
+  }
+
+  async #quietly(event: GuardEvent): Promise<Answer | undefined> {
+    try {
+      return await this.#turns.run(() => this.#step(event));
+    } catch (error) {
+      this.#parts.log.error("the guard of a domain cannot use the journal", {
+        domain: this.id,
+        reason: messageOf(error),
+      });
+      return undefined;
+    }
+  }
+
+  async #step(event: GuardEvent): Promise<Answer | undefined> {
+    const { metadata, nowMs, log, leased } = this.#parts;
+    if (this.#isStopped) return undefined;
+    const facts = await this.#facts();
+    if (event.type === "asked" && !this.#maySpeak(event.from, facts)) return undefined;
+    const before = this.#state;
+    const { state, sends, answer } = step(before, event, { nowMs: nowMs(), chance: Math.random(), facts });
+    if (state.record !== undefined && state.record !== before.record) {
+      await metadata.guards.put({ domain: this.id, ...state.record });
+      const { claim, promised, isBlank } = state.record;
+      const { term, generation, owner, heir, wish } = claim;
+      log.info("the guard of a domain has changed", {
+        domain: this.id,
+        term,
+        promised,
+        generation,
+        owner,
+        heir,
+        wish,
+        isBlank,
+      });
+    }
+    const wasDeposed = this.isDeposed;
+    this.#state = state;
+    if (state.leaseFromMs !== before.leaseFromMs || this.isDeposed !== wasDeposed) leased();
+    for (const send of sends) void this.#send(send);
+    return answer;
+  }
+
+  /**
+   * Whether this host answers requests from `host`. It ignores hosts that have no part in the guard. If it has missed that
+   * a host joined the guard, it learns that from the answers to its own polls.
+   */
+  #maySpeak(host: string, { journal }: Facts): boolean {
+    const claim = this.#state.record?.claim;
+    if (claim === undefined || claim.wish === "ended" || host === this.#parts.self) return true;
+    return partiesOf(claim).includes(host) || host === this.invitation?.by || host === journal?.owner;
+  }
+
+  async #facts(): Promise<Facts> {
+    const { nowMs, copies, isFit } = this.#parts;
+    if (this.#read === undefined || nowMs() - this.#readAtMs >= FACTS_VALID_MS) {
+      this.#read = await readFacts(this.#parts, this.id);
+      this.#readAtMs = nowMs();
+    }
+    const { record: _record, pointsOf: _pointsOf, leavingFor, ...read } = this.#read;
+    const state = this.#state;
+    const isNamed = leavingFor === this.lendingTo || leavingFor === state.record?.claim.heir;
+    const isNeeded = isGuarded(state) && this.isActive && !this.isHolder && isOwnerSilent(state, nowMs());
+    const copy = isNeeded ? copies.lately(this.id, state.record.claim) : undefined;
+    return {
+      ...{
+        ...read,
+        movingTo: isNamed ? leavingFor : undefined,
+        isFit: isFit(this),
+        invited: this.invitation?.guard,
+      },
+      copy: copy !== undefined && "generation" in copy ? copy.generation : undefined,
+    };
+  }
+
+  async #send({ to, request }: Send): Promise<void> {
+    const { self, link, nowMs, log } = this.#parts;
+    const state = this.#state;
+    if (!isGuarded(state)) return;
+    const letter = { domain: this.id, request, timeoutMs: timesIn(state).suspendMs };
+    const answer = await (to === self ? this.answer(self, request) : link.request(to, letter));
+    if (answer === undefined) return;
+    if (answer.isYes && request.type === "ask") this.#grantedAtMs.set(to, nowMs());
+    const vote = { host: to, signature: answer.signature ?? "" };
+    if (answer.isYes && request.type === "stand" && !isVote(this.#ballot(request, self), vote))
+      return log.warn("a vote has a false signature", { domain: this.id, peer: to });
+    // A lease counts from the sending of its request. Count it from earlier if the voter's promise ends earlier.
+    const earlierMs = request.type === "ask" ? link.clocks.earlierMs(to, timesIn(state).promiseMs) : 0;
+    const dated = { ...request, sentAtMs: request.sentAtMs - earlierMs };
+    await this.#quietly({ type: "answered", from: to, request: dated, answer });
+  }
+
+  #ballot({ term, generation, claim }: Extract<Request, { type: "stand" }>, to: string): Ballot {
+    return { domain: this.id, term, generation, from: claim.owner, to };
+  }
+}

@@ -1,0 +1,66 @@
+/** Reads what the guard's state machine has to know of a domain from this host's journal. */
+
+import type { Facts } from "../../../protocol/guard/state.ts";
+import { COPIES_MAX } from "../../../storage/metadata/guard-repository.ts";
+import type { DomainRecord, ProtectionRecord } from "../../../storage/metadata/records.ts";
+import type { GuardParts } from "./guard-parts.ts";
+
+export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
+  record: DomainRecord | undefined;
+  /** The destination of the domain's unfinished migration from this host. */
+  leavingFor: string | undefined;
+  /** For each host that keeps a copy of the domain: the generation of the last complete point that it has received. */
+  pointsOf: ReadonlyMap<string, number | undefined>;
+};
+
+/** A host whose copy is more than this many points behind the newest copy comes last in the order of takeover. */
+const MISSED_MAX = 3;
+
+export async function readFacts({ metadata, self }: GuardParts, domain: string): Promise<JournalFacts> {
+  // Read the migrations first: if one ends between the two reads, the domain's record already shows its result.
+  const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
+  const record = await metadata.domains.get(domain);
+  const protections = record?.owner === self ? await metadata.protections.list(domain) : [];
+  const [leavingFor] = entries.flatMap(({ role, record: entry }) =>
+    role === "source" && (entry.phase === "begun" || entry.phase === "handed-over")
+      ? [entry.destination]
+      : [],
+  );
+  // The source of an unfinished migration to this host counts as a copy: it has the newest complete disks.
+  const sources = entries.flatMap(({ role, record: entry }) =>
+    role === "destination" && entry.phase === "owner" ? [entry.source] : [],
+  );
+  const { schedules = [] } = (protections.length > 1 ? await metadata.terms.get(domain) : undefined) ?? {};
+  const archives = schedules.filter(({ keep = 1 }) => keep > 1).map(({ host }) => host);
+  const copies = [...new Set([...sources, ...bestFirst(protections, archives)])].filter(
+    (host) => host !== self,
+  );
+  return {
+    ...{ record, leavingFor, copies: copies.slice(0, COPIES_MAX), isStopped: record?.state === "stopped" },
+    pointsOf: new Map(protections.map(({ host, point }) => [host, point?.generation])),
+    journal: record && { owner: record.owner, generation: record.generation },
+  };
+}
+
+/**
+ * Sorts the hosts with a copy in the order in which they take over. Hosts in `archives` keep older points, which a takeover
+ * may destroy, so they come late. The order ignores which host has the newest point, because every change of the order
+ * costs a synced write on all voters.
+ */
+export function bestFirst(protections: readonly ProtectionRecord[], archives: readonly string[]): string[] {
+  const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));
+  const ranked = protections.flatMap(({ host, everyMs, point }) => {
+    if (everyMs === undefined) return [];
+    return [
+      {
+        host,
+        everyMs,
+        keeps: Number(archives.includes(host)),
+        late: newestMs - (point?.atMs ?? 0) > MISSED_MAX * everyMs ? 1 : 0,
+      },
+    ];
+  });
+  return ranked
+    .toSorted((a, b) => a.late - b.late || a.keeps - b.keeps || a.everyMs - b.everyMs)
+    .map(({ host }) => host);
+}

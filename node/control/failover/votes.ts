@@ -1,0 +1,55 @@
+/** The signatures of votes, and how a certificate of custody carries them (GUARD.md §23.6). */
+
+import { z } from "zod";
+import { type Certificate, hex } from "../../../protocol/custody.ts";
+import type { Election, Vote } from "../../../protocol/guard/state.ts";
+import { Ordinal, StoredVotes } from "../../../storage/metadata/guard-repository.ts";
+import type { HostSigner } from "../../network/host-signer.ts";
+import { verifyByHost } from "../../network/signing.ts";
+
+/** The fields that a voter signs when it votes to give the domain to the host `to`. */
+export type Ballot = Pick<Election, "term" | "generation" | "from"> & { domain: string; to: string };
+
+const LABEL = "sojourn vote 1";
+
+/** The member that an election adds to `word`, the JSON text in an adoption's certificate. */
+const Elected = z.object({
+  election: z.object({ term: Ordinal, generation: Ordinal, from: z.string(), votes: StoredVotes }),
+});
+
+export function signVote(ballot: Ballot, sign: HostSigner): string {
+  return hex(sign(octetsOf(ballot)));
+}
+
+export function isVote(ballot: Ballot, { host, signature }: Vote): boolean {
+  return (
+    /^[0-9a-f]{128}$/.test(signature) && verifyByHost(host, octetsOf(ballot), Buffer.from(signature, "hex"))
+  );
+}
+
+/** Sorts the certificate's voters by whether their signatures are valid; undefined if it records no election. */
+export function votersOf({
+  kind,
+  word,
+  domain,
+  to,
+}: Certificate): { valid: string[]; forged: string[] } | undefined {
+  const election = kind === "adopted" ? Elected.safeParse(jsonOf(word)).data?.election : undefined;
+  if (election === undefined) return undefined;
+  const { valid = [], forged = [] } = Object.groupBy(election.votes, (vote) =>
+    isVote({ ...election, domain, to }, vote) ? "valid" : "forged",
+  );
+  return { valid: valid.map(({ host }) => host), forged: forged.map(({ host }) => host) };
+}
+
+function octetsOf({ domain, term, generation, from, to }: Ballot): Uint8Array {
+  return Buffer.from(JSON.stringify([LABEL, domain, term, generation, from, to]));
+}
+
+function jsonOf(word: string): unknown {
+  try {
+    return JSON.parse(word);
+  } catch {
+    return undefined;
+  }
+}

@@ -1,0 +1,207 @@
+/**
+ * Serves the disks of a domain as of one instant over NBD, for backup programs. Each backup has a socket of its own, which
+ * only the daemon's user can open, with one read-only export for each vbd.
+ */
+
+import { randomBytes } from "node:crypto";
+import { readdir, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
+import { CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import { NbdServer } from "../../../storage/nbd/server.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { HypervisorError } from "../../hypervisors/errors.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { BackupSide, BackupWish, ServedPoint } from "../../ipc/reader-side.ts";
+import { writtenExtents } from "../domains/generation-contexts.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
+import type { BackupMarks } from "./backup-marks.ts";
+import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
+import type { Instant } from "./instant.ts";
+import { cutInstant, type OwnInstantParts, restingInstant } from "./own-instant.ts";
+import { Reading, Readings } from "./reading.ts";
+
+export type BackupsParts = CopyInstantParts &
+  OwnInstantParts & {
+    self: string;
+    hostName: string;
+    metadata: Metadata;
+    domains: Pick<HostDomains, "hypervisor" | "promptly" | "mine" | "survey" | "fit">;
+    marks: BackupMarks;
+    /** True while a migration of the domain to or from this host is not over. */
+    isMoving(domain: string): boolean;
+  };
+
+const SOCKET = /^backup-[0-9a-f]{8}$/;
+
+export class Backups implements BackupSide {
+  readonly #parts: BackupsParts;
+  readonly #open = new Readings<Reading<string | undefined>>();
+
+  constructor(parts: BackupsParts) {
+    this.#parts = parts;
+  }
+
+  /** Removes the sockets that a killed daemon has left. */
+  async start(): Promise<void> {
+    const { paths, marks } = this.#parts;
+    for (const name of await readdir(paths.runDir).catch(() => []))
+      if (SOCKET.test(name)) await rm(join(paths.runDir, name), { force: true });
+    await marks.start();
+  }
+
+  async stop(): Promise<void> {
+    await Promise.all(this.#open.all().map((backup) => backup.end("the daemon stops")));
+  }
+
+  begin(wish: BackupWish): Promise<ServedPoint> {
+    const backup = new Reading<string | undefined>();
+    return this.#open.add(wish.id, backup, async () => {
+      const { instant, source } = await this.#instantOf(wish, (reason) => backup.end(reason));
+      backup.defer(() => instant.close());
+      const changed =
+        instant.changed ?? instant.vbds.map(({ store }) => BlockBitmap.full(blockCountOf(store.sizeBytes)));
+      const socketPath = await this.#serve(backup, instant, changed);
+      const { id: domain, name, hypervisor, memoryBytes, config } = instant.domain;
+      return {
+        ...{ domain, name, point: instant.name, atMs: instant.atMs, source, socketPath },
+        ...(instant.changed && { since: wish.since! }),
+        settings: { hypervisor, memoryBytes, config },
+        vbds: withFormats(instant.domain, instant.vbds).map(
+          ({ name, isQcow2, store: { sizeBytes } }, vbd) => {
+            return {
+              name,
+              format: isQcow2 ? "qcow2" : "raw",
+              sizeBytes,
+              changedBytes: Math.min(sizeBytes, changed[vbd]!.population * BLOCK_SIZE_BYTES),
+            };
+          },
+        ),
+      };
+    });
+  }
+
+  async outcome(id: string): Promise<string | undefined> {
+    const outcome = await this.#open.get(id)?.outcome;
+    this.#open.delete(id);
+    return outcome;
+  }
+
+  async end(id: string): Promise<void> {
+    await this.#open.get(id)?.end(undefined);
+  }
+
+  async #instantOf(
+    { domain: id, point, since }: BackupWish,
+    onEnd: (reason: string) => Promise<void>,
+  ): Promise<{ instant: Instant; source: ServedPoint["source"] }> {
+    const { metadata, self, hostName: host, domains, marks, isMoving } = this.#parts;
+    const domain = await metadata.domains.get(id);
+    if (domain === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
+    const refuse = (reason: string, remedy: string): never => {
+      throw new NodeError("BACKUP_REFUSED", { domain: domain.name, host, reason, remedy });
+    };
+    // After a handover, the files lack blocks until the migration is over.
+    const entries = await metadata.journal.list();
+    const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
+    if (isMoving(id) || isArriving) refuse("the domain migrates", "try again when the migration is over");
+    if (domain.owner !== self)
+      return { instant: await copyInstant(this.#parts, id, { point, since, onEnd, marks }), source: "copy" };
+    if (point !== undefined)
+      refuse(
+        "the domain's own host keeps no earlier points",
+        "leave out --point, or type this on the host with the copy",
+      );
+    const present = await this.#present(domain).catch((error: unknown) => {
+      if (!(error instanceof HypervisorError) || error.detail.code !== "HYPERVISOR_IMMOVABLE") throw error;
+      return refuse(error.detail.reason, error.detail.remedy);
+    });
+    const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
+    if (isOff(state) && !isSilent)
+      return { instant: await restingInstant(this.#parts, present), source: "off" };
+    const instant = await cutInstant(this.#parts, present, { since, onEnd }).catch((error: unknown) =>
+      refuse(messageOf(error), "try again when that is over"),
+    );
+    return { instant, source: "running" };
+  }
+
+  /**
+   * Returns the record of this host's domain with its present sizes and settings. Throws HYPERVISOR_IMMOVABLE if libvirt
+   * has given the domain other disks. Domains of other hypervisors are not surveyed: that only checks whether they can
+   * migrate, and a backup does not need that.
+   */
+  #present(known: DomainRecord): Promise<DomainRecord> {
+    const { domains } = this.#parts;
+    return domains.promptly(known, async () => {
+      const record = await domains.mine(known.id);
+      const { isTheirs } = domains.hypervisor(record.hypervisor);
+      return domains.fit(isTheirs === true ? await domains.survey(record) : record);
+    });
+  }
+
+  /** Exports the vbds under their names. Returns the path of the socket. */
+  async #serve(
+    backup: Reading<string | undefined>,
+    instant: Instant,
+    changed: readonly BlockBitmap[],
+  ): Promise<string> {
+    const exports = new ExportRegistry();
+    for (const [vbd, { name, store }] of instant.vbds.entries()) {
+      const extentsOf = (offset: number, length: number) =>
+        writtenExtents([changed[vbd]!], { offset, length });
+      exports.add({
+        ...{ name, readOnly: true, canMultiConn: true, listed: true },
+        store: new WatchedStore(store, (error) => void backup.end(messageOf(error))),
+        description: `vbd ${name} of ${instant.domain.name}, point ${instant.name}`,
+        contexts: () => [{ name: CHANGED_CONTEXT, extentsOf }],
+      });
+    }
+    const server = new NbdServer({ exports });
+    backup.defer(async () => {
+      await Promise.all(exports.names().map((name) => exports.remove(name)));
+      await server.stop();
+    });
+    const unixPath = join(this.#parts.paths.runDir, `backup-${randomBytes(4).toString("hex")}`);
+    await server.listen({ unixPath });
+    return unixPath;
+  }
+}
+
+/** Reports failed reads, which a backup program in a pipe may hide. Reads as "bulk", to spare the guests' page cache. */
+class WatchedStore extends ReadOnlyStore {
+  readonly #store: BlockStore;
+  readonly #onFailure: (error: unknown) => void;
+
+  constructor(store: BlockStore, onFailure: (error: unknown) => void) {
+    super(store.sizeBytes);
+    this.#store = store;
+    this.#onFailure = onFailure;
+  }
+
+  read(offset: number, target: Uint8Array): Promise<void> {
+    return this.#watched(() => this.#store.read(offset, target, "bulk"));
+  }
+
+  extents(offset: number, length: number): Promise<Awaited<ReturnType<BlockStore["extents"]>>> {
+    return this.#watched(() => this.#store.extents(offset, length));
+  }
+
+  async close(): Promise<void> {}
+
+  async #watched<T>(ask: () => T | Promise<T>): Promise<T> {
+    try {
+      return await ask();
+    } catch (error) {
+      this.#onFailure(error);
+      throw error;
+    }
+  }
+}

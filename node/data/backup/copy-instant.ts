@@ -1,0 +1,77 @@
+/** Reads a whole point of this host's copy of another host's domain, while newer points arrive. */
+
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { blockCountOf } from "../../../protocol/units.ts";
+import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
+import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { PinnedPoint } from "../replication/point-pins.ts";
+import type { BackupMarks } from "./backup-marks.ts";
+import type { Instant, InstantWish } from "./instant.ts";
+
+export type CopyInstantParts = { points: Pick<IncomingPoints, "list" | "pin"> };
+
+/**
+ * Opens the point with this name, or the newest one. With `marks`, a later backup can ask what has changed since. Throws
+ * POINT_UNKNOWN.
+ */
+export async function copyInstant(
+  { points }: CopyInstantParts,
+  domain: string,
+  { point, since: wanted, onEnd, marks }: InstantWish & { point?: string | undefined; marks?: BackupMarks },
+): Promise<Instant> {
+  const pinned = await points.pin(domain, { ...(point !== undefined && { point }), onEnd });
+  const vbds: Instant["vbds"][number][] = [];
+  const close = async (): Promise<void> => {
+    await Promise.all(vbds.map(({ store }) => store.close()));
+    await pinned.release();
+  };
+  try {
+    for (const vbd of withFormats(pinned.domain, pinned.vbds)) {
+      const way = { segments: () => vbd.segments(), rollBacks: () => pinned.rollBacks };
+      vbds.push({ name: vbd.name, store: new PointView(openCopy(vbd, { readOnly: true }), way) });
+    }
+    const { name, atMs } = pinned;
+    const names = (await points.list(domain)).map((held) => held.name);
+    // A host restored from a backup reuses point names. If a name is ambiguous, ignore `since`.
+    const isTwice = [name, wanted ?? name].some((each) => names.indexOf(each) !== names.lastIndexOf(each));
+    const since = isTwice ? undefined : wanted;
+    const newest = async (): Promise<{ name: string; atMs: number } | undefined> =>
+      (await points.list(domain))[0];
+    const overwritten = (): BlockBitmap[] =>
+      pinned.vbds.map((vbd) => changedBlocks(vbd.segments(), vbd.sizeBytes));
+    const marked = await marks?.mark(domain, { name, vbds: pinned.vbds, newest, overwritten }, since);
+    const changed = (since === undefined ? undefined : await sinceKept(points, pinned, since)) ?? marked;
+    return { name, atMs, domain: pinned.domain, vbds, ...(changed && { changed }), close };
+  } catch (error) {
+    await close();
+    throw error;
+  }
+}
+
+/** Returns the blocks that were written between two points; undefined if the copy does not keep the one called `since`. */
+async function sinceKept(
+  points: CopyInstantParts["points"],
+  point: PinnedPoint,
+  since: string,
+): Promise<BlockBitmap[] | undefined> {
+  // Ignore the error: the copy has no such point.
+  const other = await points
+    .pin(point.domain.id, { point: since, onEnd: async () => {} })
+    .catch(() => undefined);
+  if (other === undefined) return undefined;
+  try {
+    return point.vbds.map(({ name, sizeBytes, segments }) => {
+      const found = other.vbds.find((vbd) => vbd.name === name);
+      const [ours, theirs] = [segments(), found?.segments() ?? []];
+      // Undo logs that are newer than both points are in both lists. The logs in only one list lie between the points.
+      const between = [...ours, ...theirs].filter((log) => ours.includes(log) !== theirs.includes(log));
+      const blocks = changedBlocks(between, Math.min(sizeBytes, found?.sizeBytes ?? 0));
+      blocks.grow(blockCountOf(sizeBytes), { isSet: true });
+      return blocks;
+    });
+  } finally {
+    await other.release();
+  }
+}

@@ -1,0 +1,24 @@
+/** All vbds of a domain as they were at one instant, for backups and trials. */
+
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+
+export type Instant = {
+  name: string;
+  atMs: number;
+  domain: DomainRecord;
+  /** The stores are read-only. A qcow2 image's store has the bytes of its file, followed by zeroes. */
+  vbds: readonly { name: string; store: BlockStore }[];
+  /** Per vbd: the blocks that may have changed since the instant `InstantWish.since`. Absent if they are not known. */
+  changed?: readonly BlockBitmap[];
+  /** Idempotent. */
+  close(): Promise<void>;
+};
+
+export type InstantWish = {
+  /** The name of an earlier instant. */
+  since?: string | undefined;
+  /** Called when the disks are needed for something else. The reader must stop and call `close`. */
+  onEnd(reason: string): Promise<void>;
+};

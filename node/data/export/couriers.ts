@@ -1,0 +1,236 @@
+/** Runs this host's exports and imports: decides whether one may begin, and ends an export when its disks are needed. */
+
+import { stat, statfs } from "node:fs/promises";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { Exported, Imported } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { CourierSide } from "../../ipc/courier-side.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { changeOf } from "../domains/vbd-identity.ts";
+import type { Freezer } from "../quiesce/freezer.ts";
+import type { IncomingPoints } from "../replication/incoming-points.ts";
+import { PointRefused } from "../replication/point-talk.ts";
+import type { Protections } from "../replication/protections.ts";
+import { type ExportParts, ExportRun } from "./export-run.ts";
+import { Contents, Ending } from "./file/format.ts";
+import type { ExportTarget, ImportSource, Reserve } from "./file-link.ts";
+import { FileSocket } from "./file-socket.ts";
+import { importFile } from "./import-run.ts";
+
+export type CouriersParts = ExportParts & {
+  self: string;
+  hostName: string;
+  metadata: Metadata;
+  domains: Pick<HostDomains, "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "survey">;
+  points: Pick<IncomingPoints, "receiveFromFile">;
+  protections: Pick<Protections, "nextNumber">;
+  freezer: Pick<Freezer, "refuseWithout">;
+  /** Throws MIGRATION_BUSY if a migration of the domain has begun. */
+  refuseBusy(domain: DomainRecord): void;
+  /** Called when this host has got a copy of the domain. */
+  changed(domain: string): void;
+};
+
+type ExportWish = Parameters<CourierSide["export"]>[1];
+type ImportWish = Parameters<CourierSide["import"]>[1];
+
+/** These errors have their own remedy, so they are passed on unchanged. */
+const TOLD: ReadonlySet<unknown> = new Set(["COURIER_FILE", "IMPORT_REFUSED"]);
+
+export class Couriers implements CourierSide {
+  readonly #parts: CouriersParts;
+  readonly #links = new Map<string, FileSocket>();
+  readonly #exports = new Map<string, { link: FileSocket; ended: Promise<unknown> }>();
+  /** The domains that must not be exported now, each with the number of `without` calls in progress. */
+  readonly #barred = new Map<string, number>();
+
+  constructor(parts: CouriersParts) {
+    this.#parts = parts;
+  }
+
+  async listen(): Promise<string> {
+    const link = await FileSocket.listen(this.#parts.paths.runDir);
+    this.#links.set(link.path, link);
+    link.signal.addEventListener("abort", () => this.#links.delete(link.path));
+    return link.path;
+  }
+
+  async stop(): Promise<void> {
+    for (const link of this.#links.values()) link.end("the daemon stops");
+    await Promise.all([...this.#exports.values()].map(({ ended }) => ended));
+  }
+
+  /** Ends the domain's export, and runs `work` before another one can begin. */
+  async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
+    try {
+      const running = this.#exports.get(domain);
+      running?.link.end("another command needs the domain's disks");
+      await running?.ended;
+      return await work();
+    } finally {
+      const left = this.#barred.get(domain)! - 1;
+      if (left > 0) this.#barred.set(domain, left);
+      else this.#barred.delete(domain);
+    }
+  }
+
+  export(socket: string, wish: ExportWish): Promise<Exported> {
+    return this.#over(socket, async (link) => {
+      const known = await this.#parts.domains.mine(wish.domain);
+      const { id, name } = known;
+      this.#parts.refuseBusy(known);
+      if (this.#exports.has(id)) throw stopped(`export of ${name}`, "another export of it is in progress");
+      if (this.#barred.has(id))
+        throw stopped(`export of ${name}`, "another command needs the domain's disks");
+      const exporting = this.#export(link, known, wish);
+      const ended = exporting.catch(() => undefined).then(() => this.#exports.delete(id));
+      this.#exports.set(id, { link, ended });
+      await ended;
+      return exporting;
+    });
+  }
+
+  async #export(link: FileSocket, known: DomainRecord, { cluster, quiesce }: ExportWish): Promise<Exported> {
+    const { domains, metadata, freezer, self, hostName } = this.#parts;
+    const { domain, isRunning } = await domains.promptly(known, async () => {
+      const domain = await domains.survey(await domains.fit(await domains.mine(known.id)));
+      await domains.closeLeft(domain);
+      return {
+        domain,
+        isRunning: !isOff((await domains.hypervisor(domain.hypervisor).status(domain.id)).state),
+      };
+    });
+    if (quiesce && isRunning) await freezer.refuseWithout(domain);
+    const { id, name, generation } = domain;
+    const contents: Contents = {
+      ...(cluster !== undefined && { cluster }),
+      ...{ source: self, sourceName: hostName, generation, domain: domains.describe(domain) },
+    };
+    try {
+      const attachment = domains.attachment(id);
+      if (isRunning && attachment?.points === undefined)
+        throw new Error("the daemon does not have its disks yet");
+      const file = await link.file<ExportTarget>();
+      await file.begin(contents, await this.#reserves());
+      const run = new ExportRun(this.#parts, { domain, file, signal: link.signal });
+      const { atMs, notFrozen, ...instant } = await (isRunning
+        ? run.ofRunning(attachment!, { quiesce })
+        : run.ofResting());
+      const number = await this.#parts.protections.nextNumber(id);
+      // Record the export before the file is complete: any host may then import it and adopt the domain.
+      await metadata.exports.put({ domain: id, generation, number }, { sync: true });
+      await file.finish(contents, { number, atMs, ...instant });
+      const at = new Date(atMs).toISOString();
+      return { domain: id, name, generation, at, ...instant, ...(notFrozen && { notFrozen }) };
+    } catch (error) {
+      throw told(`export of ${name}`, error, link);
+    }
+  }
+
+  /** Returns the space to keep free on each file system with a vbd or the journal: a twentieth of it, at most 1 GiB. */
+  async #reserves(): Promise<Reserve[]> {
+    const { metadata, paths } = this.#parts;
+    const reserves = new Map<number, Reserve>();
+    for (const path of [paths.dataDir, ...(await metadata.vbds.list()).map((vbd) => vbd.path)]) {
+      const info = await stat(path).catch(() => undefined);
+      if (info === undefined || info.isBlockDevice() || reserves.has(info.dev)) continue;
+      const { blocks, bsize } = await statfs(path);
+      reserves.set(info.dev, { device: info.dev, freeBytesMin: Math.min(2 ** 30, (blocks * bsize) / 20) });
+    }
+    return [...reserves.values()];
+  }
+
+  import(socket: string, wish: ImportWish): Promise<Imported> {
+    return this.#over(socket, (link) =>
+      this.#import(link, wish).catch((error: unknown) =>
+        Promise.reject(told(`import of ${wish.file}`, error, link)),
+      ),
+    );
+  }
+
+  async #import(link: FileSocket, wish: ImportWish): Promise<Imported> {
+    const { points, hostName, changed } = this.#parts;
+    const file = await link.file<ImportSource>();
+    const described = await file.describe();
+    const contents = Contents.parse(described.contents);
+    const ending = Ending.optional().parse(described.ending);
+    const { domain, generation, sourceName } = contents;
+    const facts = {
+      ...{ domain: domain.id, name: domain.name, generation, sourceName, hostName },
+      ...(ending && { at: new Date(ending.atMs).toISOString() }),
+    };
+    const refuse = (reason: string, remedy: string): never => {
+      throw new NodeError("IMPORT_REFUSED", { file: wish.file, domain: domain.name, reason, remedy });
+    };
+    if (contents.cluster === undefined || contents.cluster !== wish.cluster)
+      refuse(
+        `it comes from ${sourceName}, and ${hostName} is not in the cluster that ${sourceName} was in`,
+        `\`sojourn invite\` on ${sourceName} and \`sojourn join\` here make this host a member; then import again`,
+      );
+    if (await this.#hasAlready(contents, ending, refuse)) return { ...facts, isWhole: true, writtenBytes: 0 };
+    try {
+      return { ...facts, ...(await importFile(points, { contents, ending, file })) };
+    } catch (error) {
+      if (!(error instanceof PointRefused)) throw error;
+      return refuse(error.message, "mend that, and run the same command again: it continues");
+    } finally {
+      changed(domain.id);
+    }
+  }
+
+  /** Whether this host's copy already equals the point in the file. Calls `refuse` if the file would replace newer data. */
+  async #hasAlready(
+    { domain, generation, source }: Contents,
+    ending: Ending | undefined,
+    refuse: (reason: string, remedy: string) => never,
+  ): Promise<boolean> {
+    const { metadata, self, hostName } = this.#parts;
+    const known = await metadata.domains.get(domain.id);
+    const elsewhere = "import it on the host that shall get the copy";
+    if (known?.owner === self && known.state !== "gone")
+      refuse(`the domain itself is on ${hostName}`, elsewhere);
+    if (source === self) refuse(`${hostName} has exported it itself`, elsewhere);
+    const needless = `the file is not needed: ${toType`sojourn protect ${domain.name} --on ${hostName}`} and \`migrate\` send only what that copy lacks`;
+    if (known !== undefined && known.generation > generation)
+      refuse(
+        `it has generation ${generation}, and ${hostName} has had generation ${known.generation}`,
+        needless,
+      );
+    const record = await presentPoint(metadata, { domain: domain.id, self });
+    const point = record?.whole?.point;
+    if (point?.generation !== generation) return false;
+    if (ending === undefined || point.atMs > ending.atMs)
+      refuse(
+        `${hostName} has a ${ending ? "newer" : "whole"} copy, of ${new Date(point.atMs).toISOString()}`,
+        needless,
+      );
+    if (point.atMs < ending.atMs || record?.arriving !== undefined) return false;
+    const changes = (await metadata.vbds.list(domain.id)).map((vbd) => changeOf(vbd).catch(messageOf));
+    return (await Promise.all(changes)).every((change) => change === undefined);
+  }
+
+  async #over<T>(socket: string, work: (link: FileSocket) => Promise<T>): Promise<T> {
+    const link = this.#links.get(socket);
+    if (link === undefined) throw stopped("transfer", "the command has ended");
+    try {
+      return await work(link);
+    } finally {
+      link.end("it is over");
+    }
+  }
+}
+
+function stopped(what: string, reason: string): NodeError {
+  return new NodeError("COURIER_STOPPED", { what, reason });
+}
+
+function told(what: string, error: unknown, { signal }: FileSocket): unknown {
+  if (TOLD.has((error as { code?: unknown }).code)) return error;
+  return stopped(what, messageOf(signal.aborted ? signal.reason : error));
+}

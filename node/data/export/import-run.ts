@@ -1,0 +1,163 @@
+/**
+ * Puts a courier's file into this host's copy of the domain. The import acts as the sender of a point (POINTS.md §22), so
+ * it gets a point's checks and undo log: an older copy stays usable until the file has arrived completely. Blocks that
+ * the copy has already are not read from the file; that is how an interrupted import continues.
+ */
+
+import { randomUUID } from "node:crypto";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import {
+  DIGESTS_PER_MESSAGE_MAX,
+  HASH_REGION_BLOCKS,
+  POINTS_PROTOCOL,
+  PROTOCOL_VERSION,
+} from "../../../protocol/limits.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { digestOf } from "../../../storage/blocks/digests.ts";
+import { MemoryHub } from "../../network/memory-network.ts";
+import type { IncomingPoints } from "../replication/incoming-points.ts";
+import { PointTalk } from "../replication/point-talk.ts";
+import { digestAt, eachBlock, hasAny, noBlocksOf, piecesOf } from "../transfer/block-sets.ts";
+import { Several } from "../transfer/several.ts";
+import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
+import type { ImportSource } from "./file-link.ts";
+
+/** `isWhole`: the copy is the file's point now. `writtenBytes`: the data that the copy lacked. */
+export type Imported = { isWhole: boolean; writtenBytes: number };
+
+type Wish = { contents: Contents; ending: Ending | undefined; file: ImportSource };
+
+const PIECES_AT_ONCE = 8;
+const REGIONS_AT_ONCE = 256;
+
+/** Throws PointRefused if this host does not take the copy, and the file's errors. */
+export async function importFile(
+  points: Pick<IncomingPoints, "receiveFromFile">,
+  wish: Wish,
+): Promise<Imported> {
+  const { source, domain } = wish.contents;
+  const hub = new MemoryHub();
+  const [sender, receiver] = [hub.join(source), hub.join(`${source}'s copy`)];
+  let received: Promise<unknown> = Promise.resolve();
+  await receiver.handle(POINTS_PROTOCOL, async (channel) => {
+    received = points.receiveFromFile(channel);
+    await received;
+  });
+  await Promise.all([sender.start(), receiver.start()]);
+  const connection = await sender.dial(receiver.addresses()[0]!);
+  const talk = new PointTalk(await connection.open(POINTS_PROTOCOL), {
+    vbdSizesBytes: domain.vbds.map(({ sizeBytes }) => sizeBytes),
+    pack: async (frame) => frame,
+    peerHas: () => undefined,
+  });
+  try {
+    return await new ImportRun(talk, wish).run();
+  } finally {
+    await Promise.all([sender.stop(), receiver.stop()]);
+    // Wait until the receiver has closed the copy, because the next import or point may open it at once.
+    await received.catch(() => undefined);
+  }
+}
+
+class ImportRun {
+  readonly #talk: PointTalk;
+  readonly #wish: Wish;
+  readonly #storing = new Several();
+  /** Per vbd: the blocks that the file has named so far. */
+  readonly #seen: readonly BlockBitmap[];
+  /** Per vbd: true if this host had no copy, so that all blocks are zero at first. */
+  #isNew: readonly boolean[] = [];
+  #ticket = 0;
+  #writtenBytes = 0;
+
+  constructor(talk: PointTalk, wish: Wish) {
+    this.#talk = talk;
+    this.#wish = wish;
+    this.#seen = noBlocksOf(wish.contents.domain.vbds);
+  }
+
+  async run(): Promise<Imported> {
+    const { contents, ending, file } = this.#wish;
+    const { domain, generation } = contents;
+    const { copies } = await this.#talk.begin({
+      ...{ type: "begin", version: PROTOCOL_VERSION, migration: randomUUID() },
+      ...{ generation, domain, dataBytes: ending?.dataBytes ?? 0 },
+    });
+    this.#isNew = copies.map(({ kind }) => kind === "none");
+    let next = await file.next();
+    for (; !("isIntact" in next); next = await file.next())
+      for (const [index, piece] of next.entries()) await this.#take(piece, index);
+    await this.#storing.below(1);
+    if (!next.isIntact || ending === undefined) return { isWhole: false, writtenBytes: this.#writtenBytes };
+    for (const [vbd, isNew] of this.#isNew.entries()) if (!isNew) await this.#clearRest(vbd);
+    await this.#storing.below(1);
+    if (ending.isFrozen) await this.#talk.tell({ type: "frozen" });
+    await this.#talk.point({ type: "point", generation, number: ending.number, atMs: ending.atMs });
+    return { isWhole: true, writtenBytes: this.#writtenBytes };
+  }
+
+  async #take(piece: PieceHead, index: number): Promise<void> {
+    const { vbd, runs, zeroes } = piece;
+    const seen = this.#seen[vbd]!;
+    const all = [...runs, ...zeroes];
+    // Messages are written concurrently, so wait for earlier writes before sending the same block again.
+    if (all.some((run) => hasAny(seen, run))) await this.#storing.below(1);
+    for (const { start, count } of all) seen.addRange(start, count);
+    if (!this.#isNew[vbd] && (await this.#has(piece))) return;
+    const data = await this.#wish.file.data(index);
+    if (data !== undefined) await this.#store({ vbd, runs, zeroes, data });
+  }
+
+  /** Whether the copy has the piece already. Scattered blocks are not compared: writing them costs less. */
+  async #has({ vbd, runs, zeroes, digests }: PieceHead): Promise<boolean> {
+    const blocks = [...eachBlock(runs)];
+    const start = Math.min(...blocks);
+    const count = Math.max(...blocks) + 1 - start;
+    if (zeroes.length > 0 || count > DIGESTS_PER_MESSAGE_MAX) return false;
+    const present = await this.#talk.hashes({ type: "ask-hashes", vbd, level: "block", start, count });
+    return blocks.every((block, index) => digestAt(present, block - start).equals(digestAt(digests, index)));
+  }
+
+  async #store(piece: Piece): Promise<void> {
+    this.#writtenBytes += piece.data.length;
+    this.#storing.add(
+      this.#talk.blocks({ type: "blocks", ticket: ++this.#ticket, purpose: "precopy", ...piece }),
+    );
+    await this.#storing.below(PIECES_AT_ONCE);
+  }
+
+  /** Zeroes the copy's blocks that are not in the file, unless they are zero already. */
+  async #clearRest(vbd: number): Promise<void> {
+    const seen = this.#seen[vbd]!;
+    const rest = BlockBitmap.full(seen.blockCount);
+    rest.subtract(seen);
+    const stale = new BlockBitmap(seen.blockCount);
+    const zeroRegion = digestOf(Buffer.alloc(HASH_REGION_BLOCKS * BLOCK_SIZE_BYTES));
+    for (let block = rest.next(); block !== undefined; ) {
+      const start = Math.floor(block / HASH_REGION_BLOCKS);
+      const unnamed = (seen.next(start * HASH_REGION_BLOCKS) ?? seen.blockCount) - start * HASH_REGION_BLOCKS;
+      const count = Math.min(REGIONS_AT_ONCE, Math.floor(unnamed / HASH_REGION_BLOCKS));
+      if (count === 0) await this.#findStale(vbd, start, stale);
+      else {
+        const present = await this.#talk.hashes({ type: "ask-hashes", vbd, level: "region", start, count });
+        for (let index = 0; index < count; index++)
+          if (!digestAt(present, index).equals(zeroRegion)) await this.#findStale(vbd, start + index, stale);
+      }
+      const end = (start + Math.max(1, count)) * HASH_REGION_BLOCKS;
+      block = end < rest.blockCount ? rest.next(end) : undefined;
+    }
+    stale.intersect(rest);
+    for (const zeroes of piecesOf(stale))
+      await this.#store({ vbd, runs: [], zeroes, data: new Uint8Array() });
+  }
+
+  /** Adds to `stale` the blocks of a region that are not zero in the copy. A short last block is always added. */
+  async #findStale(vbd: number, region: number, stale: BlockBitmap): Promise<void> {
+    const start = region * HASH_REGION_BLOCKS;
+    const count = Math.min(HASH_REGION_BLOCKS, stale.blockCount - start);
+    const zeroBlock = digestOf(Buffer.alloc(BLOCK_SIZE_BYTES));
+    const present = await this.#talk.hashes({ type: "ask-hashes", vbd, level: "block", start, count });
+    for (let index = 0; index < count; index++)
+      if (!digestAt(present, index).equals(zeroBlock)) stale.add(start + index);
+  }
+}

@@ -1,0 +1,224 @@
+/**
+ * Makes the picture of a virtual disk (vbd) that shows in which generation each part of it was last written. A
+ * generation is one stay of the domain on one host. Each has a "lane": a row of cells that count the blocks last
+ * written in that generation. A copy of generation `g` lacks the blocks of all lanes after `g`.
+ *
+ * One map is made at a time. It is kept for `KEPT_MS`, and all callers in that time get the same one.
+ */
+
+import { setImmediate } from "node:timers/promises";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { decodeChunks, type PlacedChunks } from "../../../protocol/block-bitmap-wire.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf, type Generation } from "../../../protocol/units.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { VbdCells, VbdLanes, VbdPart } from "../../ipc/data-side.ts";
+import { Turns } from "../../system/turns.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import type { Migrations } from "../migration/migrations.ts";
+import { type Cells, cellCountOf, countLanes, type Lane } from "./vbd-lanes.ts";
+
+const KEPT_MS = 10_000;
+const KEPT_MAX = 64;
+/** A picture has at most this many lanes. If there are more generations, the oldest ones share a lane. */
+const LANES_MAX = 6;
+/**
+ * The file system is asked for the extents of this much of a file at a time, and for at most `EXTENTS_TIME_MAX_MS`
+ * altogether, because a fragmented file has millions of extents.
+ */
+const EXTENTS_WINDOW_BYTES = 4 * 2 ** 30;
+const EXTENTS_TIME_MAX_MS = 3_000;
+
+type Parts = {
+  metadata: Metadata;
+  domains: Pick<HostDomains, "mine" | "writesOf" | "attachment" | "filesOf">;
+  migrations: Pick<Migrations, "summary" | "incoming" | "outgoing">;
+};
+
+/**
+ * The blocks written in the generations `first` to `last`. A generation is one stay of the domain on one host.
+ * `open`: the generation is the present one, so that more blocks may follow.
+ */
+type Layer = { first: Generation; last: Generation; open?: true; chunks: Iterable<PlacedChunks> };
+
+export class VbdMaps {
+  readonly #parts: Parts;
+  readonly #turns = new Turns();
+  readonly #kept = new Map<string, { map: Promise<VbdLanes>; untilMs: number }>();
+
+  constructor(parts: Parts) {
+    this.#parts = parts;
+  }
+
+  /**
+   * Returns the picture of a vbd. Throws DOMAIN_FROZEN while a migration has frozen the domain: nothing may delay its
+   * handover then.
+   */
+  async map(query: string, part: VbdPart): Promise<VbdLanes> {
+    const record = await this.#parts.domains.mine(query);
+    this.#refuseFrozen(record);
+    const key = JSON.stringify([record.id, record.generation, part.vbd, part.cells, part.from, part.to]);
+    const now = performance.now();
+    for (const [old, { untilMs }] of this.#kept) {
+      if (untilMs <= now || this.#kept.size >= KEPT_MAX) this.#kept.delete(old);
+    }
+    const known = this.#kept.get(key);
+    if (known !== undefined) return known.map;
+    const map = this.#turns.run(() => this.#draw(record, part));
+    this.#kept.set(key, { map, untilMs: now + KEPT_MS });
+    map.catch(() => this.#kept.delete(key));
+    return map;
+  }
+
+  async #draw(found: DomainRecord, part: VbdPart): Promise<VbdLanes> {
+    const { domains } = this.#parts;
+    const { written, untrusted } = await this.#writesOf(found);
+    const record = await domains.mine(found.id);
+    const index = part.vbd === undefined ? 0 : record.vbds.findIndex(({ name }) => name === part.vbd);
+    const vbd = record.vbds[index];
+    if (vbd === undefined) throw new NodeError("VBD_UNKNOWN", { domain: record.name, vbd: part.vbd ?? "" });
+    const cells = cellsOf(vbd.sizeBytes, part);
+    const onTurn = (): void => this.#refuseFrozen(record);
+    const layers = await this.#layers(record, index, { open: written[index]!, cells, onTurn });
+    const lanes = await countLanes(
+      layers.map(({ chunks }) => chunks),
+      cells,
+      onTurn,
+    );
+    const missing = this.#missing(record, index);
+    const lacking = missing && (await countLanes([missing.chunks()], cells, onTurn))[0]!;
+    return {
+      sizeBytes: vbd.sizeBytes,
+      from: cells.first * BLOCK_SIZE_BYTES,
+      to: Math.min(cells.end * BLOCK_SIZE_BYTES, vbd.sizeBytes),
+      cellBytes: cells.cellBlocks * BLOCK_SIZE_BYTES,
+      lanes: joinOldest(layers, lanes).map(({ counts, ...lane }) => ({ ...lane, ...drawn(counts, cells) })),
+      ...(lacking && { missing: drawn(lacking, cells) }),
+      ...(untrusted[index] === undefined ? {} : { untrusted: untrusted[index] }),
+    };
+  }
+
+  /** During a migration, our own logs have all of the domain's writes. Otherwise, ask the hypervisor for them. */
+  async #writesOf(record: DomainRecord): ReturnType<HostDomains["writesOf"]> {
+    const { domains, migrations } = this.#parts;
+    const attachment = domains.attachment(record.id);
+    const isMoving =
+      migrations.outgoing(record.id) !== undefined || migrations.incoming(record.id) !== undefined;
+    if (!isMoving || attachment === undefined) return domains.writesOf(record);
+    return { written: attachment.written(), untrusted: attachment.untrusted() };
+  }
+
+  /**
+   * The blocks that the domain's migration still has to send to the destination; undefined if the domain does not
+   * migrate.
+   */
+  #missing({ id }: DomainRecord, vbd: number): BlockBitmap | undefined {
+    const { domains, migrations } = this.#parts;
+    if (migrations.incoming(id) !== undefined) return domains.attachment(id)?.missing()[vbd];
+    const state = migrations.outgoing(id)?.state;
+    if (state === undefined) return undefined;
+    const sender = "sender" in state ? state.sender : "trip" in state ? state.trip?.sender : undefined;
+    return sender?.toSend[vbd];
+  }
+
+  async #layers(
+    record: DomainRecord,
+    vbd: number,
+    { open, cells, onTurn }: { open: BlockBitmap; cells: Cells; onTurn(): void },
+  ): Promise<Layer[]> {
+    const { generation } = record;
+    const blockCount = blockCountOf(record.vbds[vbd]!.sizeBytes);
+    const log = await this.#parts.metadata.generations.readLog(record.id);
+    const ended = log.filter(({ last }) => last < generation).reverse();
+    const before = (ended.at(-1)?.first ?? generation) - 1;
+    const allocated = await this.#allocated(record, vbd, { cells, onTurn });
+    return [
+      { first: generation, last: generation, open: true, chunks: open.chunks() },
+      ...ended.map(({ first, last, written }) => {
+        return { first, last, chunks: decodeChunks(written[vbd]!, blockCount) };
+      }),
+      ...(allocated ? [{ first: Math.min(1, before), last: before, chunks: allocated.chunks() }] : []),
+    ];
+  }
+
+  /** The blocks that take space on disk; undefined for a device, which cannot tell, and for a file that takes too long. */
+  async #allocated(
+    record: DomainRecord,
+    vbd: number,
+    { cells, onTurn }: { cells: Cells; onTurn(): void },
+  ): Promise<BlockBitmap | undefined> {
+    const file = (await this.#parts.domains.filesOf(record))[vbd]!;
+    const store = openCopy(file, { readOnly: true });
+    const blocks = new BlockBitmap(blockCountOf(store.sizeBytes));
+    const stopMs = performance.now() + EXTENTS_TIME_MAX_MS;
+    const end = Math.min(cells.end * BLOCK_SIZE_BYTES, store.sizeBytes);
+    try {
+      for (let at = cells.first * BLOCK_SIZE_BYTES; at < end; at += EXTENTS_WINDOW_BYTES) {
+        const extents = await store.extents(at, Math.min(EXTENTS_WINDOW_BYTES, end - at));
+        if (extents === undefined || performance.now() > stopMs) return undefined;
+        for (const { offset, length, zero } of extents) {
+          if (zero) continue;
+          const first = Math.floor(offset / BLOCK_SIZE_BYTES);
+          blocks.addRange(first, blockCountOf(offset + length) - first);
+        }
+        await setImmediate();
+        onTurn();
+      }
+      return blocks;
+    } finally {
+      await store.close();
+    }
+  }
+
+  #refuseFrozen({ id, name }: DomainRecord): void {
+    const { migrations } = this.#parts;
+    const phases = [migrations.summary(id)?.phase, migrations.incoming(id)?.phase];
+    if (phases.some((phase) => phase !== undefined && FROZEN.has(phase)))
+      throw new NodeError("DOMAIN_FROZEN", { domain: name });
+  }
+}
+
+/** The phases of a migration, at its source and at its destination, in which the guest is frozen. */
+const FROZEN: ReadonlySet<string> = new Set([
+  ...["freezing", "preparing", "handing-over"],
+  ...["prepared", "resuming"],
+]);
+
+/** Cuts the requested part of a vbd into cells of whole blocks. */
+function cellsOf(sizeBytes: number, { cells, from = 0, to = sizeBytes }: VbdPart): Cells {
+  const blockCount = blockCountOf(sizeBytes);
+  const first = Math.min(Math.floor(from / BLOCK_SIZE_BYTES), blockCount - 1);
+  const end = Math.max(first + 1, Math.min(blockCountOf(to), blockCount));
+  return { first, end, cellBlocks: Math.ceil((end - first) / cells) };
+}
+
+function joinOldest(
+  layers: readonly Layer[],
+  lanes: readonly Lane[],
+): (Omit<Layer, "chunks"> & { counts: Lane })[] {
+  const all = layers.map(({ chunks: _chunks, ...layer }, index) => ({ ...layer, counts: lanes[index]! }));
+  const [kept, joined] = [all.slice(0, LANES_MAX - 1), all.slice(LANES_MAX - 1)];
+  const newest = joined[0];
+  if (newest === undefined) return kept;
+  const counts = newest.counts.map((_, cell) => joined.reduce((sum, lane) => sum + lane.counts[cell]!, 0));
+  return [...kept, { ...newest, first: joined.at(-1)!.first, counts }];
+}
+
+/**
+ * Turns the counts into one octet per cell: 0 for no block, 255 for all blocks, and a logarithmic scale between them,
+ * so that a single block in a large cell is still visible.
+ */
+function drawn(counts: Lane, cells: Cells): VbdCells {
+  const octets = new Uint8Array(cellCountOf(cells));
+  let blocks = 0;
+  for (const [cell, count] of counts.entries()) {
+    blocks += count;
+    const size = Math.min(cells.cellBlocks, cells.end - cells.first - cell * cells.cellBlocks);
+    if (count === size) octets[cell] = 255;
+    else if (count > 0)
+      octets[cell] = 1 + Math.min(253, Math.floor((254 * Math.log(count)) / Math.log(size)));
+  }
+  return { bytes: blocks * BLOCK_SIZE_BYTES, cells: octets };
+}

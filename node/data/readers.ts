@@ -1,0 +1,28 @@
+/** Starts and stops the data process's two readers of points together: backups and trials. */
+
+import { Backups, type BackupsParts } from "./backup/backups.ts";
+import { Trials, type TrialsParts } from "./trials/trials.ts";
+
+export class Readers {
+  readonly #backups: Backups;
+  readonly #trials: Trials;
+
+  constructor(parts: BackupsParts & TrialsParts) {
+    this.#backups = new Backups(parts);
+    this.#trials = new Trials(parts);
+  }
+
+  /** The backups and trials, as the control process calls them through `DataSide`. */
+  get served(): { backups: Backups; trials: Trials } {
+    return { backups: this.#backups, trials: this.#trials };
+  }
+
+  async start(): Promise<void> {
+    await this.#backups.start();
+    await this.#trials.start();
+  }
+
+  async stop(): Promise<void> {
+    await Promise.all([this.#backups.stop(), this.#trials.stop()]);
+  }
+}

@@ -1,0 +1,82 @@
+/** Creates and enlarges the files of a copy that gets points, and compares its vbds with the domain's. */
+
+import { randomBytes } from "node:crypto";
+import { existsSync } from "node:fs";
+import type { DomainDescription } from "../../../protocol/messages.ts";
+import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
+import { newFileOf } from "../domains/copies.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { enlarge } from "../domains/resize-vbd.ts";
+
+type Vbds = Pick<DomainDescription, "vbds">;
+
+type Parts = {
+  metadata: Pick<Metadata, "vbds">;
+  paths: HostPaths;
+  domains: Pick<HostDomains, "hypervisorFor">;
+};
+
+/**
+ * Returns the records of the copy's vbds, and the names of those whose files were created now. `beforeGrowth` is awaited before
+ * a file is enlarged.
+ */
+export async function prepareFiles(
+  { metadata, paths, domains }: Parts,
+  domain: DomainDescription,
+  beforeGrowth: () => Promise<void>,
+): Promise<{ vbds: VbdRecord[]; created: string[] }> {
+  makeDomainFolder(paths, domain.id);
+  const vbds: VbdRecord[] = [];
+  const created: string[] = [];
+  for (const { name, sizeBytes } of domain.vbds) {
+    const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
+    // Drop the file's stored identity, so that a half-written file cannot be mistaken for a replica.
+    const { identity: _identity, ...known } = found ?? {
+      ...{
+        domain: domain.id,
+        name,
+        sizeBytes,
+        exportToken: randomBytes(16).toString("hex"),
+        identity: undefined,
+      },
+      path: newFileOf({ hypervisor: domains.hypervisorFor(domain), paths }, domain, name),
+    };
+    if (!existsSync(known.path)) {
+      // Store the record before creating the file: a file without a record would block the next attempt.
+      if (found === undefined) await metadata.vbds.put(known, { sync: true });
+      await FileBlockStore.create(known.path, { sizeBytes }).close();
+      created.push(name);
+    } else if (sizeOfPath(known.path) < sizeBytes) {
+      await beforeGrowth();
+      enlarge(known.path, sizeBytes);
+    }
+    vbds.push({ ...known, sizeBytes });
+  }
+  return { vbds, created };
+}
+
+/**
+ * Whether one vbd has gone and another has come. It may be the same disk under a new name: the copy's points would then
+ * have an empty file in place of its data.
+ */
+export function hasReplacedVbd(known: Vbds, domain: Vbds): boolean {
+  const hasMore = (one: Vbds, other: Vbds): boolean =>
+    one.vbds.some(({ name }) => other.vbds.every((vbd) => vbd.name !== name));
+  return hasMore(known, domain) && hasMore(domain, known);
+}
+
+/** Whether the record describes the domain as its host does now. */
+export function isDescribed(record: DomainRecord, domain: DomainDescription): boolean {
+  const keys = ["name", "hypervisor", "memoryBytes", "config"] as const;
+  return keys.every((key) => record[key] === domain[key]) && haveSameVbds(record, domain);
+}
+
+export function haveSameVbds(one: Vbds, other: Vbds): boolean {
+  const facts = ({ vbds }: Vbds): string =>
+    JSON.stringify(vbds.map(({ name, sizeBytes }) => [name, sizeBytes]));
+  return facts(one) === facts(other);
+}

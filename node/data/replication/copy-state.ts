@@ -1,0 +1,185 @@
+/**
+ * Records what this host's copy of another host's running domain contains. A copy is "whole" if it is exactly one point,
+ * or the end of a generation. While a newer point arrives, undo logs keep the blocks that it overwrites. Older undo logs
+ * lead back to older points.
+ */
+
+import { existsSync } from "node:fs";
+import type { DomainDescription, Point } from "../../../protocol/messages.ts";
+import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
+import { nameOfPoint, stateAt } from "../../../protocol/points/messages.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type {
+  DomainRecord,
+  PointRecord,
+  ReplicaRecord,
+  VbdRecord,
+} from "../../../storage/metadata/records.ts";
+import { isBootable } from "../../../storage/metadata/replica-repository.ts";
+import type { HostPaths } from "../../config/host-paths.ts";
+import type { Clock } from "../../system/clock.ts";
+import type { Log } from "../../system/log.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { changeOf, seemsUnchanged } from "../domains/vbd-identity.ts";
+
+export type CopyStateParts = {
+  self: string;
+  metadata: Metadata;
+  domains: Pick<HostDomains, "identify" | "vbdsOf" | "exclusive" | "bootId">;
+  paths: HostPaths;
+  clock: Clock;
+  log: Log;
+};
+
+type Vbds = Pick<DomainDescription, "id" | "vbds">;
+type Left = NonNullable<NonNullable<PointRecord["arriving"]>["left"]>;
+export type WholeState = NonNullable<PointRecord["whole"]>;
+
+/** Returns the records which say that the copy is whole. The copy's files must be closed, and on disk. */
+export async function wholeCommit(
+  { self, domains, clock }: Pick<CopyStateParts, "self" | "domains" | "clock">,
+  { id, vbds }: Vbds,
+  { whole, ...record }: Pick<PointRecord, "source" | "state"> & { whole: WholeState },
+): Promise<Commit> {
+  const labelledAt = clock.wallMs();
+  const label = { domain: id, host: self, generation: whole.generation, updatedAt: labelledAt };
+  // Earlier versions know only copies from a generation's end. Label any other copy "unknown", so that they compare it.
+  const reason = whole.point ? "it is from within a generation" : "another program may have written to it";
+  const replica: ReplicaRecord = isAtEnd({ ...record, whole })
+    ? { ...label, state: "whole" }
+    : { ...label, state: "unknown", reason };
+  return {
+    vbds: await domains.identify({ id, vbds: [...vbds] }),
+    replicas: [replica],
+    point: { domain: id, labelledAt, ...record, whole },
+  };
+}
+
+/** Returns the records which say that a point is arriving, and which undo logs lead back to the last whole state. */
+export function receivingCommit(
+  { self, clock }: Pick<CopyStateParts, "self" | "clock">,
+  record: Omit<PointRecord, "labelledAt">,
+): Commit & { point: PointRecord } {
+  const labelledAt = clock.wallMs();
+  const { domain, whole } = record;
+  const label = { domain, host: self, generation: whole?.generation ?? 0, updatedAt: labelledAt };
+  return {
+    replicas: [{ ...label, state: "receiving", reason: "a point of the domain was cut short" }],
+    point: { ...record, labelledAt },
+  };
+}
+
+export function wholeOf({ generation, point }: WholeState): WholeState {
+  return { generation, ...(point && { point }) };
+}
+
+/** Returns the states that the copy can be started from; undefined if there is none. */
+export async function heldStates(
+  { metadata, self, paths }: Pick<CopyStateParts, "metadata" | "self" | "paths">,
+  domain: string,
+): Promise<KeptPointsRecord | undefined> {
+  const known = await metadata.domains.get(domain);
+  if (known === undefined || known.owner === self) return undefined;
+  const label = await metadata.replicas.get(domain, self);
+  const isReplica = isBootable(label);
+  const record = await presentPoint(metadata, { domain, self });
+  const whole: WholeState | undefined = record?.whole ?? (isReplica ? wholeOf(label) : undefined);
+  if (whole === undefined) return undefined;
+  const kept = record && (await metadata.keptPoints.get(domain));
+  if (kept === undefined || !isSameState(kept.newest, whole))
+    return { domain, keep: 1, newest: { ...whole, atMs: whole.point?.atMs ?? label!.updatedAt }, older: [] };
+  // A user or an earlier version may have deleted an undo log. Its state and all older ones are lost then.
+  const lost = kept.older.findIndex(({ undo, logs }) =>
+    logs.some(({ vbd }) => !existsSync(paths.undoLog(domain, vbd, undo))),
+  );
+  return lost < 0 ? kept : { ...kept, older: kept.older.slice(0, lost) };
+}
+
+/**
+ * Whether the copy's files exist, and are unchanged since this host closed them. `left`: the identities to compare with,
+ * instead of those in the vbds' records; "unknown" only checks that the files exist.
+ */
+export function isUntouched(
+  metadata: Pick<Metadata, "vbds">,
+  known: DomainRecord,
+  left?: Left | "unknown",
+): Promise<boolean> {
+  return everyFile(metadata, known, left, async (file) => (await changeOf(file)) === undefined);
+}
+
+/** Like `isUntouched`, but also true for devices that show no change although their writes were not counted. */
+export function seemsUntouched(
+  metadata: Pick<Metadata, "vbds">,
+  known: DomainRecord,
+  left?: Left | "unknown",
+): Promise<boolean> {
+  return everyFile(metadata, known, left, seemsUnchanged);
+}
+
+async function everyFile(
+  metadata: Pick<Metadata, "vbds">,
+  { id, vbds }: DomainRecord,
+  left: Left | "unknown" | undefined,
+  holds: (file: VbdRecord) => Promise<boolean>,
+): Promise<boolean> {
+  const files = await metadata.vbds.list(id);
+  for (const [index, { name }] of vbds.entries()) {
+    const file = files.find((vbd) => vbd.name === name);
+    if (file === undefined || !existsSync(file.path)) return false;
+    if (left === "unknown") continue;
+    const identity = left === undefined ? file.identity : left[index];
+    if (!(await holds({ ...file, ...(identity && { identity }) }))) return false;
+  }
+  return true;
+}
+
+/** Returns the copy's last whole point; undefined if `state` shows that anything but points may have changed the copy. */
+export function namedPoint({ whole, state }: PointRecord): Point | undefined {
+  return whole?.point !== undefined && state === stateAt(state, whole.point) ? whole.point : undefined;
+}
+
+/** Returns `state` with the suffix `@<name of whole>`, which means that only points have changed the copy since `whole`. */
+export function stateFrom(state: string, whole: WholeState): string {
+  return `${state.split("@")[0]}@${nameOfState(whole)}`;
+}
+
+/** Whether the copy's whole state is the end of a generation, and `state` shows that only points have changed it since. */
+function isAtEnd({ whole, state }: Pick<PointRecord, "whole" | "state">): boolean {
+  return whole !== undefined && whole.point === undefined && state === stateFrom(state, whole);
+}
+
+/**
+ * Returns the copy's last whole state, if the copy certainly has exactly that state's blocks once an interrupted point is
+ * undone. No point may arrive during the call.
+ */
+export async function exactState(
+  { metadata, self }: Pick<CopyStateParts, "metadata" | "self">,
+  domain: string,
+): Promise<WholeState | undefined> {
+  const [record, known] = [
+    await presentPoint(metadata, { domain, self }),
+    await metadata.domains.get(domain),
+  ];
+  if (record === undefined || known === undefined) return undefined;
+  // If the daemon was killed while a point arrived, the files have no recorded identity to compare with.
+  if (record.arriving !== undefined && record.arriving.left === undefined) return undefined;
+  if (!(await isUntouched(metadata, known, record.arriving?.left))) return undefined;
+  return namedPoint(record) !== undefined || isAtEnd(record) ? record.whole : undefined;
+}
+
+/** Like `exactState`, but returns undefined for the end of a generation. */
+export async function exactPoint(
+  parts: Pick<CopyStateParts, "metadata" | "self">,
+  domain: string,
+): Promise<Point | undefined> {
+  return (await exactState(parts, domain))?.point;
+}
+
+/** Formats the point's time and name for users. */
+export function timeOfPoint(point: Point): string {
+  const time = new Date(point.atMs).toISOString().slice(0, 19).replace("T", " ");
+  return `${time} UTC (point ${nameOfPoint(point)})`;
+}

@@ -1,0 +1,280 @@
+/**
+ * Keeps the older points of this host's copies, and takes a copy back to one of them (POINTS.md §22.5).
+ *
+ *    7.410 ◀── undo log ── 7.411 ◀── undo log ── 7.412 ◀── undo log ── the copy's file, while 7.413 arrives
+ *
+ * A point that is not wanted any more is dropped. If an older one is still wanted, that one's log first absorbs its log.
+ */
+
+import { randomUUID } from "node:crypto";
+import { existsSync } from "node:fs";
+import {
+  isSameState,
+  isSetBack,
+  nameOfState,
+  OWN_END_KEPT_MS,
+  wantedOf,
+} from "../../../protocol/points/kept.ts";
+import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
+import { OpenUndoLogs, removeUndoLogs } from "../domains/undo-files.ts";
+import {
+  type CopyStateParts,
+  exactState,
+  heldStates,
+  receivingCommit,
+  stateFrom,
+  type WholeState,
+  wholeCommit,
+  wholeOf,
+} from "./copy-state.ts";
+import { Pin, type PinnedPoint, type PinWish } from "./point-pins.ts";
+
+export class KeptPoints {
+  readonly logs = new OpenUndoLogs();
+  readonly #parts: CopyStateParts & { hostName: string };
+  readonly #pins = new Map<string, Pin[]>();
+
+  constructor(parts: CopyStateParts & { hostName: string }) {
+    this.#parts = parts;
+  }
+
+  /** Returns the states that the copy can be started from; undefined if there is none. */
+  held(domain: string): Promise<KeptPointsRecord | undefined> {
+    return this.#locked(domain, () => heldStates(this.#parts, domain));
+  }
+
+  /** Returns the states that would be lost for good if a guest ran on the copy. */
+  async precious(domain: string): Promise<HeldState[]> {
+    const held = await this.held(domain);
+    if (held === undefined) return [];
+    const nowMs = this.#parts.clock.wallMs();
+    const { keep, newest, older } = held;
+    return [...(nowMs < (newest.ownEndUntilMs ?? 0) ? [newest] : []), ...wantedOf(older, { keep, nowMs })];
+  }
+
+  /** Keeps a state readable until it is released. Throws POINT_UNKNOWN. `refuse` throws if the copy is in use. */
+  pin(domain: string, { point, onEnd }: PinWish, refuse: () => void): Promise<PinnedPoint> {
+    const { metadata, domains, paths, self } = this.#parts;
+    return this.#locked(domain, async () => {
+      refuse();
+      const { held, state } = await this.#find(domain, point);
+      const record = (await metadata.domains.get(domain))!;
+      const vbds = await domains.vbdsOf(record);
+      const pin = new Pin({ paths, logs: this.logs, onEnd }, { state, domain: record, vbds });
+      await pin.follow(held, (await presentPoint(metadata, { domain, self }))?.arriving?.undo);
+      this.#pins.set(domain, [...this.#pinsOf(domain), pin]);
+      return pin;
+    });
+  }
+
+  async endPins(domain: string, reason: string): Promise<void> {
+    await this.#end(await this.#locked(domain, async () => this.#pinsOf(domain)), reason);
+  }
+
+  /** Stores changes of the copy's records. Then updates the pins, and deletes the undo logs that no state needs. */
+  async commit(domain: string, changes: Commit): Promise<void> {
+    await this.#change(domain, async () => changes);
+  }
+
+  /**
+   * Stores that the copy is whole at a newer state. `undo` and `logs` name the undo logs that lead back to the previous
+   * state. `keep`: how many states to keep; undefined leaves that number unchanged. If the domain's host has gone back to an
+   * earlier state, the previous state may exist nowhere else, and stays for a week.
+   */
+  async advance(
+    domain: string,
+    changes: Commit,
+    {
+      newest,
+      keep,
+      ...back
+    }: Pick<OlderState, "undo" | "logs"> & { newest: HeldState; keep: number | undefined },
+  ): Promise<void> {
+    await this.#change(domain, async () => {
+      const held = await heldStates(this.#parts, domain);
+      const isLater =
+        isSetBack(held?.newest.point, newest.point!) && back.logs.some(({ blocks }) => blocks > 0);
+      const ownEndUntilMs = this.#parts.clock.wallMs() + OWN_END_KEPT_MS;
+      const later = isLater && { ownEndUntilMs, isLaterState: true as const };
+      const all = held === undefined ? [] : [{ ...held.newest, ...back, ...later }, ...held.older];
+      const record = { domain, keep: keep ?? held?.keep ?? 1, newest, older: all };
+      // Drop unwanted states at the old end right away: no older state needs their logs.
+      const older = all.slice(0, all.findLastIndex(this.#staying(record)) + 1);
+      return { ...changes, keptPoints: { ...record, older } };
+    });
+  }
+
+  /** Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay. */
+  async prune(domain: string, isGivenUp: (state: HeldState) => boolean = () => false): Promise<void> {
+    await this.#change(domain, async () => {
+      const held = await heldStates(this.#parts, domain);
+      if (held === undefined) return undefined;
+      const { ownEndUntilMs, isLaterState: _isLater, ...ordinary } = held.newest;
+      const isEndGivenUp = ownEndUntilMs !== undefined && isGivenUp(held.newest);
+      const stays = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
+      if (held.older.every(stays) && !isEndGivenUp) return undefined;
+      const older: OlderState[] = [];
+      for (const state of held.older.toReversed()) {
+        if (stays(state)) older.unshift(state);
+        else if (older[0] !== undefined) older[0] = await this.#absorb(domain, older[0], state);
+      }
+      return { keptPoints: { ...held, older, ...(isEndGivenUp && { newest: ordinary }) } };
+    });
+  }
+
+  /**
+   * Undoes what a newer point has written to the copy, if one was cut short. Returns the state that the copy has then;
+   * undefined if it is not whole, or gets no points. May be repeated after a crash. The caller makes sure that no point
+   * arrives meanwhile, and that this runs once at a time.
+   */
+  async goBackToWhole(domain: string): Promise<WholeState | undefined> {
+    const { metadata, paths, log, self, domains } = this.#parts;
+    const record = await presentPoint(metadata, { domain, self });
+    if (record?.arriving === undefined) return record?.whole;
+    const { whole, arriving, source } = record;
+    const known = await metadata.domains.get(domain);
+    if (whole === undefined || known === undefined) return undefined;
+    const exact = await exactState(this.#parts, domain);
+    // The domain's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
+    // them: that host then compares the copy, even if a crash interrupts this rollback.
+    const random = randomUUID();
+    // Drop the files' identities: after a crash, the rollback's own writes would look like those of another program.
+    const { left: _left, ...undoing } = arriving;
+    await metadata.journal.commit({ point: { ...record, state: random, arriving: undoing } });
+    for (const vbd of withFormats(known, await domains.vbdsOf(known))) {
+      const { name, sizeBytes } = vbd;
+      const file = paths.undoLog(domain, name, arriving.undo);
+      const hasLog = existsSync(file);
+      if (!hasLog && !existsSync(vbd.path)) continue;
+      const store = openCopy(vbd);
+      try {
+        const tellReaders = (): void => {
+          for (const pin of this.#pinsOf(domain)) pin.rollBacks += 1;
+        };
+        if (hasLog) await this.logs.with(file, sizeBytes, (undo) => undo.rollBack(store, tellReaders));
+        // Also without a log: the daemon may have died while it enlarged the file, and a loss of power would undo that.
+        await store.flush();
+      } finally {
+        await store.close();
+      }
+    }
+    const state = exact === undefined ? random : stateFrom(random, exact);
+    await this.commit(domain, await wholeCommit(this.#parts, known, { source, state, whole }));
+    log.info("a copy went back to its last whole state", { domain, whole });
+    return whole;
+  }
+
+  /**
+   * Takes a whole copy back to an older state, one state after the other. The newer ones are lost. Throws POINT_UNKNOWN and
+   * STORAGE_CORRUPT before anything is changed. The copy must have no readers, and no point may arrive.
+   */
+  async goBackTo(domain: string, name: string): Promise<WholeState> {
+    const { metadata, self, paths } = this.#parts;
+    const { held, state } = await this.#find(domain, name);
+    const steps = held.older.slice(0, held.older.indexOf(state as OlderState) + 1);
+    for (const { undo, logs } of steps)
+      for (const { vbd, blocks } of logs)
+        await this.logs.with(paths.undoLog(domain, vbd, undo), 0, (log) => log.verify(blocks));
+    for (const [index, { undo, logs: _logs, ...newest }] of steps.entries()) {
+      const { source } = (await presentPoint(metadata, { domain, self }))!;
+      const arriving = { bootId: this.#parts.domains.bootId, undo };
+      const record = { domain, source, state: randomUUID(), whole: wholeOf(newest), arriving };
+      // Record the newer state as a point that did not arrive completely, so that `goBackToWhole` undoes it.
+      await this.commit(domain, {
+        ...receivingCommit(this.#parts, record),
+        keptPoints: { domain, keep: held.keep, newest, older: held.older.slice(index + 1) },
+      });
+      await this.goBackToWhole(domain);
+    }
+    return wholeOf(state);
+  }
+
+  /** Deletes the domain's undo logs if this host owns the domain now. */
+  async forget(domain: string): Promise<void> {
+    const { metadata, self, paths } = this.#parts;
+    await this.#locked(domain, async () => {
+      if ((await metadata.domains.get(domain))?.owner === self) await removeUndoLogs(paths, domain);
+    });
+  }
+
+  async #find(
+    domain: string,
+    name: string | undefined,
+  ): Promise<{ held: KeptPointsRecord; state: HeldState }> {
+    const { metadata, hostName: host } = this.#parts;
+    const held = await heldStates(this.#parts, domain);
+    const all = held === undefined ? [] : [held.newest, ...held.older];
+    const named = all.filter((each) => nameOfState(each) === name);
+    // A host restored from a backup reuses point names. Prefer the state from before the restore: it has no other name.
+    const state = name === undefined ? all[0] : (named.find(({ isLaterState }) => isLaterState) ?? named[0]);
+    if (held !== undefined && state !== undefined) return { held, state };
+    throw new NodeError("POINT_UNKNOWN", {
+      ...{ domain: (await metadata.domains.get(domain))?.name ?? domain, host, points: all.map(nameOfState) },
+      ...(name !== undefined && { point: name }),
+    });
+  }
+
+  /** Returns a predicate: whether an older state must stay, because it is wanted or pinned. */
+  #staying({ domain, keep, older }: KeptPointsRecord): (state: OlderState) => boolean {
+    const wanted = new Set(wantedOf(older, { keep, nowMs: this.#parts.clock.wallMs() }));
+    const pins = this.#pinsOf(domain);
+    return (state) => wanted.has(state) || pins.some((pin) => isSameState(pin.state, state));
+  }
+
+  /** Copies into the logs of `older` the blocks that only the logs of `newer` have. Returns `older` with the new counts. */
+  async #absorb(domain: string, older: OlderState, newer: OlderState): Promise<OlderState> {
+    const { paths } = this.#parts;
+    const counts = new Map(older.logs.map(({ vbd, blocks }) => [vbd, blocks]));
+    for (const { vbd, blocks } of newer.logs) {
+      await this.logs.with(paths.undoLog(domain, vbd, newer.undo), 0, async (from) => {
+        await from.verify(blocks);
+        await this.logs.with(paths.undoLog(domain, vbd, older.undo), 0, async (to) => {
+          // Throw if the older log has lost blocks: `absorb` would fill the gaps with contents that are too new.
+          if (to.savedBlocks < (counts.get(vbd) ?? 0)) await to.verify(counts.get(vbd)!);
+          await to.absorb(from);
+          counts.set(vbd, to.savedBlocks);
+        });
+      });
+    }
+    return { ...older, logs: [...counts].map(([vbd, blocks]) => ({ vbd, blocks })) };
+  }
+
+  async #change(domain: string, changesOf: () => Promise<Commit | undefined>): Promise<void> {
+    const { metadata, paths, self } = this.#parts;
+    const lost: Pin[] = [];
+    await this.#locked(domain, async () => {
+      const changes = await changesOf();
+      if (changes === undefined) return;
+      await metadata.journal.commit(changes);
+      const held = await heldStates(this.#parts, domain);
+      const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;
+      for (const pin of this.#pinsOf(domain))
+        if (held === undefined || !(await pin.follow(held, arriving).catch(() => false))) lost.push(pin);
+      const needed = (held?.older ?? []).map(({ undo }) => undo);
+      await removeUndoLogs(paths, domain, arriving === undefined ? needed : [...needed, arriving]);
+    });
+    await this.#end(lost, "the copy cannot go back to that point any more");
+  }
+
+  async #end(pins: readonly Pin[], reason: string): Promise<void> {
+    for (const pin of pins)
+      await pin.end(reason).catch((error: unknown) => {
+        this.#parts.log.warn("a reader of a point did not end in order", { domain: pin.domain.id, error });
+      });
+  }
+
+  #pinsOf(domain: string): Pin[] {
+    const pins = (this.#pins.get(domain) ?? []).filter(({ isReleased }) => !isReleased);
+    if (pins.length === 0) this.#pins.delete(domain);
+    return pins;
+  }
+
+  #locked<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    return this.#parts.domains.exclusive(`points of ${domain}`, work);
+  }
+}

@@ -1,0 +1,97 @@
+/**
+ * Turns the disks of a protected domain into a copy, because another host has adopted the domain (POINTS.md §22.7). Their
+ * present contents become a point, called this host's "own end". The new owner's points overwrite the disks, but undo
+ * logs keep the own end for a week.
+ */
+
+import { randomUUID } from "node:crypto";
+import { statSync } from "node:fs";
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
+import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import type { DomainRecord, PointName } from "../../../storage/metadata/records.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { type CopyStateParts, wholeCommit } from "./copy-state.ts";
+import type { PointSources } from "./point-sources.ts";
+
+export type OwnEndParts = CopyStateParts & { domains: HostDomains };
+
+/** Larger sets of blocks are not stored. The new owner then compares the disks. */
+const OWN_BLOCKS_BYTES_MAX = 4 << 20;
+
+/**
+ * Stops the domain's writes and closes its vbds. Returns the records that make them a copy for `owner`; undefined if the
+ * domain is not protected, or its disks are not complete. The caller holds the domain's lock, and no point is being sent.
+ */
+export async function ownEndOf(
+  parts: OwnEndParts,
+  sources: PointSources,
+  { known, owner }: { known: DomainRecord; owner: string },
+): Promise<{ changes: Commit; point: PointName } | undefined> {
+  const { metadata, self, clock } = parts;
+  const { id, generation } = known;
+  const protections = await metadata.protections.list(id);
+  if (known.owner !== self || protections.every(({ everyMs }) => everyMs === undefined)) return undefined;
+  const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
+  // Until a migration to this host is over, blocks may be missing.
+  if (entries.some(({ role, record }) => role === "destination" && record.phase === "owner"))
+    return undefined;
+
+  const last = protections.find(({ host }) => host === owner)?.point;
+  const written = await stopWrites(parts.domains, known);
+  const since = last?.generation === generation ? last : undefined;
+  const tight = since && (await sources.since(known, owner, since));
+  const ownBlocks = since && written && encoded(since, tight ?? written, { isTight: tight !== undefined });
+
+  const paths = (await parts.domains.vbdsOf(known)).map(({ path }) => path);
+  const number = Math.max(0, ...protections.map(({ point }) => point?.number ?? 0)) + 1;
+  const point = { generation, number, atMs: Math.round(Math.min(clock.wallMs(), lastWriteMs(paths))) };
+  const whole = { generation: generation - 1, point };
+  const newest = { ...whole, atMs: point.atMs, ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS };
+  const changes = {
+    ...(await wholeCommit(parts, known, { source: self, state: randomUUID(), whole })),
+    keptPoints: { domain: id, keep: 1, newest, older: [], ...(ownBlocks && { ownBlocks }) },
+  };
+  return { changes, point };
+}
+
+/** Returns the blocks that the domain has written on this host; undefined if they are not known. */
+async function stopWrites(
+  domains: HostDomains,
+  record: DomainRecord,
+): Promise<readonly BlockBitmap[] | undefined> {
+  const { state } = await domains.hypervisor(record.hypervisor).status(record.id);
+  if (isOff(state)) {
+    const { written, untrusted } = await domains.writesNow(record);
+    return untrusted.every((doubt) => doubt === undefined) ? written : undefined;
+  }
+  const attachment = await domains.open(record);
+  await attachment.beginWindow();
+  attachment.startRounds();
+  const { written, durable } = await attachment.fence();
+  await durable;
+  return attachment.untrusted().every((doubt) => doubt === undefined) ? written : undefined;
+}
+
+function encoded(
+  since: PointName,
+  bitmaps: readonly BlockBitmap[],
+  { isTight }: { isTight: boolean },
+): KeptPointsRecord["ownBlocks"] {
+  const blocks = bitmaps.map((bitmap) => ({
+    blockCount: bitmap.blockCount,
+    bitmap: Buffer.from(bitmap.encode()).toString("base64"),
+  }));
+  const bytes = blocks.reduce((sum, { bitmap }) => sum + bitmap.length, 0);
+  return bytes > OWN_BLOCKS_BYTES_MAX ? undefined : { since, isTight, blocks };
+}
+
+/** Returns when the files were last written; Infinity if one is a device, which has no such time. */
+function lastWriteMs(paths: readonly string[]): number {
+  const times = paths
+    .map((path) => statSync(path))
+    .map((stats) => (stats.isFile() ? stats.mtimeMs : Infinity));
+  return times.length === 0 ? Infinity : Math.max(...times);
+}

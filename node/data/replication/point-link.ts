@@ -1,0 +1,32 @@
+/** Exchanges the messages about a point with another host (POINTS.md §22). Each point has a connection of its own. */
+
+import { crc32 } from "node:zlib";
+import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
+import { createPointCodec } from "../../../protocol/points/wire.ts";
+import type { Decoder, Frame } from "../../../protocol/wire.ts";
+import type { Channel } from "../../network/network.ts";
+import { unpack } from "../transfer/packing/zstd.ts";
+
+export const pointCodec = createPointCodec({ crc32: (bytes, seed) => crc32(bytes, seed) });
+
+/** Sends a message. `pack` returns what to send instead of a frame, such as a compressed one. */
+export async function say(
+  channel: Channel,
+  message: PointSenderMessage | PointKeeperMessage,
+  pack: (frame: Frame) => Frame | Promise<Frame> = (frame) => frame,
+): Promise<void> {
+  for (const frame of pointCodec.encode(message)) await channel.send(await pack(frame));
+}
+
+/** Returns the messages that the domain's host sends, unpacked. */
+export async function* senderMessages(
+  channel: Channel,
+  decoder: Decoder<PointSenderMessage>,
+): AsyncGenerator<Exclude<PointSenderMessage, { type: "packed" }>> {
+  for await (const frame of channel.frames()) {
+    const message = decoder.decode(frame);
+    const plain = message?.type === "packed" ? decoder.decode(await unpack(message)) : message;
+    if (plain?.type === "packed") throw new Error("a frame was packed twice");
+    if (plain !== undefined) yield plain;
+  }
+}

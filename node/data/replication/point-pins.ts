@@ -1,0 +1,117 @@
+/**
+ * Pins one state of a copy, so that it can be read while newer points arrive. A block's contents are in the first undo
+ * log (segment) that has the block, or else in the copy's file. After reading the file, check the logs again: a point may
+ * have saved and overwritten the block meanwhile.
+ */
+
+import { existsSync } from "node:fs";
+import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
+import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
+import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../config/host-paths.ts";
+import type { OpenUndoLogs, SharedLog } from "../domains/undo-files.ts";
+
+export type PinnedVbd = {
+  name: string;
+  /** The copy's file or device. It may become larger than `sizeBytes`. */
+  path: string;
+  sizeBytes: number;
+  /** The undo logs from the pinned state to the present one, the oldest first. Call this again after every `await`. */
+  segments(): readonly UndoSegment[];
+};
+
+export type PinnedPoint = {
+  /** Such as `7.412`, or `7.end` for the end of a generation. */
+  readonly name: string;
+  readonly atMs: number;
+  readonly isFrozen: boolean;
+  readonly domain: DomainRecord;
+  readonly vbds: readonly PinnedVbd[];
+  /** Rises whenever a log is rolled back into the copy. A read of the copy's file during that has to be repeated. */
+  readonly rollBacks: number;
+  release(): Promise<void>;
+};
+
+export type PinWish = {
+  /** The state's name; by default the newest one. */
+  point?: string | undefined;
+  /** Called and awaited when the copy is needed for something else. The pin is released afterwards. */
+  onEnd(reason: string): Promise<void>;
+};
+
+type PinParts = { paths: HostPaths; logs: OpenUndoLogs; onEnd: PinWish["onEnd"] };
+
+export class Pin implements PinnedPoint {
+  readonly state: HeldState;
+  readonly name: string;
+  readonly atMs: number;
+  readonly isFrozen: boolean;
+  readonly domain: DomainRecord;
+  readonly vbds: readonly PinnedVbd[];
+  rollBacks = 0;
+  isReleased = false;
+  readonly #parts: PinParts;
+  #logs: readonly (readonly SharedLog[])[] = [];
+
+  constructor(
+    parts: PinParts,
+    { state, domain, vbds }: { state: HeldState; domain: DomainRecord; vbds: readonly VbdRecord[] },
+  ) {
+    this.#parts = parts;
+    this.state = state;
+    this.name = nameOfState(state);
+    this.atMs = state.atMs;
+    this.isFrozen = state.isFrozen === true;
+    this.domain = domain;
+    this.vbds = vbds.map(({ name, path, sizeBytes }, index) => {
+      return { name, path, sizeBytes, segments: () => this.#segments(index) };
+    });
+  }
+
+  /**
+   * Opens the logs that lead to the pinned state now. `arriving`: the name of the logs of a point that arrives. Returns false
+   * if the copy cannot go back to that state any more.
+   */
+  async follow({ newest, older }: KeptPointsRecord, arriving: string | undefined): Promise<boolean> {
+    const depth = [newest, ...older].findIndex((state) => isSameState(state, this.state));
+    if (depth < 0) return false;
+    const names = older.slice(0, depth).map(({ undo }) => undo);
+    const chain = [...names.toReversed(), ...(arriving === undefined ? [] : [arriving])];
+    const { paths, logs } = this.#parts;
+    let unused: readonly (readonly SharedLog[])[] = [];
+    const opened = this.vbds.map((): SharedLog[] => []);
+    try {
+      unused = opened;
+      for (const [index, { name, sizeBytes }] of this.vbds.entries())
+        for (const file of chain.map((undo) => paths.undoLog(this.domain.id, name, undo)))
+          if (existsSync(file)) opened[index]!.push(await logs.open(file, sizeBytes));
+      if (!this.isReleased) [unused, this.#logs] = [this.#logs, opened];
+    } finally {
+      await releaseAll(unused);
+    }
+    return true;
+  }
+
+  async end(reason: string): Promise<void> {
+    try {
+      if (!this.isReleased) await this.#parts.onEnd(reason);
+    } finally {
+      await this.release();
+    }
+  }
+
+  async release(): Promise<void> {
+    this.isReleased = true;
+    await releaseAll(this.#logs);
+  }
+
+  #segments(vbd: number): readonly UndoSegment[] {
+    if (this.isReleased) throw new Error(`point ${this.name} is not kept for this reader any more`);
+    return this.#logs[vbd]!.map(({ log }) => log);
+  }
+}
+
+async function releaseAll(logs: readonly (readonly SharedLog[])[]): Promise<void> {
+  await Promise.all(logs.flat().map(({ release }) => release()));
+}

@@ -1,0 +1,489 @@
+/**
+ * Receives one point of another host's domain into this host's copy. Before a block is overwritten, its old contents go to
+ * an undo log, so that the copy can always go back to its last whole state (`copy-state.ts`).
+ */
+
+import { randomUUID } from "node:crypto";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { CopyAtDestination, DomainDescription } from "../../../protocol/messages.ts";
+import {
+  type Point,
+  type PointKeeperMessage,
+  type PointSenderMessage,
+  stateAt,
+} from "../../../protocol/points/messages.ts";
+import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { digestsOf } from "../../../storage/blocks/digests.ts";
+import { StorageError } from "../../../storage/errors.ts";
+import type { UndoStore } from "../../../storage/logs/undo-store.ts";
+import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { isBootable } from "../../../storage/metadata/replica-repository.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { refusalOf } from "../../errors/peer-words.ts";
+import type { Channel } from "../../network/network.ts";
+import type { FaultPoints } from "../../system/fault-points.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import { type CopiesParts, examineCopies } from "../domains/copies.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
+import type { SharedLog } from "../domains/undo-files.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
+import {
+  type CopyStateParts,
+  isUntouched,
+  receivingCommit,
+  seemsUntouched,
+  stateFrom,
+  type WholeState,
+  wholeCommit,
+} from "./copy-state.ts";
+import type { KeptPoints } from "./kept-points.ts";
+import { say } from "./point-link.ts";
+import { keepTerms } from "./terms.ts";
+
+export type ReceptionParts = CopiesParts &
+  CopyStateParts & {
+    domains: Pick<HostDomains, "identify" | "vbdsOf" | "hypervisorFor">;
+    room: ReceptionRoom;
+    faults: FaultPoints;
+    kept: KeptPoints;
+    /**
+     * Awaited before a copy goes from one whole state to the next. `changed`: per vbd, the blocks that may differ. Never
+     * rejects.
+     */
+    beforeWhole?:
+      | ((
+          domain: string,
+          step: { from: WholeState; to: Point; changed: readonly BlockBitmap[] },
+        ) => Promise<void>)
+      | undefined;
+  };
+
+type Begin = Extract<PointSenderMessage, { type: "begin" }>;
+type Blocks = Extract<PointSenderMessage, { type: "blocks" }>;
+
+type OwnBlocks = Extract<PointKeeperMessage, { type: "own-blocks" }>;
+
+type OpenVbd = { file: BlockStore; undo: (SharedLog & { store: UndoStore }) | undefined };
+
+/** Phases in a migration's journal after which the domain's owner does not change any more. */
+const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchronised"]);
+
+/** At most this many bytes may have arrived and not be written yet. Beyond that, no more messages are read. */
+const UNWRITTEN_BYTES_MAX = 32 << 20;
+
+export class PointReception {
+  /** Set by `open`: the blocks that this host wrote as the domain's former owner, if they are known. */
+  ownBlocks: OwnBlocks | undefined;
+  isWhole = false;
+  readonly #parts: ReceptionParts;
+  readonly #channel: Channel;
+  readonly #begin: Begin;
+  readonly #isFromFile: boolean;
+  #vbds: OpenVbd[] = [];
+  /** The copy's record while the point arrives. */
+  #arriving: PointRecord | undefined;
+  #state = "";
+  /** How many points the source wants kept; undefined if it has not said that. */
+  #keep: number | undefined;
+  #isFrozen = false;
+  readonly #writing = new Set<Promise<void>>();
+  #unwrittenBytes = 0;
+  #failure: unknown;
+
+  constructor(
+    parts: ReceptionParts,
+    { channel, begin, isFromFile }: { channel: Channel; begin: Begin; isFromFile: boolean },
+  ) {
+    this.#isFromFile = isFromFile;
+    this.#parts = parts;
+    this.#channel = channel;
+    this.#begin = begin;
+  }
+
+  /** Opens the copy. Returns its state, and what it contains of each vbd. Throws the reason if the point is refused. */
+  async open(): Promise<{ session: string; copies: CopyAtDestination[] }> {
+    const { metadata, paths, room, kept } = this.#parts;
+    const { domain, migration } = this.#begin;
+    await this.#refuseUnsettled(domain);
+    const known = await metadata.domains.get(domain.id);
+    const { record, isTouched } = await this.#presentRecord(known);
+    const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
+    const isExpected = isOwn && isDescribed(known!, domain);
+    // The copy's files exist, so reserve nothing. Registering still makes `room` check the free space as they grow.
+    if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
+    const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#parts.self));
+    const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
+    const end = isReplica ? wholeOf(copies) : undefined;
+    let whole = record === undefined ? end : record.whole;
+    if (known !== undefined && hasReplacedVbd(known, domain)) whole = undefined;
+    // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the copy.
+    const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
+    // The source does not see an import, so the copy gets a new state, and the source compares it next time.
+    const newState = end === undefined ? randomUUID() : stateFrom(randomUUID(), end);
+    this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : newState;
+    const held = await kept.held(domain.id);
+    const undo = record?.arriving?.undo ?? randomUUID();
+    const { vbds, created } = await prepareFiles(this.#parts, domain, () =>
+      this.#markGrowing(whole, undo, held),
+    );
+    for (const vbd of withFormats(domain, vbds)) this.#vbds.push({ file: openCopy(vbd), undo: undefined });
+    const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
+    // With a damaged log the copy cannot go back any more, so it is like a first copy.
+    if (whole !== undefined && !(await this.#openLogs(logs))) whole = undefined;
+    const isAsLeft = record !== undefined && !isTouched && created.length === 0;
+    if (isAsLeft && haveSameVbds(known!, domain)) this.ownBlocks = ownBlocksOf(held);
+    await this.#markReceiving({
+      known,
+      vbds,
+      whole,
+      undo,
+      held: whole && held && withoutLogsOf(created, held),
+    });
+    room.begin(migration, [...vbds.map(({ path }) => path), ...logs]);
+    return { session: this.#state, copies };
+  }
+
+  /** Opens the undo logs in these files, or creates them. Returns false if one is damaged. */
+  async #openLogs(files: readonly string[]): Promise<boolean> {
+    for (const [index, vbd] of this.#vbds.entries()) {
+      const { file } = vbd;
+      const shared = await this.#parts.kept.logs.open(files[index]!, file.sizeBytes).catch(unlessDamaged);
+      if (shared === undefined) break;
+      vbd.undo = { ...shared, store: shared.log.over(file) };
+    }
+    if (this.#vbds.every(({ undo }) => undo !== undefined)) return true;
+    for (const vbd of this.#vbds) {
+      await vbd.undo?.release();
+      vbd.undo = undefined;
+    }
+    return false;
+  }
+
+  async received(message: PointSenderMessage): Promise<void> {
+    if (this.#failure !== undefined) throw this.#failure;
+    switch (message.type) {
+      case "blocks":
+        return this.#store(message);
+      case "ask-hashes": {
+        await this.#written();
+        const { vbd, level, start, count } = message;
+        const digests = await digestsOf(this.#vbds[vbd]!.file, { level, start, count });
+        return say(this.#channel, { type: "hashes", vbd, level, start, digests });
+      }
+      case "schedules": {
+        const { schedules } = message;
+        const { domain, generation } = this.#begin;
+        this.#keep = schedules.find(({ host }) => host === this.#parts.self)?.keep ?? 1;
+        return keepTerms(this.#parts, {
+          domain: domain.id,
+          owner: this.#channel.peer,
+          generation,
+          schedules,
+        });
+      }
+      case "frozen":
+        this.#isFrozen = true;
+        return;
+      case "point":
+        return this.#complete(message);
+      default:
+        throw new Error(`${message.type} was not expected`);
+    }
+  }
+
+  async close(): Promise<void> {
+    await Promise.allSettled(this.#writing);
+    await this.#closeFiles();
+    await this.#noteLeft();
+    this.#parts.room.leave(this.#begin.migration);
+  }
+
+  /** If the point was cut short, stores the files' identities, so that the next session notices any change to them. */
+  async #noteLeft(): Promise<void> {
+    const arriving = this.#arriving;
+    if (arriving?.arriving === undefined) return;
+    const { domains, metadata } = this.#parts;
+    const vbds = await domains.identify(this.#begin.domain);
+    const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
+    if (left.length < vbds.length) return;
+    await metadata.journal.commit({ point: { ...arriving, arriving: { ...arriving.arriving, left } } });
+  }
+
+  /** Throws PEER_REFUSED while a migration in the journal may still change the domain's owner. */
+  async #refuseUnsettled({ id }: DomainDescription): Promise<void> {
+    const { metadata, hostName: host } = this.#parts;
+    const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
+    if (entries.every(({ record: { phase } }) => SETTLED.has(phase))) return;
+    throw new NodeError("PEER_REFUSED", { host, reason: "a migration of the domain is not over there" });
+  }
+
+  /**
+   * Returns the copy's point record; none if the copy never got a point, or another program has written to it. First
+   * undoes an interrupted point, if that came from another source or this host has rebooted since.
+   */
+  async #presentRecord(known: DomainRecord | undefined): Promise<{ record?: PointRecord; isTouched?: true }> {
+    const { metadata, self, kept } = this.#parts;
+    const here = { domain: this.#begin.domain.id, self };
+    const found = await presentPoint(metadata, here);
+    if (found === undefined || known === undefined) return {};
+    const held = await kept.held(known.id);
+    // Keep this host's last state as owner even if the operator mounted the copy to rescue files: no other host has it.
+    const isKept =
+      held !== undefined && [held.newest, ...held.older].some(({ ownEndUntilMs }) => ownEndUntilMs);
+    if (!(await isUntouched(metadata, known, "unknown"))) return {};
+    let isTouched = false;
+    if (found.arriving !== undefined) {
+      const { bootId, left = "unknown" } = found.arriving;
+      // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair that.
+      const isSameBoot = bootId === this.#parts.domains.bootId;
+      isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
+      if (isTouched && !isKept && !(await seemsUntouched(metadata, known, left))) return {};
+      if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
+      await kept.goBackToWhole(known.id).catch(unlessDamaged);
+    }
+    const record = await presentPoint(metadata, here);
+    // A first copy that was cut short has no whole state to go back to.
+    if (record?.whole === undefined || record.arriving !== undefined) return {};
+    if (!isTouched && (await isUntouched(metadata, known))) return { record };
+    // A device whose writes were not counted, as after a reboot, keeps its points, but the source compares it.
+    return isKept || (await seemsUntouched(metadata, known)) ? { record, isTouched: true } : {};
+  }
+
+  /** Whether this source has brought the copy to its present state, within the present generation. */
+  #isOwn({ source }: PointRecord, known: DomainRecord | undefined): boolean {
+    const { domain, generation } = this.#begin;
+    const { peer } = this.#channel;
+    return (
+      source === peer &&
+      known?.owner === peer &&
+      known.generation === generation &&
+      haveSameVbds(known, domain)
+    );
+  }
+
+  /** Examines the copy as for a migration to this host. Throws if the migration would be refused. */
+  async #examined(): Promise<CopyAtDestination[]> {
+    const { hostName, domains, room } = this.#parts;
+    const { domain, generation, dataBytes, migration } = this.#begin;
+    const { copies, need, doubt } = await examineCopies(this.#parts, {
+      ...{ domain, generation, source: this.#channel.peer, bytesNeeded: dataBytes },
+      // A point brings only disks, so treat the domain as off: it needs no memory here.
+      isOff: true,
+      hypervisor: domains.hypervisorFor(domain),
+    });
+    if (doubt !== undefined) {
+      const purge = toType`sojourn destroy ${domain.id} --purge`;
+      const reason = `this host has an older copy, and no proof of where the domain went since (${doubt}); if nobody needs that copy, ${purge} there deletes it`;
+      throw new NodeError("PEER_REFUSED", { host: hostName, reason });
+    }
+    room.promise(migration, need);
+    return copies;
+  }
+
+  /**
+   * Marks the copy as receiving before a file is enlarged. Otherwise a crash would leave what looks like a foreign
+   * change.
+   */
+  async #markGrowing(
+    whole: WholeState | undefined,
+    undo: string,
+    held: KeptPointsRecord | undefined,
+  ): Promise<void> {
+    if (whole === undefined || held === undefined) return;
+    const { id: domain } = this.#begin.domain;
+    const arriving = { bootId: this.#parts.domains.bootId, undo };
+    const record = { domain, source: this.#channel.peer, state: randomUUID(), whole, arriving };
+    await this.#parts.kept.commit(domain, {
+      ...receivingCommit(this.#parts, record),
+      keptPoints: withoutLogsOf([], held),
+    });
+  }
+
+  /** Stores that the copy is being written, before anything is. */
+  async #markReceiving({
+    known,
+    vbds,
+    whole,
+    undo,
+    held,
+  }: {
+    known: DomainRecord | undefined;
+    vbds: readonly VbdRecord[];
+    whole: WholeState | undefined;
+    undo: string;
+    held: KeptPointsRecord | undefined;
+  }): Promise<void> {
+    const { kept, clock } = this.#parts;
+    const { domain, generation } = this.#begin;
+    const source = this.#channel.peer;
+    const { id, name, hypervisor, memoryBytes, config } = domain;
+    const record: DomainRecord = {
+      ...{ id, name, hypervisor, memoryBytes, config, generation, owner: source, state: "away" },
+      vbds: domain.vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes })),
+      createdAt: known?.createdAt ?? clock.wallMs(),
+    };
+    const isKnown = known?.generation === generation && known.owner === source && isDescribed(known, domain);
+    const arriving = { bootId: this.#parts.domains.bootId, undo };
+    const marks = receivingCommit(this.#parts, {
+      domain: id,
+      source,
+      state: this.#state,
+      ...(whole && { whole }),
+      arriving,
+    });
+    await kept.commit(id, {
+      ...(!isKnown && { domain: record }),
+      vbds,
+      ...marks,
+      ...(held && { keptPoints: held }),
+    });
+    this.#arriving = marks.point;
+  }
+
+  async #store(message: Blocks): Promise<void> {
+    const { data, zeroes, runs } = message;
+    const bytes = data.length + blocksIn(zeroes) * BLOCK_SIZE_BYTES;
+    this.#unwrittenBytes += bytes;
+    const writing: Promise<void> = this.#write(message)
+      .catch((error: unknown) => this.#failed(error))
+      .finally(() => {
+        this.#unwrittenBytes -= bytes;
+        this.#writing.delete(writing);
+      });
+    this.#writing.add(writing);
+    while (this.#unwrittenBytes > UNWRITTEN_BYTES_MAX) await Promise.race(this.#writing);
+    if (runs.length + zeroes.length === 0) throw new Error("a message without blocks");
+  }
+
+  async #write({ ticket, vbd, runs, zeroes, data }: Blocks): Promise<void> {
+    const { faults, room } = this.#parts;
+    const { file, undo } = this.#vbds[vbd]!;
+    await faults.point("destination-point-arriving");
+    await room.arrived(this.#begin.migration, data.length);
+    // One sync of the undo log is enough for the whole message.
+    await undo?.store.save([...runs, ...zeroes]);
+    const store = undo?.store ?? file;
+    let from = 0;
+    for (const run of runs) {
+      const { offset, length } = byteRangeOf(run, store.sizeBytes);
+      await store.write(offset, data.subarray(from, from + length));
+      from += length;
+    }
+    for (const run of zeroes) {
+      const { offset, length } = byteRangeOf(run, store.sizeBytes);
+      await store.writeZeroes(offset, length, { mayUnmap: true });
+    }
+    await say(this.#channel, { type: "stored", ticket });
+  }
+
+  /** Tells the source why the point cannot go on. What has arrived stays, and the next attempt continues from there. */
+  async #failed(error: unknown): Promise<void> {
+    if (this.#failure !== undefined) return;
+    this.#failure = error;
+    await say(this.#channel, { type: "failed", ...refusalOf(error) }).catch(() => undefined);
+    this.#channel.abort(new Error(messageOf(error)));
+  }
+
+  async #written(): Promise<void> {
+    await Promise.all(this.#writing);
+    if (this.#failure !== undefined) throw this.#failure;
+  }
+
+  async #complete({ generation, number, atMs }: Point): Promise<void> {
+    const { faults, kept, log, beforeWhole } = this.#parts;
+    const { domain } = this.#begin;
+    const { whole: from, arriving } = this.#arriving ?? {};
+    if (generation !== this.#begin.generation || arriving === undefined)
+      throw new Error("this point was not expected");
+    await this.#written();
+    await Promise.all(this.#vbds.map(({ file }) => file.flush()));
+    await faults.point("destination-point-before-whole");
+    const changed = this.#vbds.flatMap(({ undo }) => (undo === undefined ? [] : [undo.log.blocks]));
+    await this.#closeFiles();
+    const point = { generation, number, atMs };
+    if (from !== undefined) await beforeWhole?.(domain.id, { from, to: point, changed });
+    const whole = { generation: generation - 1, point };
+    const record = { source: this.#channel.peer, state: stateAt(this.#state, point), whole };
+    const logs = changed.map(({ population }, vbd) => ({ vbd: domain.vbds[vbd]!.name, blocks: population }));
+    await kept.advance(domain.id, await wholeCommit(this.#parts, domain, record), {
+      newest: { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) },
+      ...{ undo: arriving.undo, logs, keep: this.#keep },
+    });
+    this.#arriving = undefined;
+    this.isWhole = true;
+    await faults.point("destination-point-whole");
+    await say(this.#channel, { type: "whole" });
+    // If this fails, for example on a full disk, the points stay until the next one is whole.
+    await kept
+      .prune(domain.id)
+      .catch((error: unknown) =>
+        log.warn("an older point could not be dropped", { domain: domain.id, error }),
+      );
+  }
+
+  async #closeFiles(): Promise<void> {
+    const vbds = this.#vbds;
+    this.#vbds = [];
+    for (const { file, undo } of vbds) {
+      await undo?.store.close();
+      await undo?.release();
+      await file.close();
+    }
+  }
+}
+
+/** Rethrows all errors but that of a damaged undo log. */
+function unlessDamaged(error: unknown): undefined {
+  if (!(error instanceof StorageError) || error.code !== "STORAGE_CORRUPT") throw error;
+}
+
+function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined {
+  if (held?.ownBlocks === undefined) return undefined;
+  const { blocks, ...facts } = held.ownBlocks;
+  const decoded = blocks.map(({ bitmap, blockCount }) =>
+    BlockBitmap.decode(Buffer.from(bitmap, "base64"), blockCount),
+  );
+  return { type: "own-blocks", ...facts, blocks: decoded };
+}
+
+/**
+ * Returns `held` without `ownBlocks`, which the next write makes wrong. Also drops the older points that need an undo log
+ * of a vbd in `created`, because that log belongs to the vbd's former file.
+ */
+function withoutLogsOf(
+  created: readonly string[],
+  { ownBlocks: _own, ...held }: KeptPointsRecord,
+): KeptPointsRecord {
+  const lost = held.older.findIndex(({ logs }) => logs.some(({ vbd }) => created.includes(vbd)));
+  return lost < 0 ? held : { ...held, older: held.older.slice(0, lost) };
+}
+
+function copiesOf(
+  { whole }: PointRecord,
+  { vbds }: DomainDescription,
+  { isReplica }: { isReplica: boolean },
+): CopyAtDestination[] {
+  const copy: CopyAtDestination =
+    isReplica && whole !== undefined
+      ? { kind: "replica", generation: whole.generation }
+      : { kind: "unknown", reason: "it is from within a generation" };
+  return vbds.map(() => copy);
+}
+
+/** Returns the whole state if all vbds are replicas of the same generation, as a migration leaves them; else undefined. */
+function wholeOf(copies: readonly CopyAtDestination[]): WholeState | undefined {
+  const generations = copies.map((copy) => (copy.kind === "replica" ? copy.generation : 0));
+  const [generation = 0] = generations;
+  return generation > 0 && generations.every((each) => each === generation) ? { generation } : undefined;
+}
+
+function blocksIn(runs: readonly BlockRun[]): number {
+  return runs.reduce((sum, { count }) => sum + count, 0);
+}

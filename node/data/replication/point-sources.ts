@@ -1,0 +1,164 @@
+/**
+ * Opens the disks of this host's domains for points, whether they run or are off, and says what was written since a
+ * point. The record of what each copy lacks survives the guest's end, as long as nothing writes to the closed files.
+ */
+
+import { createHash } from "node:crypto";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import type { Point } from "../../../protocol/messages.ts";
+import { isSamePoint } from "../../../protocol/points/kept.ts";
+import { blockCountOf } from "../../../protocol/units.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { Attachment } from "../attachment/attachment.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { openResting } from "../domains/resting-domain.ts";
+import { changeOf } from "../domains/vbd-identity.ts";
+import { LackingCopies, type PointSource } from "./lacking-copies.ts";
+import { changeTerms } from "./terms.ts";
+
+export type PointSourcesParts = { self: string; metadata: Metadata; domains: HostDomains };
+
+/** `closedAs`: the vbds' records, with their identities, as they were just after the guest ended. */
+type Known = { copies: LackingCopies; generation: number; closedAs?: Promise<readonly VbdRecord[]> };
+
+type Rest = NonNullable<TermsRecord["rest"]>;
+
+export class PointSources {
+  readonly #parts: PointSourcesParts;
+  readonly #known = new Map<string, Known>();
+
+  constructor(parts: PointSourcesParts) {
+    this.#parts = parts;
+  }
+
+  /** Returns what is known of the copies of a domain whose vbds are open; undefined if they are not. */
+  running(id: string): LackingCopies | undefined {
+    const attachment = this.#parts.domains.attachment(id);
+    if (attachment?.points === undefined) return undefined;
+    const known = this.#known.get(id)?.copies;
+    if (known?.attachment === attachment) return known;
+    const copies = new LackingCopies(attachment, attachment.points);
+    this.#known.set(id, { copies, generation: attachment.generation });
+    return copies;
+  }
+
+  /** Call this at once when the domain has started or ended. */
+  changed(id: string): void {
+    const { domains, metadata } = this.#parts;
+    const known = this.#known.get(id);
+    const attachment = domains.attachment(id);
+    if (known === undefined || attachment === known.copies.attachment) return;
+    if (attachment !== undefined) this.#known.delete(id);
+    else known.closedAs ??= metadata.vbds.list(id).catch(() => []);
+  }
+
+  forget(id: string): void {
+    this.#known.delete(id);
+  }
+
+  /**
+   * Opens the disks of a domain that is off. The caller holds the domain's lock, and closes the attachment. `rest`: what
+   * `noteRest` needs afterwards.
+   */
+  async resting(record: DomainRecord): Promise<{ copies: LackingCopies; rest: Omit<Rest, "points"> }> {
+    const { domains } = this.#parts;
+    await domains.closeLeft(record);
+    this.changed(record.id);
+    const attachment = await openResting(domains, record);
+    try {
+      const before = await this.#closed(record);
+      const source = restingSource(attachment, record);
+      const copies = new LackingCopies(attachment, source, before);
+      const identities = (await domains.vbdsOf(record)).map(({ identity }) => identity ?? {});
+      return { copies, rest: { identities, described: this.#described(record) } };
+    } catch (error) {
+      await attachment.close();
+      throw error;
+    }
+  }
+
+  /** Stores that a host got this point while the domain was off. It needs no further point until the domain changes. */
+  async noteRest(
+    record: DomainRecord,
+    rest: Omit<Rest, "points">,
+    got: Rest["points"][number],
+  ): Promise<void> {
+    const others = (await this.#rest(record))?.points.filter(({ host }) => host !== got.host) ?? [];
+    await changeTerms(this.#parts, record, (terms) => ({
+      ...terms,
+      rest: { ...rest, points: [...others, got] },
+    }));
+  }
+
+  /** Whether the domain is off, and nothing has changed since the host got this point. */
+  async isLast(record: DomainRecord, host: string, point: Point | undefined): Promise<boolean> {
+    const { points = [] } = (await this.#rest(record)) ?? {};
+    return points.some((got) => got.host === host && isSamePoint(got.point, point));
+  }
+
+  /** As `LackingCopies.since`, also for a domain that is off. */
+  async since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
+    if (this.#parts.domains.attachment(record.id) !== undefined)
+      return this.running(record.id)?.since(host, point);
+    if (await this.isLast(record, host, point)) return noBlocks(record);
+    return (await this.#closed(record))?.since(host, point);
+  }
+
+  /** Returns what the copies lacked when the guest ended; undefined if the domain's files have changed since. */
+  async #closed(record: DomainRecord): Promise<LackingCopies | undefined> {
+    const known = this.#known.get(record.id);
+    const vbds = await known?.closedAs;
+    if (vbds === undefined || known?.generation !== record.generation) return undefined;
+    const sizes = known.copies.points.uncollected()?.map(({ blockCount }) => blockCount);
+    if (`${sizes}` !== `${record.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes))}`) return undefined;
+    const identities = record.vbds.map(({ name }) => vbds.find((vbd) => vbd.name === name)?.identity);
+    return (await this.#areUnchanged(record, identities)) ? known.copies : undefined;
+  }
+
+  async #rest(record: DomainRecord): Promise<Rest | undefined> {
+    const { metadata, self } = this.#parts;
+    const terms = await metadata.terms.get(record.id);
+    const rest = terms?.owner === self ? terms.rest : undefined;
+    if (rest?.described !== this.#described(record)) return undefined;
+    return (await this.#areUnchanged(record, rest.identities)) ? rest : undefined;
+  }
+
+  async #areUnchanged(record: DomainRecord, identities: readonly VbdRecord["identity"][]): Promise<boolean> {
+    for (const [index, vbd] of (await this.#parts.domains.vbdsOf(record)).entries()) {
+      const identity = identities[index];
+      if (identity === undefined) return false;
+      if ((await changeOf({ ...vbd, identity }).catch(() => "unreadable")) !== undefined) return false;
+    }
+    return true;
+  }
+
+  /** A digest of all that a copy's host is told about the domain. */
+  #described(record: DomainRecord): string {
+    const text = JSON.stringify([record.generation, this.#parts.domains.describe(record)]);
+    return createHash("sha256").update(text).digest("hex");
+  }
+}
+
+function noBlocks({ vbds }: DomainRecord): BlockBitmap[] {
+  return vbds.map(({ sizeBytes }) => new BlockBitmap(blockCountOf(sizeBytes)));
+}
+
+/** No guest writes, so the cut just reads the disks. The cut's `end` rejects if another program has written to them. */
+function restingSource(attachment: Attachment, record: DomainRecord): PointSource {
+  return {
+    begin: async () => undefined,
+    end: async () => undefined,
+    writtenSince: () => noBlocks(record),
+    uncollected: () => noBlocks(record),
+    cut: async (blocks) => {
+      blocks();
+      return {
+        read: (vbd, offset, target) => attachment.store(vbd).read(offset, target, "bulk"),
+        drop: () => undefined,
+        end: async () => void (await attachment.fence()),
+      };
+    },
+  };
+}

@@ -1,0 +1,475 @@
+/**
+ * Keeps fresh copies of this host's domains on other hosts. Each protection has its own schedule, and each domain sends one
+ * point at a time. A point never runs beside a migration of its domain. A domain that is off gets one last point.
+ */
+
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
+import type { Point, Schedule as ToldSchedule } from "../../../protocol/messages.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { ProtectionLook, ProtectionWish } from "../../ipc/data-side.ts";
+import type { Log } from "../../system/log.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { RateLimiter } from "../transfer/rate-limiter.ts";
+import { greet, tellSchedules } from "./keeper-questions.ts";
+import type { LackingCopies } from "./lacking-copies.ts";
+import { OutgoingPoint, type OutgoingPointParts } from "./outgoing-point.ts";
+import { ownEndOf } from "./own-end.ts";
+import { PointSources } from "./point-sources.ts";
+import { type CheckParts, hasLostPoint, replacedProblem } from "./resting-checks.ts";
+import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
+import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
+
+export type ProtectionsParts = OutgoingPointParts &
+  CheckParts & {
+    self: string;
+    hostName: string;
+    domains: HostDomains;
+    log: Log;
+    nameOf(host: string): Promise<string>;
+    /** True while a migration of the domain to or from this host is not over. */
+    isMoving(domain: string): boolean;
+    /** Called when another host has got its first point of the domain's present generation. */
+    changed(domain: string): void;
+  };
+
+/** The work that uses the domain's disks now: a point (`schedule` is set), or a caller of `lend` (it is not). */
+type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
+
+/**
+ * The wait after a failed attempt doubles from one second, up to this time or the schedule's interval, if that is
+ * shorter.
+ */
+const RETRY_MS = 15_000;
+
+export class Protections {
+  readonly #parts: ProtectionsParts;
+  readonly #sources: PointSources;
+  readonly #schedules = new Map<string, Map<string, Schedule>>();
+  readonly #running = new Map<string, Running>();
+  readonly #timers = new Map<string, NodeJS.Timeout>();
+  /** The domains of which no point may be taken now, each with the number of `without` calls in progress. */
+  readonly #barred = new Map<string, number>();
+  /** The highest number that a point of the domain has had. */
+  readonly #numbers = new Map<string, number>();
+  /** Per domain: the generation whose schedules were read. */
+  readonly #loaded = new Map<string, number>();
+  #isStarted = false;
+  #isStopped = false;
+
+  constructor(parts: ProtectionsParts) {
+    this.#parts = parts;
+    this.#sources = new PointSources(parts);
+  }
+
+  /** Resumes the schedules that this host has stored, or has received with a domain. */
+  async start(): Promise<void> {
+    const { protections, terms } = this.#parts.metadata;
+    this.#isStarted = true;
+    const records = [...(await protections.list()), ...(await terms.list())];
+    for (const domain of new Set(records.map((record) => record.domain))) await this.#load(domain);
+  }
+
+  async stop(): Promise<void> {
+    this.#isStopped = true;
+    for (const timer of this.#timers.values()) clearTimeout(timer);
+    await Promise.all([...this.#running.keys()].map((domain) => this.#end(domain, "this host stops")));
+  }
+
+  /** Call this at once when a domain has started, ended, come or gone. Never rejects. */
+  async changed(domain: string): Promise<void> {
+    this.#sources.changed(domain);
+    if (!this.#isStarted || this.#isStopped) return;
+    await this.#load(domain).catch((error: unknown) =>
+      this.#parts.log.warn("a domain's protection could not be read", { domain, reason: messageOf(error) }),
+    );
+  }
+
+  /**
+   * Starts sending points of the domain to another host, or changes that host's schedule. Throws PROTECTION_REFUSED if
+   * the host cannot keep the copy, and GUEST_AGENT.
+   */
+  async protect(
+    query: string,
+    { name, isUnasked, bandwidth, ...wish }: ProtectionWish,
+  ): Promise<DomainRecord> {
+    const { domains, metadata, self, hostName, freezer } = this.#parts;
+    const { host, everyMs, keep = 1, quiesce } = wish;
+    const domain = await domains.mine(query);
+    const { id } = domain;
+    const usage = (reason: string): NodeError => new NodeError("USAGE", { reason });
+    if (host === self) throw usage(`${domain.name} is on ${hostName}; name another host`);
+    await this.#load(id);
+    const all = await schedulesOf(this.#parts, id);
+    const known = all.find((each) => each.host === host);
+    if (known === undefined && all.length >= SCHEDULES_MAX)
+      throw usage(
+        `${SCHEDULES_MAX} hosts have got points of ${domain.name}, and no more can; name one of them`,
+      );
+    if (quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
+    if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
+      await this.without(id, async () => greet(this.#parts, await this.#described(id), { host, keep, name }));
+    const more = { ...(keep > 1 && { keep }), ...(quiesce && { quiesce }) };
+    await changeTerms(this.#parts, domain, (terms) => {
+      return {
+        ...terms,
+        schedules: [...terms.schedules.filter((each) => each.host !== host), { host, ...more }],
+      };
+    });
+    const { point, state } = (await metadata.protections.list(id)).find((each) => each.host === host) ?? {};
+    const record: ScheduledRecord = {
+      ...{ domain: id, host, everyMs },
+      ...(point && { point }),
+      ...(state && { state }),
+      ...(bandwidth && bandwidth.length > 0 && { bandwidth: [...bandwidth] }),
+    };
+    // No await between these two lines: a point that ended in between would store the old schedule again.
+    const stored = metadata.protections.put(record, { sync: true });
+    const schedule = this.#schedule(record, more);
+    if (isOffState(domain.state)) {
+      Object.assign(schedule, { isAsked: true, dueAtMs: this.#parts.clock.nowMs() });
+      this.#plan(id);
+    }
+    await stored;
+    await this.#tell(domain);
+    return domain;
+  }
+
+  /** Ends the protection on one host, or on all. What these hosts have stays there as ordinary copies. */
+  async unprotect(query: string, host: string | undefined): Promise<readonly string[]> {
+    const { domains, metadata } = this.#parts;
+    const domain = await domains.mine(query);
+    const { id } = domain;
+    await this.#load(id);
+    return this.without(id, async () => {
+      const all = (await metadata.protections.list(id)).filter(isScheduled);
+      const ended = all.filter((each) => host === undefined || each.host === host);
+      for (const { everyMs: _everyMs, ...record } of ended) {
+        await metadata.protections.put(record, { sync: true });
+        this.#schedules.get(id)?.delete(record.host);
+      }
+      await this.#tell(domain);
+      return ended.map((record) => record.host);
+    });
+  }
+
+  /** What is known of the copies that are kept fresh. Empty for a domain without protection. */
+  look(domain: string): readonly ProtectionLook[] {
+    const running = this.#running.get(domain);
+    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) =>
+      lookOf(
+        schedule,
+        running?.schedule === schedule ? running.point : undefined,
+        this.#sources.running(domain),
+      ),
+    );
+  }
+
+  /** Tries once to send each point of the domain that is due, and resolves when these attempts have ended. */
+  async catchUp(domain: string): Promise<void> {
+    await this.#load(domain);
+    for (const schedule of [...(this.#schedules.get(domain)?.values() ?? [])]) {
+      while (this.#running.has(domain)) await this.#running.get(domain)!.ended;
+      if (this.#isStopped || this.#barred.has(domain)) return;
+      if (schedule.dueAtMs <= this.#parts.clock.nowMs()) await this.#begin(schedule);
+    }
+  }
+
+  /** Runs `remove`, which purges or releases the domain. Then tells the hosts with copies that no more points come. */
+  async removing<T>(id: string, remove: () => Promise<T>): Promise<T> {
+    const record = await this.#parts.metadata.domains.get(id);
+    const hosts = record?.owner === this.#parts.self ? await schedulesOf(this.#parts, id) : [];
+    const result = await remove();
+    const told = {
+      domain: id,
+      generation: record?.generation ?? 1,
+      schedules: hosts.map(({ host }) => ({ host })),
+    };
+    for (const { host } of hosts) void tellSchedules(this.#parts, host, told);
+    return result;
+  }
+
+  /** Returns the schedules that go with the domain to another host. */
+  schedules(domain: string): Promise<ToldSchedule[]> {
+    return schedulesOf(this.#parts, domain);
+  }
+
+  /** Returns the blocks that were written since the host's point; undefined if that is not known. */
+  since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
+    return this.#sources.since(record, host, point);
+  }
+
+  /** See `ownEndOf`. Call this within `without`. */
+  ownEnd(known: DomainRecord, owner: string): ReturnType<typeof ownEndOf> {
+    return ownEndOf(this.#parts, this.#sources, { known, owner });
+  }
+
+  /** Ends the domain's point that is being sent, and runs `work` before another one can begin. */
+  async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
+    // The domain is barred now, so this only cancels its timer.
+    this.#plan(domain);
+    try {
+      await this.#end(domain, "the domain's disks are needed for something else");
+      return await work();
+    } finally {
+      const left = this.#barred.get(domain)! - 1;
+      if (left > 0) this.#barred.set(domain, left);
+      else this.#barred.delete(domain);
+      this.#plan(domain);
+    }
+  }
+
+  /**
+   * Lets `work` take cuts of a running domain, instead of points. `without` aborts the signal, and waits for `work`. Throws
+   * DOMAIN_STATE if the domain is off, or its disks are needed for something else.
+   */
+  async lend<T>(
+    domain: string,
+    work: (loan: { copies: LackingCopies; signal: AbortSignal }) => Promise<T>,
+  ): Promise<T> {
+    const { domains, isMoving } = this.#parts;
+    const { name } = await domains.mine(domain);
+    const refused = (state: string): NodeError =>
+      new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "running" });
+    const isLent = (): boolean =>
+      this.#running.has(domain) && this.#running.get(domain)!.schedule === undefined;
+    if (isLent()) throw refused("being read already");
+    const { done } = await this.without(domain, async () => {
+      const copies = this.#sources.running(domain);
+      if (copies === undefined) throw refused("off");
+      if (isMoving(domain)) throw refused("migrating");
+      if (isLent() || this.#barred.get(domain)! > 1 || this.#isStopped) throw refused("busy");
+      const stop = new AbortController();
+      const done = work({ copies, signal: stop.signal });
+      const ended = Promise.allSettled([done]).then(() => this.#free(domain));
+      this.#running.set(domain, { stop, ended });
+      return { done };
+    });
+    return done;
+  }
+
+  async #end(domain: string, reason: string): Promise<void> {
+    const running = this.#running.get(domain);
+    if (running === undefined) return;
+    running.stop.abort(new Error(reason));
+    running.point?.end(running.stop.signal.reason as Error);
+    await running.ended;
+  }
+
+  #free(domain: string): void {
+    this.#running.delete(domain);
+    this.#plan(domain);
+  }
+
+  /** Brings the schedules in memory up to date with where the domain is, and whether it runs. */
+  #load(id: string): Promise<void> {
+    const { metadata, domains, self, clock } = this.#parts;
+    return domains.exclusive(`schedules of ${id}`, async () => {
+      const domain = await metadata.domains.get(id);
+      if (domain?.owner !== self) return this.#forget(id);
+      if (this.#loaded.get(id) !== domain.generation) {
+        await takeOverTerms(this.#parts, domain);
+        const told = await schedulesOf(this.#parts, id);
+        const records = (await metadata.protections.list(id)).filter(isScheduled);
+        this.#schedules.delete(id);
+        for (const record of records) {
+          const { keep, quiesce } = told.find(({ host }) => host === record.host) ?? {};
+          this.#schedule(record, { ...(keep && { keep }), ...(quiesce && { quiesce }) });
+        }
+        this.#loaded.set(id, domain.generation);
+      }
+      for (const schedule of this.#schedules.get(id)?.values() ?? []) {
+        // A domain that is off gets its last point at once, and one that has started needs points again.
+        const isDue = schedule.problem !== undefined || schedule.isLast === true || isOffState(domain.state);
+        if (isDue) schedule.dueAtMs = clock.nowMs();
+        if (!isOffState(domain.state)) schedule.isLast = false;
+      }
+      this.#plan(id);
+    });
+  }
+
+  /** The domain has left this host, or was purged or released. */
+  #forget(id: string): void {
+    for (const map of [this.#schedules, this.#loaded, this.#numbers]) map.delete(id);
+    this.#sources.forget(id);
+    this.#plan(id);
+  }
+
+  /** Tells the hosts with copies the present schedules, without waiting for them. */
+  async #tell({ id, generation }: DomainRecord): Promise<void> {
+    const schedules = await schedulesOf(this.#parts, id);
+    for (const { host, point } of schedules)
+      if (point !== undefined) void tellSchedules(this.#parts, host, { domain: id, generation, schedules });
+  }
+
+  #schedule(record: ScheduledRecord, more: Schedule["more"]): Schedule {
+    const { domain, host, everyMs, point, bandwidth = [] } = record;
+    const all = this.#schedules.get(domain) ?? new Map<string, Schedule>();
+    this.#schedules.set(domain, all);
+    const { clock } = this.#parts;
+    const known = all.get(host);
+    if (known !== undefined) {
+      Object.assign(known, { record, more, dueAtMs: Math.min(known.dueAtMs, clock.nowMs() + everyMs) });
+      known.limiter.change(bandwidth);
+    } else {
+      const ageMs = point === undefined ? everyMs : clock.wallMs() - point.atMs;
+      const dueAtMs = clock.nowMs() + Math.min(everyMs, Math.max(0, everyMs - ageMs));
+      all.set(host, { record, more, limiter: new RateLimiter(clock, bandwidth), dueAtMs, failures: 0 });
+    }
+    this.#plan(domain);
+    return all.get(host)!;
+  }
+
+  /** Sets the timer for the domain's next point, unless the domain is busy or barred. */
+  #plan(domain: string): void {
+    clearTimeout(this.#timers.get(domain));
+    this.#timers.delete(domain);
+    if (this.#isStopped || this.#running.has(domain) || this.#barred.has(domain)) return;
+    const [next] = [...(this.#schedules.get(domain)?.values() ?? [])].toSorted(
+      (a, b) => a.dueAtMs - b.dueAtMs,
+    );
+    if (next === undefined) return;
+    const inMs = Math.max(0, next.dueAtMs - this.#parts.clock.nowMs());
+    // A timer cannot wait for more than 24 days.
+    const begin = (): void => (inMs < 2 ** 31 ? void this.#begin(next) : this.#plan(domain));
+    this.#timers.set(domain, setTimeout(begin, Math.min(inMs, 2 ** 31 - 1)).unref());
+  }
+
+  #begin(schedule: Schedule): Promise<void> {
+    clearTimeout(this.#timers.get(schedule.record.domain));
+    const running: Running = { schedule, stop: new AbortController(), ended: Promise.resolve() };
+    this.#running.set(schedule.record.domain, running);
+    running.ended = this.#attempt(schedule, running);
+    return running.ended;
+  }
+
+  async #attempt(schedule: Schedule, running: Running): Promise<void> {
+    const { clock, log } = this.#parts;
+    const { domain, host } = schedule.record;
+    const beganMs = clock.nowMs();
+    // No next point is due during this attempt. If the domain stops meanwhile, `#load` sets a due time.
+    schedule.dueAtMs = Number.POSITIVE_INFINITY;
+    try {
+      schedule.problem = await this.#send(schedule, running);
+    } catch (error) {
+      schedule.problem = await this.#reasonOf(error, schedule.record);
+      if (!running.stop.signal.aborted)
+        log.info("a point was cut short", { domain, host, reason: schedule.problem });
+    }
+    const { everyMs } = schedule.record;
+    schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
+    const retryAtMs = clock.nowMs() + Math.min(everyMs, RETRY_MS, 500 * 2 ** schedule.failures);
+    // If a point took longer than the interval, the next one begins at once.
+    schedule.dueAtMs = schedule.failures > 0 ? retryAtMs : Math.min(schedule.dueAtMs, beganMs + everyMs);
+    this.#free(domain);
+  }
+
+  /** Sends a point. Returns why there is none to send; undefined when the other host has it. */
+  async #send(schedule: Schedule, running: Running): Promise<string | undefined> {
+    const { domains, metadata, self, isMoving } = this.#parts;
+    const { domain: id, host, point } = schedule.record;
+    const known = await metadata.domains.get(id);
+    if (known?.owner !== self) {
+      this.#forget(id);
+      return "the domain has left this host";
+    }
+    if (isMoving(id)) return "the domain migrates";
+    const isAsked = schedule.isAsked === true;
+    schedule.isAsked = false;
+    if (isAsked) schedule.checkAtMs = 0;
+    const isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    schedule.isLast = isLast && (await this.#isStillThere(schedule, running));
+    if (schedule.isLast) return undefined;
+    const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
+    const replaced = mayBeNewer ? await replacedProblem(this.#parts, known, host) : undefined;
+    if (replaced !== undefined) return replaced;
+    const domain = await this.#described(id);
+    if (!isOffState(domain.state)) {
+      const copies = this.#sources.running(id);
+      if (copies === undefined) return "the domain's disks are not open";
+      return void (await this.#sendFrom(copies, { schedule, running, domain }));
+    }
+    const resting = await domains.exclusive(id, async () => {
+      const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
+      return isOff(state) && !isSilent ? this.#sources.resting(await domains.mine(id)) : undefined;
+    });
+    if (resting === undefined) return "the domain is starting";
+    const { copies, rest } = resting;
+    const last = await this.#sendFrom(copies, { schedule, running, domain }).finally(() =>
+      copies.attachment.close(),
+    );
+    await this.#sources.noteRest(domain, rest, { host, point: last });
+    schedule.isLast = true;
+    return undefined;
+  }
+
+  /** Whether the other host still has its last point, as far as is known. If it has not, forgets that point. */
+  async #isStillThere(schedule: Schedule, { stop }: Running): Promise<boolean> {
+    const isLost = await hasLostPoint(this.#parts, schedule, stop.signal).catch((error: unknown) => {
+      if (stop.signal.aborted) return false;
+      schedule.isLast = false;
+      throw error;
+    });
+    if (!isLost) return true;
+    const { point: _point, state: _state, ...record } = schedule.record;
+    schedule.record = record;
+    await this.#parts.metadata.protections.put(record, { sync: false });
+    return false;
+  }
+
+  async #sendFrom(
+    copies: LackingCopies,
+    { schedule, running, domain }: { schedule: Schedule; running: Running; domain: DomainRecord },
+  ): Promise<Point> {
+    const { metadata, changed } = this.#parts;
+    const { record: protection, limiter, more } = schedule;
+    const schedules = await schedulesOf(this.#parts, domain.id);
+    const quiesce = more.quiesce === true && !isOffState(domain.state);
+    const point = new OutgoingPoint(this.#parts, { domain, protection, limiter, schedules, quiesce });
+    running.point = point;
+    running.stop.signal.throwIfAborted();
+    const sent = await point.send(copies, async () => {
+      const number = await this.nextNumber(domain.id);
+      // Store the number before it is used: the other host takes a repeated number as a sign of a restored backup.
+      await changeTerms(this.#parts, domain, (terms) => ({ ...terms, number }));
+      return number;
+    });
+    const isFirst = schedule.record.point?.generation !== sent.point.generation;
+    schedule.record = { ...schedule.record, ...sent };
+    schedule.sentBytesPerSecond = point.bytesPerSecond;
+    schedule.notFrozen = point.notFrozen;
+    await metadata.protections.put(schedule.record, { sync: false });
+    if (isFirst) changed(domain.id);
+    return sent.point;
+  }
+
+  /** Returns the domain's record with all that another host needs to start it. */
+  #described(id: string): Promise<DomainRecord> {
+    const { domains } = this.#parts;
+    return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
+  }
+
+  /** Returns a number that no point or export of the domain has used. */
+  async nextNumber(domain: string): Promise<number> {
+    const { exports, terms } = this.#parts.metadata;
+    const exported = (await exports.list(domain)).map(({ number }) => number);
+    const stored = (await terms.get(domain))?.number ?? 0;
+    const known = [...(this.#schedules.get(domain)?.values() ?? [])].map(
+      ({ record }) => record.point?.number ?? 0,
+    );
+    const number = Math.max(this.#numbers.get(domain) ?? 0, stored, ...known, ...exported) + 1;
+    this.#numbers.set(domain, number);
+    return number;
+  }
+
+  async #reasonOf(error: unknown, { domain, host }: ScheduledRecord): Promise<string> {
+    const { metadata, nameOf } = this.#parts;
+    const record = await metadata.domains.get(domain).catch(() => undefined);
+    return problemOf(error, { domain: record?.name ?? domain, host: await nameOf(host).catch(() => host) });
+  }
+}

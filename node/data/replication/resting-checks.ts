@@ -1,0 +1,51 @@
+/** Checks that decide whether a domain that is off gets a point. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { isSamePoint } from "../../../protocol/points/kept.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
+import type { HeldPoints } from "../../ipc/held-points.ts";
+import type { Clock } from "../../system/clock.ts";
+import { untilAborted } from "../../system/turns.ts";
+import type { Schedule } from "./schedule.ts";
+
+export type CheckParts = {
+  clock: Clock;
+  /** Returns undefined if the host does not answer. Throws HOST_UNKNOWN. */
+  pointsOf(host: string, domain: string): Promise<HeldPoints | undefined>;
+};
+
+const CHECK_MS = 60 * 60_000;
+/** A host that has not answered is asked again after this time. */
+const UNANSWERED_MS = 5 * 60_000;
+
+/** Asks the copy's host, if that is due. Returns true if its copy is not the schedule's point any more. */
+export async function hasLostPoint(
+  { clock, pointsOf }: CheckParts,
+  schedule: Schedule,
+  signal: AbortSignal,
+): Promise<boolean> {
+  const { domain, host, point } = schedule.record;
+  if (clock.nowMs() < (schedule.checkAtMs ?? 0)) return false;
+  const held = await untilAborted(pointsOf(host, domain), signal);
+  schedule.checkAtMs = clock.nowMs() + (held === undefined ? UNANSWERED_MS : CHECK_MS);
+  return held !== undefined && !isSamePoint(held.exact, point);
+}
+
+/**
+ * Returns why the host's copy must not be overwritten: a disk was replaced, maybe by an older one. Call this before the
+ * vbds are opened, because closing them records their new identities.
+ */
+export async function replacedProblem(
+  { metadata, nameOf }: { metadata: Metadata; nameOf(host: string): Promise<string> },
+  { id, name, vbds }: DomainRecord,
+  host: string,
+): Promise<string | undefined> {
+  for (const vbd of await metadata.vbds.list(id)) {
+    if (!vbds.some((each) => each.name === vbd.name) || !(await isReplaced(vbd).catch(() => false))) continue;
+    const again = toType`sojourn protect ${name} --on ${await nameOf(host)}`;
+    return `another program wrote the disk ${vbd.name}, so the copy may be newer; ${again} or a start of the domain overwrites the copy`;
+  }
+  return undefined;
+}

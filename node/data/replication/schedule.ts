@@ -1,0 +1,75 @@
+/** The state of one protection in memory, and what users are told about it. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Schedule as ToldSchedule } from "../../../protocol/messages.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import type { ProtectionRecord } from "../../../storage/metadata/records.ts";
+import { wordsOf } from "../../errors/peer-words.ts";
+import type { ProtectionLook } from "../../ipc/data-side.ts";
+import type { RateLimiter } from "../transfer/rate-limiter.ts";
+import type { LackingCopies } from "./lacking-copies.ts";
+import type { OutgoingPoint } from "./outgoing-point.ts";
+import { PointRefused } from "./point-talk.ts";
+
+export type ScheduledRecord = ProtectionRecord & { everyMs: number };
+
+export type Schedule = {
+  record: ScheduledRecord;
+  more: Pick<ToldSchedule, "keep" | "quiesce">;
+  limiter: RateLimiter;
+  /** When the next point is due. */
+  dueAtMs: number;
+  /** Why the last attempt failed, or why there was none; undefined if the last one succeeded. */
+  problem?: string | undefined;
+  /** How many attempts in a row have failed. */
+  failures: number;
+  /** The domain is off, and the copy lacks nothing. */
+  isLast?: boolean;
+  /** While `isLast` is set: when to ask the copy's host again whether it still has that point. */
+  checkAtMs?: number;
+  /** The operator has typed `protect` while the domain was off, so even a replaced disk is sent. */
+  isAsked?: boolean;
+  /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
+  sentBytesPerSecond?: number | undefined;
+  notFrozen?: string | undefined;
+};
+
+export function isScheduled(record: ProtectionRecord): record is ScheduledRecord {
+  return record.everyMs !== undefined;
+}
+
+/** `sending`: the schedule's point that is being sent. `copies`: undefined while the domain's vbds are closed. */
+export function lookOf(
+  schedule: Schedule,
+  sending: OutgoingPoint | undefined,
+  copies: LackingCopies | undefined,
+): ProtectionLook {
+  const { record, more, problem, isLast, notFrozen } = schedule;
+  const { host, everyMs, point } = record;
+  const leftBytes = sending?.leftBytes;
+  const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
+  const since = copies?.since(host, point);
+  const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
+  return {
+    ...{ host, everyMs, ...more },
+    ...(point && { point }),
+    ...(problem !== undefined && { problem }),
+    ...(isLast && { isLast }),
+    ...(notFrozen !== undefined && { notFrozen }),
+    ...(leftBytes !== undefined && { leftBytes }),
+    ...(behindBytes !== undefined && { behindBytes }),
+    ...(sentBytesPerSecond !== undefined && { sentBytesPerSecond }),
+  };
+}
+
+/** Says why an attempt has failed. `domain` and `host` are names. */
+export function problemOf(error: unknown, { domain, host }: { domain: string; host: string }): string {
+  if (error instanceof PointRefused) return `${host} says: ${wordsOf(host, error.message)}`;
+  const { code } = error as { code?: string };
+  if (code === "NETWORK_NO_PROTOCOL")
+    return `${host} runs an earlier version of Sojourn, which keeps no points`;
+  if (code === "HOST_UNKNOWN")
+    return `${host} was revoked, or has left the cluster; ${toType`sojourn protect ${domain} --off ${host}`} ends this`;
+  return messageOf(error);
+}

@@ -1,0 +1,98 @@
+/**
+ * Lets a domain's protection follow the domain (POINTS.md §22.6). The owner tells its schedules to the hosts with copies, and
+ * to the destination of a migration. Whichever host owns the domain next goes on with them.
+ */
+
+import type { Point, Schedule } from "../../../protocol/messages.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+
+type TermsParts = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "protections" | "terms"> };
+
+/** The schedules that a domain's owner has sent. */
+export type Told = { domain: string; owner: string; generation: number; schedules: readonly Schedule[] };
+
+/** Returns the schedules of a domain of this host, also those that have ended: their hosts still have copies. */
+export async function schedulesOf({ metadata, self }: TermsParts, domain: string): Promise<Schedule[]> {
+  const terms = await metadata.terms.get(domain);
+  return (await metadata.protections.list(domain)).map(({ domain: _domain, state: _state, ...schedule }) => {
+    const more =
+      terms?.owner === self ? terms.schedules.find(({ host }) => host === schedule.host) : undefined;
+    return { ...schedule, ...(more?.keep && { keep: more.keep }), ...(more?.quiesce && { quiesce: true }) };
+  });
+}
+
+/** Changes the terms (schedules and related facts, see `TermsRecord`) of a domain that this host owns. */
+export function changeTerms(
+  { metadata, self, domains }: TermsParts & { domains: Pick<HostDomains, "exclusive"> },
+  { id, generation }: DomainRecord,
+  change: (terms: TermsRecord) => TermsRecord,
+): Promise<void> {
+  return domains.exclusive(`terms of ${id}`, async () => {
+    const known = await metadata.terms.get(id);
+    const own = known?.owner === self ? known : { domain: id, owner: self, schedules: [] };
+    await metadata.journal.commit({ terms: change({ ...own, generation }) });
+  });
+}
+
+/** Stores the schedules that another host has sent. The caller has checked that this other host owns the domain. */
+export async function keepTerms({ metadata, self }: TermsParts, told: Told): Promise<void> {
+  if ((await metadata.domains.get(told.domain))?.owner === self) return;
+  const known = await metadata.terms.get(told.domain);
+  const terms = { ...told, schedules: [...told.schedules] };
+  const isNeeded = known !== undefined || terms.schedules.length > 0;
+  // Store an empty list too if this host once protected the domain, or those schedules would resume when it returns.
+  if (!isNeeded && (await metadata.protections.list(told.domain)).length === 0) return;
+  if (known === undefined || gistOf(known) !== gistOf(terms)) await metadata.journal.commit({ terms });
+}
+
+/** Returns a text by which terms are compared. It leaves out the hosts' last points, which change all the time. */
+function gistOf({ owner, generation, schedules }: Told): string {
+  const rows = schedules.map(({ host, everyMs, keep, quiesce, bandwidth }) => [
+    host,
+    everyMs,
+    keep,
+    quiesce,
+    bandwidth,
+  ]);
+  return JSON.stringify([owner, generation, rows]);
+}
+
+/**
+ * Makes the former owner's schedules this host's, if this host has just got the domain. The former owner takes this host's
+ * place among the hosts with copies. Returns whether there were such schedules. May be repeated after a crash.
+ */
+export async function takeOverTerms(
+  { metadata, self }: TermsParts,
+  { id, generation }: DomainRecord,
+): Promise<boolean> {
+  const terms = await metadata.terms.get(id);
+  if (terms === undefined || terms.owner === self || terms.generation !== generation - 1) return false;
+  const others = terms.schedules.filter(({ host }) => host !== self && host !== terms.owner);
+  const { point: _point, ...own } = terms.schedules.find(({ host }) => host === self) ?? {};
+  const schedules: Schedule[] = "everyMs" in own ? [...others, { ...own, host: terms.owner }] : others;
+  for (const { host } of await metadata.protections.list(id))
+    if (schedules.every((each) => each.host !== host))
+      await metadata.protections.put({ domain: id, host }, { sync: true });
+  for (const { keep: _keep, quiesce: _quiesce, ...schedule } of schedules)
+    await metadata.protections.put({ domain: id, ...schedule }, { sync: true });
+  await metadata.journal.commit({ terms: { ...terms, owner: self, generation, schedules } });
+  return true;
+}
+
+/**
+ * Returns the terms to store with an adoption, so that `takeOverTerms` goes on with them. `point`: the point whose blocks
+ * the copy has, if that is certain.
+ */
+export async function termsOfAdoption(
+  { metadata, self }: TermsParts,
+  { id, generation }: DomainRecord,
+  point: Point | undefined,
+): Promise<TermsRecord | undefined> {
+  const terms = await metadata.terms.get(id);
+  if (terms === undefined || terms.owner === self) return undefined;
+  const origin = point?.generation === terms.generation && { generation, source: terms.owner, point };
+  return { ...terms, generation: generation - 1, ...(origin && { origin }) };
+}

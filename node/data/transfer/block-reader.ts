@@ -1,0 +1,122 @@
+/** Reads the source's virtual disks (vbds): blocks to send, and digests to compare with those of the destination. */
+
+import { DIGEST_SIZE_BYTES } from "../../../protocol/limits.ts";
+import type { BlocksPurpose, SourceMessage, VbdIndex } from "../../../protocol/messages.ts";
+import type { SourceEffect, SourceEvent } from "../../../protocol/source.ts";
+import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { digestsOf } from "../../../storage/blocks/digests.ts";
+
+type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;
+
+const ZERO_BLOCK = Buffer.alloc(BLOCK_SIZE_BYTES);
+/** How many runs of a message are read at the same time if they have to come from a disk. The process has a limit too. */
+const READS_AT_ONCE = 3;
+
+type Readable = Pick<BlockStore, "sizeBytes" | "read">;
+
+/** Reads the blocks of `runs`. Lists zero blocks separately: their bytes need not be sent. */
+export async function readBlocks(
+  store: Readable,
+  request: { ticket: number; purpose: BlocksPurpose; vbd: VbdIndex; runs: readonly BlockRun[] },
+): Promise<BlocksMessage> {
+  const ranges = request.runs.map((run) => byteRangeOf(run, store.sizeBytes));
+  // A guest waits for pulled blocks, so read them before bulk data, like the blocks of a guest on this host.
+  const data = await readRanges(store, ranges, request.purpose === "pull" ? undefined : "bulk");
+  const runs: BlockRun[] = [];
+  const zeroes: BlockRun[] = [];
+  let from = 0;
+  let filled = 0;
+  for (const [index, run] of request.runs.entries()) {
+    const to = from + ranges[index]!.length;
+    const kept = squeeze(run, data.subarray(from, to), { runs, zeroes });
+    if (filled !== from) data.copyWithin(filled, from, from + kept);
+    filled += kept;
+    from = to;
+  }
+  return { type: "blocks", ...request, runs, zeroes, data: data.subarray(0, filled) };
+}
+
+/** Returns the contents of the ranges, back to back. */
+async function readRanges(
+  store: Readable,
+  ranges: readonly { offset: number; length: number }[],
+  purpose: "bulk" | undefined,
+): Promise<Buffer> {
+  const data = Buffer.allocUnsafeSlow(ranges.reduce((sum, { length }) => sum + length, 0));
+  const next = ranges.values();
+  let begun = 0;
+  const read = async (): Promise<void> => {
+    for (const { offset, length } of next) {
+      const target = data.subarray(begun, begun + length);
+      begun += length;
+      const done = store.read(offset, target, purpose);
+      if (done !== undefined) await done;
+    }
+  };
+  // The first reader copies cached ranges without waiting. The others take over while it waits for the disk.
+  await Promise.all(Array.from({ length: READS_AT_ONCE }, read));
+  return data;
+}
+
+/** Moves the run's non-zero blocks to the front of `target` and returns their length in bytes. */
+function squeeze(run: BlockRun, target: Buffer, into: { runs: BlockRun[]; zeroes: BlockRun[] }): number {
+  let kept = 0;
+  for (let index = 0; index < run.count; ) {
+    const hasZeroes = isZero(target, index);
+    let end = index + 1;
+    while (end < run.count && isZero(target, end) === hasZeroes) end += 1;
+    append(hasZeroes ? into.zeroes : into.runs, { start: run.start + index, count: end - index });
+    if (!hasZeroes) {
+      const from = index * BLOCK_SIZE_BYTES;
+      const to = Math.min(end * BLOCK_SIZE_BYTES, target.length);
+      if (kept !== from) target.copyWithin(kept, from, to);
+      kept += to - from;
+    }
+    index = end;
+  }
+  return kept;
+}
+
+/** Whether the block at this index of `target` has only zeroes. Makes no objects, because it runs for each block. */
+function isZero(target: Buffer, index: number): boolean {
+  const from = index * BLOCK_SIZE_BYTES;
+  if (target[from] !== 0) return false;
+  const to = Math.min(from + BLOCK_SIZE_BYTES, target.length);
+  return ZERO_BLOCK.compare(target, from, to, 0, to - from) === 0;
+}
+
+/** Adds a run, or extends the last one if it ends where `run` begins. */
+function append(runs: BlockRun[], run: BlockRun): void {
+  const last = runs[runs.length - 1];
+  if (last !== undefined && last.start + last.count === run.start) {
+    runs[runs.length - 1] = { start: last.start, count: last.count + run.count };
+  } else {
+    runs.push(run);
+  }
+}
+
+/** Digests this host's blocks and returns which of the peer's digests differ. */
+export async function compareDigests(
+  store: BlockStore,
+  { attempt, vbd, level, start, count, digests }: Extract<SourceEffect, { type: "compare-digests" }>,
+): Promise<SourceEvent> {
+  const ours = await digestsOf(store, { level, start, count });
+  const differing = differingDigests(ours, digests, start);
+  return { type: "compared", attempt, vbd, level, start, count, differing };
+}
+
+/**
+ * Returns the indexes, counted from `start`, at which the digests differ. Digests missing from a shorter list count as
+ * different.
+ */
+export function differingDigests(ours: Uint8Array, peers: Uint8Array, start: number): number[] {
+  const differing: number[] = [];
+  for (let index = 0; index * DIGEST_SIZE_BYTES < ours.length; index++) {
+    const from = index * DIGEST_SIZE_BYTES;
+    const to = from + DIGEST_SIZE_BYTES;
+    if (Buffer.compare(ours.subarray(from, to), peers.subarray(from, to)) !== 0)
+      differing.push(start + index);
+  }
+  return differing;
+}

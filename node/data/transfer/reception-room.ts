@@ -1,0 +1,187 @@
+/**
+ * Checks that this host has room for the domains that arrive: disk space for their virtual disks (vbds), and memory
+ * for their guests. A source says how much its domain needs, but that may be wrong. So the space is reserved for one
+ * domain at a time, and what really arrives is measured. Some space always stays free, because this host's own guests
+ * and journal need it.
+ */
+
+import { existsSync } from "node:fs";
+import { readFile, statfs } from "node:fs/promises";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import type { HostPaths } from "../../config/host-paths.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
+
+/**
+ * If the configuration does not say how much disk space always stays free, it is this much, but at most a twentieth
+ * of the file system.
+ */
+const FREE_BYTES_MIN = 1 << 30;
+const FREE_SHARE_MIN = 1 / 20;
+/** The free disk space is checked again each time that a migration has brought this much. */
+const LOOK_EVERY_BYTES = 32 << 20;
+
+export type ReceptionRoomParts = {
+  hostName: string;
+  paths: Pick<HostPaths, "vbds" | "dataDir">;
+  limits: { freeBytesMin?: number; checkMemory: boolean };
+  /** Called when the disk space does not suffice: deletes files that this host can do without. */
+  makeRoom?(): Promise<void>;
+};
+
+/**
+ * The disk space and memory that an arriving domain needs. `diskBytes` does not include the space of copies that are
+ * here already. `folder`: where its new files are created, if not in the data folder.
+ */
+export type Need = { diskBytes: number; memoryBytes: number; folder?: string | undefined };
+
+type Arrival = Need & {
+  /** The files that the migration writes to, and the space that they had before. */
+  files: readonly string[];
+  bytesBefore: number;
+  bytesUnseen: number;
+};
+
+/** `reservedBytes`: how much of the free disk space this host and the arriving domains need. */
+type Space = { freeBytes: number; reservedBytes: number };
+
+export class ReceptionRoom {
+  readonly #parts: ReceptionRoomParts;
+  readonly #arrivals = new Map<string, Arrival>();
+
+  constructor(parts: ReceptionRoomParts) {
+    this.#parts = parts;
+  }
+
+  /** Throws DESTINATION_FULL or DESTINATION_MEMORY if the domain does not fit beside the others that are arriving. */
+  async refuse({ diskBytes, memoryBytes, folder }: Need, hypervisor: Hypervisor): Promise<void> {
+    if (diskBytes > 0) await this.#refuseSpace(diskBytes, [...this.#arrivals.values()], folder);
+    await this.refuseMemory(memoryBytes, hypervisor);
+  }
+
+  /** Reserves the space and memory for the migration, until `leave`. */
+  promise(migration: string, need: Need): void {
+    this.#arrivals.set(migration, { ...need, files: [], bytesBefore: 0, bytesUnseen: 0 });
+  }
+
+  leave(migration: string): void {
+    this.#arrivals.delete(migration);
+  }
+
+  /**
+   * Notes the migration's files and the space that they take now. Call this when the files are open, and nothing has
+   * arrived yet.
+   */
+  begin(migration: string, files: readonly string[]): void {
+    const arrival = this.#arrivals.get(migration);
+    if (arrival === undefined) return;
+    this.#arrivals.set(migration, { ...arrival, files, bytesBefore: spaceOf(files) });
+  }
+
+  /**
+   * Call this before `bytes` of blocks are written. A guest may write more than its source announced, and its disks
+   * may grow. That is fine as long as other arriving domains still get the space that was reserved for them.
+   * Otherwise throws DESTINATION_FULL.
+   */
+  async arrived(migration: string, bytes: number): Promise<void> {
+    const arrival = this.#arrivals.get(migration);
+    if (arrival === undefined) return;
+    arrival.bytesUnseen += bytes;
+    if (arrival.bytesUnseen < LOOK_EVERY_BYTES) return;
+    arrival.bytesUnseen = 0;
+    const grownBytes = spaceOf(arrival.files) - arrival.bytesBefore;
+    // Blocks that replace older ones need no space.
+    if (grownBytes <= 0) return;
+    const leftBytes = arrival.diskBytes - grownBytes;
+    if (leftBytes > 0) return this.#refuseSpace(Math.min(leftBytes, LOOK_EVERY_BYTES), [], arrival.folder);
+    const others = [...this.#arrivals].flatMap(([id, other]) => (id === migration ? [] : [other]));
+    await this.#refuseSpace(LOOK_EVERY_BYTES, others, arrival.folder);
+  }
+
+  /**
+   * Call this when the domain's memory begins to arrive. The kernel then counts the memory as used, so it is no
+   * longer reserved here. Throws DESTINATION_MEMORY.
+   */
+  async beginMemory(migration: string, hypervisor: Hypervisor): Promise<void> {
+    const arrival = this.#arrivals.get(migration);
+    if (arrival === undefined) return;
+    const { memoryBytes } = arrival;
+    arrival.memoryBytes = 0;
+    await this.refuseMemory(memoryBytes, hypervisor);
+  }
+
+  /** Returns the memory that is free for guests; undefined if it is not known, or if `checkMemory` is off. */
+  async freeMemoryBytes(hypervisor: Hypervisor): Promise<number | undefined> {
+    if (!this.#parts.limits.checkMemory) return undefined;
+    return hypervisor.freeMemoryBytes?.() ?? availableMemoryBytes();
+  }
+
+  async refuseMemory(neededBytes: number, hypervisor: Hypervisor): Promise<void> {
+    const { hostName: host } = this.#parts;
+    const freeBytes = neededBytes === 0 ? undefined : await this.freeMemoryBytes(hypervisor);
+    if (freeBytes === undefined) return;
+    const reservedBytes = sumOf([...this.#arrivals.values()].map(({ memoryBytes }) => memoryBytes));
+    if (freeBytes - reservedBytes >= neededBytes) return;
+    throw new NodeError("DESTINATION_MEMORY", { host, neededBytes, freeBytes, reservedBytes });
+  }
+
+  /**
+   * Returns how much memory will be free once this migration's domain and the other arriving ones have theirs. The
+   * result is too low after the domain's memory has arrived, because that then counts twice. So use it only for
+   * optional things.
+   */
+  spareMemoryBytes(migration: string, memoryBytes: number): number {
+    const others = [...this.#arrivals].flatMap(([id, other]) =>
+      id === migration ? [] : [other.memoryBytes],
+    );
+    return process.availableMemory() - memoryBytes - sumOf(others);
+  }
+
+  /** Returns the disk space that neither this host nor an arriving domain needs. */
+  async spareBytes(): Promise<number> {
+    const { freeBytes, reservedBytes } = await this.#space([...this.#arrivals.values()]);
+    return freeBytes - reservedBytes;
+  }
+
+  async #refuseSpace(neededBytes: number, others: readonly Arrival[], folder?: string): Promise<void> {
+    const { hostName: host, makeRoom } = this.#parts;
+    const isEnough = ({ freeBytes, reservedBytes }: Space): boolean =>
+      freeBytes - reservedBytes >= neededBytes;
+    if (isEnough(await this.#space(others, folder))) return;
+    await makeRoom?.();
+    const space = await this.#space(others, folder);
+    if (isEnough(space)) return;
+    throw new NodeError("DESTINATION_FULL", { host, neededBytes, ...space });
+  }
+
+  async #space(others: readonly Arrival[], folder?: string): Promise<Space> {
+    const { paths, limits } = this.#parts;
+    // Fall back to the data folder: the vbds' folder is only created with the first domain.
+    const { bavail, blocks, bsize } = await statfs(folder ?? paths.vbds).catch(() => statfs(paths.dataDir));
+    const keptBytes =
+      limits.freeBytesMin ?? Math.min(FREE_BYTES_MIN, Math.floor(blocks * bsize * FREE_SHARE_MIN));
+    const promisedBytes = sumOf(
+      others.map(({ diskBytes, files, bytesBefore }) => diskBytes - (spaceOf(files) - bytesBefore)),
+    );
+    return { freeBytes: bavail * bsize, reservedBytes: keptBytes + promisedBytes };
+  }
+}
+
+/** The kernel's estimate of the memory that new processes can have without swapping; undefined where it has none. */
+async function availableMemoryBytes(): Promise<number | undefined> {
+  const text = await readFile("/proc/meminfo", "utf8").catch(() => "");
+  const found = /^MemAvailable:\s+(\d+) kB$/m.exec(text);
+  return found === null ? undefined : Number(found[1]) * 1024;
+}
+
+function spaceOf(files: readonly string[]): number {
+  return sumOf(files.map((path) => (existsSync(path) ? occupiedBytes(path) : 0)));
+}
+
+/**
+ * Adds only the positive numbers. If a domain's old copies here are larger than what it needs, that makes no room for
+ * other domains.
+ */
+function sumOf(numbers: readonly number[]): number {
+  return numbers.reduce((sum, each) => sum + Math.max(0, each), 0);
+}

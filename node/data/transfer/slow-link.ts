@@ -1,0 +1,32 @@
+/** Says whether the link is so slow that it saves time to ask which data the destination already has. */
+
+import type { Pace } from "../../network/network.ts";
+import { coreSlowness } from "../../system/core-speed.ts";
+import type { RateLimiter } from "./rate-limiter.ts";
+
+/**
+ * On a link that is faster than this, hashing a block and looking for it takes as long as sending it. On a host with a
+ * slower processor, this limit is lower.
+ */
+const LINK_BYTES_PER_SECOND_MAX = 30e6;
+
+export function isSlow(
+  link: Pace | undefined,
+  limiter: Pick<RateLimiter, "bytesPerSecond">,
+  slowness = coreSlowness(),
+): boolean {
+  // Within one site, ignore a speed measured while the link waited for data: it shows busy hosts, not a slow link.
+  const isKnown = link !== undefined && !(link.isAtLeast && link.isNear);
+  const pace = Math.min(isKnown ? link.bytesPerSecond : Number.POSITIVE_INFINITY, limiter.bytesPerSecond);
+  return pace * slowness <= LINK_BYTES_PER_SECOND_MAX;
+}
+
+/**
+ * Returns the better estimate of a link's speed from two connections on the same route. Prefers `own`, because the
+ * link's load may have changed since `other` was measured.
+ */
+export function paceFrom(own: Pace | undefined, other: Pace | undefined): Pace | undefined {
+  if (own === undefined || own.isAssumed) return other ?? own;
+  if (!own.isAtLeast || other === undefined || other.isAssumed) return own;
+  return own.bytesPerSecond > other.bytesPerSecond ? own : other;
+}

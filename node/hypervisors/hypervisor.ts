@@ -1,0 +1,316 @@
+/**
+ * The interface between Sojourn and a hypervisor. An adapter is the code that implements it for one hypervisor. Every
+ * adapter passes `test/contract/hypervisor.contract.ts`.
+ *
+ * A domain has one or more processes of its own that outlive the daemon. So an adapter keeps no state that it cannot
+ * find again in the domain's folder. Only the data process has adapters.
+ */
+
+import type { HostDifference } from "../ipc/data-side.ts";
+import type { ExtentFinder } from "./memory-extents.ts";
+import type { MemoryPass } from "./memory-passes.ts";
+
+/** The kinds of domains. TypeScript refuses a table of hypervisors that lacks one of them. */
+export type HypervisorKind = "libvirt" | "qemu" | "wasm" | "xen";
+
+/** How the hypervisor reaches a domain's vbd: our NBD export on a unix socket. */
+export type VbdAttachment = {
+  name: string;
+  sizeBytes: number;
+  socketPath: string;
+  exportName: string;
+  /**
+   * The vbd's file or device on this host. Needed to take over a domain that another program has started and that has
+   * the file open itself.
+   */
+  path?: string;
+  /** The vbd is the file of a qcow2 image, and `sizeBytes` is the size to which the file may grow. */
+  isQcow2?: true;
+};
+
+export type DomainSpec = {
+  id: string;
+  name: string;
+  memoryBytes: number;
+  /** The domain's settings for its hypervisor, as JSON. For `wasm` these are the workload, the seed and so on. */
+  config: string;
+  vbds: readonly VbdAttachment[];
+};
+
+/** The facts about a domain that this host gets before the domain migrates here. */
+export type ArrivingDomain = Pick<DomainSpec, "memoryBytes" | "config"> & { vbds: readonly unknown[] };
+
+/**
+ * `suspended`: the vCPUs are stopped, and the domain can be resumed. `incoming`: the domain waits for its memory stream, or
+ * has received it. `shutoff`: no process. `crashed`: the guest failed or died; `detail` says why.
+ */
+export type DomainState = "running" | "suspended" | "incoming" | "shutoff" | "crashed";
+
+/** True if the domain has no guest, so that nothing can write to its vbds. */
+export function isOff(state: DomainState): boolean {
+  return state === "shutoff" || state === "crashed";
+}
+
+/** True if the guest is known to have ended. A hypervisor that does not answer may still run it. */
+export function hasEnded({ state, isSilent }: DomainStatus): boolean {
+  return isOff(state) && isSilent !== true;
+}
+
+/** `isSilent`: the process exists but does not answer, perhaps only for a moment. */
+export type DomainStatus = {
+  state: DomainState;
+  detail?: string;
+  isSilent?: true;
+  /**
+   * Vbds with a write that waits in the hypervisor because the disk is full. The domain counts as running, but its
+   * guest is stopped until the disk has space.
+   */
+  fullVbds?: readonly number[];
+  /** The domain's process will end when the guest reboots. The daemon then boots the domain in a new process. */
+  endsAtReboot?: true;
+  /** The guest wanted to reboot, and its process could not do that: boot the domain again. */
+  isRebooting?: true;
+};
+
+/** The hypervisor's live memory stream of a domain that leaves this host. */
+export interface OutgoingMemory {
+  /** The stream's bytes. The hypervisor produces no more than the reader takes. */
+  readonly stream: AsyncIterable<Uint8Array>;
+  /** Finds the guest's memory in `stream`. Missing if the adapter does not know the stream's format. */
+  readonly extents?: ExtentFinder;
+  /**
+   * Calls `listener` after each pass over the memory. `converged`: so little memory is left that the guest can be
+   * frozen for the rest.
+   */
+  onPass(listener: (pass: MemoryPass) => void): void;
+  /**
+   * Stops the domain. Resolves when it no longer runs and issues no more I/O. Further passes may be needed before that, so
+   * keep reading the stream. Rejects if `thaw` or `cancel` comes first.
+   */
+  freeze(): Promise<void>;
+  /**
+   * True if the hypervisor has stopped the domain before `freeze` was called, because no memory was left to copy. If
+   * `freeze` does not follow soon, the domain runs on, and all of its memory must be sent again.
+   */
+  isStopped?(): boolean;
+  /**
+   * After `freeze`: for how many milliseconds the domain has been stopped. Missing if `freeze` itself takes no noticeable
+   * time.
+   */
+  stoppedForMs?(): number;
+  /**
+   * Call this after `freeze`, once the vbds' written blocks have been read. Some hypervisors hold back the last
+   * memory until this call. Resolves with the stream's total length in bytes when all of it was given to `stream`.
+   */
+  ended(): Promise<number>;
+  /** After or during `freeze`: lets the domain run on here. The stream continues with further passes. */
+  thaw(): Promise<void>;
+  /**
+   * Ends the stream. A running domain keeps running. A frozen one stays frozen; with `mayRun` it may also run on, because
+   * the caller resumes it next.
+   */
+  cancel(options?: { mayRun: boolean }): Promise<void>;
+}
+
+/** A domain that is being received: takes its memory, then waits suspended. */
+export interface IncomingMemory {
+  /**
+   * Gives bytes to the hypervisor. Resolves when the hypervisor has taken them, so that a slow hypervisor slows down
+   * the sender.
+   */
+  write(data: Uint8Array): Promise<void>;
+  /**
+   * Resolves when `memoryBytes` of stream were taken and the domain's state is complete. Rejects if the stream is not a
+   * valid state.
+   */
+  loaded(memoryBytes: number): Promise<void>;
+  /** Ends the incoming domain. Idempotent. */
+  discard(): Promise<void>;
+  /** Calls `listener` when the domain has ended, whatever ended it. It may be called even after the domain was resumed. */
+  onLoss?(listener: () => void): void;
+  /**
+   * True if the incoming domain has ended. The migration can still go on: if the source begins its memory stream
+   * again, a new domain may take the place of the ended one.
+   */
+  isLost?(): boolean;
+}
+
+/** Tells a user how to run a domain without Sojourn. `file`: a configuration for another program. `lines`: what to type. */
+export type Release = { file?: { path: string; text: string }; lines: readonly string[] };
+
+/**
+ * The changes that `sojourn set` makes in the settings of a domain that is off.
+ *
+ * `settings`: new values as JSON. An object changes only the fields that it names, and null removes a setting.
+ * `nics`: network cards to add, or to connect to another bridge if the domain has a card of that address.
+ * `vbdsBefore`: the names of the domain's vbds before the change. `formerVbds`: for each vbd that it has afterwards, its
+ * name before; undefined for a new one.
+ */
+export type SettingsChange = {
+  settings?: string;
+  cpus?: number;
+  nics: readonly { mac?: string; bridge: string }[];
+  removedNics: readonly string[];
+  vbdsBefore: readonly string[];
+  formerVbds: readonly (string | undefined)[];
+};
+
+/** `notes` tell the user what else has changed, such as the address of a new network card. */
+export type ChangedSettings = { config: string; notes: readonly string[] };
+
+/**
+ * Keeps another program, such as libvirt, from starting a domain that moves while it is off. Each method's change is
+ * durable when the method resolves.
+ */
+export type RestingDomains = {
+  /** Keeps the other program from starting the domain here, because another host may own it from now on. */
+  leaves(spec: DomainSpec): Promise<void>;
+  /** Like `leaves`, but changes nothing if the domain has left already. */
+  staysAway(spec: DomainSpec): Promise<void>;
+  /** Undoes `leaves`: the domain stays here after all. */
+  stays(spec: DomainSpec): Promise<void>;
+  /** Gives the other program the domain's definition, because this host owns the domain now. Idempotent. */
+  arrives(spec: DomainSpec): Promise<void>;
+};
+
+/** Result of a guest's check of its own data: how much it checked, and the first few errors as text. */
+export type VerifyResult = { ok: boolean; blocksChecked: number; pagesChecked: number; errors: string[] };
+
+export interface Hypervisor {
+  readonly kind: string;
+  /** True if `migrateOut` accepts a domain that its operator has paused. */
+  readonly movesPaused?: boolean;
+  /**
+   * True if another program manages the domains all the time, and Sojourn only moves them. Such a domain can be released while
+   * it runs.
+   */
+  readonly isTheirs?: boolean;
+  /** True if a domain with these settings may have qcow2 images as vbds. Its setting `qcow2` then names them. */
+  takesQcow2?(config: string): boolean;
+  /** Keeps another program from starting a domain that moves while it is off. Missing if only Sojourn starts domains. */
+  readonly resting?: RestingDomains;
+  /** Boots a domain and lets it run. */
+  start(spec: DomainSpec): Promise<void>;
+  /**
+   * For a test guest, which writes to all its vbds: returns a changed `config` with which the guest only reads the
+   * vbds named in `vbds`.
+   */
+  sparing?(config: string, vbds: readonly string[]): string;
+  /**
+   * Returns the settings with which a new domain is stored. They may differ from the defaults, which cannot change
+   * because existing domains rely on them.
+   */
+  newSettings?(config: string): string;
+  /** Returns the machine types that this host offers for new domains. */
+  machines?(): Promise<readonly string[]>;
+  /**
+   * Returns the settings that a domain has after `change`. `spec` is the domain as it will be, but with its present
+   * settings. Throws HYPERVISOR_BAD_SPEC if no host could start it.
+   */
+  changeSettings(spec: DomainSpec, change: SettingsChange): ChangedSettings;
+  /** True if `config` names a domain that another program has started. */
+  adopts?(config: string): boolean;
+  /** Throws HYPERVISOR_BAD_SPEC if this host will not run the domain. Called before anything is created or moved. */
+  check?(domain: Pick<DomainSpec, "memoryBytes" | "config">): void;
+  /**
+   * Throws if this host could not run an arriving domain, because it lacks something or does not allow it. Called before
+   * anything is copied, and also when the user only asks for a plan. May take a second.
+   */
+  tryOut?(domain: ArrivingDomain): Promise<void>;
+  /**
+   * Returns a running domain's settings, completed with those that only the domain itself knows. Throws HYPERVISOR_IMMOVABLE
+   * if no other host could continue it. Called before a domain is adopted, and before anything is copied.
+   */
+  survey?(spec: DomainSpec): Promise<string>;
+  /** Returns the UUID by which another program knows the domain. Missing if only Sojourn starts the domains. */
+  uuidOf?(config: string): string;
+  /** Returns the memory that these settings give a domain, if another program can change it. */
+  memoryBytesOf?(config: string): number | undefined;
+  /**
+   * Takes over a domain that another program has started. The domain itself is not changed, and runs on. If `isTheirs` is
+   * true, this is called only once, the domain may be off, and the caller calls `disown` after a failure.
+   */
+  adopt?(spec: DomainSpec): Promise<void>;
+  /** True if the running guest's process is connected to one of the exports in `spec`. Only needed with `isTheirs`. */
+  usesExports?(spec: DomainSpec): Promise<boolean>;
+  /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
+  disown?(id: string): Promise<void>;
+  /**
+   * Returns what a running domain needs of a host besides its settings, such as features of the processor. Another
+   * host passes this text to `differences`.
+   */
+  needs?(id: string): Promise<string>;
+  /**
+   * Returns what this host lacks to run a domain that runs on another host. `needs`: the text that the other host's
+   * method `needs` has returned; it may be wrong.
+   */
+  differences?(domain: Pick<DomainSpec, "config">, needs: string): Promise<readonly HostDifference[]>;
+  /**
+   * Returns what a user needs to run the domain without Sojourn, on the files and devices that `spec` names. This
+   * method is missing if no other program can run the domain.
+   */
+  release?(spec: DomainSpec): Release;
+  /**
+   * Returns where the file of an arriving vbd is created. This method is missing if the hypervisor can open files in the
+   * data folder.
+   */
+  arrivingFile?(domain: string, vbd: string): string;
+  /**
+   * Returns how much memory a new domain can have; undefined if that is not known. Missing if domains are processes,
+   * which share the kernel's free memory.
+   */
+  freeMemoryBytes?(): Promise<number | undefined>;
+  /** True while this hypervisor reports each guest's end at once, so that the daemon need not poll for it. */
+  readonly tellsEnds?: boolean;
+  status(id: string): Promise<DomainStatus>;
+  /**
+   * Asks the managing program, such as libvirt, for the state of the guest with this `uuid`. Unlike this, `status` relies
+   * on the domain's folder, and may report `incoming` or `shutoff` for a running guest. Missing if only Sojourn starts the
+   * domains.
+   */
+  guestStatus?(id: string, uuid: string): Promise<DomainStatus>;
+  suspend(id: string): Promise<void>;
+  resume(id: string): Promise<void>;
+  /**
+   * Does the part of `resume` that is possible before a received domain may run, such as connecting its vbds; writes cannot
+   * reach them yet. Steps that need the domain's memory must wait for `loaded`. Missing if there is nothing to
+   * prepare.
+   */
+  makeReady?(id: string, loaded: Promise<unknown>): Promise<void>;
+  /**
+   * Called when the last block of a domain that has arrived is on disk. Until then, no other program may start the domain.
+   * Missing if only Sojourn starts the domains.
+   */
+  hasAllBlocks?(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
+  /**
+   * Tells a running guest the new size of its vbds on our exports. Resolves when the guest sees it. Rejects, without
+   * any change, if this guest must be restarted to see it. Missing if the domain's `Attachment` tells the guest.
+   */
+  resizeVbds?(id: string, vbds: readonly VbdAttachment[]): Promise<void>;
+  /**
+   * Gives a running domain its new name, which `spec` has. Missing if the hypervisor uses the new name only from the
+   * domain's next start on.
+   */
+  rename?(spec: DomainSpec): Promise<void>;
+  /** Shuts the domain down: the guest finishes its I/O and flushes. */
+  shutdown(id: string): Promise<void>;
+  /** Ends the domain at once. Idempotent. */
+  destroy(id: string): Promise<void>;
+  /**
+   * Removes what is left here of a domain that is off and is being purged, including the files that `arrivingFile` named.
+   * `twin` is set if another domain here has the same UUID: `twin.files`, and everything stored under that UUID, then stay.
+   */
+  forget?(id: string, twin?: { files: readonly string[] }): Promise<void>;
+  migrateOut(id: string): Promise<OutgoingMemory>;
+  migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
+  /** The hypervisor's figures for `show`, such as counters of the workload and errors that the guest found. */
+  inspect(id: string): Promise<Record<string, unknown>>;
+  /**
+   * For our own test guest: it reads back everything that it ever wrote. The domain must be running; its workload pauses
+   * meanwhile.
+   */
+  verify?(id: string): Promise<VerifyResult>;
+}
+
+/** What a throw-away guest needs of a hypervisor (`sojourn try`). */
+export type TrialGuest = Pick<Hypervisor, "start" | "status" | "inspect" | "destroy" | "verify">;

@@ -1,0 +1,120 @@
+/** Reads the disks in a libvirt domain's XML, and finds those that cannot move. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { badSpec } from "../errors.ts";
+import type { FormatOptions } from "../qmp/libvirt-disks.ts";
+import { immovable, type Obstacle, TAKE_OUT } from "./obstacle.ts";
+import { attributeAt, elementsAt, parseXml, textAt, type XmlElement } from "./xml.ts";
+
+/** `name`: the device's name, such as `vda`. Each disk becomes a vbd with this name. */
+export type XmlDisk = { name: string; path: string; isQcow2: boolean; element: XmlElement };
+
+export function disksOf(domain: XmlElement): XmlDisk[] {
+  return elementsAt(domain, "devices", "disk")
+    .filter(isDisk)
+    .map((element) => {
+      const path = attributeAt(element, "file", "source") || attributeAt(element, "dev", "source");
+      const isQcow2 = attributeAt(element, "type", "driver") === "qcow2";
+      return { name: attributeAt(element, "dev", "target"), path, isQcow2, element };
+    });
+}
+
+export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
+  const { type, device = "disk" } = disk.attributes;
+  const source = elementsAt(disk, "source")[0];
+  if (device !== "disk")
+    yield {
+      element: disk,
+      why: "the guest sends commands to a device of this host",
+      remedy: "use `device='disk'`",
+    };
+  const format = attributeAt(disk, "type", "driver");
+  yield* otherFilesOf(disk);
+  const path = type === "file" ? source?.attributes.file : source?.attributes.dev;
+  if ((type !== "file" && type !== "block") || path === undefined || elementsAt(disk, "source").length > 1) {
+    const remedy = "name its file or its block device with `virsh edit`";
+    yield { element: disk, why: `a disk of the type "${type}" does not move yet`, remedy };
+  }
+  if (type === "block" && format === "qcow2") {
+    const remedy = "shut the guest down, and `qemu-img convert -O qcow2` copies it to a file";
+    yield { element: disk, why: "a qcow2 image on a device cannot grow as it moves", remedy };
+  }
+  if (format !== "raw" && format !== "qcow2") {
+    const remedy = "shut the guest down, and `qemu-img convert -O qcow2` makes a qcow2 image of it";
+    yield {
+      element: disk,
+      why: `the disk has the format ${format || "that libvirt guesses"}, and only raw and qcow2 move`,
+      remedy,
+    };
+  }
+  const fixed = ["transient", "shareable", "readonly", "encryption", "mirror"];
+  for (const element of disk.children.filter(({ name }) => fixed.includes(name)))
+    yield { element, why: `a disk that is "${element.name}" does not move yet`, remedy: TAKE_OUT };
+}
+
+/**
+ * Throws HYPERVISOR_IMMOVABLE if a disk consists of several files, such as an image and its backing file. Only the XML of a
+ * running domain is sure to list them.
+ */
+export function refuseChains(xml: string): void {
+  for (const { element } of disksOf(parseXml(xml)))
+    for (const obstacle of otherFilesOf(element)) throw immovable(obstacle);
+}
+
+function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {
+  const target = attributeAt(disk, "dev", "target");
+  const commit = toType`virsh blockcommit DOMAIN ${target} --active --pivot`;
+  const pull = toType`virsh blockpull DOMAIN ${target} --wait`;
+  for (const element of elementsAt(disk, "backingStore").filter(({ children }) => children.length > 0))
+    yield {
+      element,
+      why: "the disk is a snapshot above another file",
+      remedy: `${commit} makes it one file, while the guest runs. That changes the lower file: if other domains use it, type ${pull} instead`,
+    };
+  for (const element of elementsAt(disk, "source").flatMap(({ children }) => children)) {
+    if (element.name === "seclabel") continue;
+    const why =
+      element.name === "dataStore" ? "the disk has its data in another file" : "Sojourn cannot move it yet";
+    yield {
+      element,
+      why,
+      remedy: "shut the guest down, and `qemu-img convert -O qcow2` makes one plain file of it",
+    };
+  }
+}
+
+/** The names of the disks that are qcow2 images, as the setting `qcow2` has them. */
+export function qcow2Of(disks: readonly XmlDisk[]): { qcow2?: string[] } {
+  const qcow2 = disks.filter(({ isQcow2 }) => isQcow2).map(({ name }) => name);
+  return qcow2.length === 0 ? {} : { qcow2 };
+}
+
+/**
+ * Throws HYPERVISOR_BAD_SPEC if the XML and the setting `qcow2` disagree about a disk's format: only the disks that the
+ * setting names were checked as qcow2 images.
+ */
+export function refuseOtherFormats(disks: readonly XmlDisk[], qcow2: readonly string[] = []): void {
+  const other = disks.find(({ name, isQcow2 }) => isQcow2 !== qcow2.includes(name));
+  if (other !== undefined) throw badSpec("config", `its XML gives the disk ${other.name} another format`);
+}
+
+/** By disk name: those options of a qcow2 image that libvirt has set and that QEMU does not report. */
+export function formatOptionsIn(xml: string): FormatOptions {
+  return new Map(
+    disksOf(parseXml(xml)).map(({ name, element }) => {
+      const { discard, discard_no_unref: keeps } = elementsAt(element, "driver")[0]?.attributes ?? {};
+      // libvirt prints this size in bytes.
+      const cacheBytes = Number(textAt(element, "driver", "metadata_cache", "max_size"));
+      const options = {
+        ...(discard !== undefined && { discard }),
+        ...(keeps !== undefined && { "discard-no-unref": keeps === "on" }),
+        ...(cacheBytes > 0 && { "cache-size": cacheBytes }),
+      };
+      return [name, options];
+    }),
+  );
+}
+
+function isDisk({ attributes: { device = "disk" } }: XmlElement): boolean {
+  return device === "disk" || device === "lun";
+}

@@ -1,0 +1,70 @@
+/**
+ * The CD drives of a libvirt domain. A drive moves with the domain, but its image does not, so the next host needs the same
+ * image at the same path. A peer could name any file of this host as the image. So the peer must also send the file's
+ * fingerprint, and only CD images have one.
+ */
+
+import { createHash } from "node:crypto";
+import { open, stat } from "node:fs/promises";
+import { toType } from "../../../protocol/command-text.ts";
+import type { Obstacle } from "./obstacle.ts";
+import { attributeAt, elementsAt, type XmlElement } from "./xml.ts";
+
+/** An image in a drive. `drive`: the device's name, such as `sda`. */
+export type Medium = { drive: string; path: string; element: XmlElement };
+
+/** An image's fingerprint covers this many bytes from its beginning, and as many from its end. */
+const SAMPLE_BYTES = 1 << 20;
+/** An ISO 9660 or UDF image has one of these strings at the offset `at`. */
+const SIGNATURE = { at: 0x8001, words: ["CD001", "BEA01"] };
+
+export function isDrive({ attributes: { device } }: XmlElement): boolean {
+  return device === "cdrom" || device === "floppy";
+}
+
+export function mediaOf(domain: XmlElement): Medium[] {
+  return elementsAt(domain, "devices", "disk")
+    .filter(isDrive)
+    .flatMap((disk) => {
+      const drive = attributeAt(disk, "dev", "target");
+      const sources = elementsAt(disk, "source").filter(({ attributes }) => attributes.file);
+      return sources.map((element) => ({ drive, path: element.attributes.file!, element }));
+    });
+}
+
+export function* driveObstacles(disk: XmlElement): Generator<Obstacle> {
+  const { type, device } = disk.attributes;
+  const isImage =
+    type === "file" &&
+    device === "cdrom" &&
+    attributeAt(disk, "type", "driver") === "raw" &&
+    elementsAt(disk, "backingStore", "source").length === 0;
+  for (const element of elementsAt(disk, "source")) {
+    const isEmpty = !["file", "dev", "dir", "name", "volume"].some((key) => element.attributes[key]);
+    if (isEmpty && element.children.length === 0) continue;
+    const remedy = ejection("DOMAIN", attributeAt(disk, "dev", "target"));
+    if (!isImage) yield { element, why: `a ${device} of this host is in the drive`, remedy };
+  }
+}
+
+/** Says how to empty the drive, now and for the domain's next start. */
+export function ejection(domain: string, drive: string): string {
+  return `${toType`virsh change-media ${domain} ${drive} --eject`} takes it out, and with \`--config\` for the next start`;
+}
+
+/** Returns the fingerprint of a CD image; undefined if there is no such file, or if it is not a CD image. */
+export async function fingerprintOf(path: string): Promise<string | undefined> {
+  const facts = await stat(path).catch(() => undefined);
+  if (!facts?.isFile()) return undefined;
+  const file = await open(path, "r");
+  try {
+    const length = Math.min(SAMPLE_BYTES, facts.size);
+    const [head, tail] = [Buffer.alloc(length), Buffer.alloc(length)];
+    await file.read(head, 0, length, 0);
+    if (!SIGNATURE.words.includes(head.toString("latin1", SIGNATURE.at, SIGNATURE.at + 5))) return undefined;
+    await file.read(tail, 0, length, facts.size - length);
+    return createHash("sha256").update(`${facts.size}`).update(head).update(tail).digest("hex");
+  } finally {
+    await file.close();
+  }
+}

@@ -1,0 +1,163 @@
+/**
+ * Keeps a domain of libvirt from running on two hosts. Each domain that has left this host has a file that forbids its
+ * start here. libvirt's hook (a program that libvirt runs before it starts a domain) reads these files, also while no
+ * daemon runs. A file is durable before its domain can be handed over.
+ *
+ *     <folder>/<the domain's UUID>
+ *       away                     or: arriving <process id> <its start time>; or: lacking
+ *       /srv/vm.img              its disks here, which are old copies now
+ */
+
+import { existsSync, readdirSync, readFileSync } from "node:fs";
+import { mkdir, open, rename, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { startTimeOf } from "../domain-folder.ts";
+import { guardedLines } from "../libvirt-starts.ts";
+import { parseLibvirtConfig } from "./config.ts";
+
+export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
+
+export class Elsewhere {
+  readonly #folder: string;
+  /** The text that this process has last written and synced to each domain's file, by UUID. */
+  readonly #durable = new Map<string, string>();
+
+  constructor(dataDir: string) {
+    this.#folder = elsewhereFolder(dataDir);
+  }
+
+  /** Makes libvirt refuse to start the domain on this host, and any other domain that uses its disks here. */
+  leaves(uuid: string, disks: readonly string[]): Promise<void> {
+    return this.#write(uuid, ["away", ...disks]);
+  }
+
+  /** Lets libvirt start the domain, as receiving it requires. The permission ends with this process. */
+  arrives(uuid: string, disks: readonly string[]): Promise<void> {
+    return this.#write(uuid, [`arriving ${process.pid} ${startTimeOf(process.pid)}`, ...disks]);
+  }
+
+  /** Makes libvirt refuse to start the domain, which this host owns, because some of its blocks have not arrived. */
+  lacksBlocks(uuid: string, disks: readonly string[]): Promise<void> {
+    return this.#write(uuid, ["lacking", ...disks]);
+  }
+
+  /** Lets libvirt start the domain here again. */
+  async isHere(uuid: string): Promise<void> {
+    this.#durable.delete(uuid);
+    const path = join(this.#folder, uuid);
+    if (!existsSync(path)) return;
+    await rm(path, { force: true });
+    // Sync the removal: otherwise a power loss could bring the file back, and the domain could not start.
+    await this.#syncFolder();
+  }
+
+  /** True if another host may run the domain. */
+  mayBeElsewhere(uuid: string): boolean {
+    return ["away", "arriving"].includes(this.#stateOf(uuid));
+  }
+
+  /** The UUIDs of the domains that another host may run. */
+  all(): string[] {
+    const names = existsSync(this.#folder) ? readdirSync(this.#folder) : [];
+    return names.filter((name) => !name.endsWith(".new") && this.mayBeElsewhere(name));
+  }
+
+  isLacking(uuid: string): boolean {
+    return this.#stateOf(uuid) === "lacking";
+  }
+
+  async hasLeft(uuid: string): Promise<boolean> {
+    return this.#stateOf(uuid) === "away";
+  }
+
+  /** Returns the first word of the domain's file, or "". */
+  #stateOf(uuid: string): string {
+    try {
+      return /^\w*/.exec(readFileSync(join(this.#folder, uuid), "utf8"))![0];
+    } catch {
+      return "";
+    }
+  }
+
+  async #write(uuid: string, lines: readonly string[]): Promise<void> {
+    const text = `${lines.join("\n")}\n`;
+    if (this.#durable.get(uuid) === text) return;
+    const path = join(this.#folder, uuid);
+    await mkdir(this.#folder, { recursive: true, mode: 0o700 });
+    const file = await open(`${path}.new`, "w", 0o600);
+    try {
+      await file.writeFile(text);
+      await file.sync();
+    } finally {
+      await file.close();
+    }
+    await rename(`${path}.new`, path);
+    await this.#syncFolder();
+    this.#durable.set(uuid, text);
+  }
+
+  async #syncFolder(): Promise<void> {
+    const folder = await open(this.#folder, "r");
+    await folder.sync().finally(() => folder.close());
+  }
+}
+
+/** Keeps libvirt from starting the domain, if it is one of libvirt's. Call this only while no daemon runs. */
+export async function forbidStart(
+  dataDir: string,
+  { hypervisor, config }: { hypervisor: string; config: string },
+  disks: readonly string[],
+): Promise<void> {
+  if (hypervisor === "libvirt") await new Elsewhere(dataDir).leaves(parseLibvirtConfig(config).uuid, disks);
+}
+
+/** The folder with a file for each domain of libvirt that has left this host. */
+export function elsewhereFolder(dataDir: string): string {
+  return join(dataDir, "libvirt", "elsewhere");
+}
+
+/** True if this host has libvirt with its driver for QEMU. */
+export function hasLibvirt(root = "/"): boolean {
+  return existsSync(join(root, "etc/libvirt/qemu.conf"));
+}
+
+/** True if libvirt's hook is installed on this host. */
+export function hasHook(root = "/"): boolean {
+  return existsSync(join(root, HOOK_PATH));
+}
+
+/**
+ * Returns the hook. It refuses only at "prepare", which comes before each start: if it refused at "restore", libvirt 11 would
+ * delete the domain's saved memory. It must not call libvirt, which waits for it.
+ */
+export function hookText(dataDir: string, mark: string): string {
+  return `#!/bin/sh
+# ${mark}
+# libvirt runs this before it starts a domain. No domain starts that is on another host now, and none on old copies of its
+# disks. The files in this folder name them; Sojourn's daemon writes them, and need not run.
+folder='${elsewhereFolder(dataDir).replaceAll("'", "'\\''")}'
+case $2 in prepare | migrate) ;; *) exit 0 ;; esac
+xml=$(cat)
+arrives=
+for file in "$folder"/*-*; do
+  case $file in *.new) continue ;; esac
+  [ -e "$file" ] || continue
+  read -r state pid start <"$file"
+  case $xml in *"<uuid>\${file##*/}</uuid>"*)
+    if [ "$state" = lacking ]; then
+      echo "blocks of the disks of $1 have not arrived yet: \\\`sojourn start $1\\\` starts it all the same" >&2
+      exit 1
+    elif [ "$state" = arriving ]; then
+      stat=$(cat "/proc/$pid/stat" 2>/dev/null)
+      set -- "$1" \${stat##*) }
+      [ "\${21}" = "$start" ] && arrives=yes && continue
+    fi
+    echo "$1 is on another host now, and would run twice: \\\`sojourn show $1\\\` says where, \\\`sojourn migrate $1\\\` there brings it back" >&2
+    exit 1 ;;
+  esac
+  sed 1d "$file" | while read -r disk; do
+    case $xml in *"'$disk'"*) echo "$disk is an old copy of a disk whose domain is on another host now" >&2; exit 1 ;; esac
+  done || exit 1
+done
+${guardedLines(dataDir)}`;
+}

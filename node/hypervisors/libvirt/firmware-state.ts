@@ -1,0 +1,172 @@
+/**
+ * Carries a libvirt domain's UEFI variables and its TPM's state. Both are small files beside the disks, so they travel in the
+ * domain's settings: with a domain that is off, and with each point of a protected one. A running domain's memory stream
+ * brings newer ones, which QEMU writes over these.
+ *
+ * The settings may be older than this host's files. So a host overwrites its files only with a state from another
+ * host, and only once. A note in `<folder>/<the domain's UUID>` records what it needs to decide that.
+ */
+
+import { createHash, randomBytes } from "node:crypto";
+import { existsSync } from "node:fs";
+import { mkdir, readFile, rename, rm } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { gunzipSync, gzipSync } from "node:zlib";
+import { replaceFile } from "../../system/replace-file.ts";
+import { badSpec, HypervisorError } from "../errors.ts";
+import { type FirmwareState, PACKED_MAX } from "./config.ts";
+import { type Firmware, NVRAM_FOLDER } from "./firmware.ts";
+
+const TPM_FOLDER = "/var/lib/libvirt/swtpm";
+/** The files in which swtpm keeps a TPM that is off, by the TPM's version. */
+const TPM_FILES = { tpm2: "tpm2/tpm2-00.permall", tpm1: "tpm1.2/tpm-00.permall" } as const;
+const FILE_BYTES_MAX = 64 << 20;
+const READS_MAX = 10;
+const QCOW2_MAGIC = "QFI\xfb";
+
+/**
+ * `mark`: a random id that labels the firmware states read on this host, so that it recognises its own. `written`: the
+ * digest of the last state from another host that this host wrote to its files.
+ */
+type Note = { mark: string; written?: string };
+
+export class FirmwareStates {
+  readonly #notes: string;
+  readonly #root: string;
+
+  /** `root`: the folder with the host's files. */
+  constructor(dataDir: string, root = "/") {
+    this.#notes = join(dataDir, "libvirt", "firmware");
+    this.#root = root;
+  }
+
+  /** The file for the UEFI variables of a domain that has arrived. It is named by UUID, so no other domain shares it. */
+  nvramOf(uuid: string): string {
+    return join(NVRAM_FOLDER, `sojourn-${uuid}_VARS.fd`);
+  }
+
+  /**
+   * Reads the UEFI variables and the TPM state of a domain of this host. `machines`: its firmware now and at its next
+   * start. Returns undefined if the domain has neither UEFI variables nor a TPM.
+   */
+  async read(uuid: string, machines: readonly Firmware[]): Promise<FirmwareState | undefined> {
+    if (machines.every(({ nvram, tpm }) => nvram === undefined && tpm === undefined)) return undefined;
+    const [nvram, other] = new Set(machines.flatMap((machine) => machine.nvram?.path ?? []));
+    if (other !== undefined) {
+      const reason = `its UEFI variables are in ${nvram} now, and in ${other} from its next start on`;
+      throw immovable(reason, "shut the guest down, and start it again");
+    }
+    const state: FirmwareState = { mark: (await this.#note(uuid)).mark };
+    for (const [key, path] of this.#files(uuid, nvram)) {
+      const bytes = await settled(path);
+      if (bytes === undefined) continue;
+      state[key] = gzipSync(bytes).toString("base64");
+      if (state[key].length > PACKED_MAX)
+        throw immovable(
+          `${path} is too large to travel`,
+          "remove UEFI variables that the guest does not need",
+        );
+    }
+    return state;
+  }
+
+  /** Writes the state to this host's files, unless those are newer. They are durable when this resolves. */
+  async write(uuid: string, state: FirmwareState | undefined): Promise<void> {
+    if (state === undefined) return;
+    const note = await this.#note(uuid);
+    const digest = createHash("sha256").update(JSON.stringify(state)).digest("hex");
+    const isNews = state.mark !== note.mark && digest !== note.written;
+    for (const [key, path] of this.#files(uuid, this.nvramOf(uuid))) {
+      const packed = state[key];
+      if (!isNews && existsSync(path)) continue;
+      if (packed === undefined) await rm(path, { force: true });
+      else {
+        // libvirt gives the files to the user who needs them, so other users must be able to traverse these folders.
+        await mkdir(dirname(path), { recursive: true, mode: 0o711 });
+        await replaceFile(path, unpacked(packed));
+      }
+    }
+    if (isNews) await this.#keep(uuid, { mark: note.mark, written: digest });
+  }
+
+  /**
+   * Moves the UEFI variables of a domain that has left to the path `nvramOf`. At their old path, a new domain of the same
+   * name would use them.
+   */
+  async putAway(uuid: string, { nvram }: Firmware): Promise<void> {
+    if (nvram === undefined) return;
+    const [from, to] = [nvram.path, this.nvramOf(uuid)].map((path) => join(this.#root, path));
+    // Ignore the error: the file was never created, or it is on another file system.
+    await rename(from!, to!).catch(() => undefined);
+  }
+
+  /** Removes this host's copy of the UEFI variables and TPM state of a domain that is on another host. */
+  async remove(uuid: string): Promise<void> {
+    const paths = [this.nvramOf(uuid), join(TPM_FOLDER, uuid)].map((path) => join(this.#root, path));
+    for (const path of [...paths, join(this.#notes, uuid)]) await rm(path, { recursive: true, force: true });
+  }
+
+  #files(uuid: string, nvram: string | undefined): ["nvram" | "tpm1" | "tpm2", string][] {
+    const tpm = (key: keyof typeof TPM_FILES): string => join(this.#root, TPM_FOLDER, uuid, TPM_FILES[key]);
+    const files: ["tpm1" | "tpm2", string][] = [
+      ["tpm1", tpm("tpm1")],
+      ["tpm2", tpm("tpm2")],
+    ];
+    return nvram === undefined ? files : [["nvram", join(this.#root, nvram)], ...files];
+  }
+
+  async #note(uuid: string): Promise<Note> {
+    const path = join(this.#notes, uuid);
+    if (existsSync(path)) return JSON.parse(await readFile(path, "utf8")) as Note;
+    const note = { mark: randomBytes(8).toString("hex") };
+    await this.#keep(uuid, note);
+    return note;
+  }
+
+  async #keep(uuid: string, note: Note): Promise<void> {
+    await mkdir(this.#notes, { recursive: true, mode: 0o700 });
+    await replaceFile(join(this.#notes, uuid), JSON.stringify(note));
+  }
+}
+
+/** Throws HYPERVISOR_BAD_SPEC if the UEFI variables or the TPM state are damaged, too large, or refer to another file. */
+export function checkState({ nvram, tpm1, tpm2 }: FirmwareState): void {
+  for (const packed of [nvram, tpm1, tpm2]) if (packed !== undefined) unpacked(packed);
+}
+
+/** Decodes and decompresses a file from the domain's settings. Throws HYPERVISOR_BAD_SPEC. */
+export function unpacked(packed: string): Buffer {
+  let bytes: Buffer;
+  try {
+    bytes = gunzipSync(Buffer.from(packed, "base64"), { maxOutputLength: FILE_BYTES_MAX });
+  } catch {
+    throw badSpec("config", "its UEFI variables or its TPM's state are damaged");
+  }
+  if (namesOtherFile(bytes)) throw badSpec("config", "the file of its UEFI variables names another file");
+  return bytes;
+}
+
+/**
+ * True if `bytes` is a qcow2 image whose header could make QEMU open a backing file or a data file of this host. Some
+ * distributions store UEFI variables as qcow2.
+ */
+function namesOtherFile(bytes: Buffer): boolean {
+  if (bytes.toString("latin1", 0, 4) !== QCOW2_MAGIC) return false;
+  return bytes.length < 80 || bytes.readBigUInt64BE(8) !== 0n || (bytes[79]! & 4) !== 0;
+}
+
+/** Reads the file until two reads agree, because the guest may be writing to it. Undefined if there is no file. */
+async function settled(path: string): Promise<Buffer | undefined> {
+  if (!existsSync(path)) return undefined;
+  let bytes = await readFile(path);
+  for (let reads = 1; reads < READS_MAX; reads++) {
+    const again = await readFile(path);
+    if (again.equals(bytes)) return bytes;
+    bytes = again;
+  }
+  throw immovable(`the guest writes to ${path} all the time`, "try again in a moment");
+}
+
+function immovable(reason: string, remedy: string): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
+}

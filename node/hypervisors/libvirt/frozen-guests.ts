@@ -1,0 +1,87 @@
+/**
+ * Watches guests that must not run, because another host may run their domain: a migration has frozen them at its source,
+ * or they have been received and wait for the handover. libvirt has no hook for `virsh resume`, so such
+ * a guest is ended as soon as its QEMU says that it runs.
+ */
+
+import type { QmpConnections } from "../qmp/qmp-connections.ts";
+import type { Elsewhere } from "./elsewhere.ts";
+import type { Virsh } from "./virsh.ts";
+
+export type FrozenParts = {
+  virsh: Pick<Virsh, "run">;
+  qmp: Pick<QmpConnections, "acquire">;
+  elsewhere: Pick<Elsewhere, "mayBeElsewhere" | "all">;
+  log?: { warn(message: string, fields?: Record<string, unknown>): void };
+};
+
+export class FrozenGuests {
+  readonly #parts: FrozenParts;
+  /** For each watched guest, by its UUID: a controller that is aborted when the watch ends. */
+  readonly #watches = new Map<string, AbortController>();
+  /** The domains that another host might run when this process started. `watch` and `release` remove a domain. */
+  #left = new Set<string>();
+
+  constructor(parts: FrozenParts) {
+    this.#parts = parts;
+  }
+
+  /** Watches the guests that were frozen when this process started. Never rejects. */
+  async watchLeft(): Promise<void> {
+    const { virsh, elsewhere } = this.#parts;
+    this.#left = new Set(elsewhere.all());
+    if (this.#left.size === 0) return;
+    const paused = await virsh.run("list", "--state-paused", "--uuid").catch(() => "");
+    const unwatched = [...this.#left].filter((uuid) => paused.includes(uuid));
+    await Promise.all(unwatched.map((uuid) => this.watch(uuid)));
+  }
+
+  /** Ends the guest if it is resumed before `release`. Calls `lost` if the guest ends for any reason. Never rejects. */
+  async watch(uuid: string, lost = (): void => undefined): Promise<void> {
+    this.release(uuid);
+    const watch = new AbortController();
+    this.#watches.set(uuid, watch);
+    const end = (): void => {
+      if (!watch.signal.aborted) lost();
+      watch.abort();
+    };
+    await this.#listen(uuid, { signal: watch.signal, end, isAgain: false });
+  }
+
+  /** Listens for the guest's RESUME event. `isAgain`: the last connection was lost, so the event may have been missed. */
+  async #listen(uuid: string, watch: { signal: AbortSignal; end(): void; isAgain: boolean }): Promise<void> {
+    const { virsh, qmp, elsewhere, log } = this.#parts;
+    const { signal, end, isAgain } = watch;
+    const lease = await qmp.acquire(uuid).catch(end);
+    if (lease === undefined || signal.aborted) return lease?.release();
+    const { client } = lease;
+    const runs = (): void => {
+      if (signal.aborted || !elsewhere.mayBeElsewhere(uuid)) return;
+      log?.warn("somebody has resumed a guest that another host may run: it is ended", { uuid });
+      // Ignore the error: the guest has ended already.
+      virsh.run("destroy", uuid).catch(() => undefined);
+      end();
+    };
+    const stops = [
+      client.onEvent(({ event }) => event === "RESUME" && runs()),
+      client.onLoss(() => {
+        lease.release();
+        // Reconnect in the next turn of the event loop, when `qmp` has dropped the lost connection.
+        setImmediate(() => signal.aborted || void this.#listen(uuid, { ...watch, isAgain: true }));
+      }),
+      lease.release,
+    ];
+    signal.addEventListener("abort", () => {
+      for (const stop of stops) stop();
+    });
+    if (isAgain && (await client.execute("query-status").catch(() => undefined))?.status === "running")
+      runs();
+  }
+
+  /** Stops watching the guest. Call this before Sojourn resumes or ends it. */
+  release(uuid: string): void {
+    this.#left.delete(uuid);
+    this.#watches.get(uuid)?.abort();
+    this.#watches.delete(uuid);
+  }
+}

@@ -1,0 +1,478 @@
+/**
+ * The `libvirt` hypervisor: domains that libvirt starts, and goes on managing. Sojourn moves them while they run. Before and
+ * after that they are ordinary domains of libvirt. libvirt passes our commands on to QEMU (virsh-monitor.ts).
+ */
+
+import { rm } from "node:fs/promises";
+import { join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import type { HostDifference } from "../../ipc/data-side.ts";
+import type { Log } from "../../system/log.ts";
+import { DomainFolder } from "../domain-folder.ts";
+import { badState, HypervisorError } from "../errors.ts";
+import { FramedIncomingMemory } from "../framed-memory.ts";
+import {
+  type ArrivingDomain,
+  type ChangedSettings,
+  type DomainSpec,
+  type DomainStatus,
+  type Hypervisor,
+  hasEnded,
+  type IncomingMemory,
+  isOff,
+  type OutgoingMemory,
+  type RestingDomains,
+} from "../hypervisor.ts";
+import { announce } from "../qemu/announcement.ts";
+import { endEarlier, goOn, QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
+import { refuseOldQemu } from "../qemu/version.ts";
+import { connectVbds, removeTrackers } from "../qmp/libvirt-disks.ts";
+import type { QmpClient } from "../qmp/qmp-client.ts";
+import type { QmpLease } from "../qmp/qmp-connections.ts";
+import { Arrivals, pathsOf } from "./arrivals.ts";
+import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
+import type { LibvirtConnections } from "./connections.ts";
+import { Definitions } from "./definitions.ts";
+import { formatOptionsIn } from "./disks.ts";
+import { answered, askStatus, endGuest } from "./domain-state.ts";
+import { readDomain } from "./domain-xml.ts";
+import type { Elsewhere } from "./elsewhere.ts";
+import type { FirmwareStates } from "./firmware-state.ts";
+import { FrozenGuests } from "./frozen-guests.ts";
+import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
+import { LibvirtTaker } from "./incoming-memory.ts";
+import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
+import { refreshPools } from "./pools.ts";
+import { LibvirtRestingDomains } from "./resting-domains.ts";
+import type { LibvirtSockets } from "./sockets.ts";
+import { checkHere, surveyed } from "./survey.ts";
+import type { Virsh } from "./virsh.ts";
+
+export type LibvirtHypervisorOptions = {
+  runDir: string;
+  host: LibvirtHostOptions;
+  virsh: Virsh;
+  qmp: LibvirtConnections;
+  sockets: LibvirtSockets;
+  elsewhere: Elsewhere;
+  states: FirmwareStates;
+  /**
+   * The `virsh restore` of each arriving domain, by UUID. libvirt takes no commands for the domain until that has ended.
+   */
+  arriving: Map<string, Promise<unknown>>;
+  /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
+  endWindow(domain: string): Promise<void>;
+  /** The folder under which the host's paths, such as libvirt's hook, are looked up; `/` except in tests. */
+  root?: string;
+  log?: Pick<Log, "info" | "warn">;
+  onEnd?(domain: string): void;
+};
+
+const SHUTDOWN_TIMEOUT_MS = 120_000;
+const STATE_POLL_MS = 250;
+const FOLDER_POLL_MS = 100;
+/**
+ * QEMU may stop an idle guest a moment before the freeze. The guest then stays stopped for up to this long. Resuming it
+ * would need a new memory stream and a new restore at the destination, which takes longer.
+ */
+const UNASKED_STOP_MS = 3_000;
+
+export class LibvirtHypervisor implements Hypervisor {
+  readonly kind = "libvirt";
+  readonly isTheirs = true;
+  readonly takesQcow2 = (): boolean => true;
+  readonly #parts: LibvirtHypervisorOptions;
+  readonly #leases = new Map<string, Promise<QmpLease>>();
+  readonly #ready = new Set<string>();
+  /** The restores in `arriving` that have succeeded. */
+  readonly #restored = new WeakSet<Promise<unknown>>();
+  readonly #definitions: Definitions;
+  readonly #host: CheckedHost;
+  readonly #frozen: FrozenGuests;
+  readonly #arrivals: Arrivals;
+  readonly resting: RestingDomains;
+
+  constructor(parts: LibvirtHypervisorOptions) {
+    this.#parts = parts;
+    const folderOf = (id: string): DomainFolder => this.#folder(id);
+    this.#definitions = new Definitions(parts, folderOf);
+    this.#host = { virsh: parts.virsh, imageFolder: parts.host.imageFolder };
+    this.#frozen = new FrozenGuests(parts);
+    void this.#frozen.watchLeft();
+    const { elsewhere } = parts;
+    this.#arrivals = new Arrivals({ elsewhere, definitions: this.#definitions, folderOf, log: parts.log });
+    this.resting = new LibvirtRestingDomains({ elsewhere, definitions: this.#definitions, folderOf });
+  }
+
+  /** Always true: every domain of this kind is libvirt's, whether it runs or is off. */
+  adopts(): boolean {
+    return true;
+  }
+
+  check(domain: Pick<DomainSpec, "config" | "memoryBytes">): void {
+    checkHere(domain, this.#parts.root);
+  }
+
+  tryOut({ config }: ArrivingDomain): Promise<void> {
+    return tryHere(this.#host, config);
+  }
+
+  async needs(id: string): Promise<string> {
+    return needsOf(this.#host, parseLibvirtConfig((await this.#specOf(id)).config).uuid);
+  }
+
+  differences({ config }: Pick<DomainSpec, "config">, needs: string): Promise<HostDifference[]> {
+    return differencesHere(this.#host, config, needs);
+  }
+
+  async survey(spec: DomainSpec): Promise<string> {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    return surveyed(this.#parts, spec, await this.#ask(uuid));
+  }
+
+  uuidOf(config: string): string {
+    return parseLibvirtConfig(config).uuid;
+  }
+
+  memoryBytesOf(config: string): number | undefined {
+    const { xml } = parseLibvirtConfig(config);
+    return xml === "" ? undefined : readDomain(xml).memoryBytes;
+  }
+
+  /** Takes over the domain as it is. A domain that is off stays off. */
+  async adopt(spec: DomainSpec): Promise<void> {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    const { state } = answered(await this.#ask(uuid));
+    await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
+    if (!isOff(state))
+      await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
+    this.#parts.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
+  }
+
+  async usesExports({ id, vbds }: DomainSpec): Promise<boolean> {
+    const nodes = await (await this.#client(id)).execute("query-named-block-nodes", { flat: true });
+    return nodes.some(({ file }) => vbds.some(({ exportName }) => file.includes(exportName)));
+  }
+
+  async disown(id: string): Promise<void> {
+    // Ignore the error: dirty bitmaps that are left behind do no harm, and end with QEMU.
+    await this.#client(id)
+      .then(removeTrackers)
+      .catch(() => undefined);
+    this.#release(id);
+    await this.#folder(id).remove();
+  }
+
+  async start(spec: DomainSpec): Promise<void> {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    await this.#makeRoom(spec.id, uuid);
+    await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
+    this.#parts.arriving.delete(uuid);
+    let isStarted = false;
+    try {
+      await this.#arrivals.starting(spec, async () => {
+        await this.#definitions.give(spec, { isNew: false });
+        await this.#parts.virsh.run("start", uuid, "--paused");
+        isStarted = true;
+      });
+      await this.#letRun(spec, uuid);
+    } catch (error) {
+      // End the paused guest, or the next start would resume it without our exports.
+      this.#release(spec.id);
+      if (isStarted) await this.#end(uuid).catch(() => undefined);
+      throw error;
+    }
+  }
+
+  /** Throws HYPERVISOR_DOMAIN_EXISTS if the domain has a guest. Ends a crashed one that `<on_crash>` has preserved. */
+  async #makeRoom(id: string, uuid: string): Promise<void> {
+    const { state } = answered(await this.#ask(uuid));
+    if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: id });
+    if (state !== "crashed") return;
+    this.#release(id);
+    await this.#end(uuid);
+  }
+
+  async #letRun(spec: DomainSpec, uuid: string): Promise<void> {
+    const client = await this.#client(spec.id);
+    await refuseOldQemu(client, "libvirt's QEMU");
+    // Connect the guest to our exports before it runs, so that its first writes are tracked.
+    const { exports: socketPath } = await this.#parts.sockets.of(uuid);
+    await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(await this.#xmlOf(uuid)) });
+    await client.execute("cont");
+  }
+
+  async status(id: string): Promise<DomainStatus> {
+    const file = await this.#folder(id).domain();
+    if (file === undefined) return { state: "shutoff" };
+    const { uuid } = parseLibvirtConfig(file.spec.config);
+    const restore = this.#parts.arriving.get(uuid);
+    if (restore !== undefined) return { state: this.#restored.has(restore) ? "suspended" : "incoming" };
+    const status = await this.#ask(uuid);
+    // A received guest may run already: a user resumed it, or the daemon died in `resume`. Report it as `incoming` all the
+    // same, because the journal decides whether it may run.
+    return file.mode === "incoming" && status.state === "running" ? { state: "incoming" } : status;
+  }
+
+  async guestStatus(id: string, uuid: string): Promise<DomainStatus> {
+    // Do not ask libvirt during a restore, when it takes no commands. Sojourn resumes only guests in `#ready`.
+    const isRestoring = this.#parts.arriving.has(uuid) && !this.#ready.has(id);
+    return isRestoring ? { state: "incoming" } : this.#ask(uuid);
+  }
+
+  /** Returns the path for an arriving disk. It names Sojourn and the domain, because users see it in libvirt's pools. */
+  arrivingFile(domain: string, vbd: string): string {
+    return join(this.#parts.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
+  }
+
+  #ask(uuid: string): Promise<DomainStatus> {
+    return askStatus(this.#parts.virsh, uuid);
+  }
+
+  async suspend(id: string): Promise<void> {
+    const { state } = await this.status(id);
+    if (state === "suspended") return;
+    const client = await this.#client(id);
+    if (state !== "running") throw badState("suspend", state);
+    await client.execute("stop");
+  }
+
+  async makeReady(id: string): Promise<void> {
+    if (this.#ready.has(id)) return;
+    const spec = await this.#specOf(id);
+    const { uuid, xml } = parseLibvirtConfig(spec.config);
+    await this.#parts.arriving.get(uuid);
+    const client = await this.#client(id);
+    const { exports: socketPath } = await this.#parts.sockets.of(uuid);
+    await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(xml) });
+    this.#ready.add(id);
+  }
+
+  async resume(id: string): Promise<void> {
+    const folder = this.#folder(id);
+    const file = await folder.domain();
+    const client = await this.#client(id);
+    const { uuid } = parseLibvirtConfig((file?.spec ?? (await this.#specOf(id))).config);
+    if (file?.mode === "incoming") {
+      await this.makeReady(id);
+      this.#frozen.release(uuid);
+      await client.execute("cont");
+      await announce(client);
+      return this.#arrived(file.spec);
+    }
+    this.#frozen.release(uuid);
+    const { state } = await this.status(id);
+    if (state === "running") return;
+    if (state !== "suspended") throw badState("resume", state);
+    if ((await client.execute("query-status")).status === "finish-migrate") await endEarlier(client);
+    await goOn(client);
+  }
+
+  /** Called when this host owns the received domain: makes it an ordinary domain of libvirt. */
+  async #arrived(spec: DomainSpec): Promise<void> {
+    const config = parseLibvirtConfig(spec.config);
+    this.#ready.delete(spec.id);
+    this.#parts.arriving.delete(config.uuid);
+    await this.#arrivals.owns(spec);
+    // End the window here: no QEMU event will, because the disks were opened before QEMU accepted commands.
+    void this.#parts.endWindow(spec.id);
+  }
+
+  async hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
+    const file = await this.#folder(domain.id).domain();
+    const { uuid } = parseLibvirtConfig(domain.config);
+    // If the guest ended between the handover and `resume`, the domain is off here, and libvirt must still define it.
+    if (file?.mode === "incoming" && hasEnded(await this.#ask(uuid))) await this.#arrived(file.spec);
+    await this.#arrivals.isWhole(domain);
+  }
+
+  /** Returns the settings unchanged: users change a libvirt domain with `virsh edit`. */
+  changeSettings({ config }: DomainSpec): ChangedSettings {
+    return { config, notes: [] };
+  }
+
+  async shutdown(id: string): Promise<void> {
+    const { state } = answered(await this.status(id));
+    if (state === "shutoff") return;
+    if (state !== "running") throw badState("shutdown", state);
+    const uuid = await this.#uuidOf(id);
+    await this.#parts.virsh.run("shutdown", uuid!);
+    const deadline = performance.now() + SHUTDOWN_TIMEOUT_MS;
+    for (let status = await this.status(id); !hasEnded(status); status = await this.status(id)) {
+      if (performance.now() > deadline) {
+        answered(status);
+        const reason = `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
+        throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+      }
+      await pause(STATE_POLL_MS);
+    }
+    this.#release(id);
+  }
+
+  /** Ends the domain at once. If it has left this host, libvirt forgets it. */
+  async destroy(id: string): Promise<void> {
+    const file = await this.#folder(id).domain();
+    if (file === undefined) return;
+    const { elsewhere } = this.#parts;
+    const { uuid } = parseLibvirtConfig(file.spec.config);
+    this.#release(id);
+    this.#frozen.release(uuid);
+    if (file.mode === "incoming") {
+      await this.#end(uuid);
+      return this.#staysAway(file.spec);
+    }
+    if (await elsewhere.hasLeft(uuid)) await this.#definitions.take(uuid);
+    await this.#end(uuid);
+  }
+
+  /** Undoes an arrival that was given up: libvirt must not start the domain here. */
+  async #staysAway(spec: DomainSpec): Promise<void> {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    this.#ready.delete(spec.id);
+    this.#parts.arriving.delete(uuid);
+    await this.#parts.elsewhere.leaves(uuid, pathsOf(spec));
+  }
+
+  async forget(id: string, twin?: { files: readonly string[] }): Promise<void> {
+    const folder = this.#folder(id);
+    const spec = (await folder.domain())?.spec;
+    if (spec === undefined) return;
+    for (const { name, path } of spec.vbds) {
+      if (path === this.arrivingFile(id, name) && !twin?.files.includes(path))
+        await rm(path, { force: true });
+    }
+    const { virsh, elsewhere, states } = this.#parts;
+    const { uuid } = parseLibvirtConfig(spec.config);
+    if (twin === undefined) {
+      if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
+      await elsewhere.isHere(uuid);
+    }
+    await refreshPools(virsh, spec);
+    await folder.remove();
+  }
+
+  #end(uuid: string): Promise<void> {
+    return endGuest(this.#parts.virsh, uuid);
+  }
+
+  async migrateOut(id: string): Promise<OutgoingMemory> {
+    const { sockets, elsewhere } = this.#parts;
+    const spec = await this.#specOf(id);
+    const { uuid } = parseLibvirtConfig(spec.config);
+    const { state } = await this.status(id);
+    if (state !== "running" && state !== "suspended") throw badState("migrate-out", state);
+    const client = await this.#client(id);
+    // Record now that the domain may leave. At the freeze, the guest would have to wait for this disk write.
+    const leaves = (): Promise<void> => elsewhere.leaves(uuid, pathsOf(spec));
+    await leaves();
+    const stays = (): Promise<void> => elsewhere.isHere(uuid);
+    try {
+      const isRunning = state === "running";
+      const openStream = (): ReturnType<LibvirtSockets["openStream"]> => sockets.openStream(uuid);
+      const options = { isRunning, openStream, unaskedStopMs: UNASKED_STOP_MS };
+      const memory = await QemuOutgoingMemory.begin(client, options);
+      return new LibvirtOutgoingMemory(memory, { uuid, leaves, stays, frozen: this.#frozen });
+    } catch (error) {
+      await stays();
+      throw error;
+    }
+  }
+
+  async migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
+    const { virsh, elsewhere, arriving } = this.#parts;
+    const { uuid, xml } = parseLibvirtConfig(spec.config);
+    const folder = this.#folder(spec.id);
+    await this.#makeRoom(spec.id, uuid);
+    this.#arrivals.forget(spec.id);
+    await folder.create(spec.id, { mode: "incoming", spec });
+    const machine = await this.#definitions.settle(spec, "xml");
+    await elsewhere.arrives(uuid, pathsOf(spec));
+    const began = LibvirtTaker.begin({
+      ...{ virsh, uuid, name: readDomain(xml).name, pipePath: join(folder.path, "memory") },
+      ...{ xml: machine, frozen: this.#frozen },
+      began: (restored) => {
+        restored.then(() => this.#restored.add(restored)).catch(() => undefined);
+        arriving.set(uuid, restored);
+        this.#ready.delete(spec.id);
+        this.#release(spec.id);
+        this.#parts.qmp.expect(uuid, restored);
+      },
+      started: (restored) => this.#openSockets(uuid, restored),
+      discarded: () => this.#staysAway(spec),
+    });
+    began.catch(() => this.#staysAway(spec));
+    return new FramedIncomingMemory(await began);
+  }
+
+  /** Opens the domain's sockets as soon as libvirt has made their folder, so that the frozen guest need not wait for that. */
+  async #openSockets(uuid: string, restored: Promise<unknown>): Promise<void> {
+    const over = new AbortController();
+    const end = (): void => over.abort();
+    restored.then(end, end);
+    while (!over.signal.aborted) {
+      const sockets = await this.#parts.sockets.of(uuid).catch(() => undefined);
+      if (sockets !== undefined) return;
+      await pause(FOLDER_POLL_MS);
+    }
+  }
+
+  async inspect(id: string): Promise<Record<string, unknown>> {
+    const spec = (await this.#folder(id).domain())?.spec;
+    const uuid = await this.#uuidOf(id);
+    return {
+      name: spec?.name,
+      memoryBytes: spec?.memoryBytes,
+      libvirtUuid: uuid,
+      ...(await this.status(id)),
+    };
+  }
+
+  #xmlOf(uuid: string): Promise<string> {
+    return this.#parts.virsh.run("dumpxml", uuid, "--migratable");
+  }
+
+  async #specOf(id: string): Promise<DomainSpec> {
+    const file = await this.#folder(id).domain();
+    if (file === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
+    return file.spec;
+  }
+
+  async #uuidOf(id: string): Promise<string | undefined> {
+    const file = await this.#folder(id).domain();
+    return file && parseLibvirtConfig(file.spec.config).uuid;
+  }
+
+  /** Connects to the domain's QEMU, and keeps the connection. Throws HYPERVISOR_NO_SUCH_DOMAIN if there is none. */
+  async #client(id: string): Promise<QmpClient> {
+    const known = await this.#leases.get(id)?.catch(() => undefined);
+    if (known !== undefined && !known.client.isClosed) return known.client;
+    const uuid = await this.#uuidOf(id);
+    if (uuid === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
+    const lease = this.#parts.qmp.acquire(uuid);
+    this.#leases.set(id, lease);
+    try {
+      const { client, release } = await lease;
+      client.onLoss(() => {
+        release();
+        this.#parts.onEnd?.(id);
+      });
+      return client;
+    } catch (cause) {
+      this.#leases.delete(id);
+      throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id }, { cause });
+    }
+  }
+
+  #release(id: string): void {
+    const lease = this.#leases.get(id);
+    this.#leases.delete(id);
+    lease?.then(
+      ({ release }) => release(),
+      () => undefined,
+    );
+  }
+
+  #folder(id: string): DomainFolder {
+    return new DomainFolder({ runDir: this.#parts.runDir, id });
+  }
+}

@@ -1,0 +1,168 @@
+/**
+ * libvirt's records of a domain's internal snapshots. The snapshots themselves are in the qcow2 images, and travel with them.
+ * Each record contains the whole machine, which `virsh snapshot-revert` starts as root. It may come from another host, so it
+ * is checked like the domain's own XML.
+ */
+
+import { rm, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { HypervisorError } from "../errors.ts";
+import type { DomainSpec } from "../hypervisor.ts";
+import { type LibvirtConfig, parseLibvirtConfig, SNAPSHOTS_BYTES_MAX } from "./config.ts";
+import type { XmlDisk } from "./disks.ts";
+import { readDomain } from "./domain-xml.ts";
+import { fingerprintOf } from "./drives.ts";
+import type { Virsh } from "./virsh.ts";
+import { elementsAt, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
+
+const MACHINES = ["domain", "inactiveDomain"];
+const KNOWN = [
+  ...MACHINES,
+  "name",
+  "description",
+  "state",
+  "parent",
+  "creationTime",
+  "memory",
+  "disks",
+  "cookie",
+];
+
+/**
+ * Reads the domain's snapshots from libvirt, each after its parent. `name`: the domain's name in libvirt. Throws
+ * HYPERVISOR_IMMOVABLE if one cannot move.
+ */
+export async function surveySnapshots(
+  virsh: Virsh,
+  spec: DomainSpec,
+  name: string,
+): Promise<Pick<LibvirtConfig, "snapshots">> {
+  const { uuid } = parseLibvirtConfig(spec.config);
+  const [checkpoint] = linesOf(await virsh.run("checkpoint-list", uuid, "--name"));
+  if (checkpoint !== undefined) {
+    const remedy = `${toType`virsh checkpoint-delete ${name} ${checkpoint}`} removes one; the next backup is then a full one`;
+    throw immovable("its checkpoints for incremental backups do not move", remedy);
+  }
+  const names = linesOf(await virsh.run("snapshot-list", uuid, "--name", "--topological"));
+  if (names.length === 0) return {};
+  // The command fails if no snapshot is the current one.
+  const current = await virsh.run("snapshot-current", uuid, "--name").catch(() => undefined);
+  const snapshots = [];
+  for (const snapshot of names) {
+    const xml = await virsh.run("snapshot-dumpxml", uuid, `--snapshotname=${snapshot}`, "--security-info");
+    const why = await whyImmovable(xml, spec);
+    if (why !== undefined)
+      throw immovable(`its snapshot ${snapshot} cannot move: ${why}`, forgetting(xml, name));
+    snapshots.push({ xml, isCurrent: snapshot === current });
+  }
+  if (JSON.stringify(snapshots).length > SNAPSHOTS_BYTES_MAX) {
+    const remedy = `${toType`virsh snapshot-delete ${name} SNAPSHOT`} removes one`;
+    throw immovable(`libvirt's records of its ${names.length} snapshots are too long to move`, remedy);
+  }
+  return { snapshots };
+}
+
+async function whyImmovable(xml: string, { vbds }: DomainSpec): Promise<string | undefined> {
+  const isVbd = (disk: XmlDisk): boolean =>
+    vbds.some(
+      ({ name, path, isQcow2 = false }) =>
+        name === disk.name && path === disk.path && isQcow2 === disk.isQcow2,
+    );
+  try {
+    for (const { disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {
+      if (!disks.every(isVbd)) return "the domain had other disks then";
+      for (const { path } of media)
+        if ((await fingerprintOf(path)) === undefined) return `its CD ${path} is gone`;
+    }
+    return undefined;
+  } catch (error) {
+    if (error instanceof HypervisorError && "reason" in error.detail) return error.detail.reason;
+    throw error;
+  }
+}
+
+/** Returns the XML of the machines in the domain's snapshots. Throws HYPERVISOR_IMMOVABLE, HYPERVISOR_BAD_SPEC. */
+export function snapshotMachines(config: string): string[] {
+  return (parseLibvirtConfig(config).snapshots ?? []).flatMap(({ xml }) => machinesIn(xml));
+}
+
+/** Says which CDs of the domain's snapshots this host lacks. `root`: the folder with the host's files. */
+export async function snapshotLacks(config: string, root = "/"): Promise<string[]> {
+  const { media, snapshots = [] } = parseLibvirtConfig(config);
+  const lacks: string[] = [];
+  for (const { xml } of snapshots) {
+    for (const { path } of machinesIn(xml).flatMap((machine) => readDomain(machine).media)) {
+      const found = await fingerprintOf(join(root, path));
+      if (found === undefined || found !== media?.[path])
+        lacks.push(
+          `the CD ${path} of a snapshot (copy it to this path, or at the source ${forgetting(xml)})`,
+        );
+    }
+  }
+  return lacks;
+}
+
+/**
+ * Defines the snapshots of an arrived domain in libvirt. `here` puts this host's paths into a machine's XML. `folder` is
+ * for a temporary file. Returns libvirt's reason for each snapshot that it refuses. A refusal does not throw: the domain
+ * must still run, and the snapshot stays in the images.
+ */
+export async function giveSnapshots(
+  virsh: Virsh,
+  config: string,
+  { here, folder }: { here(machine: string): string; folder: string },
+): Promise<string[]> {
+  const { uuid, snapshots = [] } = parseLibvirtConfig(config);
+  const file = join(folder, "snapshot.xml");
+  const refusals: string[] = [];
+  for (const { xml, isCurrent } of snapshots) {
+    const changes = machineElements(xml).map((element) => {
+      return { element, by: here(xml.slice(element.start, element.end)) };
+    });
+    await writeFile(file, replaced(xml, changes), { mode: 0o600 });
+    try {
+      await virsh.run("snapshot-create", uuid, file, "--redefine", ...(isCurrent ? ["--current"] : []));
+    } catch (error) {
+      // If libvirt is down, this command rejects, and the caller tries again. Otherwise libvirt has refused.
+      await virsh.run("dominfo", uuid);
+      refusals.push(`${textAt(parseXml(xml), "name")}: ${messageOf(error)}`);
+    } finally {
+      await rm(file, { force: true });
+    }
+  }
+  return refusals;
+}
+
+function forgetting(xml: string, domain = "DOMAIN"): string {
+  const name = textAt(parseXml(xml), "name");
+  return `${toType`virsh snapshot-delete ${domain} ${name} --metadata`} makes libvirt forget it, and changes no disk`;
+}
+
+function machinesIn(xml: string): string[] {
+  return machineElements(xml).map(({ start, end }) => xml.slice(start, end));
+}
+
+function machineElements(xml: string): XmlElement[] {
+  const snapshot = parseXml(xml);
+  const unknown = snapshot.children.find(({ name }) => !KNOWN.includes(name));
+  if (unknown !== undefined)
+    throw immovable(`Sojourn does not know \`${unknown.words}\` in it`, forgetting(xml));
+  const parts = [
+    ...elementsAt(snapshot, "memory"),
+    ...elementsAt(snapshot, "disks").flatMap((disks) => disks.children),
+  ];
+  const isInside = ({ attributes: { snapshot: kind = "", file }, children }: XmlElement): boolean =>
+    ["internal", "no"].includes(kind) && file === undefined && children.length === 0;
+  if (!parts.every(isInside)) throw immovable("it is an external one, in files of its own", forgetting(xml));
+  return snapshot.children.filter(({ name }) => MACHINES.includes(name));
+}
+
+function linesOf(text: string): string[] {
+  return text.split("\n").filter((line) => line !== "");
+}
+
+function immovable(reason: string, remedy: string): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
+}

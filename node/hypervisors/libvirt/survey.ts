@@ -1,0 +1,129 @@
+/** Reads a domain from libvirt before it moves, and checks the settings of one that arrives. */
+
+import { existsSync } from "node:fs";
+import { toType } from "../../../protocol/command-text.ts";
+import { badSpec, HypervisorError } from "../errors.ts";
+import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
+import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
+import { qcow2Of, refuseOtherFormats } from "./disks.ts";
+import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
+import { ejection, fingerprintOf } from "./drives.ts";
+import { hasHook } from "./elsewhere.ts";
+import type { FirmwareStates } from "./firmware-state.ts";
+import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
+import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
+
+type SurveyParts = { virsh: Virsh; states: FirmwareStates };
+
+const SETUP = "`sojourn setup --libvirt` installs it";
+const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
+
+/** Implements `Hypervisor.check`. `root`, under which the host's paths are looked up, is `/` except in tests. */
+export function checkHere(
+  { config, memoryBytes }: Pick<DomainSpec, "config" | "memoryBytes">,
+  root = "/",
+): void {
+  const { uuid, xml, definition, qcow2 } = parseLibvirtConfig(config);
+  for (const text of [xml, definition, ...snapshotMachines(config)].filter((each) => each !== "")) {
+    const domain = readDomain(text);
+    refuseOtherFormats(domain.disks, qcow2);
+    if (domain.uuid !== uuid) throw badSpec("config", "the UUID in its XML is another one");
+    // Check only the running machine's memory size: the XML for the next start may have another one.
+    if (text === xml && domain.memoryBytes !== memoryBytes)
+      throw badSpec("memoryBytes", `its XML says ${domain.memoryBytes}`);
+    if (!EMULATOR.test(domain.emulator) || !existsSync(domain.emulator))
+      throw badSpec("config", `this host has no emulator ${domain.emulator}`);
+  }
+  if (!hasHook(root))
+    throw badSpec(
+      "config",
+      `this host lacks libvirt's hook, without which a domain could run twice: ${SETUP}`,
+    );
+}
+
+/**
+ * Returns the domain's settings, with its machine as libvirt describes it now. Throws HYPERVISOR_IMMOVABLE if the domain cannot
+ * move.
+ */
+export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: DomainStatus): Promise<string> {
+  if (status.isSilent) throw immovable("libvirt does not say whether it runs", "start libvirt");
+  try {
+    return JSON.stringify(await settingsOf(parts, spec, status));
+  } catch (error) {
+    if (!(error instanceof VirshError)) throw error;
+    // Do not fall back to the stored settings: their definition and TPM state may be out of date.
+    if (!isNoDomain(error.text))
+      throw immovable(`libvirt does not describe it: ${error.text}`, "start libvirt");
+    const remedy = `${toType`sojourn start ${spec.name}`} defines it again; ${toType`sojourn release ${spec.name}`} forgets it`;
+    throw immovable("libvirt has no such domain on this host any more", remedy);
+  }
+}
+
+async function settingsOf(
+  { virsh, states }: SurveyParts,
+  spec: DomainSpec,
+  { state }: DomainStatus,
+): Promise<LibvirtConfig> {
+  const { uuid } = parseLibvirtConfig(spec.config);
+  const definition = await virsh.run("dumpxml", uuid, "--inactive", "--security-info");
+  const xml = isOff(state) ? definition : await virsh.run("dumpxml", uuid, "--migratable", "--security-info");
+  const info = await virsh.run("dominfo", uuid);
+  const domain = readDomain(xml);
+  const machines = [domain, readDomain(definition)];
+  for (const each of machines) refuseOtherDisks(spec, each);
+  if (/^Managed save:\s+yes/m.test(info)) {
+    const remedy = `${toType`virsh start ${domain.name}`} goes on with it, ${toType`virsh managedsave-remove ${domain.name}`} drops it`;
+    throw immovable("libvirt has saved its memory to a file, which does not move", remedy);
+  }
+  const images = { ...qcow2Of(domain.disks), ...(await surveySnapshots(virsh, spec, domain.name)) };
+  const autostart = /^Autostart:\s+enable/m.test(info);
+  const firmware = await states.read(
+    uuid,
+    machines.map((machine) => machine.firmware),
+  );
+  const media = await fingerprintsOf([
+    ...machines,
+    ...snapshotMachines(JSON.stringify({ uuid, ...images })).map(readDomain),
+  ]);
+  // Leave out unused fields, because hosts of an earlier version refuse fields that they do not know.
+  return {
+    uuid,
+    xml,
+    definition,
+    autostart,
+    ...images,
+    ...(firmware && { state: firmware }),
+    ...(media && { media }),
+  };
+}
+
+async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
+  const found: Record<string, string> = {};
+  for (const { name, media } of machines) {
+    for (const { drive, path } of media) {
+      const fingerprint = found[path] ?? (await fingerprintOf(path));
+      if (fingerprint === undefined)
+        throw immovable(`${path} in its drive is gone, or is not the image of a CD`, ejection(name, drive));
+      found[path] = fingerprint;
+    }
+  }
+  return Object.keys(found).length === 0 ? undefined : found;
+}
+
+function refuseOtherDisks({ name, vbds }: DomainSpec, { name: libvirtName, disks }: LibvirtDomain): void {
+  const isSame =
+    vbds.length === disks.length &&
+    vbds.every((vbd) =>
+      disks.some(
+        (disk) => disk.name === vbd.name && disk.path === vbd.path && disk.isQcow2 === (vbd.isQcow2 ?? false),
+      ),
+    );
+  if (isSame) return;
+  const theirs = disks.map((disk) => `${disk.name} (${disk.path})`).join(", ");
+  const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create ${name} --from-libvirt ${libvirtName}`}`;
+  throw immovable(`its disks in libvirt are others now: ${theirs}`, remedy);
+}
+
+function immovable(reason: string, remedy: string): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
+}

@@ -1,0 +1,157 @@
+/**
+ * Has libvirt run one throw-away guest, as a transient domain under a name and UUID of its own. libvirt ends that domain when
+ * the `virsh` that has created it ends, and that `virsh` ends with this process.
+ *
+ * libvirt's QEMU can only open sockets in a folder that exists once it runs. So the domain is created paused, with empty files
+ * as its disks, and gets our exports before it runs.
+ */
+
+import { once } from "node:events";
+import { createWriteStream } from "node:fs";
+import { mkdir, rm, truncate, writeFile } from "node:fs/promises";
+import { connect, createServer } from "node:net";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { messageOf } from "../../../protocol/errors.ts";
+import { DomainFolder } from "../domain-folder.ts";
+import { HypervisorError } from "../errors.ts";
+import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
+import { exportOptions } from "../qmp/vbd-nodes.ts";
+import { parseLibvirtConfig } from "./config.ts";
+import { statusOf } from "./domain-state.ts";
+import { unpacked } from "./firmware-state.ts";
+import { LibvirtSockets } from "./sockets.ts";
+import { trialXml } from "./trial-xml.ts";
+import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
+
+export type LibvirtTrialParts = {
+  virsh: Virsh;
+  runDir: string;
+  /** A temporary folder for the empty disk files. libvirt's guests must be able to open files in it. */
+  filesFolder: string;
+  bridge: string | undefined;
+  /** Per vbd: the size of the disk that the guest sees. */
+  diskBytes: readonly number[];
+  /** Lets QEMU reach the guest's exports on a socket with this path. */
+  serveExports(unixPath: string): Promise<unknown>;
+};
+
+type BlockDevice = { qdev?: string; inserted?: { image: { filename: string } } };
+
+export class LibvirtTrialGuest implements TrialGuest {
+  readonly #parts: LibvirtTrialParts;
+  /** Clean-up functions that `start` adds and `destroy` calls. */
+  readonly #ends: (() => unknown)[] = [];
+
+  constructor(parts: LibvirtTrialParts) {
+    this.#parts = parts;
+  }
+
+  async start(spec: DomainSpec): Promise<void> {
+    const { virsh, filesFolder, bridge, diskBytes, serveExports } = this.#parts;
+    const { id: uuid, name, vbds } = spec;
+    const folder = this.#folder(uuid);
+    await folder.create(uuid, { mode: "boot", spec });
+    await mkdir(filesFolder, { recursive: true, mode: 0o711 });
+    const files = new Map(vbds.map((vbd) => [vbd.name, join(filesFolder, `${vbd.name}.img`)]));
+    for (const [index, vbd] of vbds.entries()) {
+      await writeFile(files.get(vbd.name)!, "", { mode: 0o600 });
+      await truncate(files.get(vbd.name)!, diskBytes[index]);
+    }
+    const { definition, xml, state } = parseLibvirtConfig(spec.config);
+    const nvram = join(filesFolder, "VARS.fd");
+    if (state?.nvram !== undefined) await writeFile(nvram, unpacked(state.nvram), { mode: 0o600 });
+    const [xmlPath, serialPath] = [join(folder.path, "domain.xml"), folder.streamPath("serial")];
+    const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, nvram, serialPath, bridge };
+    await writeFile(xmlPath, trialXml(definition || xml, machine));
+    await this.#create(xmlPath);
+    const { exports: socketPath } = await new LibvirtSockets(virsh, serveExports).of(uuid);
+    const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];
+    for (const [index, { name: vbd, exportName, isQcow2 }] of vbds.entries()) {
+      const device = devices.find(({ inserted }) => inserted?.image.filename === files.get(vbd))?.qdev;
+      // Skip a disk that was removed from the domain's definition: the trial guest boots from that definition.
+      if (device === undefined) continue;
+      const format = isQcow2 ? { driver: "qcow2", backing: null } : { driver: "raw" };
+      const node = `trial${index}`;
+      const file = exportOptions(`${node}-export`, { socketPath, exportName });
+      await this.#execute(uuid, "blockdev-add", { ...format, "node-name": node, discard: "unmap", file });
+      await this.#execute(uuid, "qom-set", {
+        path: device.replace(/\/virtio-backend$/, ""),
+        property: "drive",
+        value: node,
+      });
+    }
+    await this.#relayConsole(serialPath, folder);
+    await virsh.run("resume", uuid);
+  }
+
+  async status(id: string): Promise<DomainStatus> {
+    try {
+      return statusOf(await this.#parts.virsh.run("domstate", id, "--reason"));
+    } catch (error) {
+      if (error instanceof VirshError && isNoDomain(error.text)) return { state: "shutoff" };
+      return { state: "crashed", isSilent: true, detail: messageOf(error) };
+    }
+  }
+
+  async inspect(id: string): Promise<Record<string, unknown>> {
+    return { consolePath: this.#folder(id).serialPath };
+  }
+
+  async destroy(id: string): Promise<void> {
+    // Ignore the error: the guest has ended, or it ends with the `virsh` that has created it.
+    await this.#parts.virsh.run("destroy", id).catch(() => undefined);
+    for (const end of this.#ends.splice(0)) end();
+    await rm(this.#parts.filesFolder, { recursive: true, force: true });
+    await this.#folder(id).remove();
+  }
+
+  async #create(xmlPath: string): Promise<void> {
+    const { input, output, end } = this.#parts.virsh.open();
+    this.#ends.push(end);
+    // `virsh` reads quotes as a shell does. `pwd` prints "/", which marks the end of the answer.
+    input.write(`create '${xmlPath.replaceAll("'", "'\\''")}' --paused --autodestroy\npwd\n`);
+    const errors: string[] = [];
+    for await (const printed of createInterface({ input: output })) {
+      const line = printed.replace(/^(?:virsh # )+/, "");
+      if (line === "/") break;
+      if (line.startsWith("error: ")) errors.push(line.slice("error: ".length));
+    }
+    output.resume();
+    if (errors.length > 0) throw new VirshError("create", errors.join("; "));
+  }
+
+  async #execute(uuid: string, execute: string, args: object): Promise<unknown> {
+    const command = JSON.stringify({ execute, arguments: args });
+    const answer = JSON.parse(await this.#parts.virsh.run("qemu-monitor-command", uuid, command));
+    if (answer.error === undefined) return answer.return;
+    throw new HypervisorError({
+      code: "HYPERVISOR_PROCESS_FAILED",
+      reason: `${execute}: ${answer.error.desc}`,
+    });
+  }
+
+  /** Relays the guest's console: writes its output to the log, and passes users' input on. QEMU serves only one client. */
+  async #relayConsole(qemuPath: string, { consoleLogPath, serialPath }: DomainFolder): Promise<void> {
+    const port = connect(qemuPath);
+    this.#ends.push(() => port.destroy());
+    await once(port, "connect");
+    // Ignore errors: `status` reports when the guest ends, and a full disk ends the trial anyway.
+    const ignore = (): void => undefined;
+    const log = createWriteStream(consoleLogPath, { flags: "a", mode: 0o600 }).on("error", ignore);
+    port.on("error", ignore).pipe(log);
+    const keys = createServer((client) => {
+      this.#ends.push(() => client.destroy());
+      client.on("error", ignore).pipe(port, { end: false });
+    });
+    this.#ends.push(
+      () => log.destroy(),
+      () => keys.close(),
+    );
+    await once(keys.listen(serialPath), "listening");
+  }
+
+  #folder(id: string): DomainFolder {
+    return new DomainFolder({ runDir: this.#parts.runDir, id });
+  }
+}

@@ -1,0 +1,82 @@
+/** Checks whether a QEMU that another program started can be adopted, and ends an adopted one. */
+
+import { realpath } from "node:fs/promises";
+import { badSpec, HypervisorError } from "../errors.ts";
+import type { DomainSpec } from "../hypervisor.ts";
+import type { BlockNodeInfo } from "../qmp/commands.ts";
+import type { QmpClient } from "../qmp/qmp-client.ts";
+import { vbdNode } from "../qmp/vbd-nodes.ts";
+import { parseQemuConfig } from "./config.ts";
+import { isPlain, upperNodesOf } from "./raw-nodes.ts";
+import { stateOf } from "./run-state.ts";
+import { whyImmovable } from "./version.ts";
+
+/**
+ * Checks whether a QEMU that another program started can be adopted. Throws HYPERVISOR_BAD_SPEC if QEMU is too old or
+ * if its vbds differ from the specification, and HYPERVISOR_BAD_STATE if its guest is off.
+ */
+export async function checkAdoptable(client: QmpClient, { vbds, config }: DomainSpec): Promise<void> {
+  const tooOld = await whyImmovable(client, "its QEMU");
+  if (tooOld !== undefined) throw badSpec("config", tooOld);
+  const { state } = stateOf(await client.execute("query-status"));
+  if (state !== "running" && state !== "suspended") {
+    throw new HypervisorError({ code: "HYPERVISOR_BAD_STATE", operation: "adopt", state });
+  }
+  const nodes = await client.execute("query-named-block-nodes", { flat: true });
+  const names = namedNodes({ vbds, config });
+  for (const [index, { name, sizeBytes, path }] of vbds.entries()) {
+    const nodeName = names[index] ?? "";
+    const node = nodes.find((one) => one["node-name"] === nodeName);
+    const isUsable = ({ drv }: BlockNodeInfo): boolean => drv === "raw" || isPlain(drv);
+    if (node === undefined) {
+      const usable = nodes.filter(isUsable).map((one) => one["node-name"]);
+      throw badVbds(
+        `its QEMU has no raw block node "${nodeName}" for the vbd ${name}, but ${usable.join(", ") || "none at all"}; ` +
+          `"nodes" in the configuration says which are the vbds'`,
+      );
+    }
+    if (!isUsable(node)) {
+      throw badVbds(
+        `the block node "${nodeName}" of the vbd ${name} is ${node.drv}, and a vbd is raw; ` +
+          "shut the guest down, and `sojourn create NAME --hypervisor qemu --memory SIZE --image FILE --flatten` takes what it sees",
+      );
+    }
+    const { filename, "virtual-size": size } = node.image;
+    if (size !== sizeBytes) throw badVbds(`${name} has ${sizeBytes} bytes, and ${size} in its QEMU`);
+    // QEMU must have the same file open that `path` names, because our export of `path` will replace QEMU's own
+    // access to its file.
+    if (path !== undefined && (await realpath(filename).catch(() => filename)) !== (await realpath(path))) {
+      throw badVbds(`${name} is ${path}, and ${filename} in its QEMU`);
+    }
+  }
+}
+
+/** Returns the names of the vbds' block nodes in a QEMU that another program started. */
+export function namedNodes({ vbds, config }: Pick<DomainSpec, "vbds" | "config">): readonly string[] {
+  return parseQemuConfig(config).nodes ?? vbds.map((_, index) => vbdNode(index));
+}
+
+/**
+ * Returns the domain's settings, with the names of the block nodes that the guest's devices will use: see
+ * raw-nodes.ts.
+ */
+export async function withUpperNodes(client: QmpClient, spec: DomainSpec): Promise<string> {
+  const names = namedNodes(spec);
+  const nodes = await upperNodesOf(client, names);
+  if (nodes.every((name, index) => name === names[index])) return spec.config;
+  const settings: object = JSON.parse(spec.config);
+  return JSON.stringify({ ...settings, nodes });
+}
+
+/** Asks an adopted QEMU to quit: its process id is not known. */
+export async function quitAdopted(client: QmpClient | undefined): Promise<void> {
+  if (client === undefined) return;
+  const { promise, resolve } = Promise.withResolvers<void>();
+  client.onLoss(() => resolve());
+  await client.execute("quit").catch(() => undefined);
+  await promise;
+}
+
+function badVbds(reason: string): HypervisorError {
+  return badSpec("vbds", reason);
+}

@@ -1,0 +1,159 @@
+/**
+ * Decides under which user id, and in which sandbox, this host's QEMUs run. A guest that takes over its QEMU process
+ * then has no more than its own disks and network. Such a sandboxed QEMU opens nothing itself: see opened-parts.ts.
+ */
+
+import { execFile } from "node:child_process";
+import { createHash } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { promisify } from "node:util";
+import { descriptorCalls } from "../../system/descriptors.ts";
+import { shortageOf } from "../../system/shortage.ts";
+import { HypervisorError } from "../errors.ts";
+import { bridgeHelper } from "./bridge-helper.ts";
+import type { QemuConfig, QemuHostOptions } from "./config.ts";
+import { standIns } from "./stand-ins.ts";
+
+export type Ids = { uid: number; gid: number };
+
+export type Guard = {
+  /** Returns the user and group id under which the domain's QEMU runs. */
+  idsOf(domain: string): Ids;
+  /** The value of QEMU's option `-sandbox`; undefined if this QEMU or this kernel lacks seccomp. */
+  sandbox: string | undefined;
+};
+
+/**
+ * `lacks`: which part of this protection the host cannot give. `remedy`: how to change that. `sojourn doctor` shows
+ * both.
+ */
+export type Guarding = { guard?: Guard; lacks?: string; remedy?: string };
+
+type Options = Pick<QemuHostOptions, "executable" | "user">;
+
+/**
+ * The same settings as libvirt's: QEMU may not start programs, gain privileges, or use system calls that only old
+ * programs need.
+ */
+const SANDBOX = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
+/**
+ * Without `qemu.user` each domain has a user id of its own, so that no guest can signal or trace another's QEMU.
+ * According to systemd's list of user ids, nothing else uses this range.
+ */
+const OWN_IDS = { first: 0x7000_0000, count: 0x0800_0000 };
+/** Used if the daemon runs in a container that does not have the ids above. */
+const NOBODY: Ids = { uid: 65_534, gid: 65_534 };
+/** Wait at most this long for QEMU's answer to a test. Usually it takes a tenth of a second. */
+const PROBE_TIMEOUT_MS = 60_000;
+
+const run = promisify(execFile);
+const found = new Map<string, Guarding>();
+
+/**
+ * Finds out, by trying, how well this host can protect itself from its QEMUs. Throws HYPERVISOR_PROCESS_FAILED if
+ * this host does not know the user that `qemu.user` names.
+ */
+export async function guardingOf({ executable, user }: Options): Promise<Guarding> {
+  // Only root can run QEMU as another user. Any other daemon's QEMU has no privileges to lose.
+  if (process.geteuid?.() !== 0) return {};
+  if (user === "root" || user === "0")
+    return { lacks: "a user of its own: qemu.user is root", remedy: "remove qemu.user from config.json" };
+  const key = JSON.stringify([executable, user]);
+  const known = found.get(key);
+  if (known !== undefined) return known;
+  const guarding = await tried({ executable, user });
+  // Remember the result only if this host lacks nothing. Otherwise test again next time, because the missing part may
+  // be installed meanwhile.
+  if (guarding.lacks === undefined) found.set(key, guarding);
+  return guarding;
+}
+
+async function tried({ executable, user }: Options): Promise<Guarding> {
+  const idsOf = user === undefined ? ownIds() : await idsOfUser(user);
+  if (descriptorCalls() === undefined) {
+    if (user !== undefined)
+      throw failed(`qemu.user needs Sojourn's native library, which does not load here`);
+    return {
+      lacks: "a user of its own: Sojourn's native library does not load",
+      remedy: "a system with glibc",
+    };
+  }
+  const ids = idsOf("");
+  // True if QEMU starts with these arguments. With `-cpu help` it only lists processors and exits, but it does so
+  // after it has put itself into the sandbox.
+  const starts = async (args: readonly string[]): Promise<boolean> => {
+    try {
+      await run(executable, [...args, "-cpu", "help"], { ...ids, cwd: "/", timeout: PROBE_TIMEOUT_MS });
+      return true;
+    } catch (error) {
+      // QEMU did not answer in time, or the host lacks memory or processes. That does not prove that the sandbox is
+      // missing.
+      if ((error as { killed?: boolean }).killed === true || shortageOf(error) !== undefined) throw error;
+      return false;
+    }
+  };
+  if (await starts(["-sandbox", SANDBOX])) return { guard: { idsOf, sandbox: SANDBOX } };
+  if (user !== undefined || (await starts([])))
+    return {
+      guard: { idsOf, sandbox: undefined },
+      lacks: "seccomp: this QEMU or this kernel has none",
+      remedy: "a QEMU built with seccomp, as distributions have it",
+    };
+  return {
+    lacks: `a user of its own: only root can run ${executable}`,
+    remedy: "let all users read QEMU and the folders above it",
+  };
+}
+
+function ownIds(): Guard["idsOf"] {
+  const { first, count } = OWN_IDS;
+  if (!isMapped(first, count)) return () => NOBODY;
+  return (domain) => {
+    const uid = first + (createHash("sha256").update(domain).digest().readUInt32LE() % count);
+    return { uid, gid: uid };
+  };
+}
+
+/** True if this process's user namespace has these ids. */
+function isMapped(first: number, count: number): boolean {
+  return readFileSync("/proc/self/uid_map", "utf8")
+    .trim()
+    .split("\n")
+    .map((line) => line.trim().split(/\s+/).map(Number))
+    .some(([start = 0, , length = 0]) => start <= first && first + count <= start + length);
+}
+
+/** Reads `user`: a name, a user id, or a user id and a group id with a colon between them, as `chown` takes them. */
+async function idsOfUser(user: string): Promise<Guard["idsOf"]> {
+  const [, uid, gid = uid] = /^(\d+)(?::(\d+))?$/.exec(user) ?? [];
+  if (uid !== undefined) return () => ({ uid: Number(uid), gid: Number(gid) });
+  try {
+    const [one, other] = await Promise.all(["-u", "-g"].map((which) => run("id", [which, "--", user])));
+    const ids = { uid: Number(one!.stdout), gid: Number(other!.stdout) };
+    return () => ids;
+  } catch (cause) {
+    throw failed(`this host does not know the user "${user}" that qemu.user names`, cause);
+  }
+}
+
+/**
+ * Returns why this domain's QEMU has to run as root, although those of other domains do not; undefined if it does not
+ * have to.
+ */
+export function needForRoot(
+  { arguments: args, nics }: Pick<QemuConfig, "arguments" | "nics">,
+  { executable }: Pick<QemuHostOptions, "executable">,
+): string | undefined {
+  const isOnBridge = nics.some(({ backend }) => backend.type === "bridge");
+  if (isOnBridge && bridgeHelper(executable) === undefined)
+    return "only QEMU itself knows where its helper for bridges is";
+  const described = standIns(args);
+  const isMachineOnly = args.every((value, index) => value.replace(/^--/, "-") === described?.[index]);
+  // An argument may name a file that only root can read.
+  const namesFile = args.some((value) => /(?:^|[=:"])\/(?!dev\/u?random\b)/.test(value));
+  return isMachineOnly && !namesFile ? undefined : "its own arguments may name anything on this host";
+}
+
+function failed(reason: string, cause?: unknown): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
+}

@@ -1,0 +1,86 @@
+/**
+ * Starts a domain's QEMU. If this host allows it, QEMU runs under a user id of its own and in a sandbox ("guarded"),
+ * and inherits the descriptors of all that it needs. Otherwise it runs as the daemon's user and opens its files
+ * itself.
+ */
+
+import type { DomainFolder } from "../domain-folder.ts";
+import type { DomainSpec, VbdAttachment } from "../hypervisor.ts";
+import { guestSocketPath } from "../qmp/guest-sockets.ts";
+import type { QmpConnections, QmpLease } from "../qmp/qmp-connections.ts";
+import { type LaunchMode, qemuArguments } from "./command-line.ts";
+import type { QemuConfig, QemuHostOptions } from "./config.ts";
+import { type Guard, guardingOf, needForRoot } from "./guard.ts";
+import { kvmAccess } from "./kvm-access.ts";
+import { limitQemu } from "./limits.ts";
+import { openParts } from "./opened-parts.ts";
+import { launchQemu, type QemuExit } from "./qemu-process.ts";
+
+export type LaunchParts = {
+  spec: DomainSpec;
+  config: QemuConfig;
+  mode: LaunchMode;
+  /** The arguments for a QEMU that opens its files and sockets itself. */
+  args: readonly string[];
+  host: QemuHostOptions;
+  qmp: QmpConnections;
+  /** The folder with the sockets to which sandboxed QEMUs may connect. If undefined, QEMU runs as the daemon's user. */
+  guestSockets: string | undefined;
+  log: { warn(message: string, fields?: Record<string, unknown>): void } | undefined;
+  /** Ends QEMU after this time. */
+  secondsMax?: number;
+  onExit(exit: QemuExit): void;
+};
+
+/** Starts the domain's QEMU. `uid`: the user id under which it runs; undefined if that is the daemon's. */
+export async function launchDomain(
+  folder: DomainFolder,
+  parts: LaunchParts,
+): Promise<{ pid: number; lease: QmpLease; uid?: number }> {
+  const { spec, config, mode, args, host, guestSockets } = parts;
+  const { qmp, secondsMax, onExit } = parts;
+  const { executable } = host;
+  const guard = guestSockets === undefined ? undefined : await guardFor(parts);
+  if (guestSockets === undefined || guard === undefined)
+    return launchQemu(folder, { executable, args, qmp, onExit, secondsMax });
+  const kvm = await kvmAccess(host);
+  const options = { config, host, guestSockets, passesKvm: kvm.isPassed };
+  const opened = await openParts(folder, options).catch(async (error: unknown) => {
+    // Remove the folder: a domain without a folder counts as off, and not as crashed.
+    await folder.remove();
+    throw error;
+  });
+  try {
+    const { uid, gid } = guard.idsOf(spec.id);
+    const ids = { uid, gid: kvm.gid ?? gid };
+    const guardedArgs = [
+      ...(guard.sandbox === undefined ? [] : ["-sandbox", guard.sandbox]),
+      ...qemuArguments({ ...spec, vbds: asGuestsSee(spec.vbds) }, config, {
+        ...{ folder, host, mode, opened: opened.names },
+      }),
+    ];
+    const launched = await launchQemu(folder, {
+      ...{ executable, args: guardedArgs, qmp, onExit, secondsMax },
+      guarded: { ids, opened },
+    });
+    await limitQemu(launched.pid, spec);
+    return { ...launched, uid };
+  } finally {
+    opened.close();
+  }
+}
+
+/** Returns the vbds with the path by which a sandboxed QEMU reaches their socket. */
+export function asGuestsSee(vbds: readonly VbdAttachment[]): VbdAttachment[] {
+  return vbds.map((vbd) => ({ ...vbd, socketPath: guestSocketPath(vbd.socketPath) }));
+}
+
+async function guardFor({ spec, config, host, log }: LaunchParts): Promise<Guard | undefined> {
+  const { guard } = await guardingOf(host);
+  // If the administrator has named a user (`qemu.user`), every domain's QEMU runs as that user, even if the domain
+  // would need root.
+  const reason = host.user === undefined ? needForRoot(config, host) : undefined;
+  if (guard === undefined || reason === undefined) return guard;
+  log?.warn("QEMU runs as root, without a sandbox", { domain: spec.id, reason });
+  return undefined;
+}

@@ -1,0 +1,96 @@
+/** Opens the host's side of a network card for a QEMU in a sandbox, which cannot do that itself. */
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { closeSync, openSync } from "node:fs";
+import { begun } from "../../system/child-process.ts";
+import { descriptorCalls } from "../../system/descriptors.ts";
+import { HypervisorError } from "../errors.ts";
+import { bridgeHelper, bridgeTrouble, HELPER } from "./bridge-helper.ts";
+import { netdevOf } from "./command-line.ts";
+import type { Nic } from "./config.ts";
+
+// Constants from Linux's header if_tun.h.
+const TUNSETIFF = 0x4004_54ca;
+const IFF_TAP = 0x0002;
+const IFF_NO_PI = 0x1000;
+const IFF_VNET_HDR = 0x4000;
+/** `struct ifreq`: a name of at most 15 characters, then the flags. */
+const IFREQ_BYTES = 40;
+const NAME_BYTES = 16;
+
+type Parts = {
+  executable: string;
+  /** Lets QEMU inherit the descriptor, and returns the number that it has in QEMU. */
+  add(fd: number): number;
+};
+
+/**
+ * Opens the host's side of a network card, and returns the value of QEMU's option `-netdev` for it, without the id.
+ * Throws HYPERVISOR_PROCESS_FAILED.
+ */
+export async function openNetdev(backend: Nic["backend"], { executable, add }: Parts): Promise<string> {
+  switch (backend.type) {
+    case "tap":
+      return `tap,fd=${add(openTap(backend.interface))}`;
+    case "bridge":
+      return `tap,fd=${add(await tapOnBridge(backend.bridge, executable))}`;
+    case "stream": {
+      const fd = descriptorCalls()!.connectTo(backend.path);
+      // If nothing listens at the path, there is no connection to pass on, so let QEMU try to connect. QEMU fails as
+      // well, and the guest gets a network card that seems to have no cable.
+      return fd === undefined ? netdevOf(backend) : `stream,server=off,addr.type=fd,addr.str=${add(fd)}`;
+    }
+    case "user":
+      return netdevOf(backend);
+  }
+}
+
+/** Opens the tap interface as QEMU does. If there is none of that name, the kernel creates it. */
+function openTap(name: string): number {
+  if (Buffer.byteLength(name) >= NAME_BYTES) throw failed(`the tap's name ${name} is too long`);
+  const fd = openSync("/dev/net/tun", "r+");
+  try {
+    const request = Buffer.alloc(IFREQ_BYTES);
+    request.write(name);
+    request.writeUInt16LE(IFF_TAP | IFF_NO_PI | IFF_VNET_HDR, NAME_BYTES);
+    descriptorCalls()!.ioctl(fd, TUNSETIFF, request);
+    return fd;
+  } catch (cause) {
+    closeSync(fd);
+    throw failed(`the tap ${name} cannot be opened: ${(cause as Error).message}`, cause);
+  }
+}
+
+/**
+ * Runs QEMU's own helper, which creates a tap interface on the bridge. The helper accepts only bridges that
+ * /etc/qemu/bridge.conf allows. It sends the tap's descriptor to the socket that it inherits.
+ */
+async function tapOnBridge(bridge: string, executable: string): Promise<number> {
+  const helper = bridgeHelper(executable);
+  if (helper === undefined) throw failed(`this host has no ${HELPER}`);
+  const { pair, receive } = descriptorCalls()!;
+  const [ours, theirs] = pair();
+  try {
+    const child = spawn(helper, ["--use-vnet", "--fd=3", `--br=${bridge}`], {
+      stdio: ["ignore", "ignore", "pipe", theirs],
+    });
+    await begun(child);
+    let said = "";
+    child.stderr!.setEncoding("utf8").on("data", (text: string) => {
+      said += text;
+    });
+    const [code] = await once(child, "close");
+    const tap = code === 0 ? receive(ours) : undefined;
+    if (tap === undefined)
+      throw failed(bridgeTrouble(said, bridge) ?? `${helper} made no tap on ${bridge}: ${said.trim()}`);
+    return tap;
+  } finally {
+    closeSync(ours);
+    closeSync(theirs);
+  }
+}
+
+function failed(reason: string, cause?: unknown): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
+}

@@ -1,0 +1,73 @@
+/**
+ * Chooses the machine of a new domain: the newest one that every host of the cluster can build. An old QEMU lacks the
+ * machines of later versions.
+ */
+
+import { execFile } from "node:child_process";
+import { promisify } from "node:util";
+import { toType } from "../../../protocol/command-text.ts";
+import { DEFAULT_MACHINE, parseQemuConfig } from "./config.ts";
+import { isOlder } from "./version.ts";
+
+const run = promisify(execFile);
+const TIMEOUT_MS = 5_000;
+const VERSIONED = /^pc-q35-(\d+)\.(\d+)$/;
+
+/** Returns the q35 machine types that this host's QEMU offers; none if it has no QEMU. */
+export async function machinesOf(executable: string): Promise<string[]> {
+  const listed = await run(executable, ["-machine", "help"], { cwd: "/", timeout: TIMEOUT_MS }).then(
+    ({ stdout }) => stdout,
+    () => "",
+  );
+  return listed
+    .split("\n")
+    .map((line) => line.split(" ", 1)[0]!)
+    .filter((name) => VERSIONED.test(name));
+}
+
+/** True if a machine type must still be chosen. False if the settings name one, or the socket of a QEMU that runs already. */
+export function isMachineOpen(text: string): boolean {
+  const { qmp } = parseQemuConfig(text);
+  return qmp === undefined && !("machine" in settingsIn(text));
+}
+
+/**
+ * Adds a machine type to the settings of a new domain: the newest one that all hosts offer, up to `DEFAULT_MACHINE`. If the
+ * hosts have none in common, takes this host's newest. `elsewhere`: the types of each other host; an empty list is ignored.
+ * Changes nothing if the result is the default machine.
+ */
+export function withMachine(
+  text: string,
+  { here, elsewhere }: { here: readonly string[]; elsewhere: readonly (readonly string[])[] },
+): string {
+  if (!isMachineOpen(text)) return text;
+  const known = here.filter((name) => !isOlder(versionOf(DEFAULT_MACHINE), versionOf(name)));
+  const others = elsewhere.filter((list) => list.length > 0);
+  const common = known.filter((name) => others.every((list) => list.includes(name)));
+  const machine = newestOf(common) ?? newestOf(known) ?? DEFAULT_MACHINE;
+  return machine === DEFAULT_MACHINE ? text : JSON.stringify({ ...settingsIn(text), machine });
+}
+
+/**
+ * Explains that this host's QEMU cannot build the domain's machine; undefined if it ended for another reason. `said`: what
+ * QEMU printed.
+ */
+export async function machineTrouble(said: string, executable: string): Promise<string | undefined> {
+  if (!said.includes("unsupported machine type")) return undefined;
+  const machine = newestOf(await machinesOf(executable)) ?? "MACHINE";
+  const change = toType`sojourn set DOMAIN --config ${JSON.stringify({ machine })}`;
+  return `this host's QEMU cannot build the domain's machine; ${change} gives the domain another one while it is off`;
+}
+
+function settingsIn(text: string): object {
+  return text.trim() === "" ? {} : JSON.parse(text);
+}
+
+function newestOf(machines: readonly string[]): string | undefined {
+  return machines.toSorted((a, b) => (isOlder(versionOf(a), versionOf(b)) ? 1 : -1))[0];
+}
+
+function versionOf(machine: string): { major: number; minor: number } {
+  const [, major, minor] = VERSIONED.exec(machine) ?? [];
+  return { major: Number(major), minor: Number(minor) };
+}

@@ -1,0 +1,486 @@
+/**
+ * The `qemu` hypervisor: runs each domain in a QEMU process of its own and controls it over QMP. The code here keeps
+ * no state that it cannot find again: every call finds the domain through its folder.
+ */
+
+import { symlink } from "node:fs/promises";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Log } from "../../system/log.ts";
+import { DomainFolder, isAlive } from "../domain-folder.ts";
+import { badSpec, badState, HypervisorError } from "../errors.ts";
+import {
+  type ArrivingDomain,
+  type DomainSpec,
+  type DomainStatus,
+  type Hypervisor,
+  type IncomingMemory,
+  isOff,
+  type OutgoingMemory,
+  type Release,
+  type VbdAttachment,
+} from "../hypervisor.ts";
+import { KnownEnds } from "../known-ends.ts";
+import type { QmpClient } from "../qmp/qmp-client.ts";
+import type { QmpConnections, QmpLease } from "../qmp/qmp-connections.ts";
+import { hasPlaceholders } from "../qmp/vbd-nodes.ts";
+import { leavePlaceholders } from "../vbd-switch.ts";
+import { checkAdoptable, namedNodes, quitAdopted, withUpperNodes } from "./adoption.ts";
+import { announce } from "./announcement.ts";
+import { changedQemuSettings } from "./changed-settings.ts";
+import { type LaunchMode, qemuArguments } from "./command-line.ts";
+import { parseQemuConfig, type QemuHostOptions, withProcessor } from "./config.ts";
+import { goOnWithSpace, statusOf } from "./full-disk.ts";
+import { GuestEvents } from "./guest-events.ts";
+import { incomingQemu, receiveStream } from "./incoming-memory.ts";
+import { asGuestsSee, launchDomain } from "./launch.ts";
+import { machinesOf } from "./new-machine.ts";
+import { endEarlier, goOn, QemuOutgoingMemory } from "./outgoing-memory.ts";
+import { openStream } from "./outgoing-stream.ts";
+import { putRawNodes, takeRawNodes } from "./raw-nodes.ts";
+import { releaseToQemu } from "./release.ts";
+import { ResetFaults } from "./reset-fault.ts";
+import { stateOf, stateOfSilent } from "./run-state.ts";
+import { surveyMachine } from "./survey.ts";
+import { Trials } from "./trial.ts";
+import { refuseOldQemu, textOf } from "./version.ts";
+
+export type QemuHypervisorOptions = {
+  /** The folder that holds one folder per domain. */
+  runDir: string;
+  host: QemuHostOptions;
+  /** Shared with all other users of these QEMUs, because a QMP socket serves one client at a time. */
+  qmp: QmpConnections;
+  /**
+   * The folder with the sockets to which QEMUs in a sandbox may connect. One of them leads to our NBD exports, and
+   * has the same file name as the usual socket of the exports. If the folder is not given, QEMU runs without a
+   * sandbox, as this process's user.
+   */
+  guestSockets?: string;
+  log?: Pick<Log, "debug" | "info" | "warn">;
+  /** Called when a guest has powered off or panicked, or when its QEMU cannot be reached. `status` then tells its state. */
+  onEnd?(domain: string): void;
+};
+
+/** A killed process is gone within milliseconds; this is the interval of the checks. */
+const DEATH_POLL_MS = 2;
+const SHUTDOWN_TIMEOUT_MS = 120_000;
+const LAST_EVENTS = ["SHUTDOWN", "GUEST_PANICKED"];
+
+export class QemuHypervisor implements Hypervisor {
+  readonly kind = "qemu";
+  readonly movesPaused = true;
+  readonly newSettings = (config: string): string => withProcessor(config);
+  readonly machines = (): Promise<readonly string[]> => machinesOf(this.#host.executable);
+  readonly takesQcow2 = (config: string): boolean => !this.adopts(config);
+  readonly changeSettings = changedQemuSettings;
+  readonly #runDir: string;
+  readonly #host: QemuHostOptions;
+  readonly #qmp: QmpConnections;
+  readonly #guestSockets: string | undefined;
+  readonly #log: Pick<Log, "debug" | "info" | "warn"> | undefined;
+  readonly #events: GuestEvents | undefined;
+  readonly #onEnd: (domain: string) => void;
+  readonly #leases = new Map<string, Promise<QmpLease>>();
+  readonly #watched = new WeakSet<QmpClient>();
+  /** Domains that this process received and whose QEMU still has placeholders instead of the vbds. */
+  readonly #incoming = new Map<string, DomainSpec>();
+  /** Domains that this process received, that have their vbds, and that were not resumed yet. */
+  readonly #ready = new Set<string>();
+  readonly #resetFaults = new ResetFaults();
+  readonly #ends = new KnownEnds();
+  readonly #trials: Trials;
+
+  constructor({ runDir, host, qmp, guestSockets, log, onEnd = () => {} }: QemuHypervisorOptions) {
+    this.#runDir = runDir;
+    this.#host = host;
+    this.#qmp = qmp;
+    this.#guestSockets = guestSockets;
+    this.#log = log;
+    this.#events = log && new GuestEvents(log);
+    this.#onEnd = onEnd;
+    this.#trials = new Trials({ runDir, host, qmp, guestSockets, log });
+  }
+
+  tryOut(domain: ArrivingDomain): Promise<void> {
+    return this.#trials.run(domain);
+  }
+
+  async start(spec: DomainSpec): Promise<void> {
+    await this.#launch(spec, "boot");
+  }
+
+  adopts(config: string): boolean {
+    return parseQemuConfig(config).qmp !== undefined;
+  }
+
+  async survey(spec: DomainSpec): Promise<string> {
+    // A domain that Sojourn started needs no check: every host builds it from the same arguments.
+    if ((await this.#folder(spec.id).process()) !== undefined) return spec.config;
+    // If the domain was adopted already, this process is connected to its QEMU. Do not connect again then, because a
+    // QMP socket serves only one client at a time.
+    const isTaken = (await this.#folder(spec.id).domain()) !== undefined;
+    const { qmp: path = "" } = parseQemuConfig(spec.config);
+    const lease = isTaken ? undefined : await this.#qmp.acquire(path);
+    try {
+      const client = lease?.client ?? (await this.#client(spec.id));
+      if (!isTaken) await checkAdoptable(client, spec);
+      const parts = { runDir: this.#runDir, host: this.#host, qmp: this.#qmp };
+      const { config, isCompared } = await surveyMachine(client, spec, parts);
+      if (!isCompared) {
+        this.#log?.warn("the next host's machine was not compared: some arguments cannot be tried", {
+          domain: spec.id,
+        });
+      }
+      return isTaken ? config : await withUpperNodes(client, { ...spec, config });
+    } finally {
+      lease?.release();
+    }
+  }
+
+  /**
+   * Adopts a QEMU that another program started. From then on it is found through the domain's folder, like a QEMU
+   * that we started.
+   */
+  async adopt(spec: DomainSpec): Promise<void> {
+    const { qmp: qmpPath } = parseQemuConfig(spec.config);
+    if (qmpPath === undefined) throw badSpec("config", "names no QEMU to adopt");
+    const folder = this.#folder(spec.id);
+    await this.#endLeft(folder, spec.id);
+    if ((await this.#connect(folder, spec.id)) !== undefined) {
+      throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
+    }
+    await folder.create(spec.id, { mode: "boot", spec });
+    try {
+      await symlink(qmpPath, folder.controlPath);
+      const lease = await this.#qmp.acquire(folder.controlPath);
+      try {
+        await putRawNodes(lease.client, namedNodes(spec));
+        await checkAdoptable(lease.client, spec);
+      } catch (error) {
+        await takeRawNodes(lease.client, namedNodes(spec));
+        lease.release();
+        throw error;
+      }
+      this.#hold(spec.id, lease);
+    } catch (error) {
+      // Remove the folder: otherwise a later call could find and end a QEMU that is not ours.
+      await folder.remove();
+      throw error;
+    }
+    this.#log?.info("QEMU adopted", { domain: spec.id, qmpPath });
+  }
+
+  async disown(id: string): Promise<void> {
+    const lease = await this.#leases.get(id);
+    const spec = (await this.#folder(id).domain())?.spec;
+    if (lease !== undefined && spec !== undefined) await takeRawNodes(lease.client, namedNodes(spec));
+    this.#leases.delete(id);
+    lease?.release();
+    await this.#folder(id).remove();
+  }
+
+  release(spec: DomainSpec): Release {
+    return releaseToQemu(spec, this.#host);
+  }
+
+  async status(id: string): Promise<DomainStatus> {
+    const folder = this.#folder(id);
+    const ended = this.#leases.has(id) ? undefined : this.#ends.of(folder);
+    return this.#resetFaults.complete(ended ?? (await this.#ask(folder, id)), folder);
+  }
+
+  async #ask(folder: DomainFolder, id: string): Promise<DomainStatus> {
+    const client = await this.#connect(folder, id);
+    return (client && (await statusOf(client, folder).catch(() => undefined))) ?? this.#stateOfDead(folder);
+  }
+
+  async suspend(id: string): Promise<void> {
+    const client = await this.#client(id);
+    const { state } = stateOf(await client.execute("query-status"));
+    if (state === "suspended") return;
+    if (state !== "running") throw badState("suspend", state);
+    await client.execute("stop");
+  }
+
+  async makeReady(id: string, loaded: Promise<unknown>): Promise<void> {
+    await loaded;
+    if (this.#ready.has(id)) return;
+    const client = await this.#client(id);
+    const received = await this.#received(id, client);
+    if (received === undefined) this.#ready.add(id);
+    else await this.#connectVbds(received, client);
+  }
+
+  async resume(id: string): Promise<void> {
+    const client = await this.#client(id);
+    if (this.#ready.delete(id)) return this.#letGo(client);
+    const runState = await client.execute("query-status");
+    const { state } = stateOf(runState);
+    if (state === "running") return;
+    if (state !== "suspended") throw badState("resume", state);
+    const received = await this.#received(id, client);
+    if (received !== undefined) {
+      await leavePlaceholders(client, this.#reachable(received));
+      this.#incoming.delete(id);
+      return this.#letGo(client);
+    }
+    // The guest was stopped by a migration that will not finish. When it is cancelled, QEMU resumes the guest.
+    if (runState.status === "finish-migrate") await endEarlier(client);
+    await goOn(client);
+  }
+
+  /** Connects a received domain to its vbds before the handover. Does nothing with a qcow2 image: `resume` opens that. */
+  async #connectVbds(spec: DomainSpec, client: QmpClient): Promise<void> {
+    if (spec.vbds.some(({ isQcow2 }) => isQcow2)) return;
+    await leavePlaceholders(client, this.#reachable(spec));
+    this.#incoming.delete(spec.id);
+    this.#ready.add(spec.id);
+  }
+
+  /** The specification of a domain that was received and has not run here yet; otherwise undefined. */
+  async #received(id: string, client: QmpClient): Promise<DomainSpec | undefined> {
+    const known = this.#incoming.get(id);
+    if (known !== undefined) return known;
+    const file = await this.#folder(id).domain();
+    return file?.mode === "incoming" && (await hasPlaceholders(client)) ? file.spec : undefined;
+  }
+
+  /** The domain's vbds with the path of their socket as its QEMU sees it. */
+  #reachable({ id, vbds }: DomainSpec): readonly VbdAttachment[] {
+    return this.#folder(id).isGuarded() ? asGuestsSee(vbds) : vbds;
+  }
+
+  /** Resumes a domain that came from another host, and announces its new place to the network. */
+  async #letGo(client: QmpClient): Promise<void> {
+    await client.execute("cont");
+    await announce(client);
+  }
+
+  async shutdown(id: string): Promise<void> {
+    const folder = this.#folder(id);
+    const client = await this.#client(id);
+    const { state } = stateOf(await client.execute("query-status"));
+    if (state !== "running" && state !== "shutoff") throw badState("shutdown", state);
+    if (state === "running") {
+      const signal = AbortSignal.timeout(SHUTDOWN_TIMEOUT_MS);
+      const isDown = client.nextEvent("SHUTDOWN", { signal });
+      await client.execute("system_powerdown");
+      try {
+        await isDown;
+      } catch (cause) {
+        if (this.#resetFaults.hasCrashed(folder)) return folder.writeExit({ state: "shutoff" });
+        const reason = `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
+        throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
+      }
+    }
+    await this.#quit(folder, client);
+    folder.writeExit({ state: "shutoff" });
+  }
+
+  async destroy(id: string): Promise<void> {
+    const folder = this.#folder(id);
+    await this.#kill(folder, id);
+    await folder.remove();
+  }
+
+  async migrateOut(id: string): Promise<OutgoingMemory> {
+    const client = await this.#client(id);
+    const folder = this.#folder(id);
+    const { state } = await statusOf(client, folder);
+    const isRunning = state === "running";
+    if (!isRunning && state !== "suspended") throw badState("migrate-out", state);
+    return QemuOutgoingMemory.begin(client, { isRunning, openStream: () => openStream(client, folder) });
+  }
+
+  async migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
+    const folder = this.#folder(spec.id);
+    let startedPid: number | undefined;
+    // A later attempt may use the same id, so end only the process that this attempt started.
+    const discard = async (): Promise<void> => {
+      if (startedPid !== undefined && (await folder.process())?.pid === startedPid)
+        await this.destroy(spec.id);
+    };
+    return incomingQemu({
+      launch: async () => {
+        await discard();
+        const launched = await this.#launch(spec, "incoming");
+        startedPid = launched.pid;
+        this.#incoming.set(spec.id, spec);
+        await this.#leaveEarly(spec, launched.client);
+        return receiveStream(folder, launched);
+      },
+      discard,
+      lastWords: () => folder.lastWords(),
+    });
+  }
+
+  async inspect(id: string): Promise<Record<string, unknown>> {
+    const folder = this.#folder(id);
+    const [client, process, file] = await Promise.all([
+      this.#connect(folder, id),
+      folder.process(),
+      folder.domain(),
+    ]);
+    const known = { name: file?.spec.name, memoryBytes: file?.spec.memoryBytes, pid: process?.pid };
+    if (client === undefined) return { ...known, ...(await this.#stateOfDead(folder)) };
+    const runState = await client.execute("query-status");
+    const { major, minor, micro } = client.version;
+    return {
+      ...known,
+      ...stateOf(runState),
+      runState: runState.status,
+      qemuVersion: `${major}.${minor}.${micro}`,
+      consolePath: folder.serialPath,
+    };
+  }
+
+  async #launch(spec: DomainSpec, mode: LaunchMode): Promise<{ pid: number; client: QmpClient }> {
+    const config = parseQemuConfig(spec.config);
+    const folder = this.#folder(spec.id);
+    const args = qemuArguments(spec, config, { folder, host: this.#host, mode });
+    await this.#endLeft(folder, spec.id);
+    const earlier = await folder.process();
+    if (earlier && isAlive(earlier)) {
+      throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
+    }
+    await folder.create(spec.id, { mode, spec });
+    this.#resetFaults.forget(folder);
+    const { pid, lease, uid } = await launchDomain(folder, {
+      ...{ spec, config, mode, args, host: this.#host, qmp: this.#qmp, guestSockets: this.#guestSockets },
+      log: this.#log,
+      onExit: (exit) => this.#log?.info("QEMU ended", { domain: spec.id, ...exit }),
+    });
+    this.#hold(spec.id, lease);
+    await refuseOldQemu(lease.client, this.#host.executable).catch(async (error: unknown) => {
+      await this.destroy(spec.id);
+      throw error;
+    });
+    const version = textOf(lease.client.version);
+    this.#log?.info("QEMU started", { domain: spec.id, pid, uid, mode, version });
+    return { pid, client: lease.client };
+  }
+
+  /** Ends the QEMU that a powered-off or panicked guest has left behind. */
+  async #endLeft(folder: DomainFolder, id: string): Promise<void> {
+    const client = await this.#connect(folder, id);
+    // Ignore the error: a QEMU that is just ending is no obstacle.
+    const answer = await client?.execute("query-status").catch(() => undefined);
+    if (answer !== undefined && isOff(stateOf(answer).state)) await this.#kill(folder, id);
+  }
+
+  /**
+   * Connects QEMU to the vbds already before the memory arrives, if our exports exist or are reserved. The frozen
+   * guest then does not have to wait for that.
+   */
+  async #leaveEarly(spec: DomainSpec, client: QmpClient): Promise<void> {
+    try {
+      await this.#connectVbds(spec, client);
+    } catch (error) {
+      const reason = messageOf(error);
+      this.#log?.info("QEMU is connected to its vbds only when the domain is resumed", {
+        domain: spec.id,
+        reason,
+      });
+    }
+  }
+
+  /** Connects to the domain's QEMU. Throws HYPERVISOR_NO_SUCH_DOMAIN if there is none. */
+  async #client(id: string): Promise<QmpClient> {
+    const client = await this.#connect(this.#folder(id), id);
+    if (client === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
+    return client;
+  }
+
+  /**
+   * Connects to the domain's QEMU; undefined if there is none. Keeps the connection, so that the guest's events are
+   * noticed.
+   */
+  async #connect(folder: DomainFolder, id: string): Promise<QmpClient | undefined> {
+    let lease = this.#leases.get(id);
+    try {
+      if (lease !== undefined) {
+        const { client } = await lease;
+        if (!client.isClosed) return client;
+      }
+      lease = this.#qmp.acquire(folder.controlPath);
+      this.#leases.set(id, lease);
+      const { client } = await lease;
+      this.#watch(id, await lease);
+      return client;
+    } catch {
+      if (this.#leases.get(id) === lease) this.#leases.delete(id);
+      return undefined;
+    }
+  }
+
+  /**
+   * Keeps the connection to a QEMU that was just started or adopted. If a status query has connected to this QEMU
+   * before, the older connection is no longer needed, and is released.
+   */
+  #hold(id: string, lease: QmpLease): void {
+    const former = this.#leases.get(id);
+    this.#leases.set(id, Promise.resolve(lease));
+    this.#watch(id, lease);
+    void former?.then(
+      ({ release }) => release(),
+      () => undefined,
+    );
+  }
+
+  #watch(id: string, { client, release }: QmpLease): void {
+    client.onLoss(() => release());
+    if (this.#watched.has(client)) return;
+    this.#watched.add(client);
+    client.onEvent((event) => {
+      this.#events?.note(id, event);
+      if (LAST_EVENTS.includes(event.event)) this.#onEnd(id);
+    });
+    goOnWithSpace(client, this.#folder(id));
+    const found = (): void => this.#log?.warn("QEMU would end at its guest's next reboot", { domain: id });
+    // Ignore the error: QEMU has ended.
+    this.#resetFaults.watch(client, this.#folder(id), found).catch(() => undefined);
+    client.onLoss(() => this.#onEnd(id));
+  }
+
+  async #stateOfDead(folder: DomainFolder): Promise<DomainStatus> {
+    return (await this.#ends.read(folder)) ?? stateOfSilent(folder);
+  }
+
+  /** Asks QEMU to quit, so that it flushes its data, and waits until it has ended. */
+  async #quit(folder: DomainFolder, client: QmpClient): Promise<void> {
+    await client.execute("quit").catch(() => undefined);
+    await this.#awaitDeath(folder);
+  }
+
+  async #kill(folder: DomainFolder, id: string): Promise<void> {
+    const lease = this.#leases.get(id);
+    this.#leases.delete(id);
+    this.#incoming.delete(id);
+    this.#ready.delete(id);
+    this.#resetFaults.forget(folder);
+    const file = await folder.process();
+    if (file === undefined) await quitAdopted(await this.#connect(folder, id));
+    this.#leases.delete(id);
+    if (file && isAlive(file)) {
+      try {
+        process.kill(file.pid, "SIGKILL");
+      } catch {
+        // The process ended just before the kill.
+      }
+    }
+    await this.#awaitDeath(folder);
+    await lease?.then(
+      ({ release }) => release(),
+      () => undefined,
+    );
+  }
+
+  async #awaitDeath(folder: DomainFolder): Promise<void> {
+    const file = await folder.process();
+    while (file && isAlive(file)) await new Promise((resolve) => setTimeout(resolve, DEATH_POLL_MS));
+  }
+
+  #folder(id: string): DomainFolder {
+    return new DomainFolder({ runDir: this.#runDir, id });
+  }
+}

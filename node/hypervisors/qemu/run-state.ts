@@ -1,0 +1,50 @@
+/** Translates QEMU's run states into a domain's states. */
+
+import { type DomainFolder, isAlive } from "../domain-folder.ts";
+import type { DomainStatus } from "../hypervisor.ts";
+import type { RunState } from "../qmp/commands.ts";
+
+const STATES: Readonly<Record<string, DomainStatus>> = {
+  running: { state: "running" },
+  paused: { state: "suspended" },
+  prelaunch: { state: "suspended" },
+  suspended: { state: "running", detail: "the guest sleeps (ACPI S3)" },
+  debug: { state: "suspended", detail: "stopped by a debugger" },
+  "save-vm": { state: "suspended" },
+  "restore-vm": { state: "suspended" },
+  /** Stopped for a migration; can be resumed. */
+  "finish-migrate": { state: "suspended" },
+  postmigrate: { state: "suspended" },
+  inmigrate: { state: "incoming" },
+  shutdown: { state: "shutoff" },
+  "io-error": { state: "suspended", detail: "stopped because a vbd failed; `start` lets it try again" },
+  watchdog: { state: "suspended", detail: "stopped by the guest's watchdog" },
+  "guest-panicked": { state: "crashed", detail: "the guest's kernel panicked" },
+  "internal-error": { state: "crashed", detail: "QEMU reports an internal error" },
+};
+
+/** Translates QEMU's run state. An unknown one never counts as off: the guest may be alive, and could be started twice. */
+export function stateOf({ status, running }: RunState): DomainStatus {
+  const known = STATES[status];
+  if (known !== undefined) return known;
+  return { state: running ? "running" : "suspended", detail: `QEMU calls its state "${status}"` };
+}
+
+/** The state of a domain whose QEMU does not answer, and has not said how it ended. */
+export async function stateOfSilent(folder: DomainFolder): Promise<DomainStatus> {
+  const file = await folder.process();
+  if (!file) {
+    const isAdopted = (await folder.domain()) !== undefined;
+    return isAdopted
+      ? { state: "crashed", detail: "its QEMU, which we did not start, ended" }
+      : { state: "shutoff" };
+  }
+  const isSilent = isAlive(file);
+  const what = isSilent ? "does not answer" : "ended";
+  const words = await folder.logTail();
+  return {
+    state: "crashed",
+    detail: `QEMU, process ${file.pid}, ${what}${words === "" ? "" : `: ${words}`}`,
+    ...(isSilent && { isSilent }),
+  };
+}

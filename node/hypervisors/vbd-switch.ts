@@ -1,0 +1,49 @@
+/**
+ * A QEMU may have to start before it can use our exports. It then starts on other disks: on empty placeholders if the
+ * domain is being received, or, for Xen, on the files of the virtual disks (vbds). The code here moves the QEMU to our
+ * exports afterwards, if possible before the memory arrives. All vbds are moved in one step, because a frozen guest may be
+ * waiting for it.
+ */
+
+import type { VbdAttachment } from "./hypervisor.ts";
+import { formatOptions, ownQcow2Nodes } from "./qmp/qcow2-nodes.ts";
+import type { QmpClient } from "./qmp/qmp-client.ts";
+import { childNode, exportOptions, upperOptions, vbdNode } from "./qmp/vbd-nodes.ts";
+
+/**
+ * Returns the name of the QEMU node that serves as placeholder for a vbd. The other nodes below a vbd's node have
+ * random numbers in their names, but never this number.
+ */
+export function placeholderNode(index: number): string {
+  return `${vbdNode(index)}-0000000000`;
+}
+
+/**
+ * Moves QEMU from the placeholders to our exports; the domain must be stopped. The placeholders stay, unused: to
+ * delete one, QEMU would wait for all requests, also for a read of a block that the source still has to send.
+ * `nodes`: names of the vbds' upper nodes, if they are not `vbd0`, `vbd1` and so on. QEMU opens a qcow2 image
+ * here, and may write to it, so the domain must be this host's by then.
+ */
+export async function leavePlaceholders(
+  client: QmpClient,
+  vbds: readonly VbdAttachment[],
+  nodes: readonly string[] = vbds.map((_, index) => vbdNode(index)),
+): Promise<void> {
+  const pairs = vbds.map((vbd, index) => ({ vbd, node: nodes[index]!, child: childNode(vbdNode(index)) }));
+  await Promise.all(pairs.map(({ vbd, child }) => client.execute("blockdev-add", exportOptions(child, vbd))));
+  const options = await Promise.all(
+    pairs.map(async ({ vbd, node, child }, index) =>
+      upperOptions(node, vbd.isQcow2 ? await openQcow2(client, index, child) : child),
+    ),
+  );
+  if (options.length > 0) await client.execute("blockdev-reopen", { options });
+}
+
+/** Opens the qcow2 image on the block node `child`, and returns the name of the new format node. */
+async function openQcow2(client: QmpClient, index: number, child: string): Promise<string> {
+  const nodes = ownQcow2Nodes(index);
+  // Ignore the error: the node exists only if an earlier attempt was interrupted.
+  const removed = client.execute("blockdev-del", { "node-name": nodes.format }).catch(() => undefined);
+  await Promise.all([removed, client.execute("blockdev-add", formatOptions(nodes, child))]);
+  return nodes.format;
+}

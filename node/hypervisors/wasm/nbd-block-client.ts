@@ -1,0 +1,24 @@
+/**
+ * Connects a guest process to a virtual disk (vbd): our NBD export on a unix socket. Reconnects without a time limit.
+ */
+
+import { ReconnectingNbdClient } from "../../../storage/nbd/reconnecting-client.ts";
+import type { VbdAttachment } from "../hypervisor.ts";
+import type { BlockClient } from "./guest-runner.ts";
+
+export function connectVbd({ name, sizeBytes, socketPath, exportName }: VbdAttachment): BlockClient {
+  let isReported = false;
+  return new ReconnectingNbdClient(
+    { unixPath: socketPath },
+    {
+      exportName,
+      sizeBytes,
+      onStateChange: ({ state, error }) => {
+        // Log only once per outage, which may last for days.
+        if (error && !isReported) console.error(`vbd ${name} ${state}: ${error.message}`);
+        if (state === "connected" && isReported) console.error(`vbd ${name} is connected again`);
+        isReported = error !== undefined;
+      },
+    },
+  );
+}

@@ -1,0 +1,108 @@
+/** The daemon's side of a wasm domain's outgoing memory stream: a control connection, and the stream's own socket. */
+
+import type { Socket } from "node:net";
+import { connectUnix } from "../../system/connect-unix.ts";
+import { HypervisorError } from "../errors.ts";
+import type { OutgoingMemory } from "../hypervisor.ts";
+import type { MemoryPass } from "../memory-passes.ts";
+import type { ControlConnection, Json } from "./control-socket.ts";
+import type { Round } from "./memory-outgoing.ts";
+import { WasmExtents } from "./stream-extents.ts";
+
+export class WasmOutgoingMemory implements OutgoingMemory {
+  readonly stream: AsyncIterable<Uint8Array>;
+  readonly extents = new WasmExtents();
+  readonly #control: ControlConnection;
+  readonly #socket: Socket;
+  readonly #listeners: ((pass: MemoryPass) => void)[] = [];
+  #lastPass: MemoryPass | undefined;
+  #givenBytes = 0;
+  #totalBytes: number | undefined;
+  #ended = Promise.withResolvers<number>();
+  #cancelled = false;
+
+  private constructor(control: ControlConnection, socket: Socket) {
+    this.#control = control;
+    this.#socket = socket;
+    this.stream = this.#read();
+    this.#ended.promise.catch(() => {});
+    control.onEvent((event) => this.#event(event));
+    void control.closed.then(() => {
+      this.#ended.reject(gone());
+      socket.destroy();
+    });
+    // Do not listen for errors of the socket: an error ends the stream, and the reader of the stream gets it.
+  }
+
+  static async begin(control: ControlConnection): Promise<WasmOutgoingMemory> {
+    try {
+      const { streamPath } = await control.request({ op: "migrate-out" });
+      return new WasmOutgoingMemory(control, await connectUnix(String(streamPath)));
+    } catch (error) {
+      control.close();
+      throw error;
+    }
+  }
+
+  /** Calls `listener` after each pass over the memory, and at once if a pass has ended already. */
+  onPass(listener: (pass: MemoryPass) => void): void {
+    this.#listeners.push(listener);
+    if (this.#lastPass) listener(this.#lastPass);
+  }
+
+  async freeze(): Promise<void> {
+    await this.#control.request({ op: "freeze" });
+  }
+
+  ended(): Promise<number> {
+    return this.#ended.promise;
+  }
+
+  async thaw(): Promise<void> {
+    await this.#control.request({ op: "thaw" });
+    this.#totalBytes = undefined;
+    this.#ended = Promise.withResolvers();
+    this.#ended.promise.catch(() => {});
+  }
+
+  async cancel(): Promise<void> {
+    if (this.#cancelled) return;
+    this.#cancelled = true;
+    await this.#control.request({ op: "cancel" }).catch(() => {});
+    this.#control.close();
+    this.#socket.destroy();
+  }
+
+  async *#read(): AsyncGenerator<Uint8Array> {
+    try {
+      for await (const chunk of this.#socket.iterator({ destroyOnReturn: false })) {
+        this.#givenBytes += (chunk as Uint8Array).length;
+        this.#checkEnded();
+        yield chunk as Uint8Array;
+      }
+    } catch (error) {
+      if (!this.#cancelled) throw error;
+    }
+  }
+
+  #event(event: Json): void {
+    if (event.event === "round") {
+      const { round, remainingBytes, converged } = event as Round & Json;
+      this.#lastPass = { number: round, remainingBytes, converged };
+      for (const listener of this.#listeners) listener(this.#lastPass);
+    } else if (event.event === "ended") {
+      this.#totalBytes = Number(event.totalBytes);
+      this.#checkEnded();
+    }
+  }
+
+  #checkEnded(): void {
+    if (this.#totalBytes !== undefined && this.#givenBytes >= this.#totalBytes) {
+      this.#ended.resolve(this.#totalBytes);
+    }
+  }
+}
+
+function gone(): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason: "the domain's stream ended" });
+}

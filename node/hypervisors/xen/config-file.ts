@@ -1,0 +1,52 @@
+/**
+ * Shows a domain's configuration where the administrator of a Xen host expects it: in `<folder>/<name>.cfg`, while this host
+ * has the domain. It is only for reading: the block script refuses `xl create` with it unless the domain may run here.
+ */
+
+import { existsSync, readFileSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { fileState, MARK, writeMarked } from "../../system/marked-file.ts";
+import type { DomainSpec } from "../hypervisor.ts";
+import type { Log } from "./adapter-options.ts";
+
+type Place = { folder: string; spec: Pick<DomainSpec, "id" | "name"> };
+
+/** Writes the domain's configuration file. Returns false, and writes nothing, if another program's file has its name. */
+export function placeConfig({ folder, spec }: Place, text: string): boolean {
+  const path = pathOf({ folder, spec });
+  const head = `# ${MARK}\n# Sojourn has this domain: ${toType`sojourn start ${spec.name}`}, and neither xl create nor xl migrate.\n`;
+  const file = { text: head + text, mode: 0o644 };
+  if (fileState(path, file) === "foreign") return false;
+  writeMarked(path, file);
+  return true;
+}
+
+/** Like `placeConfig`, but only logs a failure, because the domain runs without this file. */
+export async function showConfig(
+  place: Place,
+  textOf: () => Promise<string>,
+  log: Log | undefined,
+): Promise<void> {
+  const about = { domain: place.spec.id, folder: place.folder, name: place.spec.name };
+  try {
+    if (placeConfig(place, await textOf())) return;
+    log?.warn("another program's file has the name of a domain's configuration", about);
+  } catch (error) {
+    const reason = messageOf(error);
+    log?.warn("a domain's configuration could not be put in place", { ...about, reason });
+  }
+}
+
+/** Removes the file only if it is this domain's: another domain may have taken the name. */
+export function removeConfig(place: Place): void {
+  const path = pathOf(place);
+  if (!existsSync(path)) return;
+  const text = readFileSync(path, "utf8");
+  if (text.includes(MARK) && text.includes(`uuid = "${place.spec.id}"`)) rmSync(path);
+}
+
+function pathOf({ folder, spec }: Place): string {
+  return join(folder, `${spec.name}.cfg`);
+}

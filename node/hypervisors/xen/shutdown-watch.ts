@@ -1,0 +1,76 @@
+/**
+ * Watches xenstore for domains of this host that have shut down: they reboot, power off, are suspended or are gone. xenstore
+ * does not say which domain or why; xl does.
+ */
+
+import { type ChildProcess, spawn } from "node:child_process";
+import { begun } from "../../system/child-process.ts";
+import { xenPath } from "./xl.ts";
+
+const COMMAND = "xenstore-watch";
+const EVENT = "@releaseDomain";
+/**
+ * Delay before `xenstore-watch` is started again. The command ends when xenstored is restarted, and does not start at
+ * all if it is not installed.
+ */
+const AGAIN_MS = 10_000;
+
+export class ShutdownWatch {
+  readonly #onShutdown: () => void;
+  #child: ChildProcess | undefined;
+  #isStopped = false;
+  #lastAtMs: number | undefined;
+  #isWatching = false;
+  readonly #stopAtExit = (): void => this.stop();
+
+  /** `onShutdown` is also called once at the beginning, for earlier shutdowns. */
+  constructor(onShutdown: () => void) {
+    this.#onShutdown = onShutdown;
+    process.once("exit", this.#stopAtExit);
+  }
+
+  /** When a domain last shut down, by `performance.now()`; undefined if none has since the watch began. */
+  get lastAtMs(): number | undefined {
+    return this.#lastAtMs;
+  }
+
+  /** True while each shutdown is reported. */
+  get isWatching(): boolean {
+    return this.#isWatching;
+  }
+
+  /** Starts the watch, which does not keep this process alive. Idempotent. */
+  begin(): void {
+    if (this.#child !== undefined || this.#isStopped) return;
+    const child = spawn(COMMAND, [EVENT], { stdio: ["ignore", "pipe", "ignore"], env: { PATH: xenPath() } });
+    this.#child = child;
+    child.once("exit", () => this.#again(child));
+    begun(child).then(
+      () => {
+        child.stdout.on("data", () => {
+          this.#isWatching = true;
+          this.#lastAtMs = performance.now();
+          this.#onShutdown();
+        });
+        child.unref();
+        (child.stdout as unknown as { unref(): void }).unref();
+      },
+      () => this.#again(child),
+    );
+  }
+
+  stop(): void {
+    this.#isStopped = true;
+    process.off("exit", this.#stopAtExit);
+    this.#child?.kill();
+  }
+
+  #again(child: ChildProcess): void {
+    this.#isWatching = false;
+    if (this.#child !== child || this.#isStopped) return;
+    setTimeout(() => {
+      this.#child = undefined;
+      this.begin();
+    }, AGAIN_MS).unref();
+  }
+}

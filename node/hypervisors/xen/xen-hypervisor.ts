@@ -1,0 +1,495 @@
+/**
+ * The `xen` hypervisor: runs domains in dom0 of a Xen host, with the xl toolstack. A domain has the same UUID in Xen
+ * as in Sojourn, so it is found whatever its name in xl is. The code here keeps no state that it cannot find again.
+ */
+
+import { existsSync } from "node:fs";
+import { rm, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import type { HostDifference } from "../../ipc/data-side.ts";
+import { type DomainFile, DomainFolder } from "../domain-folder.ts";
+import { badState, HypervisorError } from "../errors.ts";
+import {
+  type DomainSpec,
+  type DomainStatus,
+  type Hypervisor,
+  type IncomingMemory,
+  isOff,
+  type OutgoingMemory,
+  type Release,
+} from "../hypervisor.ts";
+import { KnownEnds } from "../known-ends.ts";
+import type { Log, XenHypervisorOptions } from "./adapter-options.ts";
+import { Arrivals } from "./arrivals.ts";
+import { preferBackEnds } from "./back-end-threads.ts";
+import { installBlockScript } from "./block-script.ts";
+import { changedXenSettings } from "./changed-settings.ts";
+import { largestBytes, parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
+import { removeConfig, showConfig } from "./config-file.ts";
+import { differencesHere, needsOf } from "./host-comparison.ts";
+import { incomingXen } from "./incoming-memory.ts";
+import { hasQdisks, KnownDisks } from "./known-disks.ts";
+import { XenOutgoingMemory } from "./outgoing-memory.ts";
+import { ownConfig } from "./received-config.ts";
+import { reconnect } from "./reconnect.ts";
+import { releaseToXl } from "./release.ts";
+import { removeDomain } from "./remove-domain.ts";
+import { resumeSuspended } from "./resume-suspended.ts";
+import { ShutdownWatch } from "./shutdown-watch.ts";
+import { installVifScript } from "./vif-script.ts";
+import { hasItsXl, renameLogOfXl, Xl } from "./xl.ts";
+import { checkXenSpec, xlConfig } from "./xl-config.ts";
+import { INCOMING_SUFFIX } from "./xl-handshake.ts";
+import { afterShutdown, endedAmong, REBOOTS, SHUTDOWN, statusOf, type XenDomain } from "./xl-list.ts";
+import { XlMigrate } from "./xl-migrate.ts";
+
+const SHUTDOWN_TIMEOUT_MS = 120_000;
+const SHUTDOWN_POLL_MS = 500;
+/** The handling of shutdowns is put off by this long, again and again, while a migration has a frozen guest. */
+const AFTER_FREEZE_MS = 2_000;
+/** A file in the domain's folder. It exists when the received state is complete. */
+const WHOLE_FILE = "whole";
+
+export class XenHypervisor implements Hypervisor {
+  readonly kind = "xen";
+  readonly changeSettings = changedXenSettings;
+  readonly #runDir: string;
+  readonly #host: XenHostOptions;
+  readonly #xl: Xl;
+  readonly #arrivals: Arrivals;
+  readonly #log: Log | undefined;
+  readonly #onEnd: (domain: string) => void;
+  readonly #window: XenHypervisorOptions["window"];
+  readonly #mayJoin: (network: string) => boolean;
+  readonly #disks: KnownDisks;
+  /** Domains whose devices this process has connected or is connecting. */
+  readonly #connected = new Set<string>();
+  /** Received domains whose devices are already on our exports. */
+  readonly #ready = new Set<string>();
+  readonly #leaving = new Map<string, XenOutgoingMemory>();
+  readonly #rebooting = new Set<string>();
+  readonly #ends = new KnownEnds();
+  /**
+   * Domains that `shutdown` is shutting down now. `shutdown` also removes them from Xen afterwards, so the handler of
+   * shutdowns must not do it.
+   */
+  readonly #stopping = new Set<string>();
+  readonly #shutdowns = new ShutdownWatch(() => this.#onShutdown());
+  readonly #endPreference = preferBackEnds(() => this.#domids());
+  #looking: Promise<void> = Promise.resolve();
+
+  constructor({ runDir, host, qmp, window, mayJoin, log, onEnd }: XenHypervisorOptions) {
+    this.#runDir = runDir;
+    this.#host = host;
+    this.#disks = new KnownDisks(qmp);
+    this.#window = window;
+    this.#mayJoin = mayJoin ?? (() => false);
+    this.#xl = new Xl(host.xl);
+    this.#arrivals = new Arrivals(this.#xl);
+    this.#log = log;
+    this.#onEnd = onEnd ?? (() => {});
+  }
+
+  get tellsEnds(): boolean {
+    return this.#shutdowns.isWatching;
+  }
+
+  /** Stops the background checks; the domains run on. */
+  close(): void {
+    this.#shutdowns.stop();
+    this.#endPreference();
+  }
+
+  async start(spec: DomainSpec): Promise<void> {
+    const text = await this.#textOf(spec);
+    await this.#makeRoom(spec.id);
+    installBlockScript();
+    const folder = this.#folder(spec.id);
+    await folder.create(spec.id, { mode: "boot", spec });
+    const path = join(folder.path, "xl.cfg");
+    await writeFile(path, text);
+    try {
+      await this.#disks.of(spec).attach();
+      this.#connected.add(spec.id);
+      await this.#create(spec, path);
+    } catch (error) {
+      await this.#clear(spec.id).catch(() => undefined);
+      throw error;
+    }
+    await this.#place(spec);
+    this.#shutdowns.begin();
+    this.#log?.info("domain created", { domain: spec.id });
+  }
+
+  freeMemoryBytes(): Promise<number | undefined> {
+    return this.#xl.freeMemoryBytes();
+  }
+
+  async status(id: string): Promise<DomainStatus> {
+    this.#reattach(id);
+    if (this.#rebooting.has(id)) return REBOOTS;
+    const domain = await this.#xl.find(id);
+    if (domain !== undefined) return this.#statusOf(domain);
+    const exit = await this.#ends.read(this.#folder(id));
+    if (exit !== undefined) return exit;
+    const file = await this.#folder(id).domain();
+    return file !== undefined && hasItsXl(file.spec.name) ? REBOOTS : { state: "shutoff" };
+  }
+
+  async suspend(id: string): Promise<void> {
+    const domain = await this.#domain(id);
+    const { state } = await this.#statusOf(domain);
+    if (state === "suspended") return;
+    if (state !== "running") throw badState("suspend", state);
+    await this.#xl.pause(domain.domid);
+  }
+
+  async makeReady(id: string, loaded: Promise<unknown>): Promise<void> {
+    const { spec } = await this.#file(id);
+    this.#ready.delete(id);
+    this.#connected.add(id);
+    // The kernel's devices can be switched while xl loads the memory. With qdisks, QEMU is only there after that.
+    if (hasQdisks(spec)) await loaded;
+    await this.#disks.of(spec).switchToExports();
+    await loaded;
+    this.#ready.add(id);
+  }
+
+  async resume(id: string): Promise<void> {
+    const { spec } = await this.#file(id);
+    const isPrepared = this.#ready.delete(id);
+    const arrived = isPrepared ? await this.#arrivals.letRun(id, parseXenConfig(spec.config)) : undefined;
+    const domain = arrived ?? (await this.#resumeByXl(spec, { isPrepared }));
+    if (hasQdisks(spec)) void this.#window?.end(id);
+    if (domain.name !== spec.name) await this.#xl.rename(domain.domid, spec.name);
+    await this.#place(spec);
+    this.#shutdowns.begin();
+  }
+
+  async rename({ id, name }: Pick<DomainSpec, "id" | "name">): Promise<void> {
+    const domain = await this.#domain(id);
+    const { spec, mode } = await this.#file(id);
+    if (domain.name !== name) await this.#xl.rename(domain.domid, name);
+    if (spec.name === name) return;
+    renameLogOfXl(spec.name, name);
+    await this.#folder(id).write({ mode, spec: { ...spec, name } });
+    removeConfig({ folder: this.#host.configFolder, spec });
+    await this.#place({ ...spec, name });
+  }
+
+  /** Asks xl for the domain's state, and lets it run unless it runs already. */
+  async #resumeByXl(spec: DomainSpec, { isPrepared }: { isPrepared: boolean }): Promise<XenDomain> {
+    const domain = await this.#domain(spec.id);
+    const { state } = await this.#statusOf(domain);
+    if (state === "running") return domain;
+    if (state !== "suspended") throw badState("resume", state);
+    this.#connected.add(spec.id);
+    if (!isPrepared) await this.#disks.of(spec).switchToExports();
+    if (domain.isShutdown) await resumeSuspended(domain.domid);
+    else await this.#xl.unpause(domain.domid);
+    return domain;
+  }
+
+  async shutdown(id: string): Promise<void> {
+    const domain = await this.#domain(id);
+    const { state } = await this.#statusOf(domain);
+    if (state !== "running" && state !== "shutoff") throw badState("shutdown", state);
+    this.#stopping.add(id);
+    try {
+      if (state === "running") await this.#xl.shutdown(domain.domid);
+      await this.#untilOff(id);
+      const { spec } = await this.#file(id);
+      await this.#remove(id);
+      await this.#letGo(spec);
+    } finally {
+      this.#stopping.delete(id);
+    }
+    this.#folder(id).writeExit({ state: "shutoff" });
+  }
+
+  async #untilOff(id: string): Promise<void> {
+    const deadline = performance.now() + SHUTDOWN_TIMEOUT_MS;
+    while ((await this.status(id)).state === "running") {
+      if (performance.now() > deadline) {
+        const reason = `the guest did not shut down within ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
+        throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+      }
+      await pause(SHUTDOWN_POLL_MS);
+    }
+  }
+
+  async destroy(id: string): Promise<void> {
+    await this.#clear(id);
+  }
+
+  /** Throws for a PV domain that xl cannot send, before its disks are copied. */
+  async survey({ id, name, config }: DomainSpec): Promise<string> {
+    if (parseXenConfig(config).type === "pv") await this.#xl.refusePv();
+    // Finish a rename that a crash of the daemon interrupted: the destination refuses a domain under its old name.
+    const known = (await this.#folder(id).domain())?.spec.name ?? name;
+    if (known !== name) await this.rename({ id, name });
+    return config;
+  }
+
+  async needs(id: string): Promise<string> {
+    return needsOf(this.#xl, (await this.#domain(id)).domid);
+  }
+
+  differences(domain: Pick<DomainSpec, "config">, needs: string): Promise<HostDifference[]> {
+    return differencesHere({ xl: this.#xl, host: this.#host }, domain, needs);
+  }
+
+  release(spec: DomainSpec): Release {
+    return releaseToXl(spec, this.#host);
+  }
+
+  async migrateOut(id: string): Promise<OutgoingMemory> {
+    const domain = await this.#domain(id);
+    const { state } = await this.#statusOf(domain);
+    // A guest suspends itself during a migration, which a paused one cannot do.
+    if (state !== "running") throw badState("migrate-out", state);
+    const { spec } = await this.#file(id);
+    const logPath = this.#folder(id).logPath;
+    const memory = await XenOutgoingMemory.begin({
+      // Use the largest size that the guest's memory can have, because its pages may lie anywhere up to that address.
+      memoryBytes: largestBytes(spec.memoryBytes, parseXenConfig(spec.config)),
+      begin: () => XlMigrate.begin({ xl: this.#host.xl, domid: domain.domid, logPath }),
+      resume: async () => {
+        // The result is undefined for a moment while the guest reboots, because xl then creates its domain anew.
+        const now = await this.#xl.find(id);
+        const isSuspended = now?.isShutdown && (await this.#statusOf(now)).state === "suspended";
+        if (isSuspended) await resumeSuspended(now.domid);
+        // The guest rebooted, which ended the migration. Reboots are not handled during a migration, so handle it now.
+        else void this.#shutDown();
+      },
+      settled: async () => {
+        await this.#disks.of(spec).settled();
+        return this.#shutdowns.lastAtMs;
+      },
+      whole: (figures) => this.#log?.info("the stream of xl is whole", { domain: id, ...figures }),
+      lastWords: (from) => this.#folder(id).lastWords(from),
+    });
+    this.#leaving.set(id, memory);
+    return memory;
+  }
+
+  async migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
+    checkXenSpec(spec);
+    parseXenConfig(spec.config);
+    await this.#makeRoom(spec.id);
+    installBlockScript();
+    const folder = this.#folder(spec.id);
+    await folder.create(spec.id, { mode: "incoming", spec });
+    this.#connected.add(spec.id);
+    await this.#disks.of(spec).attachPlaceholders(() => folder.streamPath("vbd"));
+    const host = { ...(await this.#hostFor(parseXenConfig(spec.config))), vifScript: installVifScript() };
+    return incomingXen({
+      xl: this.#host.xl,
+      logPath: folder.logPath,
+      configure: (received) => ownConfig(received, { spec, host, mayJoin: this.#mayJoin }),
+      keep: async () => {
+        this.#log?.info("xl has received the domain", { domain: spec.id });
+        // Move the domain's QEMU from the vbds' own files to our exports at once, because an operator could unpause
+        // the domain at any time, and its guest would write to these files. The exports are reserved already.
+        if (hasQdisks(spec)) await this.#disks.of(spec).switchToExports();
+        await writeFile(join(folder.path, WHOLE_FILE), "", { flush: true });
+      },
+      begun: () => {
+        this.#shutdowns.begin();
+        this.#arrivals.look(spec.id);
+      },
+      forget: () => rm(join(folder.path, WHOLE_FILE), { force: true }),
+      remove: async () => {
+        await this.#remove(spec.id);
+        // If the source begins its memory stream again, a new QEMU starts, and needs the vbds attached again.
+        if (hasQdisks(spec)) await this.#disks.of(spec).attach();
+      },
+      discard: () => this.#clear(spec.id),
+      lastWords: () => folder.lastWords(),
+    });
+  }
+
+  async inspect(id: string): Promise<Record<string, unknown>> {
+    const domain = await this.#domain(id);
+    const { spec } = await this.#file(id);
+    return {
+      name: spec.name,
+      ...(await this.#statusOf(domain)),
+      domid: domain.domid,
+      xenName: domain.name,
+      memoryBytes: spec.memoryBytes,
+      devices: this.#disks.of(spec).describe(),
+    };
+  }
+
+  /** Removes what is left in Xen of a domain that is off. Throws HYPERVISOR_DOMAIN_EXISTS if it is not off. */
+  async #makeRoom(id: string): Promise<void> {
+    if (!isOff((await this.status(id)).state)) {
+      throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: id });
+    }
+    await this.#clear(id);
+  }
+
+  /** Removes the domain first, so that nothing can run, then its devices, then its folder. */
+  async #clear(id: string): Promise<void> {
+    const file = await this.#folder(id).domain();
+    await this.#remove(id, file?.spec);
+    await this.#letGo(file?.spec ?? { id, vbds: [], config: "" });
+    if (file !== undefined) removeConfig({ folder: this.#host.configFolder, spec: file.spec });
+    await this.#folder(id).remove();
+  }
+
+  /**
+   * Creates the domain and lets it run. If the domain has a QEMU of its own for its disks, that QEMU first uses the
+   * vbds' own files. So the guest stays paused until the QEMU has been moved to our exports.
+   */
+  async #create(spec: DomainSpec, path: string): Promise<void> {
+    if (!hasQdisks(spec)) return this.#xl.create(path);
+    await this.#xl.create(path, { isPaused: true });
+    await this.#disks.of(spec).switchToExports();
+    await this.#xl.unpause((await this.#domain(spec.id)).domid);
+  }
+
+  #place(spec: DomainSpec): Promise<void> {
+    return showConfig({ folder: this.#host.configFolder, spec }, () => this.#textOf(spec), this.#log);
+  }
+
+  /** xl's configuration with which this host starts the domain. */
+  async #textOf(spec: DomainSpec): Promise<string> {
+    const config = parseXenConfig(spec.config);
+    return xlConfig(spec, config, await this.#hostFor(config));
+  }
+
+  async #hostFor({ options: { cpus, cpus_soft } }: XenConfig): Promise<XenHostOptions> {
+    if (cpus === undefined && cpus_soft === undefined) return this.#host;
+    return { ...this.#host, processors: await this.#xl.processors() };
+  }
+
+  /** Ends the domain in Xen. `spec` is given if its devices are to be removed too. */
+  #remove(id: string, spec?: DomainSpec): Promise<void> {
+    const refuse = spec && (() => this.#disks.of(spec).refuse());
+    return removeDomain({ xl: this.#xl, log: this.#log, refuse }, id);
+  }
+
+  async #letGo(spec: Pick<DomainSpec, "id" | "vbds" | "config">): Promise<void> {
+    const { id } = spec;
+    this.#connected.delete(id);
+    this.#ready.delete(id);
+    this.#arrivals.forget(id);
+    this.#leaving.delete(id);
+    await this.#disks.of(spec).detach();
+    this.#disks.forget(id);
+  }
+
+  /**
+   * Reconnects the domain's devices, whose connections ended with an earlier process of the daemon. Retries in the
+   * background until the exports are there, so that a status query does not wait.
+   */
+  #reattach(id: string): void {
+    if (this.#connected.has(id)) return;
+    this.#connected.add(id);
+    this.#shutdowns.begin();
+    void (async () => {
+      const file = await this.#folder(id).domain();
+      if (file === undefined) return;
+      const isDone = await reconnect(this.#disks.of(file.spec), () => this.#connected.has(id));
+      if (isDone) this.#log?.info("a domain's devices are connected again", { domain: id });
+    })();
+  }
+
+  /** Handles the shutdowns that xenstore has reported, but never while a frozen guest waits: `xl` would delay it. */
+  #onShutdown(): void {
+    if ([...this.#leaving.values()].some(({ isFrozen }) => isFrozen)) {
+      setTimeout(() => this.#onShutdown(), AFTER_FREEZE_MS).unref();
+    } else void this.#shutDown();
+  }
+
+  #shutDown(): Promise<void> {
+    this.#looking = this.#looking.then(async () => {
+      const domains = await this.#xl.list();
+      for (const domain of domains) await this.#endWithoutXl(domain);
+      endedAmong(this.#connected, domains).forEach(this.#onEnd);
+    });
+    this.#looking = this.#looking.catch((error: unknown) => {
+      this.#log?.warn("a domain's shutdown could not be handled", { error });
+    });
+    return this.#looking;
+  }
+
+  /**
+   * Carries out a domain's reboot or power-off. Normally the xl that created or received the domain does this, but
+   * that process ends when the domain is suspended, even if the domain then stays here. If the domain's own QEMU
+   * serves its disks (qdisks), this code always does it, and first saves what that QEMU knows of the guest's writes.
+   */
+  async #endWithoutXl({ uuid: id, domid, name, isShutdown, isDying, reason }: XenDomain): Promise<void> {
+    const isLeaving = this.#leaving.get(id)?.isOver === false;
+    if (!isShutdown || isDying || name.endsWith(INCOMING_SUFFIX) || isLeaving) return;
+    if (reason === SHUTDOWN.suspend) return;
+    const folder = this.#folder(id);
+    const spec = (await folder.domain())?.spec;
+    if (spec === undefined) return;
+    if (hasQdisks(spec)) await this.#window?.begin(id);
+    else if (hasItsXl(spec.name)) return;
+    const next = afterShutdown(reason, parseXenConfig(spec.config).options);
+    if (next === "kept" || (next === "gone" && this.#stopping.has(id))) return;
+    // The domain's own xl may have finished the work meanwhile.
+    if ((await this.#xl.find(id))?.domid !== domid) return;
+    if (next === "gone") {
+      await this.#xl.destroy(domid);
+      folder.writeExit({ state: "shutoff" });
+      return;
+    }
+    const path = join(folder.path, "xl.cfg");
+    await writeFile(path, await this.#textOf(spec));
+    this.#rebooting.add(id);
+    try {
+      await this.#xl.destroy(domid);
+      if (hasQdisks(spec)) await this.#disks.of(spec).attach();
+      await this.#create(spec, path);
+      if (hasQdisks(spec)) void this.#window?.end(id);
+      this.#log?.info("domain rebooted", { domain: id });
+    } catch (error) {
+      folder.writeExit({
+        state: "crashed",
+        detail: `it rebooted, and was not created anew: ${String(error)}`,
+      });
+      throw error;
+    } finally {
+      this.#rebooting.delete(id);
+    }
+  }
+
+  async #statusOf(domain: XenDomain): Promise<DomainStatus> {
+    const { uuid, name, isShutdown, isDying } = domain;
+    const folder = this.#folder(uuid);
+    const spec = isShutdown || isDying ? (await folder.domain())?.spec : undefined;
+    return statusOf(domain, {
+      isWhole: !name.endsWith(INCOMING_SUFFIX) || existsSync(join(folder.path, WHOLE_FILE)),
+      ...(spec && { options: parseXenConfig(spec.config).options }),
+    });
+  }
+
+  async #domids(): Promise<readonly number[]> {
+    const domains = this.#connected.size === 0 ? [] : await this.#xl.list();
+    return domains.filter(({ uuid }) => this.#connected.has(uuid)).map(({ domid }) => domid);
+  }
+
+  /** Finds the domain in Xen. Throws HYPERVISOR_NO_SUCH_DOMAIN if it is not there. */
+  async #domain(id: string): Promise<XenDomain> {
+    const domain = await this.#xl.find(id);
+    if (domain === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
+    return domain;
+  }
+
+  async #file(id: string): Promise<DomainFile> {
+    const file = await this.#folder(id).domain();
+    // The domain is not ours, or its folder was removed by hand: do not touch it.
+    if (file === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
+    return file;
+  }
+
+  #folder(id: string): DomainFolder {
+    return new DomainFolder({ runDir: this.#runDir, id });
+  }
+}

@@ -1,0 +1,188 @@
+/** Runs the command `xl`, one process per call. */
+
+import { execFile } from "node:child_process";
+import { existsSync, readdirSync, readlinkSync, renameSync } from "node:fs";
+import { basename, dirname, join } from "node:path";
+import { setImmediate } from "node:timers/promises";
+import { promisify } from "node:util";
+import { toType } from "../../../protocol/command-text.ts";
+import { shortageOf } from "../../system/shortage.ts";
+import { HypervisorError } from "../errors.ts";
+import { freeMemoryOf } from "./free-memory.ts";
+import { PV_WAY_OUT } from "./options.ts";
+import { INCOMING_SUFFIX } from "./xl-handshake.ts";
+import { parseXlList, type XenDomain } from "./xl-list.ts";
+
+const OUTPUT_BYTES_MAX = 4 << 20;
+/** An xl command is killed after this time, because it must have hung: libxl itself gives up well before. */
+const TIMEOUT_MS = 300_000;
+const WORDS_CHARS = 600;
+const LOWEST_PRIORITY = ["nice", "-n", "19"];
+const CPUID_COMMAND = "xen-cpuid";
+
+export class Xl {
+  readonly #command: string;
+  /** The `xl list` that is about to start. Callers share it until it does. */
+  #nextList: Promise<readonly XenDomain[]> | undefined;
+
+  constructor(command: string) {
+    this.#command = command;
+  }
+
+  /** Returns all domains except dom0. Callers that ask at once, as for the status of every domain, share one process. */
+  list(): Promise<readonly XenDomain[]> {
+    this.#nextList ??= (async () => {
+      await setImmediate();
+      this.#nextList = undefined;
+      return parseXlList(await this.#run(["list", "-v"]));
+    })();
+    return this.#nextList;
+  }
+
+  /** Finds the first domain with this UUID. There may be two while a host receives a domain from itself. */
+  async find(uuid: string): Promise<XenDomain | undefined> {
+    return (await this.list()).find((domain) => domain.uuid === uuid);
+  }
+
+  /**
+   * Creates a domain from a configuration file; it runs at once unless `isPaused`. Has no time limit: an xl that may take
+   * memory from dom0 (`autoballoon`) creates no domain while it receives another one, however long that takes.
+   */
+  async create(path: string, { isPaused = false } = {}): Promise<void> {
+    await this.#run(["create", "-q", ...(isPaused ? ["-p"] : []), path], { timeout: 0 });
+  }
+
+  /**
+   * Throws HYPERVISOR_IMMOVABLE if this host cannot migrate running PV guests. Xen tracks their memory writes only with
+   * shadow paging, which Debian's Xen lacks. Does not throw if xl does not report its capabilities.
+   */
+  async refusePv(): Promise<void> {
+    const { virt_caps: abilities = "" } = await this.info();
+    const words = abilities.split(/\s+/);
+    if (words.includes("shadow") || !words.includes("pv")) return;
+    const reason =
+      "it is a PV domain, and this host's Xen has no shadow paging, without which none can be sent";
+    throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: PV_WAY_OUT });
+  }
+
+  /** How many processors this host has. */
+  async processors(): Promise<number> {
+    const { max_cpu_id: last, nr_cpus: count } = await this.info();
+    return last === undefined ? Number(count) : Number(last) + 1;
+  }
+
+  async freeMemoryBytes(): Promise<number | undefined> {
+    return freeMemoryOf(await this.#run(["info"]));
+  }
+
+  /** Returns the fields of `xl info`, by their names. */
+  async info(): Promise<Partial<Record<string, string>>> {
+    const lines = (await this.#run(["info"])).matchAll(/^(\w+)\s*:\s*(.*?)\s*$/gm);
+    return Object.fromEntries([...lines].map(([, name, value]) => [name, value]));
+  }
+
+  /**
+   * Returns the features of the processor that Xen shows to this domain, as text from `xen-cpuid --policy`. Without
+   * `domid`, returns the features that Xen could show to a domain on this host. Empty if Xen's tools cannot tell.
+   */
+  async cpuPolicy(domid?: number): Promise<string> {
+    const { xen_major: major, xen_minor: minor } = await this.info();
+    // Debian installs `xen-cpuid` in a folder that is not in PATH.
+    const own = `/usr/lib/xen-${major}.${minor}/bin/${CPUID_COMMAND}`;
+    const command = existsSync(own) ? own : CPUID_COMMAND;
+    const args = ["--policy", ...(domid === undefined ? [] : [String(domid)])];
+    const options = { maxBuffer: OUTPUT_BYTES_MAX, timeout: TIMEOUT_MS, env: { PATH: xenPath() } };
+    return promisify(execFile)(command, args, options).then(
+      ({ stdout }) => stdout,
+      () => "",
+    );
+  }
+
+  async destroy(domid: number): Promise<void> {
+    await this.#run(["destroy", String(domid)]);
+  }
+
+  async pause(domid: number): Promise<void> {
+    await this.#run(["pause", String(domid)]);
+  }
+
+  async unpause(domid: number): Promise<void> {
+    await this.#run(["unpause", String(domid)]);
+  }
+
+  /**
+   * Renames a domain, at the lowest CPU priority: it has just begun to run, and its devices need dom0's CPU to reconnect.
+   */
+  async rename(domid: number, name: string): Promise<void> {
+    await this.#run(["rename", String(domid), name], { isUrgent: false });
+  }
+
+  /** Asks the guest to shut down, which may take long or have no effect. `-F`: uses ACPI if the guest has no PV drivers. */
+  async shutdown(domid: number): Promise<void> {
+    await this.#run(["shutdown", "-F", String(domid)]);
+  }
+
+  async #run(
+    args: readonly string[],
+    { timeout = TIMEOUT_MS, isUrgent = true }: { timeout?: number; isUrgent?: boolean } = {},
+  ): Promise<string> {
+    const options = { maxBuffer: OUTPUT_BYTES_MAX, timeout, env: { PATH: xenPath() } };
+    const [program, ...words] = [...(isUrgent ? [] : LOWEST_PRIORITY), this.#command, ...args];
+    return new Promise((resolve, reject) => {
+      execFile(program!, words, options, (error, stdout, stderr) => {
+        if (error === null) return resolve(stdout);
+        if (shortageOf(error) !== undefined) return reject(error);
+        const isAbsent = error.code === "ENOENT";
+        const said = `${stdout}${stderr}`.trim().slice(-WORDS_CHARS);
+        const reason = isAbsent
+          ? `${this.#command} is not there; install Xen's tools, or set xen.xl on this host`
+          : `${toType`xl ${args.slice(0, 1)}`}: ${said === "" ? error.message : said}`;
+        reject(new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: error }));
+      });
+    });
+  }
+}
+
+/**
+ * True if the xl that created or received the domain `name` still runs. That process waits for the domain's end, and creates
+ * it anew after a reboot. It is found by its log file, because its arguments do not name a received domain.
+ */
+export function hasItsXl(name: string): boolean {
+  return logsOfXl(name).length > 0;
+}
+
+/**
+ * Call this when a running domain has got another name: renames the log of its xl, so that `hasItsXl` finds that process
+ * by the new name.
+ */
+export function renameLogOfXl(before: string, name: string): void {
+  for (const log of logsOfXl(before).filter(existsSync)) {
+    const wanted = join(dirname(log), `xl-${name}.log`);
+    let path = wanted;
+    for (let number = 1; existsSync(path); number++) path = `${wanted}.${number}`;
+    renameSync(log, path);
+  }
+}
+
+/** The open logs of all processes of xl that created or received a domain of this name. */
+function logsOfXl(name: string): string[] {
+  const logs = [`xl-${name}`, `xl-${name}${INCOMING_SUFFIX}`];
+  return readdirSync("/proc").flatMap((pid) => {
+    if (!/^\d+$/.test(pid)) return [];
+    try {
+      const path = readlinkSync(`/proc/${pid}/fd/1`);
+      // Also accept names that end in `.log.1`: when another xl begins a log with the same name, the older log is
+      // renamed.
+      const [log] = basename(path).split(/\.log(?:\.\d+)?(?: \(deleted\))?$/);
+      return logs.includes(log!) ? [path] : [];
+    } catch {
+      // The process has ended meanwhile.
+      return [];
+    }
+  });
+}
+
+/** The PATH of root, which contains xl and its hotplug scripts. */
+export function xenPath(): string {
+  return `${process.env.PATH ?? ""}:/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin`;
+}

@@ -1,0 +1,195 @@
+/**
+ * Reads large parts of a guest's file or device, as a migration does, without slowing the host's guests:
+ *
+ * - The page cache stays as it was: what these reads bring into it is removed again.
+ * - The event loop does not wait for the disk: what is not in the cache is read on a thread.
+ *
+ * The kernel reads ahead of the reader, so a page may be in the cache only because of that. Therefore the reader records
+ * which pages are cached one window (8 MiB) ahead, where the kernel has not read yet:
+ *
+ *     │  done: pages that the reader loaded are removed  │  being read  │  cached pages recorded  │  unknown
+ *
+ * Several readers may read different parts at the same time. So the last windows are kept for a while.
+ */
+
+import { read } from "node:fs";
+import { StorageError, storageErrorOf } from "../errors.ts";
+import { type LinuxCalls, linuxCalls } from "../files/linux.ts";
+import type { Completion } from "./block-store.ts";
+
+/**
+ * After a read of at least this length, the pages that it loaded are removed from the page cache. Pages of shorter
+ * reads stay: these are mostly blocks that the guest wrote during the migration, and may read again soon after the
+ * handover.
+ */
+export const LONG_BYTES = 256 << 10;
+/**
+ * The size of a window: a part of the file whose cached pages are recorded together. Larger than the kernel's
+ * read-ahead.
+ */
+const WINDOW_BYTES = 8 << 20;
+/**
+ * For how many windows (8 MiB of the file each) the reader remembers which pages were cached. This is enough for all
+ * concurrent reads of a vbd: four for digests, and those for one message. Each read needs its own window and the next.
+ */
+const WINDOWS_KEPT = 16;
+/** After this time without a long read, the pages that bulk reads have loaded are removed from the cache. */
+const IDLE_MS = 500;
+/**
+ * The states of a page that was not cached before the bulk reads. `ABSENT`: not read yet. `BROUGHT`: a bulk read loaded
+ * it.
+ */
+const ABSENT = 0;
+const BROUGHT = 2;
+/** Runs of adjacent pages shorter than this are left in the page cache, because removing a run costs a system call. */
+const ROW_BYTES_MIN = 64 << 10;
+/** Bulk work uses at most this many of Node's four threads for disk access, so that one stays free for a guest's flush. */
+const THREADS_MAX = 3;
+
+type Range = { offset: number; length: number };
+type Drop = (ranges: readonly Range[]) => Promise<void>;
+type Window = { readonly pages: Uint8Array; reads: number; isLeaving: boolean };
+
+let threadsFree = THREADS_MAX;
+const waiting: (() => void)[] = [];
+
+/** Runs a call that occupies one of Node's threads. If `THREADS_MAX` such calls are running, waits until one has ended. */
+export async function onBulkThread<Result>(call: () => Promise<Result>): Promise<Result> {
+  if (threadsFree > 0) threadsFree--;
+  else await new Promise<void>((resolve) => waiting.push(resolve));
+  try {
+    return await call();
+  } finally {
+    const next = waiting.shift();
+    if (next === undefined) threadsFree++;
+    else next();
+  }
+}
+
+export class BulkReader {
+  readonly #calls: LinuxCalls;
+  readonly #fd: number;
+  readonly #drop: Drop;
+  /** The windows around the last long reads, by number. Those that were used last are at the end. */
+  readonly #windows = new Map<number, Window>();
+  #idle: NodeJS.Timeout | undefined;
+
+  private constructor(calls: LinuxCalls, fd: number, drop: Drop) {
+    this.#calls = calls;
+    this.#fd = fd;
+    this.#drop = drop;
+  }
+
+  /**
+   * Returns a reader for an open file or device. `drop` must remove ranges from the page cache, unless the descriptor
+   * is being closed.
+   *
+   * Returns undefined if the file does not support reads that use only the page cache, as on tmpfs, overlayfs and NFS.
+   * Such a file is read on the event loop, and its pages stay in the cache.
+   */
+  static of(fd: number, drop: Drop): BulkReader | undefined {
+    const calls = linuxCalls();
+    // Test whether `readCached` works. Read one byte beyond the end, which loads nothing; a read of 0 bytes always
+    // succeeds.
+    const canRead = calls?.readCached(fd, Number.MAX_SAFE_INTEGER, new Uint8Array(1)) !== undefined;
+    return calls !== undefined && canRead ? new BulkReader(calls, fd, drop) : undefined;
+  }
+
+  read(offset: number, target: Uint8Array): Completion {
+    const windows = target.length >= LONG_BYTES ? this.#lookAround(offset, target.length) : [];
+    const count = this.#calls.readCached(this.#fd, offset, target) ?? 0;
+    if (count < target.length) return this.#readLater(offset + count, target.subarray(count), windows);
+    if (windows.length > 0) this.#leaveOld();
+  }
+
+  /** Whether the whole range is in the page cache. Also true if the kernel cannot tell. */
+  isCached(offset: number, length: number): boolean {
+    const skipped = offset % this.#calls.pageBytes;
+    const range = { offset: offset - skipped, length: length + skipped };
+    return this.#calls.cachedPages(this.#fd, range)?.includes(ABSENT) !== true;
+  }
+
+  async #readLater(offset: number, target: Uint8Array, windows: readonly Window[]): Promise<void> {
+    for (const window of windows) window.reads++;
+    try {
+      for (let done = 0; done < target.length; ) {
+        const rest = target.subarray(done);
+        const count = await onBulkThread(() => readOnThread(this.#fd, offset + done, rest));
+        if (count === 0)
+          throw new StorageError({ code: "STORAGE_IO", operation: "read", reason: "the file was truncated" });
+        done += count;
+      }
+    } finally {
+      for (const window of windows) window.reads--;
+      if (windows.length > 0) this.#leaveOld();
+    }
+  }
+
+  /**
+   * Call this before a read. Records which pages are cached already, in each window (8 MiB) that the read touches and
+   * in the following one. Returns these windows.
+   */
+  #lookAround(offset: number, length: number): Window[] {
+    const { pageBytes } = this.#calls;
+    const end = offset + length;
+    const windows: Window[] = [];
+    for (let number = Math.floor(offset / WINDOW_BYTES); number <= Math.ceil(end / WINDOW_BYTES); number++) {
+      const start = number * WINDOW_BYTES;
+      const known = this.#windows.get(number);
+      const pages =
+        known?.pages ?? this.#calls.cachedPages(this.#fd, { offset: start, length: WINDOW_BYTES });
+      if (pages === undefined) continue;
+      // If `#leave` is dropping this window's pages, make a new entry, because `#leave` will delete the old one.
+      const window = known?.isLeaving === false ? known : { pages, reads: 0, isLeaving: false };
+      this.#windows.delete(number);
+      this.#windows.set(number, window);
+      windows.push(window);
+      const to = Math.min((end - start) / pageBytes, pages.length);
+      for (let page = Math.max(0, Math.floor((offset - start) / pageBytes)); page < to; page++)
+        if (pages[page] === ABSENT) pages[page] = BROUGHT;
+    }
+    return windows;
+  }
+
+  /** Removes the pages that we loaded from the page cache, in windows that were read completely or were not used lately. */
+  #leaveOld(): void {
+    this.#idle ??= setTimeout(() => this.#leave(() => true), IDLE_MS).unref();
+    this.#idle.refresh();
+    let newer = this.#windows.size;
+    this.#leave(({ pages }) => newer-- > WINDOWS_KEPT || !pages.includes(ABSENT));
+  }
+
+  /** Removes the pages that we loaded from the page cache, in each window that `isLeft` selects and no read is using. */
+  #leave(isLeft: (window: Window) => boolean): void {
+    for (const [number, window] of this.#windows) {
+      if (!isLeft(window) || window.reads > 0 || window.isLeaving) continue;
+      window.isLeaving = true;
+      void this.#drop(this.#rowsOf(number, window)).then(() => {
+        if (this.#windows.get(number) === window) this.#windows.delete(number);
+      });
+    }
+  }
+
+  /** Returns the runs of adjacent pages that bulk reads have loaded. */
+  #rowsOf(number: number, { pages }: Window): Range[] {
+    const { pageBytes } = this.#calls;
+    const rows: Range[] = [];
+    for (let from = pages.indexOf(BROUGHT); from !== -1; ) {
+      let to = from;
+      while (pages[to] === BROUGHT) to++;
+      const length = (to - from) * pageBytes;
+      if (length >= ROW_BYTES_MIN) rows.push({ offset: number * WINDOW_BYTES + from * pageBytes, length });
+      from = pages.indexOf(BROUGHT, to);
+    }
+    return rows;
+  }
+}
+
+function readOnThread(fd: number, offset: number, target: Uint8Array): Promise<number> {
+  return new Promise((resolve, reject) => {
+    read(fd, target, 0, target.length, offset, (error, count) => {
+      if (error === null) resolve(count);
+      else reject(storageErrorOf(error, "read"));
+    });
+  });
+}

@@ -1,0 +1,114 @@
+/**
+ * A store that can show its contents as they were at one instant, while a guest writes on. Such a view is called a cut.
+ *
+ *    guest's write ──▶ does the cut still need the block? ──yes──▶ copy it to the aside file ──▶ the store below
+ *                                                         ──no───────────────────────────────▶ the store below
+ *
+ * A guest's write never fails because of a cut. If the aside file cannot take a block, the cut breaks and the write goes
+ * on. Without a cut, all operations go straight to the store below.
+ */
+
+import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
+import { assert } from "../../protocol/errors.ts";
+import { isDiskFull } from "../errors.ts";
+import { type BlockStore, blocksTouched, type Completion, checkRange, type Writer } from "./block-store.ts";
+import { type Aside, Cut } from "./cut.ts";
+
+export class CutStore implements BlockStore {
+  readonly #store: BlockStore;
+  #cut: Cut | undefined;
+  /**
+   * Guest writes that wait until the cut has saved the old contents of their blocks, or has freed its file on a full
+   * disk.
+   */
+  readonly #waiting = new Set<Promise<void>>();
+
+  /** Takes ownership of `store`: closing this object closes `store` too. */
+  constructor(store: BlockStore) {
+    this.#store = store;
+  }
+
+  get sizeBytes(): number {
+    return this.#store.sizeBytes;
+  }
+
+  /**
+   * Takes a snapshot (a cut) of `blocks`. Only one cut may exist at a time. No write may be in flight. No block may be
+   * missing in post-copy either, because saving its old contents would have to wait for the migration's source.
+   */
+  cut(blocks: BlockBitmap, aside: Aside): Cut {
+    assert(this.#cut === undefined, "the last cut has not ended");
+    const cut = new Cut({ store: this.#store, blocks, aside, onEnd: () => (this.#cut = undefined) });
+    this.#cut = cut;
+    return cut;
+  }
+
+  read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
+    return this.#store.read(offset, target, purpose);
+  }
+
+  isCached(offset: number, length: number): boolean {
+    return this.#store.isCached?.(offset, length) ?? true;
+  }
+
+  write(offset: number, data: Uint8Array, writer?: Writer): Completion {
+    if (this.#cut === undefined) return this.#store.write(offset, data, writer);
+    return this.#perform(this.#cut, offset, data.length, () => this.#store.write(offset, data, writer));
+  }
+
+  writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }, writer?: Writer): Completion {
+    if (this.#cut === undefined) return this.#store.writeZeroes(offset, length, options, writer);
+    const issue = (): Completion => this.#store.writeZeroes(offset, length, options, writer);
+    return this.#perform(this.#cut, offset, length, issue);
+  }
+
+  trim(offset: number, length: number, writer?: Writer): Completion {
+    if (this.#cut === undefined) return this.#store.trim(offset, length, writer);
+    return this.#perform(this.#cut, offset, length, () => this.#store.trim(offset, length, writer));
+  }
+
+  flush(): Completion {
+    return this.#store.flush();
+  }
+
+  extents(offset: number, length: number): ReturnType<BlockStore["extents"]> {
+    return this.#store.extents(offset, length);
+  }
+
+  /** Grows the store below. An existing cut (snapshot) keeps the size that the store had when the cut was taken. */
+  grow(sizeBytes: number): Completion {
+    return this.#store.grow?.(sizeBytes);
+  }
+
+  async close(): Promise<void> {
+    await this.#cut?.end();
+    await Promise.allSettled(this.#waiting);
+    await this.#store.close();
+  }
+
+  #perform(cut: Cut, offset: number, length: number, issue: () => Completion): Completion {
+    checkRange(offset, length, this.sizeBytes);
+    const copied = cut.copyAside(blocksTouched(offset, length));
+    if (copied !== undefined) return this.#track(copied.then(() => this.#issue(cut, issue)));
+    return this.#issue(cut, issue);
+  }
+
+  /** Performs a write with `issue`. If the disk is full, frees the aside file and tries again. */
+  #issue(cut: Cut, issue: () => Completion): Completion {
+    const tryAgain = async (error: unknown): Promise<void> => {
+      if (!isDiskFull(error) || !(await cut.makeRoom(error))) throw error;
+      await issue();
+    };
+    try {
+      return issue()?.catch(tryAgain);
+    } catch (error) {
+      return this.#track(tryAgain(error));
+    }
+  }
+
+  #track(write: Promise<void>): Promise<void> {
+    const tracked = write.finally(() => this.#waiting.delete(tracked));
+    this.#waiting.add(tracked);
+    return tracked;
+  }
+}

@@ -1,0 +1,62 @@
+/**
+ * A vbd that is the file of a qcow2 image. The vbd's size is the most that the file may grow to. The file is usually
+ * shorter: the rest reads as zeroes, and a write there makes the file longer.
+ *
+ * A write is refused if it would put a backing file or a data file into the image's header. Blocks come from other
+ * hosts, and QEMU and libvirt would open any file of this host that the header names.
+ */
+
+import { closeSync, fstatSync } from "node:fs";
+import { StorageError } from "../errors.ts";
+import { openFile } from "../files/byte-file.ts";
+import { type Completion, checkRange } from "./block-store.ts";
+import { FileBlockStore } from "./file-block-store.ts";
+import { HEAD_BYTES, headOf, otherFileIn } from "./qcow2-layout.ts";
+
+export class Qcow2FileStore extends FileBlockStore {
+  /** Opens an existing file. Throws `STORAGE_NOT_FOUND` if there is none. */
+  static override open(path: string, options: { sizeBytes: number; readOnly?: boolean }): Qcow2FileStore {
+    const { sizeBytes, readOnly = false } = options;
+    const fd = openFile(path, readOnly ? "r" : "r+");
+    if (fstatSync(fd).isFile()) return new Qcow2FileStore(path, { fd, sizeBytes, readOnly });
+    closeSync(fd);
+    throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "not a file" });
+  }
+
+  override read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
+    const length = this.#inFile("read", offset, target.length);
+    target.fill(0, length);
+    if (length > 0) return super.read(offset, target.subarray(0, length), purpose);
+  }
+
+  override write(offset: number, data: Uint8Array): Completion {
+    checkRange(offset, data.length, this.sizeBytes);
+    if (offset < HEAD_BYTES) {
+      const head = headOf(this.openFd("write"));
+      head.set(data.subarray(0, HEAD_BYTES - offset), offset);
+      const other = otherFileIn(head);
+      if (other !== undefined) {
+        const reason = `the qcow2 image would name a ${other}, which QEMU would open on this host`;
+        throw new StorageError({ code: "STORAGE_BAD_ARRIVAL", reason });
+      }
+    }
+    return super.write(offset, data);
+  }
+
+  override writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {
+    return super.writeZeroes(offset, this.#inFile("writeZeroes", offset, length), options);
+  }
+
+  protected override roomBytes(): number {
+    return Number.POSITIVE_INFINITY;
+  }
+
+  /**
+   * Returns how many bytes of the range lie within the file. Checks the size each time, because QEMU may extend the
+   * file.
+   */
+  #inFile(operation: string, offset: number, length: number): number {
+    checkRange(offset, length, this.sizeBytes);
+    return Math.max(0, Math.min(length, fstatSync(this.openFd(operation)).size - offset));
+  }
+}

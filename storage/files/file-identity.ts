@@ -1,0 +1,277 @@
+/**
+ * Recognises whether a vbd's file or device was changed since this host last used it.
+ *
+ * Only reading a copy completely could prove that it is unchanged. A file's times change with every write through the
+ * file system. A device has no such times, but the kernel counts the sectors written since boot. Times can be set
+ * back, and writes can bypass a device's counter. So some blocks are hashed too, chosen by a seed that only the
+ * record has. If anything differs, the record of changed blocks does not fit the copy, and hashes have to be
+ * compared.
+ */
+
+import { createHash, randomUUID } from "node:crypto";
+import { closeSync, constants, openSync, statSync } from "node:fs";
+import { type FileHandle, open, readdir, readFile, readlink, stat } from "node:fs/promises";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
+import { errnoOf, StorageError, storageErrorOf } from "../errors.ts";
+import { currentBootId } from "./boot-id.ts";
+import { deviceNumberOf, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
+import { diskIdOf } from "./disk-id.ts";
+import { linuxCalls } from "./linux.ts";
+
+/**
+ * How many blocks are hashed besides the first and the last. If one block in a hundred changed, the chance to notice
+ * is one in two.
+ */
+const SPOTS = 64;
+
+/** Stands in place of the number of written sectors, for a device that does not count them. */
+const UNCOUNTED = -1;
+
+/**
+ * The values by which an unchanged file or device is recognised, as stored in the metadata. Times are decimal
+ * nanoseconds.
+ */
+export type FileIdentity = {
+  seed: string;
+  sizeBytes: number;
+  mtimeNs: string;
+  /** When the file's inode last changed. Undefined for a device, whose node may be created anew at every boot. */
+  ctimeNs: string | undefined;
+  inode: string;
+  /**
+   * For a file, the device number of its file system. On btrfs, ZFS, NFS or a logical volume it may differ after a
+   * reboot.
+   */
+  device: string;
+  /** The id of the host's boot in which `device` was read. Undefined in records of older releases. */
+  bootId?: string;
+  /** For a device, the sectors written in this boot of its host. Undefined for a file. */
+  taken?: { bootId: string; sectors: number } | undefined;
+  /** Hashes of the first block, the last one, and those that the seed chooses, in this order. */
+  spotHashes: readonly string[];
+};
+
+/** A process that can write to the file, or a loop device (pid 0). */
+export type Opener = { pid: number; command: string };
+
+/**
+ * Returns the identity that the file or device has now. Reads at most 66 blocks. `sizeBytes`: use only this many
+ * bytes from the beginning.
+ */
+export async function fingerprint(
+  path: string,
+  options: { seed: string; sizeBytes?: number },
+): Promise<FileIdentity> {
+  const file = await open(path, "r").catch((cause: unknown) => {
+    throw errnoOf(cause) === "ENOENT"
+      ? new StorageError({ code: "STORAGE_NOT_FOUND", path }, { cause })
+      : storageErrorOf(cause, "open");
+  });
+  try {
+    const info = await file.stat({ bigint: true });
+    const isDevice = info.isBlockDevice();
+    const sizeBytes = options.sizeBytes ?? (isDevice ? deviceSizeOf(file.fd) : Number(info.size));
+    const spotHashes: string[] = [];
+    const spots = spotsOf(sizeBytes, options.seed);
+    for (const [index, block] of spots.entries()) {
+      const first = spots.indexOf(block);
+      if (first < index) {
+        spotHashes.push(spotHashes[first]!);
+        continue;
+      }
+      const position = block * BLOCK_SIZE_BYTES;
+      const length = Math.min(BLOCK_SIZE_BYTES, sizeBytes - position);
+      const { buffer, bytesRead } = await file.read({ buffer: new Uint8Array(length), position });
+      const hash = createHash("sha256").update(buffer.subarray(0, bytesRead));
+      spotHashes.push(hash.digest("hex").slice(0, 32));
+    }
+    return {
+      seed: options.seed,
+      sizeBytes,
+      mtimeNs: isDevice ? "0" : String(info.mtimeNs),
+      ctimeNs: isDevice ? undefined : String(info.ctimeNs),
+      inode: isDevice ? "0" : String(info.ino),
+      device: String(isDevice ? info.rdev : info.dev),
+      bootId: currentBootId(),
+      taken: isDevice ? await takenBy(file, Number(info.rdev)) : undefined,
+      spotHashes,
+    };
+  } finally {
+    await file.close();
+  }
+}
+
+/**
+ * Compares two identities and describes the first difference; undefined if there is none. Both must have the same
+ * seed.
+ */
+export function compareIdentity(before: FileIdentity, after: FileIdentity): string | undefined {
+  if (before.seed !== after.seed) return "the fingerprints were taken with different seeds";
+  if (before.sizeBytes !== after.sizeBytes) {
+    return `its size was ${before.sizeBytes} bytes and is ${after.sizeBytes}`;
+  }
+  if (before.taken !== undefined) {
+    if (before.taken.bootId !== after.taken?.bootId)
+      return "its host was booted since, and writes to a device are only counted within one boot";
+    if (before.taken.sectors === UNCOUNTED || after.taken.sectors === UNCOUNTED)
+      return "its kernel does not count writes to it (queue/iostats is 0)";
+    const sectors = after.taken.sectors - before.taken.sectors;
+    if (sectors !== 0) return `it was written since (${sectors} sectors)`;
+  }
+  // A file system's device number may change at a reboot, so for a file it is compared only within one boot. After a
+  // reboot the inode and the times are enough: no other file has the same times to the nanosecond.
+  const isComparable = before.ctimeNs === undefined || before.bootId === after.bootId;
+  if (before.inode !== after.inode || (isComparable && before.device !== after.device))
+    return "it is another file of that name";
+  if (before.mtimeNs !== after.mtimeNs) return "it was written since (its modification time changed)";
+  if (before.ctimeNs !== after.ctimeNs) return "it was changed since (its change time changed)";
+  const differing = before.spotHashes.filter((hash, index) => hash !== after.spotHashes[index]).length;
+  if (differing > 0 || before.spotHashes.length !== after.spotHashes.length) {
+    return `its content changed (${differing} of ${before.spotHashes.length} sampled blocks differ)`;
+  }
+  return undefined;
+}
+
+/**
+ * Whether a device looks unchanged by its size and sampled blocks, while its write counter cannot confirm that: the
+ * host was rebooted, or counting is off. The device number is not compared, because it may change at a reboot.
+ */
+export function isUncountedAndAlike(before: FileIdentity, after: FileIdentity): boolean {
+  if (before.taken === undefined) return false;
+  const isSameBoot = before.taken.bootId === after.taken?.bootId;
+  if (isSameBoot && before.taken.sectors !== UNCOUNTED && after.taken?.sectors !== UNCOUNTED) return false;
+  return before.sizeBytes === after.sizeBytes && before.spotHashes.join() === after.spotHashes.join();
+}
+
+/**
+ * Returns a value that changes with every write to the file or device, by any process. Compare two values only within
+ * one boot of the host.
+ */
+export async function lastChangeOf(path: string): Promise<string> {
+  const info = await stat(path, { bigint: true });
+  if (!info.isBlockDevice()) return String(info.ctimeNs);
+  // A device that does not count its writes may have changed at any time, so return a new value at each call.
+  return String(sectorsTaken(sysfsOfNumber(deviceNumberOf(Number(info.rdev)))) ?? randomUUID());
+}
+
+/**
+ * Finds other processes that have the file or device open for writing, and loop devices on it. As root it sees every
+ * process, otherwise only those of its own user. Not a guarantee: a process may open the file a moment later.
+ */
+export async function findOpenElsewhere(path: string): Promise<Opener[]> {
+  const info = await stat(path, { bigint: true }).catch((cause) => {
+    throw new StorageError({ code: "STORAGE_NOT_FOUND", path }, { cause });
+  });
+  const loops = await loopDevicesOn(path);
+  const nodes = new Set([nodeOf(info)]);
+  for (const loop of loops) nodes.add(nodeOf(await stat(loop, { bigint: true })));
+  const openers: Opener[] = loops.map((loop) => ({ pid: 0, command: loop }));
+  for (const entry of await readdir("/proc")) {
+    const pid = Number(entry);
+    if (!Number.isInteger(pid) || pid === process.pid) continue;
+    if (await writesTo(pid, nodes)) openers.push({ pid, command: await commandOf(pid) });
+  }
+  return openers;
+}
+
+/**
+ * Returns how many sectors were written to a device. Flushes it first, because the kernel counts only writes that
+ * have left the page cache.
+ */
+async function takenBy(file: FileHandle, rdev: number): Promise<{ bootId: string; sectors: number }> {
+  await file.datasync();
+  const sectors = sectorsTaken(sysfsOfNumber(deviceNumberOf(rdev))) ?? UNCOUNTED;
+  return { bootId: currentBootId(), sectors };
+}
+
+/**
+ * Whether the kernel uses the device exclusively, because it is mounted or part of another device. Always false for a
+ * file.
+ */
+export function isClaimed(path: string): boolean {
+  try {
+    closeSync(openSync(path, constants.O_RDONLY | constants.O_EXCL));
+    return false;
+  } catch (error) {
+    return errnoOf(error) === "EBUSY";
+  }
+}
+
+function deviceSizeOf(fd: number): number {
+  const sizeBytes = linuxCalls()?.seekEnd(fd);
+  if (sizeBytes !== undefined) return sizeBytes;
+  throw new StorageError({
+    code: "STORAGE_IO",
+    operation: "fingerprint",
+    reason: "a device's size is unknown",
+  });
+}
+
+/**
+ * Returns the blocks whose hashes show whether a file or device was changed. They depend only on its size and on
+ * `seed`. A block may be chosen twice.
+ */
+function spotsOf(sizeBytes: number, seed: string): number[] {
+  const blockCount = blockCountOf(sizeBytes);
+  if (blockCount === 0) return [];
+  const spots = [0, blockCount - 1];
+  for (let index = 0; index < SPOTS; index++) {
+    const random = createHash("sha256").update(`${index} ${seed}`).digest().readUIntBE(0, 6);
+    spots.push(random % blockCount);
+  }
+  return spots;
+}
+
+/**
+ * Returns a text that identifies a file or device, whichever of its names or symbolic links is used. Undefined if the
+ * path does not exist.
+ */
+export function nodeOfPath(path: string): string | undefined {
+  const info = statSync(path, { bigint: true, throwIfNoEntry: false });
+  return info && nodeOf(info);
+}
+
+type Stat = { dev: bigint; ino: bigint; rdev: bigint; isBlockDevice(): boolean };
+
+/**
+ * Identifies a disk by its worldwide name, because several devices may lead to it. Identifies another device by its
+ * number, because it may have several device files.
+ */
+function nodeOf(info: Stat): string {
+  if (!info.isBlockDevice()) return `file ${info.dev}:${info.ino}`;
+  return diskIdOf(sysfsOfNumber(deviceNumberOf(Number(info.rdev)))) ?? `device ${info.rdev}`;
+}
+
+async function loopDevicesOn(path: string): Promise<string[]> {
+  const target = nodeOf(await stat(path, { bigint: true }));
+  const names = await readdir("/sys/block").catch(() => []);
+  const loops: string[] = [];
+  for (const name of names.filter((candidate) => candidate.startsWith("loop"))) {
+    const readOnly = await readFile(`/sys/block/${name}/ro`, "utf8").catch(() => "1");
+    const backing = await readFile(`/sys/block/${name}/loop/backing_file`, "utf8").catch(() => undefined);
+    if (backing === undefined || readOnly.trim() === "1") continue;
+    const info = await stat(backing.trimEnd(), { bigint: true }).catch(() => undefined);
+    if (info !== undefined && nodeOf(info) === target) loops.push(`/dev/${name}`);
+  }
+  return loops;
+}
+
+async function writesTo(pid: number, nodes: ReadonlySet<string>): Promise<boolean> {
+  // The process may end at any of these steps, or deny us access. Ignore such errors.
+  const fds = await readdir(`/proc/${pid}/fd`).catch(() => []);
+  for (const fd of fds) {
+    const link = await readlink(`/proc/${pid}/fd/${fd}`).catch(() => "");
+    if (!link.startsWith("/")) continue;
+    const info = await stat(`/proc/${pid}/fd/${fd}`, { bigint: true }).catch(() => undefined);
+    if (info === undefined || !nodes.has(nodeOf(info))) continue;
+    const details = await readFile(`/proc/${pid}/fdinfo/${fd}`, "utf8").catch(() => "");
+    const flags = Number.parseInt(/^flags:\s*([0-7]+)/m.exec(details)?.[1] ?? "0", 8);
+    // These two flags are the access mode; 0 means that the file is open for reading only.
+    if ((flags & 3) !== 0) return true;
+  }
+  return false;
+}
+
+async function commandOf(pid: number): Promise<string> {
+  return (await readFile(`/proc/${pid}/comm`, "utf8").catch(() => "?")).trim();
+}

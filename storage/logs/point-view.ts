@@ -1,0 +1,103 @@
+/**
+ * Reads a vbd of a copy as it was at one whole point, while newer points overwrite the copy.
+ *
+ *    read the copy ──▶ replace each block that is in an undo log by now; the oldest log wins
+ *
+ * A block is in an undo log before it is overwritten. So whatever changed during the read is among the replaced blocks.
+ */
+
+import { BlockBitmap } from "../../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
+import { type BlockStore, blocksTouched, checkRange, type Extent } from "../blocks/block-store.ts";
+import { ReadOnlyStore } from "../blocks/read-only-store.ts";
+import { runsIn, withData } from "../blocks/replaced-blocks.ts";
+import type { UndoSegment } from "./undo-log.ts";
+
+/**
+ * Gives the old contents of the blocks overwritten since a point. What its methods return may change during any
+ * `await`.
+ */
+export type WayBack = {
+  /** The undo logs from the point until now, oldest first. */
+  segments(): readonly UndoSegment[];
+  /** Rises whenever a rollback has restored blocks to the copy and removed them from an undo log. */
+  rollBacks(): number;
+};
+
+export class PointView extends ReadOnlyStore {
+  readonly #copy: BlockStore;
+  readonly #way: WayBack;
+
+  /** `copy` must have the size that the vbd had at the point. Closing this view closes `copy` too. */
+  constructor(copy: BlockStore, way: WayBack) {
+    super(copy.sizeBytes);
+    this.#copy = copy;
+    this.#way = way;
+  }
+
+  async read(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
+    checkRange(offset, target.length, this.sizeBytes);
+    await this.#steadily(
+      () => this.#copy.read(offset, target, purpose),
+      (_, segments) => {
+        // Apply the oldest log last: if several logs have a block, the oldest has its contents at the point.
+        for (const segment of segments.toReversed()) replace(segment, offset, target);
+      },
+    );
+  }
+
+  extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
+    return this.#steadily(
+      () => this.#copy.extents(offset, length),
+      (extents, segments) => extents && withData(extents, blocksOf(segments)),
+    );
+  }
+
+  close(): Promise<void> {
+    return this.#copy.close();
+  }
+
+  /**
+   * Reads the copy with `ask`, then applies the undo logs with `correct`. Repeats the read if a rollback happened
+   * meanwhile.
+   */
+  async #steadily<Answer, Result>(
+    ask: () => Answer | Promise<Answer>,
+    correct: (answer: Answer, segments: readonly UndoSegment[]) => Result,
+  ): Promise<Result> {
+    for (;;) {
+      const before = this.#way.rollBacks();
+      const answer = await ask();
+      if (this.#way.rollBacks() === before) return correct(answer, this.#way.segments());
+    }
+  }
+}
+
+/** Returns the blocks of a vbd of this size that are in any of the undo logs. */
+export function changedBlocks(segments: readonly UndoSegment[], sizeBytes: number): BlockBitmap {
+  return unionOf(blocksOf(segments), sizeBytes);
+}
+
+/** Returns the union of the sets, for a vbd of `sizeBytes`. The sets may be longer or shorter than that. */
+export function unionOf(sets: readonly BlockBitmap[], sizeBytes: number): BlockBitmap {
+  const all = new BlockBitmap(blockCountOf(sizeBytes));
+  for (const set of sets) {
+    if (set.blockCount <= all.blockCount) all.union(set);
+    else
+      for (const run of runsIn(set, { start: 0, count: all.blockCount })) all.addRange(run.start, run.count);
+  }
+  return all;
+}
+
+function blocksOf(segments: readonly UndoSegment[]): BlockBitmap[] {
+  return segments.map(({ blocks }) => blocks);
+}
+
+function replace(segment: UndoSegment, offset: number, target: Uint8Array): void {
+  for (const run of runsIn(segment.blocks, blocksTouched(offset, target.length))) {
+    const contents = Buffer.allocUnsafe(run.count * BLOCK_SIZE_BYTES);
+    segment.read(run, contents);
+    const at = run.start * BLOCK_SIZE_BYTES - offset;
+    target.set(contents.subarray(Math.max(0, -at), target.length - at), Math.max(0, at));
+  }
+}

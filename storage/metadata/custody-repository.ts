@@ -1,0 +1,71 @@
+/**
+ * Stores the chain of custody of each domain: one signed certificate for each time that the domain went to another
+ * host, oldest first. `protocol/custody.ts` defines the certificates.
+ */
+import { CERTIFICATES_MAX } from "../../protocol/custody.ts";
+import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
+import { keyOf, prefixOf } from "./keyspaces.ts";
+import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { CustodyRecord } from "./records.ts";
+
+export interface Custody {
+  /**
+   * Stores certificates, each of which proves one handover of a domain. Each replaces an older certificate for the
+   * same generation (stay of the domain on one host). If a domain has more than CERTIFICATES_MAX, the oldest are
+   * dropped.
+   */
+  put(records: readonly CustodyRecord[], durability: Durability): Promise<void>;
+  get(domain: string, generation: number): Promise<CustodyRecord | undefined>;
+  /**
+   * Returns the chain of custody of a domain: the certificates of its handovers, the oldest first. Without a domain,
+   * returns all chains, one after the other.
+   */
+  list(domain?: string): Promise<CustodyRecord[]>;
+}
+
+export class CustodyRepository implements Custody {
+  readonly #store: KeyValueStore;
+  readonly #records: RecordSpace<CustodyRecord>;
+
+  constructor(store: KeyValueStore) {
+    this.#store = store;
+    this.#records = new RecordSpace(store, "custody", CustodyRecord);
+  }
+
+  async put(records: readonly CustodyRecord[], durability: Durability): Promise<void> {
+    await this.#store.exclusive(async () => this.#store.write(await this.putOperations(records), durability));
+  }
+
+  /**
+   * Returns the writes of `records` as operations, so that the caller can write them in one batch with other records.
+   * Call this within `exclusive`.
+   */
+  async putOperations(records: readonly CustodyRecord[]): Promise<WriteOperation[]> {
+    const operations: WriteOperation[] = [];
+    const keys = new Map<string, Set<string>>();
+    for (const record of records) {
+      const { domain, generation } = record.certificate;
+      operations.push(this.#records.put([domain, generation], record));
+      const known =
+        keys.get(domain) ?? new Set(await this.#store.keys({ prefix: prefixOf("custody", domain) }));
+      keys.set(domain, known.add(keyOf("custody", domain, generation)));
+    }
+    for (const known of keys.values()) {
+      const surplus = [...known].sort().slice(0, Math.max(0, known.size - CERTIFICATES_MAX));
+      operations.push(...surplus.map((key): WriteOperation => ({ type: "del", key })));
+    }
+    return operations;
+  }
+
+  async get(domain: string, generation: number): Promise<CustodyRecord | undefined> {
+    return this.#records.get(domain, generation);
+  }
+
+  async list(domain?: string): Promise<CustodyRecord[]> {
+    return domain === undefined ? this.#records.list() : this.#records.list(domain);
+  }
+
+  async invalid(): Promise<InvalidRecord[]> {
+    return this.#records.invalid();
+  }
+}

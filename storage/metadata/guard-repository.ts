@@ -1,0 +1,142 @@
+/**
+ * Stores this host's votes and claims for guarded domains: those that restart on another host by themselves (GUARD.md
+ * §23).
+ */
+import { z } from "zod";
+import { PATIENCE_MAX, VOTERS_MAX } from "../../protocol/guard/claim.ts";
+import type { GuardRecord } from "../../protocol/guard/state.ts";
+import { type GuardSeal, guardEntries } from "./guard-seal.ts";
+import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
+import { prefixOf } from "./keyspaces.ts";
+import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+
+const Id = z.string().min(1).max(256);
+/** A counter, such as a term or a generation. Peers supply it, so it is capped far below 2^53 and can always be raised. */
+export const Ordinal = z
+  .int()
+  .min(1)
+  .max(2 ** 48);
+/** A claim names at most this many hosts with a copy. */
+export const COPIES_MAX = 16;
+
+export const GuardName = z.strictObject({ born: Ordinal, number: Ordinal });
+export type GuardName = z.infer<typeof GuardName>;
+
+const Guard = z.strictObject({
+  ...GuardName.shape,
+  voters: z
+    .array(Id)
+    .min(3)
+    .max(VOTERS_MAX)
+    .refine((voters) => new Set(voters).size === voters.length, "a host votes twice")
+    .readonly(),
+  patience: z.int().min(1).max(PATIENCE_MAX),
+});
+
+export const StoredClaim = z.strictObject({
+  guard: Guard,
+  term: Ordinal,
+  generation: Ordinal,
+  serial: Ordinal,
+  owner: Id,
+  heir: z.exactOptional(Id),
+  copies: z.array(Id).max(COPIES_MAX).readonly(),
+  since: Ordinal,
+  wish: z.enum(["on", "off", "ended"]),
+});
+
+export const StoredVotes = z
+  .array(z.strictObject({ host: Id, signature: z.string().max(128) }))
+  .max(VOTERS_MAX)
+  .readonly();
+
+export type StoredGuard = GuardRecord & { readonly domain: string };
+
+const StoredGuard: z.ZodType<StoredGuard> = z.strictObject({
+  domain: Id,
+  claim: StoredClaim,
+  promised: Ordinal,
+  isBlank: z.boolean(),
+  election: z.exactOptional(
+    z.strictObject({ term: Ordinal, generation: Ordinal, from: Id, votes: StoredVotes }),
+  ),
+  isReleased: z.exactOptional(z.literal(true)),
+  next: z.exactOptional(Guard),
+});
+
+/** Records that this host has agreed to be a voter in `guard`. `by` is the owner that asked, before it began the guard. */
+const Invitation = z.strictObject({ domain: Id, guard: GuardName, by: Id });
+export type Invitation = z.infer<typeof Invitation>;
+
+/** The stored guard records and invitations. Every write is on disk when it completes. */
+export interface Guards {
+  list(): Promise<StoredGuard[]>;
+  put(record: StoredGuard): Promise<void>;
+  invitations(): Promise<Invitation[]>;
+  invite(invitation: Invitation): Promise<void>;
+  /**
+   * Call this after a repair of the journal. Replaces each guard record by the result of `doubted`. Deletes all
+   * invitations, and the records that cannot be read.
+   */
+  doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void>;
+  /** Whether the records have come from a backup or a copy, and were not doubted since. Ask before the first write. */
+  areRestored(): Promise<boolean>;
+}
+
+export class GuardRepository implements Guards {
+  readonly #store: KeyValueStore;
+  readonly #records: RecordSpace<StoredGuard>;
+  readonly #invitations: RecordSpace<Invitation>;
+  readonly #seal: GuardSeal | undefined;
+
+  /** Only a store in a folder has a `seal`. */
+  constructor(store: KeyValueStore, seal?: GuardSeal) {
+    this.#store = store;
+    this.#seal = seal;
+    this.#records = new RecordSpace(store, "guard", StoredGuard);
+    this.#invitations = new RecordSpace(store, "invitation", Invitation);
+  }
+
+  async list(): Promise<StoredGuard[]> {
+    return this.#records.list();
+  }
+
+  async put(record: StoredGuard): Promise<void> {
+    await this.#write([this.#records.put([record.domain], record)]);
+  }
+
+  async invitations(): Promise<Invitation[]> {
+    return this.#invitations.list();
+  }
+
+  async invite(invitation: Invitation): Promise<void> {
+    await this.#write([this.#invitations.put([invitation.domain], invitation)]);
+  }
+
+  async doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void> {
+    const guards = await this.#store.entries({ prefix: prefixOf("guard") });
+    const puts = guards.flatMap(({ key, value }) => {
+      try {
+        const { domain, ...record } = this.#records.decode(key, value);
+        return [this.#records.put([domain], { domain, ...doubted(record) })];
+      } catch {
+        // Drop the unreadable record. With no record and no invitation, this host will assume that it has forgotten votes.
+        return [];
+      }
+    });
+    const removals = (await guardEntries(this.#store)).map(({ key }) => ({ type: "del", key }) as const);
+    if (removals.length > 0) await this.#write([...removals, ...puts]);
+  }
+
+  async areRestored(): Promise<boolean> {
+    return (await this.#seal?.isBroken()) ?? false;
+  }
+
+  async invalid(): Promise<InvalidRecord[]> {
+    return [...(await this.#records.invalid()), ...(await this.#invitations.invalid())];
+  }
+
+  #write(operations: readonly WriteOperation[]): Promise<void> {
+    return this.#seal?.write(operations) ?? this.#store.write(operations, { sync: true });
+  }
+}

@@ -1,0 +1,85 @@
+/** Tests when beta may start its copy of a domain whose owner, alpha, asks for no lease any more. */
+
+import { expect, test } from "vitest";
+import { OwnCopies, type OwnCopy } from "../../../../node/control/failover/own-copies.ts";
+import type { Claim } from "../../../../protocol/guard/claim.ts";
+import type { Testimony } from "../../../../protocol/recovery.ts";
+
+const GIB = 2 ** 30;
+const CLAIM: Claim = {
+  guard: { born: 1, number: 1, voters: ["alpha", "beta", "gamma"], patience: 1 },
+  ...{ term: 1, generation: 3, serial: 1, owner: "alpha", copies: ["beta"], since: 3, wish: "on" },
+};
+
+type Facts = {
+  upMs?: number;
+  mine?: Partial<Testimony>;
+  /** alpha is up, and answers the question about its lease with this, or with an error of this code. */
+  alpha?: { isLeaseless: boolean } | string;
+  adopter?: string;
+  isUnable?: boolean;
+  leaseObstacle?: string;
+  freeBytes?: number;
+};
+
+function copyWith({
+  upMs = 300_000,
+  mine,
+  alpha,
+  adopter,
+  isUnable = false,
+  leaseObstacle,
+  freeBytes,
+}: Facts): Promise<OwnCopy> {
+  const testimony: Testimony = {
+    ...{ host: "beta", claim: { owner: "alpha", generation: 3 }, guest: "none", isStopped: false },
+    ...{ outgoing: undefined, incoming: undefined, replica: 3, ...mine },
+  };
+  const outlook = async () => {
+    if (typeof alpha === "string") throw Object.assign(new Error(alpha), { code: alpha });
+    return alpha;
+  };
+  const parts = {
+    ...{ nowMs: () => upMs, afterBootMs: 300_000, nameOf: (host: string) => host },
+    ...{ living: () => (alpha === undefined ? [] : ["alpha"]), link: { outlook } },
+    claimants: () => (adopter === undefined ? [] : [{ host: adopter, generation: 4 }]),
+    restarts: { look: () => ({ isUnable }) },
+    leases: () => ({ obstacle: async () => leaseObstacle }),
+    data: () => ({
+      findAny: async () => ({ description: { id: "web", memoryBytes: 2 * GIB } }),
+      testify: async () => testimony,
+      freeMemory: async () => freeBytes,
+    }),
+  };
+  return new OwnCopies(parts as unknown as ConstructorParameters<typeof OwnCopies>[0]).now("web", CLAIM);
+}
+
+const FROZEN: Partial<Testimony> = {
+  guest: "suspended",
+  incoming: { migration: "m-1", peer: "alpha", generation: 3, phase: "prepared", missingBlocks: 0 },
+};
+
+test.each<[string, Facts]>([
+  ["it has been up for `afterBootMs`, and has no limit of memory", {}],
+  ["it has just enough memory", { freeBytes: 2 * GIB }],
+  ["the guest is frozen here, and has its memory", { mine: FROZEN, freeBytes: 0 }],
+  ["the owner is up, and needs a lease", { alpha: { isLeaseless: false } }],
+  ["the owner seems to be up, and does not answer", { alpha: "NETWORK_TIMEOUT" }],
+])("a host may start its copy if %s", async (_, facts) => {
+  expect(await copyWith(facts)).toEqual({ generation: 3 });
+});
+
+test.each<[string, Facts]>([
+  ["it has just booted, and waits 240 s more", { upMs: 60_000 }],
+  ["it has just booted, and waits 1 s more", { upMs: 299_999 }],
+  ["it has no whole copy", { mine: { replica: undefined } }],
+  ["its copy is not of what ran last", { mine: { replica: 2 } }],
+  ["alpha is up, and may run the domain without a lease", { alpha: { isLeaseless: true } }],
+  ["it runs an earlier version of Sojourn", { alpha: "NETWORK_NO_PROTOCOL" }],
+  ["delta has the domain", { adopter: "delta" }],
+  ["it has lately failed to boot the domain", { isUnable: true }],
+  ["it has no fuse", { leaseObstacle: "it has no fuse" }],
+  ["it has 1GiB of memory free, and the domain needs 2GiB", { freeBytes: GIB }],
+])("a host does not start its copy, and says: %s", async (obstacle, facts) => {
+  expect(await copyWith(facts)).toEqual({ obstacle: expect.stringContaining(obstacle) });
+});

@@ -1,0 +1,275 @@
+/**
+ * Two hosts in one process, for tests of points: alpha has the domain, beta keeps the copy. Files, domains, NBD attachments
+ * and messages are the real ones; the network and the metadata are in memory. There is no guest: a test writes to the
+ * domain's disks in its place.
+ */
+
+import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { type HostPaths, hostPaths, makeDomainFolder } from "../../../../node/config/host-paths.ts";
+import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
+import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
+import { identified } from "../../../../node/data/domains/vbd-identity.ts";
+import { Freezer } from "../../../../node/data/quiesce/freezer.ts";
+import { IncomingPoints } from "../../../../node/data/replication/incoming-points.ts";
+import { LackingCopies } from "../../../../node/data/replication/lacking-copies.ts";
+import { OutgoingPoint } from "../../../../node/data/replication/outgoing-point.ts";
+import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
+import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
+import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
+import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import {
+  type MemoryConnection,
+  MemoryHub,
+  type MemoryNetwork,
+} from "../../../../node/network/memory-network.ts";
+import { systemClock } from "../../../../node/system/clock.ts";
+import { type FaultPoint, FaultPoints } from "../../../../node/system/fault-points.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
+import { SpareCores } from "../../../../node/system/spare-cores.ts";
+import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
+import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
+import type { WriteOperation } from "../../../../storage/metadata/key-value-store.ts";
+import type { DomainRecord, ProtectionRecord } from "../../../../storage/metadata/records.ts";
+import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
+import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
+
+export const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
+const SIZE_BYTES = 64 * BLOCK_SIZE_BYTES;
+const VBDS = ["root", "data"];
+
+/** What a host has on disk at one instant, as the next daemon finds it after a kill. */
+export type Snapshot = { at: Step; contents: ReturnType<MemoryStore["durable"]>; folder: string };
+
+type Step = FaultPoint | "journal";
+
+/** The steps of a host's daemon: fault points, and writes to the journal. */
+class Steps {
+  /** Called before each step. If it returns "kill", the daemon does nothing any more. */
+  on: (step: Step) => "kill" | undefined = () => undefined;
+  #isDead = false;
+
+  /** Returns a promise that never resolves if the daemon is dead. */
+  reach(step: Step): Promise<never> | undefined {
+    this.#isDead ||= this.on(step) === "kill";
+    return this.#isDead ? new Promise(() => undefined) : undefined;
+  }
+}
+
+class WatchedStore extends MemoryStore {
+  readonly #steps: Steps;
+
+  constructor(steps: Steps, contents: Snapshot["contents"] | undefined) {
+    super(contents);
+    this.#steps = steps;
+  }
+
+  override async write(operations: readonly WriteOperation[], durability: { sync: boolean }): Promise<void> {
+    await this.#steps.reach("journal");
+    await super.write(operations, durability);
+  }
+}
+
+class WatchedFaults extends FaultPoints {
+  readonly #steps: Steps;
+
+  constructor(steps: Steps) {
+    super({ enabled: true });
+    this.#steps = steps;
+  }
+
+  override point(name: FaultPoint): Promise<void> | undefined {
+    return this.#steps.reach(name);
+  }
+}
+
+export class PointHost {
+  readonly name: string;
+  readonly paths: HostPaths;
+  readonly store: WatchedStore;
+  readonly metadata: MemoryMetadata;
+  readonly domains: HostDomains;
+  readonly steps = new Steps();
+  network!: MemoryNetwork;
+
+  constructor(name: string, { dataDir, contents }: { dataDir: string; contents?: Snapshot["contents"] }) {
+    this.name = name;
+    this.paths = hostPaths(dataDir);
+    mkdirSync(this.paths.vbds, { recursive: true });
+    this.store = new WatchedStore(this.steps, contents);
+    this.metadata = new MemoryMetadata(this.store);
+    const { runDir } = this.paths;
+    this.domains = new HostDomains({
+      ...{ self: name, hostName: name, paths: this.paths, metadata: this.metadata, clock: systemClock },
+      exports: new ExportRegistry(),
+      hypervisors: new Map([["wasm", new WasmHypervisor({ runDir })]]),
+      attach: (_domain, options) => NbdAttachment.open(options),
+      ...{ log: NO_LOG, changed: () => {}, isMoving: () => false, refuseBusy: () => {} },
+    });
+  }
+
+  get parts() {
+    const { name, paths, metadata, domains, network } = this;
+    const faults = new WatchedFaults(this.steps);
+    const limits = { freeBytesMin: 1, checkMemory: false };
+    return {
+      ...{ self: name, hostName: name, paths, metadata, domains, faults, network, clock: systemClock },
+      log: NO_LOG,
+      room: new ReceptionRoom({ hostName: name, paths, limits }),
+      control: { doubtOfArrival: async () => undefined },
+      cores: new SpareCores(systemClock),
+      link: { stallTimeoutMs: 60_000 },
+      freezer: new Freezer({
+        metadata,
+        log: NO_LOG,
+        faults,
+        runDir: paths.runDir,
+        virsh: new Virsh("virsh"),
+      }),
+      isMoving: () => false,
+      addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
+      nameOf: async (host: string) => host,
+    };
+  }
+
+  /** The contents of the domain's disks. */
+  disks(): Buffer[] {
+    return VBDS.map((name) => readFileSync(this.paths.vbdFile(ID, name)));
+  }
+}
+
+export class TwoHosts {
+  readonly folder = mkdtempSync(join(tmpdir(), "sj-points-"));
+  readonly alpha = new PointHost("alpha", { dataDir: join(this.folder, "alpha") });
+  beta!: PointHost;
+  points!: IncomingPoints;
+  copies!: LackingCopies;
+  protection: ProtectionRecord = { domain: ID, host: "beta", everyMs: 60_000 };
+  #snapshots = 0;
+  #number = 0;
+
+  async start(): Promise<void> {
+    await this.startBeta();
+    const { domains, metadata, paths } = this.alpha;
+    makeDomainFolder(paths, ID);
+    const vbds = [];
+    for (const name of VBDS) {
+      const path = paths.vbdFile(ID, name);
+      await FileBlockStore.create(path, { sizeBytes: SIZE_BYTES }).close();
+      vbds.push(await identified({ domain: ID, name, path, sizeBytes: SIZE_BYTES, exportToken: name }));
+    }
+    const record: DomainRecord = {
+      ...{ id: ID, name: "web", hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}" },
+      ...{ generation: 3, owner: "alpha", state: "running", createdAt: 0 },
+      vbds: VBDS.map((name) => ({ name, sizeBytes: SIZE_BYTES })),
+    };
+    await metadata.journal.commit({ domain: record, vbds });
+    await domains.startGeneration(record, vbds);
+    await this.openDisks();
+  }
+
+  async stop(): Promise<void> {
+    await this.alpha.domains.stopAll();
+    await this.points.stop();
+    rmSync(this.folder, { recursive: true });
+  }
+
+  /**
+   * Starts beta's daemon anew. It finds what the last one has left, or the snapshot. The last one must have been killed by a
+   * step, or stopped.
+   */
+  async startBeta(from?: Snapshot): Promise<void> {
+    const dataDir = join(this.folder, "beta");
+    if (from !== undefined) {
+      rmSync(dataDir, { recursive: true });
+      cpSync(from.folder, dataDir, { recursive: true });
+    }
+    const contents = from?.contents ?? (this.beta as PointHost | undefined)?.store.durable();
+    this.beta = new PointHost("beta", { dataDir, ...(contents && { contents }) });
+    this.#connect();
+    this.points = new IncomingPoints(this.beta.parts);
+    await this.points.serve(this.beta.network);
+    for (const host of [this.alpha, this.beta]) await host.network.start();
+  }
+
+  /** Beta's next daemon is one that knows nothing of points. */
+  async startOldBeta(): Promise<void> {
+    await this.points.stop();
+    this.#connect();
+    for (const host of [this.alpha, this.beta]) await host.network.start();
+  }
+
+  #connect(): void {
+    const hub = new MemoryHub();
+    for (const host of [this.alpha, this.beta]) host.network = hub.join(host.name);
+  }
+
+  /** Opens the domain's disks on alpha, as a daemon does when it starts: its memory has no writes from before. */
+  async openDisks(): Promise<void> {
+    const { domains, metadata } = this.alpha;
+    const record = (await metadata.domains.get(ID))!;
+    if (domains.attachment(ID) !== undefined)
+      await metadata.journal.commit({ vbds: await domains.identify(record) });
+    const attachment = await domains.open(record);
+    this.copies = new LackingCopies(attachment, attachment.points!);
+  }
+
+  cutLink(): void {
+    for (const connection of this.alpha.network.connections()) (connection as MemoryConnection).cut();
+  }
+
+  /** Returns a function that sets alpha back: to its present disks, its logs of writes, and what it knows of the copy. */
+  async backUpAlpha(): Promise<() => Promise<void>> {
+    const { domains, metadata, paths } = this.alpha;
+    const [{ protection }, number] = [this, this.#number];
+    const record = (await metadata.domains.get(ID))!;
+    const backup = join(this.folder, "backup");
+    await metadata.journal.commit({ vbds: await domains.identify(record) });
+    cpSync(paths.vbds, backup, { recursive: true });
+    await this.openDisks();
+    return async () => {
+      await domains.close(ID);
+      cpSync(backup, paths.vbds, { recursive: true });
+      await metadata.journal.commit({ vbds: await domains.identify(record) });
+      this.protection = protection;
+      this.#number = number;
+      await this.openDisks();
+    };
+  }
+
+  /** Writes to a disk on alpha in place of the guest. */
+  async write(vbd: number, block: number, byte: number): Promise<void> {
+    const data = Buffer.alloc(BLOCK_SIZE_BYTES, byte);
+    await this.copies.attachment.store(vbd).write(block * BLOCK_SIZE_BYTES, data);
+  }
+
+  /** Sends a point to beta. Returns how many blocks that took. */
+  async send({ bytesPerSecond, keep }: { bytesPerSecond?: number; keep?: number } = {}): Promise<number> {
+    const { alpha, protection } = this;
+    const domain = (await alpha.metadata.domains.get(ID))!;
+    const limiter = new CountingLimiter(systemClock, bytesPerSecond ? [{ bytesPerSecond }] : []);
+    const schedules = [{ host: "beta", everyMs: 60_000, ...(keep && { keep }) }];
+    const point = new OutgoingPoint(alpha.parts, { domain, protection, limiter, schedules });
+    this.#number += 1;
+    this.protection = { ...protection, ...(await point.send(this.copies, async () => this.#number)) };
+    return limiter.bytes / BLOCK_SIZE_BYTES;
+  }
+
+  /** Copies all that beta has on disk now. */
+  snapshot(at: Step): Snapshot {
+    this.#snapshots += 1;
+    const folder = join(this.folder, `snapshot-${this.#snapshots}`);
+    cpSync(join(this.folder, "beta"), folder, { recursive: true });
+    return { at, folder, contents: this.beta.store.durable() };
+  }
+}
+
+class CountingLimiter extends RateLimiter {
+  bytes = 0;
+
+  override take(bytes: number): Promise<void> | undefined {
+    this.bytes += bytes;
+    return super.take(bytes);
+  }
+}

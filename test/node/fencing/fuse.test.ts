@@ -1,0 +1,218 @@
+/** Tests the fuse as a process of its own. Other processes stand for guests, and a file for the watchdog. */
+
+import { type ChildProcess, execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import { existsSync, mkdtempSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import type { Socket } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { afterEach, beforeEach, expect, it } from "vitest";
+import { type Answer, type GuestPlace, SOCKET_NAME, type Wick } from "../../../node/fencing/orders.ts";
+import { startTimeOf } from "../../../node/hypervisors/domain-folder.ts";
+import { connectUnix } from "../../../node/system/connect-unix.ts";
+import { uptimeMs } from "../../../node/system/uptime.ts";
+import { isInstalled } from "../../../testnet/is-installed.ts";
+import { until } from "../../../testnet/waiting.ts";
+import { mayMount } from "../../privileges.ts";
+
+const FUSE = join(import.meta.dirname, "../../../node/fencing/fuse.ts");
+const LONG_MS = 600_000;
+
+let folder: string;
+let children: ChildProcess[];
+let socket: Socket;
+let answers: Answer[];
+let orders = 0;
+
+beforeEach(() => {
+  folder = mkdtempSync(join(tmpdir(), "sj-fuse-"));
+  children = [];
+});
+
+afterEach(async () => {
+  await Promise.all(children.map(kill));
+  rmSync(folder, { recursive: true, force: true, maxRetries: 5 });
+});
+
+function run(...[program, ...words]: string[]): ChildProcess {
+  const child = spawn(program!, words, { cwd: folder, stdio: ["pipe", "ignore", "inherit"] });
+  children.push(child);
+  return child;
+}
+
+const isAlive = ({ exitCode, signalCode }: ChildProcess): boolean => exitCode === null && signalCode === null;
+const sees = (what: string, holds: () => unknown): Promise<unknown> =>
+  until(what, () => holds() || undefined);
+const ends = (child: ChildProcess): Promise<unknown> => sees("an end", () => !isAlive(child));
+const textOf = (name: string): string =>
+  existsSync(join(folder, name)) ? readFileSync(join(folder, name), "utf8") : "";
+
+async function kill(child: ChildProcess): Promise<void> {
+  child.kill("SIGKILL");
+  await ends(child);
+}
+
+async function startFuse(within: string[] = [], flags: string[] = []): Promise<ChildProcess> {
+  const fuse = run(...within, process.execPath, ...flags, FUSE, folder);
+  socket = await until("the fuse's socket", () =>
+    connectUnix(join(folder, SOCKET_NAME)).catch(() => undefined),
+  );
+  answers = [];
+  const lines = createInterface({ input: socket }).on("error", () => undefined);
+  lines.on("line", (line) => answers.push(JSON.parse(line) as Answer));
+  return fuse;
+}
+
+function order(wicks: Record<string, Wick>, watchdog?: string): Promise<Answer> {
+  const number = ++orders;
+  socket.write(`${JSON.stringify({ number, wicks, watchdog })}\n`);
+  return until("the fuse's answer", () => answers.find((answer) => answer.number === number));
+}
+
+function wick(guest: GuestPlace | string, endInMs: number, isStill = false): Wick {
+  const place = typeof guest === "string" ? { kind: "process" as const, file: join(folder, guest) } : guest;
+  return {
+    guest: place,
+    endAtMs: uptimeMs() + endInMs,
+    isStill,
+    suspendAtMs: 0,
+    isHeld: false,
+    startedAtMs: 0,
+  };
+}
+
+function startGuest(name: string, startTime?: string): ChildProcess {
+  const guest = run("cat");
+  writeFileSync(
+    join(folder, name),
+    JSON.stringify({ pid: guest.pid, startTime: startTime ?? startTimeOf(guest.pid!) }),
+  );
+  return guest;
+}
+
+it("ends a guest whose lease is over, also one that starts later, and no other process", async () => {
+  const fuse = await startFuse();
+  const [over, leased, still] = ["over", "leased", "still"].map((name) => startGuest(name));
+  // This process has got the id of a guest that has ended.
+  const stranger = startGuest("reused", "1");
+  const wicks = { over: wick("over", 500), leased: wick("leased", LONG_MS), still: wick("still", 0, true) };
+  const { found, lacks } = await order({ ...wicks, reused: wick("reused", 0), late: wick("late", 0) });
+  expect(found).toEqual(expect.arrayContaining(["leased", "still"]));
+  expect(found).not.toContain("reused");
+  await ends(over!);
+  await ends(startGuest("late"));
+  await sees("the fuse's news", () => answers.at(-1)?.endedAtMs.late);
+  expect(answers.at(-1)!.endedAtMs.over).toBeGreaterThanOrEqual(wicks.over.endAtMs);
+  expect([leased!, still!, stranger].map(isAlive)).toEqual([true, true, true]);
+
+  const status = readFileSync(`/proc/${fuse.pid}/status`, "utf8");
+  const lockedKiB = Number(/VmLck:\s+(\d+)/.exec(status)![1]);
+  expect(lockedKiB > 50_000).toBe(!lacks.includes("locked memory"));
+  const policy = readFileSync(`/proc/${fuse.pid}/stat`, "utf8").split(" ")[40];
+  expect(policy).toBe(lacks.includes("real-time priority") ? "0" : "1");
+});
+
+it("keeps its deadlines over its own restart, tolerates no second fuse, and stays for a guest when it is told to end", async () => {
+  const first = await startFuse();
+  const [over, leased] = ["over", "leased"].map((name) => startGuest(name));
+  expect(await once(run(process.execPath, FUSE, folder), "exit")).toEqual([0, null]);
+  await order({ over: wick("over", 2_000), leased: wick("leased", LONG_MS) });
+  await kill(first);
+  const second = await startFuse();
+  socket.destroy();
+  second.kill("SIGTERM");
+  await ends(over!);
+  expect([leased!, second].map(isAlive)).toEqual([true, true]);
+  await kill(leased!);
+  await ends(second);
+  expect(second.exitCode).toBe(0);
+});
+
+it("reads a waiting renewal before it acts, when it has been paused", async () => {
+  const fuse = await startFuse();
+  const guest = startGuest("web");
+  const short = wick("web", 2_000);
+  await order({ web: short });
+  fuse.kill("SIGSTOP");
+  const renewed = order({ web: wick("web", LONG_MS) });
+  await sees("the first deadline", () => uptimeMs() > short.endAtMs + 200);
+  fuse.kill("SIGCONT");
+  expect(await renewed).toMatchObject({ found: ["web"], endedAtMs: {} });
+  expect(isAlive(guest)).toBe(true);
+});
+
+it("outlives the collection of garbage with which V8 shrinks an idle process", async () => {
+  const collect = 'process.on("SIGUSR2", () => gc({ type: "major", flavor: "last-resort" }))';
+  const fuse = await startFuse([], ["--expose-gc", `--import=data:text/javascript,${collect}`]);
+  const many = Array.from({ length: 2_000 }, (_, index) => [`web${index}`, wick("web", LONG_MS)]);
+  await order(Object.fromEntries(many));
+  await order({});
+  fuse.kill("SIGUSR2");
+  await Promise.race([order({}).then(() => order({})), ends(fuse)]);
+  expect(isAlive(fuse)).toBe(true);
+});
+
+it("finds a QEMU of libvirt by its UUID, whatever its file is called", async () => {
+  await startFuse();
+  const [web, other] = ["11", "22"].map((uuid) => run("sh", "-c", "read line", "-uuid", uuid));
+  writeFileSync(join(folder, "web.pid"), `${other!.pid}`);
+  writeFileSync(join(folder, "renamed.pid"), `${web!.pid}`);
+  await order({ web: wick({ kind: "libvirt", folder, uuid: "11" }, 0) });
+  await ends(web!);
+  expect(isAlive(other!)).toBe(true);
+});
+
+it("feeds the watchdog while a guarded guest may run, and turns it off afterwards", async () => {
+  await startFuse();
+  const device = join(folder, "watchdog");
+  expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("ENOENT");
+  writeFileSync(device, "");
+  await sees("three meals", () => textOf("watchdog").startsWith("..."));
+  expect(await order({ web: wick("web", 0, true) }, device)).not.toHaveProperty("watchdogProblem");
+  expect(textOf("watchdog")).toMatch(/^\.+V$/);
+});
+
+it.skipIf(!mayMount())("names a watchdog that waits too long, and still feeds it", async () => {
+  const settings = "/sys/class/watchdog/watchdog0";
+  const script = `mount -t tmpfs tmpfs /sys; mkdir -p ${settings}; echo 60 >${settings}/timeout; exec "$@"`;
+  await startFuse(["unshare", "--mount", "sh", "-ec", script, "sh"]);
+  const device = join(folder, "watchdog");
+  writeFileSync(device, "");
+  expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("waits for 60 s");
+  await sees("three meals", () => textOf("watchdog").startsWith("..."));
+});
+
+it.skipIf(!isInstalled("cc") || !mayMount())(
+  "pauses and destroys a domain of Xen, and feeds Xen's watchdog with one timer",
+  async () => {
+    const source = join(import.meta.dirname, "stand-in-xen.c");
+    execFileSync("cc", ["-shared", "-fPIC", "-o", join(folder, "libxenctrl.so.0.1"), source]);
+    const xl = join(folder, "xl");
+    writeFileSync(xl, '#!/bin/sh\necho "xl $*" >>calls\n', { mode: 0o755 });
+    const version = "/sys/hypervisor/version";
+    const script = `mount -t tmpfs tmpfs /sys; mkdir -p ${version}; echo 0 >${version}/major; echo 1 >${version}/minor`;
+    const within = ["unshare", "--mount", "sh", "-ec", `${script}; LD_LIBRARY_PATH=$PWD exec "$@"`, "sh"];
+    const setDomains = (text: string): void => {
+      writeFileSync(join(folder, "next"), text);
+      renameSync(join(folder, "next"), join(folder, "domains"));
+    };
+    const inXen = (octet: string): GuestPlace => ({ kind: "xen", uuid: octet.repeat(16), xl });
+    const wicks = { leased: wick(inXen("aa"), LONG_MS), paused: wick(inXen("bb"), 0, true) };
+
+    setDomains("3 0 aa\n4 8 bb\n5 0 cc\n");
+    const first = await startFuse(within);
+    expect((await order(wicks, "xen")).found).toEqual(["leased", "paused"]);
+    await kill(first);
+    await startFuse(within);
+    await order(wicks, "xen");
+    expect(textOf("calls")).toMatch(/^watchdog 0 5\n(watchdog 2 5\n)+$/);
+
+    // The paused domain has been started again by hand.
+    setDomains("3 0 aa\n5 0 cc\n9 0 bb\n");
+    await sees("xl", () => textOf("calls").includes("xl destroy 9\n"));
+    await order({}, "xen");
+    const calls = new Set(textOf("calls").trim().split("\n"));
+    expect([...calls].slice(2)).toEqual(["pause 9 0", "xl destroy 9", "watchdog 2 0"]);
+  },
+);

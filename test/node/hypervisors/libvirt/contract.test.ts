@@ -1,0 +1,198 @@
+/** Runs the tests that every hypervisor adapter must pass, between two real libvirt hosts. */
+
+import { type ChildProcess, spawn } from "node:child_process";
+import {
+  chmodSync,
+  existsSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterAll, beforeAll, describe } from "vitest";
+import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
+import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
+import { Elsewhere, HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
+import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
+import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
+import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
+import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
+import { until } from "../../../../testnet/waiting.ts";
+import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
+import { bootSector, HAS_ASSEMBLER, SECTOR_GUEST_MEMORY_BYTES } from "../qemu/sector-guest.ts";
+import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
+
+const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
+const SIDES = ["source", "target"] as const;
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c003";
+const DISK = "/var/lib/libvirt/images/guest.img";
+const DISK_BYTES = 1 << 20;
+const XML = `<domain type='qemu'>
+  <name>guest</name><uuid>${UUID}</uuid><memory unit='b'>${SECTOR_GUEST_MEMORY_BYTES}</memory><vcpu>1</vcpu>
+  <os><type arch='x86_64' machine='q35'>hvm</type></os><features><acpi/></features>
+  <devices>
+    <emulator>/usr/bin/qemu-system-x86_64</emulator>
+    <disk type='file' device='disk'>
+      <driver name='qemu' type='raw'/><source file='${DISK}'/><target dev='vda' bus='virtio'/>
+    </disk>
+    <serial type='pty'/><memballoon model='none'/><controller type='usb' model='none'/>
+  </devices>
+</domain>`;
+
+let folder: string;
+let libvirt: LibvirtHosts;
+let xml: string;
+
+/** A link by which this machine and the host itself both reach the host's files. */
+const rootOf = (side: string): string => `/run/sojourn-${process.pid}-${side}`;
+
+/** The `virsh` of one daemon. The programs that listen for that daemon end with it. */
+class MortalVirsh extends Virsh {
+  readonly #opened: ReturnType<Virsh["open"]>[] = [];
+  #isDead = false;
+
+  override open(...words: string[]): ReturnType<Virsh["open"]> {
+    const opened = super.open(...words);
+    this.#opened.push(opened);
+    if (this.#isDead) opened.end();
+    return opened;
+  }
+
+  die(): void {
+    this.#isDead = true;
+    for (const opened of this.#opened) opened.end();
+  }
+}
+
+/** An adapter whose guest's console is read from before the guest goes on: a terminal without a reader loses its text. */
+class Heard extends LibvirtHypervisor {
+  side = "";
+  said = "";
+  reader: ChildProcess | undefined;
+  #device = "";
+
+  async listen(): Promise<string> {
+    const device = await libvirt.virsh(this.side, "ttyconsole", "guest");
+    if (this.reader?.exitCode === null && device === this.#device) return device;
+    this.#device = device;
+    this.reader = spawn("sh", ["-c", 'stty -F "$0" raw -echo; exec cat "$0"', device]);
+    this.reader.stdout!.on("data", (data) => (this.said += data));
+    return device;
+  }
+
+  override async resume(id: string): Promise<void> {
+    if ((await this.status(id)).state === "suspended") await this.listen();
+    await super.resume(id);
+  }
+
+  /** Waits until the guest has printed this sign so many more times. */
+  async prints(sign: string, times: number, typed = ""): Promise<void> {
+    const device = await this.listen();
+    const count = (): number => this.said.split(sign).length;
+    const before = count();
+    writeFileSync(device, typed);
+    await until(`the guest prints ${sign}`, () => count() >= before + times || undefined);
+  }
+}
+
+function adapter(side: string, listen: NbdVbds["listen"], virsh: Virsh): Heard {
+  const dataDir = join(folder, side);
+  const hypervisor = new Heard({
+    ...{ virsh, runDir: join(dataDir, "run"), host: { virsh: "", imageFolder: "" } },
+    ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, listen, rootOf(side)) },
+    ...{ elsewhere: new Elsewhere(dataDir), states: new FirmwareStates(dataDir, rootOf(side)) },
+    ...{ arriving: new Map(), endWindow: async () => undefined },
+  });
+  return Object.assign(hypervisor, { side });
+}
+
+describe.skipIf(LACK !== undefined)(
+  `with a real libvirt${LACK ? ` (this machine lacks ${LACK})` : ""}`,
+  () => {
+    beforeAll(async () => {
+      folder = mkdtempSync(join(tmpdir(), "sojourn-contract-"));
+      libvirt = await LibvirtHosts.start(SIDES);
+      for (const side of SIDES) {
+        symlinkSync(libvirt.path(side, "/"), rootOf(side));
+        symlinkSync("/", libvirt.path(side, rootOf(side)));
+        const virsh = `#!/bin/sh\nexec ${libvirt.place(side).within.join(" ")} virsh "$@"\n`;
+        writeFileSync(join(folder, `virsh-${side}`), virsh, { mode: 0o755 });
+        writeFileSync(libvirt.path(side, HOOK_PATH), hookText(join(folder, side), ""), { mode: 0o755 });
+        writeFileSync(libvirt.path(side, DISK), Buffer.alloc(DISK_BYTES));
+        chmodSync(libvirt.path(side, DISK), 0o666);
+        libvirt.reload(side);
+      }
+      writeFileSync(join(folder, "guest.xml"), XML);
+      await libvirt.virsh("source", "define", join(folder, "guest.xml"));
+      xml = await libvirt.virsh("source", "dumpxml", "guest");
+    });
+
+    afterAll(async () => {
+      await libvirt?.stop();
+      for (const path of [folder, ...SIDES.map(rootOf)]) rmSync(path, { recursive: true, force: true });
+    });
+
+    describeHypervisor("libvirt", async () => {
+      const vbds = await serveVbds([DISK_BYTES]);
+      await vbds.stores[0]!.write(0, await bootSector());
+      const opened: { hypervisor: Heard; virsh: MortalVirsh }[] = [];
+      // A daemon's sockets end with it. Here one server outlives all adapters.
+      const listen = async (path: string): Promise<unknown> => existsSync(path) || vbds.listen(path);
+      const heard = (hypervisor: Hypervisor): Heard => hypervisor as Heard;
+      return {
+        spec: {
+          ...{
+            id: "6f9619ff-8b86-4d01-b42d-00c04fc964ff",
+            name: "guest",
+            memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+          },
+          config: JSON.stringify({ uuid: UUID, xml, definition: xml }),
+          vbds: [{ ...vbds.vbds[0]!, name: "vda", path: DISK }],
+        },
+        open: (side) => {
+          for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.virsh.die();
+          const virsh = new MortalVirsh(join(folder, `virsh-${side}`));
+          opened.push({ virsh, hypervisor: adapter(side, listen, virsh) });
+          return opened.at(-1)!.hypervisor;
+        },
+        works: () => vbds.stores[0]!.further(20),
+        requests: () => vbds.stores[0]!.requests,
+        faults: async (hypervisor) => {
+          await heard(hypervisor).prints(".", 2);
+          return heard(hypervisor).said.includes("E") ? ["sectors or pages were not as written"] : [];
+        },
+        kill: async (hypervisor) => {
+          const { side } = heard(hypervisor);
+          process.kill(
+            Number(readFileSync(libvirt.path(side, "/run/libvirt/qemu/guest.pid"), "utf8")),
+            "SIGKILL",
+          );
+          await until(
+            "libvirt notices",
+            async () => (await libvirt.virsh(side, "domstate", "guest")) === "shut off" || undefined,
+          );
+        },
+        incidents: {
+          "it reboots": (hypervisor) => heard(hypervisor).prints("B", 1, "R"),
+          "virsh suspends and resumes it": (hypervisor) =>
+            libvirt.virsh(heard(hypervisor).side, "suspend guest; resume guest; domstate guest"),
+        },
+        close: async () => {
+          for (const { hypervisor, virsh } of opened) {
+            hypervisor.reader?.kill();
+            virsh.die();
+          }
+          for (const side of SIDES) {
+            await libvirt.virsh(side, "destroy guest; undefine guest").catch(() => undefined);
+            rmSync(join(folder, side), { recursive: true, force: true });
+          }
+          await vbds.close();
+        },
+      };
+    });
+  },
+);

@@ -1,0 +1,57 @@
+/** `sojourn doctor` on a host whose `virsh` gives recorded answers. */
+
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { run } from "../../../../node/cli/doctor/finding.ts";
+import { examineLibvirt } from "../../../../node/cli/doctor/libvirt.ts";
+import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { MARK } from "../../../../node/system/marked-file.ts";
+import { RecordedHost, VERSIONS } from "./recorded-host.ts";
+
+describe.each(VERSIONS)("doctor with libvirt %s", (version) => {
+  let host: RecordedHost;
+  const versions = (qemu: string): string =>
+    `Using library: libvirt ${version}.0\nRunning hypervisor: QEMU ${qemu}\n`;
+
+  beforeEach(() => {
+    host = new RecordedHost(mkdtempSync(join(tmpdir(), "sojourn-doctor-")), version, "/images");
+    host.put("etc/libvirt/qemu.conf", "");
+    host.put("images/web.img", "");
+    host.put(HOOK_PATH, hookText("/data", MARK));
+    host.put("answers/version", versions("10.0.2"));
+    host.put("answers/list", "web\n\n");
+  });
+
+  afterEach(() => rmSync(host.root, { recursive: true }));
+
+  async function troubles(): Promise<string[]> {
+    const options = { virsh: join(host.root, "virsh"), imageFolder: "/images", dataDir: "/data" };
+    const findings = await examineLibvirt(options, { run, root: host.root });
+    return findings.filter(({ state }) => state !== "ok").map(({ found, remedy }) => `${found}; ${remedy}`);
+  }
+
+  it("finds nothing against a domain that virt-install has made", async () => {
+    expect(await troubles()).toEqual([]);
+  });
+
+  it("names the line that keeps a domain from moving, and the remedy", async () => {
+    host.change("dumpxml--migratable", (xml) => xml.replace("</devices>", "<hostdev type='usb'/></devices>"));
+    expect(await troubles()).toEqual([expect.stringMatching(/^web: line \d+ .*<hostdev.*detach-device/)]);
+  });
+
+  it("names an emulated domain whose QEMU is too old", async () => {
+    host.put("answers/version", versions("7.2.19"));
+    expect(await troubles()).toEqual([expect.stringMatching(/^web: without KVM, QEMU 9.0/)]);
+  });
+
+  it("notices a hook for another data folder, and a missing folder for images", async () => {
+    host.put(HOOK_PATH, hookText("/old", MARK));
+    host.remove("images");
+    expect(await troubles()).toEqual([
+      expect.stringMatching(/another data folder; sojourn setup --libvirt/),
+      expect.stringMatching(/there is no \/images/),
+    ]);
+  });
+});

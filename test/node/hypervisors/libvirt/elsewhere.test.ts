@@ -1,0 +1,98 @@
+/** Tests the hook with which libvirt refuses domains that are on another host. It runs as libvirt runs it. */
+
+import { spawnSync } from "node:child_process";
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { Elsewhere, elsewhereFolder, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { withPermit } from "../../../../node/hypervisors/libvirt-starts.ts";
+import { marksFolder, removeMark, writeMark } from "../../../../node/hypervisors/marks.ts";
+
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
+const OTHER = "7a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c002";
+const DISK = "/srv/it is one.img";
+
+describe("libvirt's hook", () => {
+  let folder: string;
+  let elsewhere: Elsewhere;
+
+  beforeEach(() => {
+    folder = mkdtempSync(join(tmpdir(), "sojourn's hook-"));
+    elsewhere = new Elsewhere(folder);
+    writeFileSync(join(folder, "hook"), hookText(folder, "a mark"), { mode: 0o755 });
+  });
+
+  afterEach(() => rmSync(folder, { recursive: true }));
+
+  /** Starts a domain as libvirt does. Returns why the hook refuses that; "" if it does not. */
+  function start(uuid: string, disk: string, operation = "prepare"): string {
+    const input = `<domain><name>vm</name><uuid>${uuid}</uuid><source file='${disk}'/></domain>`;
+    const { status, stderr } = spawnSync(join(folder, "hook"), ["vm", operation, "begin", "-"], { input });
+    expect(status === 0, String(stderr)).toBe(String(stderr) === "");
+    return String(stderr);
+  }
+
+  it("refuses a domain that has arrived until its disks have all blocks", async () => {
+    await elsewhere.lacksBlocks(UUID, [DISK]);
+    expect(start(UUID, DISK)).toContain("have not arrived yet: `sojourn start vm`");
+    expect(elsewhere.all()).toEqual([]);
+    await elsewhere.isHere(UUID);
+    expect(start(UUID, DISK)).toBe("");
+  });
+
+  it("lets every domain start on a host that no domain has left", () => {
+    expect(start(UUID, DISK)).toBe("");
+  });
+
+  it("lets only a living daemon start or receive a domain that restarts by itself", async () => {
+    await writeMark(folder, OTHER, { hypervisor: "libvirt", uuid: UUID });
+    expect(start(UUID, DISK)).toContain("`sojourn start vm` starts it");
+    expect(start(OTHER, DISK)).toBe("");
+    await withPermit(folder, UUID, async () => expect(start(UUID, DISK)).toBe(""));
+    expect(start(UUID, DISK)).toContain("restarts by itself");
+    writeFileSync(join(marksFolder(folder), `starts-${UUID}`), `${process.pid} 1\n`);
+    expect(start(UUID, DISK)).toContain("restarts by itself");
+    await elsewhere.arrives(UUID, [DISK]);
+    expect(start(UUID, DISK)).toBe("");
+    await elsewhere.isHere(UUID);
+    await removeMark(folder, OTHER);
+    expect(start(UUID, DISK)).toBe("");
+  });
+
+  it("refuses a domain that has left, and says how it comes back", async () => {
+    await elsewhere.leaves(UUID, [DISK]);
+    expect(await elsewhere.hasLeft(UUID)).toBe(true);
+    expect(start(UUID, "/another.img")).toContain("`sojourn migrate vm` there brings it back");
+    expect(start(UUID, DISK, "migrate")).toContain("on another host now");
+  });
+
+  it("refuses another domain on the disks of one that has left, and no other domain", async () => {
+    await elsewhere.leaves(UUID, ["/srv/first.img", DISK]);
+    expect(start(OTHER, DISK)).toContain(`${DISK} is an old copy`);
+    expect(start(OTHER, "/srv/it is one.img.new")).toBe("");
+  });
+
+  it("says nothing at the restore of a saved domain, because libvirt 11 would delete its memory", async () => {
+    await elsewhere.leaves(UUID, [DISK]);
+    expect(start(UUID, DISK, "restore")).toBe("");
+  });
+
+  it("lets a domain arrive while the process lives that receives it, and not afterwards", async () => {
+    await elsewhere.arrives(UUID, [DISK]);
+    expect(start(UUID, DISK)).toBe("");
+    expect(start(OTHER, DISK)).toContain("old copy");
+    mkdirSync(elsewhereFolder(folder), { recursive: true });
+    // A later process has the same id, and was started at another time.
+    writeFileSync(join(elsewhereFolder(folder), UUID), `arriving ${process.pid} 1\n${DISK}\n`);
+    expect(start(UUID, DISK)).toContain("on another host now");
+    writeFileSync(join(elsewhereFolder(folder), UUID), `arriving 4194305 1\n${DISK}\n`);
+    expect(start(UUID, DISK)).toContain("on another host now");
+  });
+
+  it("lets a domain start that has come back", async () => {
+    await elsewhere.leaves(UUID, [DISK]);
+    await elsewhere.isHere(UUID);
+    expect(start(UUID, DISK)).toBe("");
+  });
+});

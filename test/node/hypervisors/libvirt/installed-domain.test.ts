@@ -1,0 +1,268 @@
+/** Tests what two hosts do with a domain as `virt-install` makes it, on the recorded answers of two versions of libvirt. */
+
+import { existsSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { gzipSync } from "node:zlib";
+import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { withoutSecrets } from "../../../../node/api/domains/without-secrets.ts";
+import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
+import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
+import { Arrivals } from "../../../../node/hypervisors/libvirt/arrivals.ts";
+import { Definitions } from "../../../../node/hypervisors/libvirt/definitions.ts";
+import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
+import { Elsewhere, elsewhereFolder } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { differencesHere, needsOf, tryHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
+import { surveyed } from "../../../../node/hypervisors/libvirt/survey.ts";
+import { cd, RecordedHost, VERSIONS } from "./recorded-host.ts";
+
+const NVRAM = "/var/lib/libvirt/qemu/nvram/web_VARS.fd";
+const LOADER = "/usr/share/OVMF/OVMF_CODE_4M.fd";
+
+let folder: string;
+let here: RecordedHost;
+let there: RecordedHost;
+let spec: DomainSpec;
+let uuid: string;
+let tpm: string;
+let iso: string;
+
+function furnish(version: string): void {
+  folder = mkdtempSync(join(tmpdir(), "lv-"));
+  const images = join(folder, "images");
+  iso = join(images, "tools.iso");
+  mkdirSync(images);
+  writeFileSync(iso, cd("tools"));
+  [here, there] = ["a", "b"].map((name) => {
+    const host = new RecordedHost(join(folder, name), version, images);
+    for (const file of [LOADER, "/usr/share/OVMF/OVMF_VARS_4M.fd"]) host.put(file, "firmware");
+    host.put(iso, cd("tools"));
+    return host;
+  }) as [RecordedHost, RecordedHost];
+  there.change("list", () => "");
+  const domain = readDomain(here.answer("dumpxml--migratable"));
+  ({ uuid } = domain);
+  tpm = `/var/lib/libvirt/swtpm/${uuid}/tpm2/tpm2-00.permall`;
+  here.put(NVRAM, "variables");
+  here.put(tpm, "keys");
+  const vbds = domain.disks.map(({ name, path }) => ({
+    name,
+    path,
+    sizeBytes: 0,
+    socketPath: "",
+    exportName: "",
+  }));
+  spec = { id: "d", name: "web", memoryBytes: domain.memoryBytes, config: JSON.stringify({ uuid }), vbds };
+}
+
+function survey(host = here): Promise<string> {
+  return surveyed(host, spec, { state: "running" });
+}
+
+function definitionsOf(host: RecordedHost): Definitions {
+  const place = new DomainFolder({ runDir: host.root, id: "d" });
+  mkdirSync(place.path, { recursive: true });
+  return new Definitions(host, () => place);
+}
+
+function stateOf(host: RecordedHost): string[] {
+  return [host.read(host.states.nvramOf(uuid)), host.read(tpm)];
+}
+
+function without(value: string): (text: string) => string {
+  return (text) => text.replaceAll(`<value>${value}</value>`, "");
+}
+
+afterEach(() => rmSync(folder, { recursive: true }));
+
+describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s", (version) => {
+  beforeEach(() => furnish(version));
+
+  it("gets its edited definition, autostart, UEFI variables and TPM, and the pool sees its disks", async () => {
+    here.change("dominfo", (text) => text.replace("disable", "enable"));
+    here.change("dumpxml--inactive", (text) => text.replace("262144", "524288"));
+    const config = await survey();
+    await tryHere(there, config);
+    const vbds = spec.vbds.map((vbd) => ({ ...vbd, path: join(there.imageFolder, vbd.name) }));
+    await definitionsOf(there).give({ ...spec, config, vbds }, { isNew: true });
+    const given = there.answer("define.given");
+    expect(readDomain(given)).toMatchObject({
+      memoryBytes: 512 << 20,
+      disks: vbds.map(({ name, path }) => ({ name, path })),
+      media: [{ drive: "sda", path: iso }],
+      firmware: { nvram: { path: there.states.nvramOf(uuid) }, tpm: { version: "2.0" } },
+    });
+    expect(given).toMatch(/<description>Sells &lt;things.*<libosinfo:os /s);
+    expect(stateOf(there)).toEqual(["variables", "keys"]);
+    expect(there.answer("asked")).toContain(`autostart ${uuid}\n`);
+    expect(there.answer("asked")).toContain(`pool-refresh ${there.answer("pool-list").trim()}`);
+  });
+
+  it.each<[string, () => void]>([
+    [
+      "libvirt's network default",
+      () => there.change("net-info", (text) => text.replace(/(?<=Active: +)yes/, "no")),
+    ],
+    ["the machine type pc-q35-10.0", () => there.fail("domcapabilities", there.answer("no-machine.error"))],
+    ["KVM", () => there.fail("domcapabilities", there.answer("no-kvm.error"))],
+    [`the firmware ${LOADER}`, () => there.remove(LOADER)],
+    ["a UEFI firmware", () => there.change("domcapabilities", without("efi"))],
+    ["swtpm", () => there.change("domcapabilities", without("emulator"))],
+    ["a QEMU with screens of the type spice", () => there.change("domcapabilities", without("spice"))],
+    ["a QEMU with the video card virtio", () => there.change("domcapabilities", without("virtio"))],
+    ["the CD", () => there.put(iso, cd("another one"))],
+    ["the bridge br7", () => here.change("dumpxml--inactive", onBridge)],
+  ])("is refused by a host that lacks %s", async (words, take) => {
+    take();
+    await expect(tryHere(there, await survey())).rejects.toThrow(`this host lacks ${words}`);
+  });
+
+  it("is told all that a host lacks at once, and the folder for its disks too", async () => {
+    there.remove(there.imageFolder);
+    await expect(tryHere(there, await survey())).rejects.toThrow(
+      /the CD .*change-media web sda --eject.*; the folder/,
+    );
+  });
+
+  it("is refused where another domain has its name or its UUID", async () => {
+    const config = await survey();
+    there.change("list", () => `${uuid.replace(/.$/, "x")} web\n`);
+    await expect(tryHere(there, config)).rejects.toThrow("libvirt has another domain web");
+    there.change("list", () => `${uuid} web shop\n`);
+    await expect(tryHere(there, config)).rejects.toThrow("domain web shop on this host has its UUID");
+  });
+
+  it("is warned of a new <genid> and of another processor, and refused where the host's own does not fit", async () => {
+    const differences = async () => differencesHere(there, await survey(), await needsOf(here, uuid));
+    expect(await differences()).toEqual([{ text: expect.stringContaining("<genid>"), isFatal: false }]);
+    there.fail("hypervisor-cpu-compare", there.answer("incompatible-cpu.error"));
+    expect((await differences())[0]).toEqual({ text: expect.stringContaining("CPU model"), isFatal: false });
+    here.change("dumpxml--migratable", (text) =>
+      text.replace(/<cpu .*<\/cpu>/s, "<cpu mode='host-passthrough'/>"),
+    );
+    there.put(LOADER, "a larger firmware");
+    expect((await differences()).slice(0, 2)).toEqual([
+      { text: expect.stringContaining("processor lacks"), isFatal: true },
+      { text: expect.stringContaining("has 17 bytes, and the guest's has 8"), isFatal: true },
+    ]);
+    expect(there.answer("hypervisor-cpu-compare.given")).toMatch(/^<cpu mode='custom'.*>EPYC<.*<feature /);
+  });
+});
+
+function onBridge(xml: string): string {
+  return xml.replace("type='network'", "type='bridge'").replace("network='default'", "bridge='br7'");
+}
+
+describe("the UEFI variables and the TPM of a domain", () => {
+  beforeEach(() => furnish("9.0"));
+
+  it("are written once, so that the same settings never undo what the guest has written since", async () => {
+    const arrived = { ...spec, config: await survey() };
+    await definitionsOf(there).give(arrived, { isNew: true });
+    there.put(tpm, "newer keys");
+    there.remove(there.states.nvramOf(uuid));
+    await definitionsOf(there).give(arrived, { isNew: true });
+    expect(stateOf(there)).toEqual(["variables", "newer keys"]);
+  });
+
+  it("stay as they are on a host that takes its domain back, and are replaced when it returns", async () => {
+    const left = { ...spec, config: await survey() };
+    here.put(NVRAM, "last variables");
+    here.put(tpm, "last keys");
+    await definitionsOf(here).take(uuid);
+    expect(here.answer("asked")).toMatch(/^undefine .*--keep-nvram .*--keep-tpm$/m);
+    expect(existsSync(join(here.root, NVRAM))).toBe(false);
+    await definitionsOf(here).give(left, { isNew: true });
+    expect(stateOf(here)).toEqual(["last variables", "last keys"]);
+    there.put(NVRAM, "their variables");
+    there.put(tpm, "their keys");
+    await definitionsOf(here).give({ ...spec, config: await survey(there) }, { isNew: true });
+    expect(stateOf(here)).toEqual(["their variables", "their keys"]);
+  });
+
+  it("are never older ones because libvirt does not answer", async () => {
+    here.fail("dumpxml--inactive", "error: failed to connect to the hypervisor");
+    await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*start libvirt/);
+  });
+
+  it("are refused if they are damaged, or name a file of the host", async () => {
+    const config = JSON.parse(await survey());
+    const having = (bytes: Buffer): string =>
+      JSON.stringify({ ...config, state: { mark: "", nvram: bytes.toString("base64") } });
+    await expect(tryHere(there, having(Buffer.from("no gzip")))).rejects.toThrow("damaged");
+    const qcow2 = Buffer.alloc(512);
+    qcow2.write("QFI\xfb", "latin1");
+    await tryHere(there, having(gzipSync(qcow2)));
+    qcow2[15] = 200;
+    await expect(tryHere(there, having(gzipSync(qcow2)))).rejects.toThrow("names another file");
+  });
+
+  it("are not shown to readers, nor is the screen's password", async () => {
+    here.change("dumpxml--inactive", (text) => text.replace("type='spice'", "$& passwd='/sesame'"));
+    const config = await survey();
+    expect(config).toMatch(/sesame.*"tpm2"/);
+    expect(withoutSecrets({ hypervisor: "libvirt", config })).not.toMatch(/sesame|"tpm2"|"nvram"/);
+  });
+});
+
+describe("a domain that runs here before its last blocks have arrived", () => {
+  beforeEach(() => furnish("9.0"));
+
+  it("is defined at once, and libvirt may start it only when it has them, and its definition", async () => {
+    const elsewhere = new Elsewhere(there.root);
+    const folderOf = (id: string): DomainFolder => new DomainFolder({ runDir: there.root, id });
+    const arrivals = new Arrivals({ elsewhere, definitions: definitionsOf(there), folderOf });
+    const arrived = { ...spec, config: await survey() };
+    there.fail("define", "error: End of file while reading data: Input/output error");
+    await arrivals.owns(arrived);
+    await arrivals.isWhole(arrived);
+    expect(elsewhere.isLacking(uuid)).toBe(true);
+    there.remove("answers/define.fails");
+    arrivals.forget(spec.id);
+    await arrivals.owns(arrived);
+    await arrivals.starting(arrived, async () => expect(elsewhere.isLacking(uuid)).toBe(false));
+    expect(there.answer("asked")).toContain(`autostart ${uuid} --disable`);
+    expect(elsewhere.isLacking(uuid)).toBe(true);
+    await arrivals.isWhole(arrived);
+    expect(existsSync(join(elsewhereFolder(there.root), uuid))).toBe(false);
+  });
+});
+
+describe("a domain cannot move", () => {
+  beforeEach(() => furnish("9.0"));
+
+  it("with other disks than at its takeover, and each command of the remedy has the right name", async () => {
+    spec = { ...spec, name: "shop", vbds: spec.vbds.slice(1) };
+    await expect(survey()).rejects.toThrow(/sojourn release shop.*sojourn create shop --from-libvirt web/);
+  });
+
+  it("while libvirt has saved its memory to a file", async () => {
+    here.change("dominfo", (text) => text.replace(/(?<=Managed save: +)no/, "yes"));
+    await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*virsh managedsave-remove web/);
+  });
+
+  it("with a checkpoint", async () => {
+    here.put("answers/checkpoint-list", "monday\ntuesday\n");
+    await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*virsh checkpoint-delete web monday/);
+  });
+});
+
+describe("the CD drive of a domain", () => {
+  beforeEach(() => furnish("9.0"));
+
+  it("does not move with a file that is not the image of a CD", async () => {
+    writeFileSync(iso, Buffer.alloc(1 << 20));
+    await expect(survey()).rejects.toThrow(/not the image of a CD.*virsh change-media web sda --eject/);
+  });
+
+  it("needs nothing of the next host once it is empty", async () => {
+    here.change("dumpxml--inactive", (text) => text.replace(`<source file='${iso}'/>`, ""));
+    here.change("dumpxml--migratable", (text) =>
+      text.replace(`<source file='${iso}'/>`, "<source index='7'/>"),
+    );
+    there.remove(iso);
+    const config = await survey();
+    expect(JSON.parse(config).media).toBeUndefined();
+    await tryHere(there, config);
+  });
+});

@@ -1,0 +1,365 @@
+/** Tests how a host starts, stops, guards and removes a domain of libvirt, on libvirt's recorded answers. */
+
+import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, test } from "vitest";
+import { parseConfig } from "../../../../node/config/config.ts";
+import { type HostPaths, hostPaths } from "../../../../node/config/host-paths.ts";
+import { disown } from "../../../../node/control/recovery/repair.ts";
+import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
+import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
+import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
+import { leftOverOf, removeLeftOver } from "../../../../node/data/domains/left-over.ts";
+import { releaseDomain } from "../../../../node/data/domains/release.ts";
+import { fuseFolder } from "../../../../node/data/leases/fuse-launch.ts";
+import { hostLeases } from "../../../../node/data/leases/host-leases.ts";
+import type { Leases } from "../../../../node/data/leases/leases.ts";
+import type { Migrations } from "../../../../node/data/migration/migrations.ts";
+import { DomainRecovery, type DomainRecoveryParts } from "../../../../node/data/recovery/domain-recovery.ts";
+import { readSaved } from "../../../../node/fencing/orders.ts";
+import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
+import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
+import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
+import { Elsewhere, HOOK_PATH } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
+import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
+import { writeMark } from "../../../../node/hypervisors/marks.ts";
+import { systemClock } from "../../../../node/system/clock.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
+import { removeFuse } from "../../../../testnet/restarts/fuses.ts";
+import { until } from "../../../../testnet/waiting.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+import { RecordedHost } from "./recorded-host.ts";
+
+const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
+const VBD = { name: "vda", sizeBytes: 1 << 20 };
+const record: DomainRecord = {
+  ...{ id: ID, name: "web", hypervisor: "libvirt", memoryBytes: 256 << 20, vbds: [VBD] },
+  ...{ config: JSON.stringify({ uuid: UUID }), generation: 3, owner: "A", state: "running", createdAt: 0 },
+};
+
+/** A host without migrations. */
+const migrations = {
+  outgoing: () => {},
+  recheck: async () => {},
+  forsake: async () => {},
+} as unknown as Migrations;
+
+let host: RecordedHost;
+let paths: HostPaths;
+let metadata: MemoryMetadata;
+let elsewhere: Elsewhere;
+let hypervisor: LibvirtHypervisor;
+let domains: HostDomains;
+let spec: DomainSpec;
+let folder: DomainFolder;
+let disk: string;
+let leases: Leases | undefined;
+
+function parts() {
+  const hypervisors = new Map([["libvirt", hypervisor]]);
+  const common = { self: "A", hostName: "alpha", log: NO_LOG, clock: systemClock };
+  return { ...common, paths, metadata, domains, hypervisors, changed: () => {}, isMoving: () => false };
+}
+
+beforeEach(async () => {
+  const root = mkdtempSync(join(tmpdir(), "lv-"));
+  host = new RecordedHost(root, "9.0", join(root, "images"));
+  const { virsh, states, imageFolder } = host;
+  paths = hostPaths(join(root, "data"));
+  metadata = new MemoryMetadata();
+  elsewhere = new Elsewhere(paths.dataDir);
+  hypervisor = new LibvirtHypervisor({
+    ...{ virsh, states, elsewhere, runDir: paths.runDir, host: { virsh: "", imageFolder } },
+    ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, async () => {}, root) },
+    ...{ root, arriving: new Map(), endWindow: async () => {} },
+  });
+  domains = new HostDomains({
+    ...{ ...parts(), exports: new ExportRegistry(), refuseBusy: () => {} },
+    attach: async (domain, options) => {
+      await hypervisor.hasAllBlocks(domain);
+      return NbdAttachment.open(options);
+    },
+  });
+  mkdirSync(paths.domainFolder(ID), { recursive: true });
+  await putDisk(hypervisor.arrivingFile(ID, "vda"));
+  await metadata.journal.commit({ domain: record });
+  await domains.startGeneration(record, await domains.vbdsOf(record));
+  spec = domains.spec(record, await domains.vbdsOf(record));
+  folder = new DomainFolder({ runDir: paths.runDir, id: ID });
+  await folder.create(ID, { mode: "boot", spec });
+  host.put("answers/asked", "");
+  says("shut off (unknown)");
+});
+
+afterEach(async () => {
+  leases?.stop();
+  if (leases !== undefined) await removeFuse(fuseFolder(paths.dataDir));
+  leases = undefined;
+  await domains.stopAll();
+  rmSync(host.root, { recursive: true, maxRetries: 3 });
+});
+
+async function putDisk(path: string): Promise<void> {
+  disk = host.put(path.slice(host.root.length), Buffer.alloc(VBD.sizeBytes));
+  await metadata.journal.commit({ vbds: [{ domain: ID, ...VBD, path, exportToken: "t" }] });
+}
+
+/** Sets libvirt's answer to `virsh domstate`. */
+function says(state: string): void {
+  host.put("answers/domstate", state);
+  rmSync(join(host.root, "answers/domstate.fails"), { force: true });
+}
+
+function fallsSilent(): void {
+  host.fail("domstate", "error: End of file while reading data: Input/output error");
+}
+
+/** Returns the commands of these kinds that libvirt has got. */
+function asked(...kinds: string[]): string[] {
+  const commands = host.answer("asked").match(/^\S+/gm) ?? [];
+  return commands.filter((command) => kinds.includes(command));
+}
+
+function sees(what: string, holds: () => unknown): Promise<unknown> {
+  return until(what, async () => (await holds()) || undefined, { timeoutMs: 15_000 });
+}
+
+/** Takes the domain over anew, as `create --from-libvirt` does. Its definition has 64 MiB, and its guest 32 MiB. */
+async function takeOver(): Promise<DomainRecord> {
+  await metadata.domains.remove(ID, { sync: true });
+  host.put(HOOK_PATH, "");
+  const recorded = readFileSync(join(import.meta.dirname, "recorded-domain.xml"), "utf8");
+  const xml = recorded.replace("/srv/vm.img", disk);
+  host.put("answers/dumpxml--migratable", xml);
+  host.put("answers/dumpxml--inactive", xml.replaceAll("32768", "65536"));
+  const { name, config } = record;
+  const vbds = [{ name: "vda", path: disk }];
+  return domains.create({ name, config, vbds, hypervisor: "libvirt", memoryBytes: 64 << 20 });
+}
+
+test("a domain that is off stays off when it is taken over", async () => {
+  const { id } = await takeOver();
+  expect(await domains.mine(id)).toMatchObject({ state: "stopped" });
+  expect(asked("start")).toEqual([]);
+  expect(domains.attached).toEqual([]);
+});
+
+test("a start by `virsh` is seen after a start by Sojourn has failed", async () => {
+  const { id } = await takeOver();
+  host.fail("start", "error: Requested operation is not valid: network 'default' is not active");
+  await expect(domains.start(id)).rejects.toThrow("is not active");
+  says("running (booted)");
+  expect(await hypervisor.status(id)).toEqual({ state: "running" });
+});
+
+test("a running domain is taken over with its present memory, not with that of its next start", async () => {
+  says("running (booted)");
+  host.giveQemu(UUID);
+  const surveyed = await domains.survey(await takeOver());
+  await hypervisor.disown(surveyed.id);
+  expect(surveyed).toMatchObject({ state: "running", memoryBytes: 32 << 20 });
+});
+
+test("a takeover that fails leaves the guest running, and no record", async () => {
+  says("running (booted)");
+  // The recorded host has no QEMU to connect to.
+  await expect(takeOver()).rejects.toThrow("HYPERVISOR_NO_SUCH_DOMAIN");
+  expect(asked("destroy")).toEqual([]);
+  expect(await metadata.domains.list()).toEqual([]);
+});
+
+test("a shutdown waits while libvirt does not answer", async () => {
+  says("running (booted)");
+  const ended = hypervisor.shutdown(ID).then(() => "ended");
+  await sees("the power button", () => asked("shutdown").length > 0);
+  fallsSilent();
+  const before = asked("domstate").length;
+  const waits = sees("further questions", () => asked("domstate").length > before + 2).then(() => "waits");
+  expect(await Promise.race([ended, waits])).toBe("waits");
+  says("shut off (shutdown)");
+  await ended;
+});
+
+test("nothing is started, closed or removed while libvirt does not answer", async () => {
+  await domains.open(record);
+  fallsSilent();
+  for (const refused of [
+    () => hypervisor.start(spec),
+    () => hypervisor.adopt(spec),
+    () => hypervisor.migrateIn(spec),
+    () => releaseDomain(parts(), record),
+    () => domains.purge(record),
+  ])
+    await expect(refused()).rejects.toThrow("libvirt does not answer");
+  await domains.closeLeft(record);
+  expect(domains.attached).toEqual([ID]);
+  expect(asked("start", "destroy")).toEqual([]);
+  expect(existsSync(disk)).toBe(true);
+});
+
+test("a start ends a preserved crashed guest first, and leaves no paused guest if it fails", async () => {
+  says("crashed (panicked)");
+  // The recorded host has no QEMU to connect to.
+  await expect(hypervisor.start(spec)).rejects.toThrow();
+  expect(asked("start", "destroy")).toEqual(["destroy", "start", "destroy"]);
+});
+
+test("a domain with a qcow2 image does not start while it lacks blocks", async () => {
+  await elsewhere.lacksBlocks(UUID, [disk]);
+  const vbds = spec.vbds.map((vbd) => ({ ...vbd, isQcow2: true as const }));
+  await expect(hypervisor.start({ ...spec, vbds })).rejects.toThrow("still lack blocks");
+  expect(asked("start")).toEqual([]);
+  expect(elsewhere.isLacking(UUID)).toBe(true);
+});
+
+test.each(["the start-up check", "the check for ended guests"])(
+  "a guest that has ended with its host has crashed, if libvirt answers late and %s comes first",
+  async (first) => {
+    fallsSilent();
+    await domains.openOwned();
+    expect(await domains.mine(ID)).toMatchObject({ state: "running" });
+    says("shut off (unknown)");
+    if (first !== "the start-up check") await noteEnd(ID, { ...parts(), migrations });
+    await sees("the crash", async () => (await domains.mine(ID)).state === "crashed");
+  },
+);
+
+test.each(["the image folder", "the data folder"])("a release keeps a disk in %s", async (place) => {
+  if (place === "the data folder") await putDisk(paths.vbdFile(ID, "vda"));
+  expect((await releaseDomain(parts(), record)).vbds).toEqual([{ name: "vda", path: disk }]);
+  expect(existsSync(disk)).toBe(true);
+  expect(await metadata.domains.get(ID)).toBeUndefined();
+});
+
+test("a running domain whose vbds are not open is released, unless its QEMU uses one of our exports", async () => {
+  const uses = (file: string): void =>
+    host.giveQemu(UUID, { "query-named-block-nodes": { return: [{ file }] } });
+  says("running (booted)");
+  uses(`nbd+unix:///${spec.vbds[0]!.exportName}?socket=sojourn`);
+  await expect(releaseDomain(parts(), record)).rejects.toThrow("still connected");
+  uses("/srv/another.img");
+  expect((await releaseDomain(parts(), record)).lines).toEqual(["it runs on"]);
+  expect(asked("destroy")).toEqual([]);
+});
+
+test.each([
+  ["", false],
+  [".7", false],
+  [".of-the-user", true],
+])("a purge of a copy that never ran here deletes only Sojourn's file (ending %j)", async (ending, stays) => {
+  await folder.remove();
+  await putDisk(`${disk}${ending}`);
+  expect(await domains.purge(record)).toEqual(stays ? [disk] : []);
+  expect(existsSync(disk)).toBe(stays);
+});
+
+/** Makes the domain an old copy from before a release. Adds the domain that a second takeover has made. */
+async function withTwin(owner: string, path: string): Promise<DomainRecord> {
+  const old = { ...record, generation: 4, owner: "B", state: "away" } as const;
+  const id = ID.replace(/.$/, "2");
+  await metadata.journal.commit({ domain: old });
+  await metadata.journal.commit({
+    domain: { ...record, id, name: "shop", owner, state: owner === "A" ? "running" : "away" },
+    vbds: [{ domain: id, ...VBD, path, exportToken: "u" }],
+  });
+  return old;
+}
+
+test.each([
+  ["its own file", false],
+  ["the copy's file", true],
+])("an old copy is purged while a new domain with its UUID runs on %s", async (_, isShared) => {
+  const old = await withTwin("A", isShared ? disk : host.put("images/new.img", ""));
+  says("running (migrated)");
+  await domains.purge(old);
+  expect([existsSync(disk), existsSync(folder.path)]).toEqual([isShared, false]);
+  expect(asked("destroy", "undefine")).toEqual([]);
+});
+
+test("a purge of an old copy keeps the refusal and the UEFI variables of a new domain that has left", async () => {
+  const path = host.put("images/new.img", "");
+  const old = await withTwin("B", path);
+  const variables = host.put(host.states.nvramOf(UUID), "variables");
+  await elsewhere.leaves(UUID, [path]);
+  says("running (booted)");
+  await expect(domains.purge(old)).rejects.toMatchObject({ code: "DOMAIN_STATE" });
+  says("shut off (unknown)");
+  await domains.purge(old);
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  expect([disk, path, variables].map((file) => existsSync(file))).toEqual([false, true, true]);
+});
+
+test("the file of a first migration that was cancelled can be removed", async () => {
+  await metadata.domains.remove(ID, { sync: true });
+  await putDisk(disk);
+  expect((await leftOverOf(parts())).map(({ path, stays }) => [path, stays])).toEqual([[disk, undefined]]);
+  expect(await removeLeftOver(parts(), ID)).toEqual([]);
+  expect(existsSync(disk)).toBe(false);
+});
+
+/** Starts the leases of a host on which the domain is guarded, and has no lease. */
+async function guarded(): Promise<Leases> {
+  await writeMark(paths.dataDir, ID, { hypervisor: "libvirt", uuid: UUID });
+  const config = parseConfig({}, "a test");
+  leases = hostLeases({
+    ...parts(),
+    config,
+    domains: () => domains,
+    outgoing: () => undefined,
+    ended: () => {},
+  });
+  leases.vbdsAreOpen();
+  return leases;
+}
+
+test.each(["says that it arrives", "is gone"])(
+  "the fuse does not spare a running guest whose folder %s",
+  async (how) => {
+    await (how === "is gone" ? folder.remove() : folder.write({ mode: "incoming", spec }));
+    says("paused (user)");
+    await guarded();
+    const isStill = (): boolean | undefined => readSaved(fuseFolder(paths.dataDir)).order.wicks[ID]?.isStill;
+    await sees("the fuse spares the paused guest", isStill);
+    says("running (unpaused)");
+    await sees("the fuse no longer spares it", () => isStill() === false);
+  },
+);
+
+test("libvirt refuses a guarded domain after a repair, also when its mark is gone", async () => {
+  await disown(metadata, record, { host: "A", reason: "a repair" });
+  expect(await (await guarded()).forget(ID)).toBe(true);
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+});
+
+test("libvirt refuses a domain that no host owns from the daemon's start until its adoption", async () => {
+  await disown(metadata, record, { host: "A", reason: "a new key" });
+  await domains.openOwned();
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  // An adoption opens the vbds as their owner.
+  await domains.open(record);
+  expect(await elsewhere.hasLeft(UUID)).toBe(false);
+});
+
+test("libvirt refuses and forgets a protected domain that is off, when another host has adopted it", async () => {
+  // `ownEnd` reads the writes of a protected domain that is off.
+  const protections = {
+    without: (_id: string, work: () => unknown) => work(),
+    ownEnd: async (known: DomainRecord) => void (await domains.writesNow(known)),
+  };
+  const recovery = new DomainRecovery({
+    ...parts(),
+    migrations,
+    protections,
+  } as unknown as DomainRecoveryParts);
+  const mine = await recovery.testify(ID);
+  const theirs = { ...mine, host: "B", claim: { owner: "B", generation: 4 }, guest: "running" } as const;
+  await recovery.carryOut(ID, { asked: mine, theirs, description: undefined });
+  expect(await metadata.domains.get(ID)).toMatchObject({ owner: "B" });
+  expect(await elsewhere.hasLeft(UUID)).toBe(true);
+  expect(asked("undefine")).toHaveLength(1);
+});

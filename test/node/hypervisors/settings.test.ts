@@ -1,0 +1,38 @@
+import { expect, test } from "vitest";
+import { QUESTIONS } from "../../../node/contract/methods.ts";
+import { parseQemuConfig } from "../../../node/hypervisors/qemu/config.ts";
+import { parseXenConfig } from "../../../node/hypervisors/xen/config.ts";
+
+test.each(["00:16:3E:0A:00:01", "00-16-3e-0a-00-01", " 00:16:3e:0a:00:01 "])(
+  "a network card's address may be written as %s",
+  (mac) => {
+    const plain = "00:16:3e:0a:00:01";
+    const xen = JSON.stringify({ vifs: [{ mac, bridge: "br0" }] });
+    const qemu = JSON.stringify({ nics: [{ mac, backend: { type: "user" } }], append: `"mac": "${mac}"` });
+    expect(parseXenConfig(xen).vifs[0]?.mac).toBe(plain);
+    expect(parseQemuConfig(qemu).nics[0]?.mac).toBe(plain);
+    // `create` stores the plain form, because a host with an earlier version knows no other.
+    const common = { name: "a", hypervisor: "xen", memoryBytes: 1, vbds: [] };
+    const stored = (config: string): unknown =>
+      JSON.parse(QUESTIONS.create.params.parse({ ...common, config }).config);
+    expect(stored(xen)).toEqual({ vifs: [{ mac: plain, bridge: "br0" }] });
+    expect(stored(qemu)).toEqual({
+      ...{ nics: [{ mac: plain, backend: { type: "user" } }], append: `"mac": "${mac}"` },
+    });
+  },
+);
+
+test.each<[settings: object, said: string]>([
+  [{ options: { vnc: true } }, "options.vnc: must be 1 or 0"],
+  [{ options: { boot: "C" } }, 'options.boot: must be a text such as "c" or "cd"'],
+  [{ options: { vncdisplay: 5900 } }, "options.vncdisplay: must be 0 to 99"],
+  [{ vdevs: ["vda"] }, 'vdevs.0: must be a text such as "xvda"'],
+  [{ type: "PVH" }, 'type: must be "pvh", "hvm" or "pv"'],
+  [{ cpus: "2" }, "cpus: must be 1 to 64"],
+  [{ vcpus: 2 }, 'all: Unrecognized key: "vcpus": did you mean { "cpus": … }?'],
+  [{ vifs: [{ mac: "00:16:3e" }] }, "vifs.0.mac: as 52:54:00:12:34:56"],
+])("the settings %j of a Xen domain are refused, and the error says what to write", (settings, said) => {
+  expect(() => parseXenConfig(JSON.stringify(settings))).toThrow(
+    expect.objectContaining({ detail: expect.objectContaining({ reason: said }) }),
+  );
+});

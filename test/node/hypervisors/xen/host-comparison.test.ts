@@ -1,0 +1,101 @@
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, test } from "vitest";
+import { differencesHere, needsOf } from "../../../../node/hypervisors/xen/host-comparison.ts";
+
+/** The output of `xen-cpuid --policy` in Xen 4.17, without the parts that do not matter here. */
+function policy(name: string, { ecx, ebx }: { ecx: string; ebx: string }): string {
+  return `${name} policy: 30 leaves, 3 MSRs
+ CPUID:
+  leaf     subleaf  -> eax      ebx      ecx      edx     
+  00000001:ffffffff -> 000206a7:00010800:${ecx}:1fc9cbf5
+  00000007:00000000 -> 00000000:${ebx}:00000000:9c000000
+ MSRs:
+  index    -> value           
+  000000ce -> 0000000080000000
+`;
+}
+const OLD = { ecx: "07f83223", ebx: "00000000" };
+const NEW = { ecx: "fffa3223", ebx: "d19f07a9" };
+
+function xlOf({ xen = "4.17", guest = NEW, possible = NEW }): Parameters<typeof needsOf>[0] {
+  const [xen_major, xen_minor] = xen.split(".");
+  const all = [
+    policy("Raw", NEW),
+    policy("PV Max", NEW),
+    policy("HVM Max", possible),
+    policy("HVM Default", OLD),
+  ];
+  return {
+    info: async () => ({ xen_major, xen_minor }),
+    cpuPolicy: async (domid) => (domid === undefined ? all.join("") : policy(`Domain ${domid}`, guest)),
+  };
+}
+
+let folder: string;
+beforeEach(() => {
+  folder = mkdtempSync(join(tmpdir(), "sojourn-hosts-"));
+});
+afterEach(() => rmSync(folder, { recursive: true }));
+
+async function differ(there: Parameters<typeof xlOf>[0], config: object = {}, here = {}): Promise<string[]> {
+  const needs = await needsOf(xlOf(here), 3);
+  const host = { xl: "xl", kernelFolder: folder, configFolder: folder };
+  const parts = { xl: xlOf(there), host, networkFolder: folder };
+  const differences = await differencesHere(parts, { config: JSON.stringify(config) }, needs);
+  return differences.map(({ text, isFatal }) => `${isFatal ? "fatal: " : ""}${text}`);
+}
+
+test("a Xen host that is equal or newer has no difference that matters to a domain", async () => {
+  expect(await differ({})).toEqual([]);
+  expect(await differ({ xen: "4.20" }, {}, { guest: OLD })).toEqual([]);
+});
+
+test("a Xen host whose processor lacks instructions of the guest is reported with their names", async () => {
+  expect(await differ({ possible: OLD })).toEqual([
+    expect.stringMatching(
+      /^its processor lacks .*avx.*avx2, .*avx512f.*, which the guest's programs may use$/,
+    ),
+  ]);
+});
+
+test("a Xen host with an older Xen is reported, and 4.9 is older than 4.17", async () => {
+  expect(await differ({ xen: "4.9" })).toEqual([
+    expect.stringMatching(/^its Xen is 4\.9, and one older than 4\.17/),
+  ]);
+});
+
+test("a missing bridge keeps a domain from a Xen host; missing files matter only at the next boot", async () => {
+  const vif = { mac: "00:16:3e:00:00:01" };
+  const config = {
+    ...{ type: "hvm", kernel: "vmlinuz", initrd: "initrd", cdroms: [{ vdev: "hdc", image: "a.iso" }] },
+    vifs: [
+      { ...vif, bridge: "lan" },
+      { ...vif, bridge: "ovs0.12:13" },
+      { ...vif, bridge: "xenbr0" },
+    ],
+  };
+  expect(await differ({}, config)).toEqual([
+    ...["lan", "ovs0.12:13", "xenbr0"].map(
+      (bridge) => `fatal: it has no bridge ${bridge} for the domain's network card`,
+    ),
+    `it has no ${join(folder, "vmlinuz")}, which the domain's next boot needs`,
+    `it has no ${join(folder, "initrd")}, which the domain's next boot needs`,
+    "it has no a.iso: the CD-ROM drive hdc will be empty there",
+  ]);
+  for (const name of ["vmlinuz", "initrd", "a.iso", "lan", "ovs0"]) writeFileSync(join(folder, name), "");
+  // If the bridge xenbr0 is missing, Xen's script uses eth0 instead, provided that eth0 is a bridge.
+  mkdirSync(join(folder, "eth0", "bridge"), { recursive: true });
+  expect(await differ({}, config)).toEqual([]);
+});
+
+test("Xen hosts whose tools say nothing of processors are compared in everything else", async () => {
+  const silent = { ...xlOf({}), cpuPolicy: async () => "" };
+  const needs = await needsOf(silent, 3);
+  const host = { xl: "xl", kernelFolder: folder, configFolder: folder };
+  expect(await differencesHere({ xl: xlOf({}), host }, { config: "{}" }, needs)).toEqual([]);
+  expect(await differencesHere({ xl: silent, host }, { config: "{}" }, await needsOf(xlOf({}), 3))).toEqual(
+    [],
+  );
+});
