@@ -162,7 +162,9 @@ function buildParts(host: Host): DaemonParts {
   network.onAddresses(() => tellAddresses(cluster, gossip));
   const data = new DataProcess(
     {
-      ...{ log, metadata, admission: () => cluster.snapshot() },
+      log,
+      metadata,
+      admission: () => cluster.snapshot(),
       peers,
       askToDial: (host, nonce) => gossip.dialBack.askForBulk(host, nonce),
       mayRun: (domain) => recovery.mayRun(domain),
@@ -191,7 +193,11 @@ function buildParts(host: Host): DaemonParts {
   const commands = new CommandSender({ links: gossip.links, nowMs: clock.nowMs, nameOf });
   const reader = new FarReader({ links: gossip.links, nameOf });
   const moves = new DomainMoves({
-    ...{ ...names, self: hostId, metadata, audit: host.audit, nameOf },
+    ...names,
+    self: hostId,
+    metadata,
+    audit: host.audit,
+    nameOf,
     isAskedFor: (domain) => {
       const newest = migrations.newest(domain);
       return newest?.toName === config.name && migrations.isOurs(newest);
@@ -237,12 +243,21 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
   const http = new HttpInterface(config.http);
   const parts: ApiParts = {
     ...names,
-    ...{ migrationsAtOnceMax: config.migration.atOnceMax, protectByDefault: config.protect },
+    migrationsAtOnceMax: config.migration.atOnceMax,
+    protectByDefault: config.protect,
     self: hostId,
     cluster: cluster.cluster,
     hostCluster: cluster,
     metadata,
-    ...{ peers, membership, placements, recovery, migrations, happenings, allowed, commands, reader },
+    peers,
+    membership,
+    placements,
+    recovery,
+    migrations,
+    happenings,
+    allowed,
+    commands,
+    reader,
     clock,
     get startedAtMs() {
       return clock.startedAtMs;
@@ -250,9 +265,17 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
     data: () => data.service(),
     narrowPaths: () => data.narrowPaths(),
     addresses: () => reachableAt(network.addresses(), hostId),
-    ...{ freeBytes, domainCount, guards, audit: host.audit, log, hypervisors: usableKinds },
+    freeBytes,
+    domainCount,
+    guards,
+    audit: host.audit,
+    log,
+    hypervisors: usableKinds,
     onProgress: (domain, listener) => watchers.add(domain, listener),
-    ...{ visitors, putAway, httpUrl: () => http.url, httpTaken: () => http.takenAddress },
+    visitors,
+    putAway,
+    httpUrl: () => http.url,
+    httpTaken: () => http.takenAddress,
     dataRestarts: () => data.restarts,
     doubts: async () => [...doubts, ...(await doubtsOfHooks(config)), ...(await doubtsOfPrograms(config))],
     checkKernels: (domain) => refuseOpenKernels(config, domain),
@@ -266,7 +289,11 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
   const nameOfHost = (member: string): string => peers.nameOf(member);
   const stopping = new AbortController();
   const taker = new CommandTaker({
-    ...{ hostName, allowed, dispatcher, nowMs: systemClock.nowMs, nameOf: nameOfHost },
+    hostName,
+    allowed,
+    dispatcher,
+    nowMs: systemClock.nowMs,
+    nameOf: nameOfHost,
     hostOf: async (domain) => (await domainElsewhere(parts, domain))?.host,
   });
   return {

@@ -123,7 +123,10 @@ export function arrivalDoubtOf(
     return "this host has no record of the domain, and has signed none of its certificates";
   }
   const facts = {
-    ...{ domain, claim: source, self, hadIt: keepers },
+    domain,
+    claim: source,
+    self,
+    hadIt: keepers,
     held: Math.min(recorded?.generation ?? 0, source.generation - 1),
     known: isOwnerKnown ? known : [...known, ...signedHere],
     ...(isOwnerKnown && { holder: recorded.owner }),

@@ -295,7 +295,8 @@ function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): D
   const { claim, had = 0 } = mine;
   if (!isOwner(mine) || had <= claim!.generation || heard > had) return undefined;
   return {
-    ...{ do: "wait", isOlder: true },
+    do: "wait",
+    isOlder: true,
     because: `this host has generation ${claim!.generation} of the domain, and had generation ${had} later`,
     adoption: { from: livingOf(mine), generation: Math.max(generationAbove(mine, theirs), had + 1) },
   };

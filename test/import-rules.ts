@@ -17,6 +17,9 @@ const MAY_IMPORT: Record<string, readonly string[]> = {
 /** Parts of the daemon that must not import each other. Only the files that start the daemon import them all. */
 const STRANGERS = ["node/hypervisors/", "node/data/attachment/", "node/network/"];
 
+/** Clients of QEMU's monitor and of the kernel's block devices, which attachments use, too. */
+const HOST_INTERFACES = ["node/hypervisors/qmp/", "node/hypervisors/kernel/"];
+
 /** For each folder of `node/`, the folders that it must never import: see docs/internals/architecture.md. */
 const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   api: ["data", "cli"],
@@ -140,6 +143,7 @@ export function importsOfStrangers(file: SourceFile): string[] {
   const own = STRANGERS.find((folder) => file.path.startsWith(folder));
   if (own === undefined) return [];
   return importsOf(file).flatMap(({ target }) => {
+    if (HOST_INTERFACES.some((folder) => target?.startsWith(folder))) return [];
     const other = STRANGERS.find((folder) => target?.startsWith(folder));
     return other === undefined || other === own ? [] : [`${file.path} imports ${target}`];
   });

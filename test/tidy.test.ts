@@ -301,7 +301,7 @@ describe("docs/internals/architecture.md", () => {
     const rules = new Set([...text.matchAll(/^(\d+)\. \*\*/gm)].map((match) => match[1]));
     expect(rules.size).toBe(10);
     const cited = (file: SourceFile): string[] => [
-      ...[...file.text.matchAll(/ARCHITECTURE\.md rule (\d+)/g)]
+      ...[...file.text.matchAll(/architecture\.md rule (\d+)/g)]
         .filter((match) => !rules.has(match[1]))
         .map((match) => `${file.path} cites rule ${match[1]}`),
       ...(/\bDESIGN\b/.test(file.text) ? [`${file.path} cites a page that is not here`] : []),

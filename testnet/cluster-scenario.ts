@@ -156,7 +156,10 @@ class Scenario {
     const [owner] = this.#cluster.hosts as readonly [ClusterHost];
     const make = (name: string) =>
       owner.call("create", {
-        ...{ name, hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}" },
+        name,
+        hypervisor: "wasm",
+        memoryBytes: 4 << 20,
+        config: "{}",
         vbds: [{ name: "root", sizeBytes: 1 << 20 }],
       });
     await make("kept");

@@ -68,8 +68,11 @@ export async function runDomainsScenario(args: readonly string[]): Promise<void>
 async function addDomains(host: ClusterHost, count: number): Promise<string[]> {
   const names = Array.from({ length: count }, (_, number) => `domain-${number}`);
   const { domain: first } = await host.call("create", {
-    ...{ name: names[0]!, hypervisor: "wasm", memoryBytes: 4 << 20 },
-    ...{ vbds: [{ name: "root", sizeBytes: 1 << 20 }], config: JSON.stringify({ workload: "idle" }) },
+    name: names[0]!,
+    hypervisor: "wasm",
+    memoryBytes: 4 << 20,
+    vbds: [{ name: "root", sizeBytes: 1 << 20 }],
+    config: JSON.stringify({ workload: "idle" }),
   });
   await host.call("stop", { domain: first });
   await host.stop();

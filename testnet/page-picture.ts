@@ -29,7 +29,9 @@ const DOMAINS = [
 async function main(): Promise<void> {
   if (LACKING !== undefined) throw new Error(`the picture needs ${LACKING}`);
   const cluster = await Cluster.start({
-    ...{ names: ["ams-1", "ber-1", "lis-1"], http: "127.0.0.1:0", config: CONFIG },
+    names: ["ams-1", "ber-1", "lis-1"],
+    http: "127.0.0.1:0",
+    config: CONFIG,
   });
   const visitors = await Visitors.start();
   try {
@@ -53,7 +55,10 @@ async function main(): Promise<void> {
 
 async function create(host: ClusterHost, name: string): Promise<void> {
   await host.call("create", {
-    ...{ name, hypervisor: "wasm", memoryBytes: 8 * MIB, vbds: [{ name: "root", sizeBytes: 256 * MIB }] },
+    name,
+    hypervisor: "wasm",
+    memoryBytes: 8 * MIB,
+    vbds: [{ name: "root", sizeBytes: 256 * MIB }],
     config: JSON.stringify({ workload: "web", fillBytes: 24 * MIB, touchedMemoryBytes: MIB }),
   });
   await guestIsFilled(host, { domain: name, onFigures: () => undefined });

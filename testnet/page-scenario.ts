@@ -32,8 +32,11 @@ export async function runPageScenario(args: readonly string[]): Promise<void> {
   try {
     for (const host of cluster.hosts) {
       await host.call("create", {
-        ...{ name: `of-${host.name}`, hypervisor: "wasm", memoryBytes: 4 << 20 },
-        ...{ vbds: [{ name: "root", sizeBytes: 1 << 20 }], config: JSON.stringify({ workload: "idle" }) },
+        name: `of-${host.name}`,
+        hypervisor: "wasm",
+        memoryBytes: 4 << 20,
+        vbds: [{ name: "root", sizeBytes: 1 << 20 }],
+        config: JSON.stringify({ workload: "idle" }),
       });
     }
     const [watched, other] = cluster.hosts;

@@ -105,7 +105,10 @@ async function apart(observers: Observers, { groups }: Partition): Promise<numbe
 
 function guest(name: string) {
   return {
-    ...{ name, hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}" },
+    name,
+    hypervisor: "wasm",
+    memoryBytes: 4 << 20,
+    config: "{}",
     vbds: [{ name: "root", sizeBytes: 4 << 20 }],
   };
 }

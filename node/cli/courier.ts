@@ -51,7 +51,9 @@ async function exportDomain(domain: string, given: string, options: ExportOption
   const line = new ProgressLine(`export of ${domain}`);
   await withClient(options, async (client) => {
     const file = await FileWriter.open(path, {
-      ...{ isEncrypted: options.encrypt === true, passphrase, partBytesMax: options.partSize },
+      isEncrypted: options.encrypt === true,
+      passphrase,
+      partBytesMax: options.partSize,
       onProgress: (fileBytes, leftBytes) =>
         line.show(() =>
           leftBytes === undefined
@@ -85,7 +87,8 @@ async function importFile(given: string, options: ImportOptions): Promise<void> 
   const path = pathOf(given);
   const line = new ProgressLine(given);
   const file = await FileReader.open(path, {
-    ...{ passphrase: () => passphrase(false), isSalvage: options.salvage === true },
+    passphrase: () => passphrase(false),
+    isSalvage: options.salvage === true,
     onProgress: (read, all) => line.show(() => `${formatSize(read)} of ${formatSize(all)}`),
   });
   try {

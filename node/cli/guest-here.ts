@@ -35,7 +35,10 @@ export function guestHere(options: ApiOptions, domain: string): Promise<GuestHer
         ? [`/var/log/xen/console/guest-${knownAs}.log`]
         : [join(folder, "console.log"), join(folder, "guest.log")];
     return {
-      ...{ name, state, hypervisor, knownAs },
+      name,
+      state,
+      hypervisor,
+      knownAs,
       consoleSocket: typeof guest?.consolePath === "string" ? guest.consolePath : undefined,
       log: logs.find((path) => existsSync(path)),
     };

@@ -122,8 +122,10 @@ async function tryNow(client: ControlClient, domain: string, options: TryOptions
   };
   process.once("SIGINT", end).once("SIGTERM", end);
   const wish = {
-    ...{ ...(point !== undefined && { point }), ...(expect !== undefined && { expect }) },
-    ...{ ...(forMs !== undefined && { forMs }), ...(bridge !== undefined && { bridge }) },
+    ...(point !== undefined && { point }),
+    ...(expect !== undefined && { expect }),
+    ...(forMs !== undefined && { forMs }),
+    ...(bridge !== undefined && { bridge }),
   };
   const report = await client.call("try", { ...trial, domain, ...wish }, { onEvent }).finally(() => {
     process.off("SIGINT", end).off("SIGTERM", end);

@@ -78,7 +78,8 @@ async function startAgain(
   const isElsewhere = failure !== undefined && ELSEWHERE.has(failure.code);
   if (failure === undefined || isElsewhere) await notes.remove(note);
   return {
-    ...{ domain, name },
+    domain,
+    name,
     outcome: failure === undefined ? "started" : isElsewhere ? "left" : "failed",
     ...(failure !== undefined && { reason: failure.message }),
     ...(risks.length > 0 && { reason: risks.join("; ") }),

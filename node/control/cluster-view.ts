@@ -58,7 +58,12 @@ export class ClusterView {
     this.peers = new Peers({ links: this.links, clock, log });
     this.membership = new HostMembership(
       {
-        ...{ self, network, links: this.links, clock, log, describe },
+        self,
+        network,
+        links: this.links,
+        clock,
+        log,
+        describe,
         sign: hostSigner(privateKey, MEMBERSHIP_PURPOSE),
         verify: hostVerifier(verifyByHost, MEMBERSHIP_PURPOSE),
       },
@@ -66,15 +71,14 @@ export class ClusterView {
     );
     this.placements = new HostPlacements(
       {
-        ...{
-          self,
-          hostName: hostNameOrId(self, config.name),
-          metadata,
-          membership: this.membership,
-          network,
-          links: this.links,
-        },
-        ...{ clock, log },
+        self,
+        hostName: hostNameOrId(self, config.name),
+        metadata,
+        membership: this.membership,
+        network,
+        links: this.links,
+        clock,
+        log,
         // Sign membership records without an additional label. They begin with a label of their own, so the signature
         // is valid for no other kind of record.
         sign: hostSigner(privateKey),
@@ -88,13 +92,18 @@ export class ClusterView {
     });
     const active = (): string[] => this.membership.active();
     this.dialBack = new HostDialBack({
-      ...{ self, peers: this.peers, links: this.links, active },
+      self,
+      peers: this.peers,
+      links: this.links,
+      active,
       dialBulk: (address, nonce) => parts.dialBulk(address, nonce),
     });
     this.links.summonBy(this.dialBack.summon);
     this.redial = new Redial(
       {
-        ...{ network, links: this.links, active },
+        network,
+        links: this.links,
+        active,
         isMember: (host) => this.membership.isMember(host),
         members: () => this.peers.views().map(({ host }) => host),
       },

@@ -140,7 +140,10 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
       const vbds = options.vbds;
       const { generation } = domain;
       return QmpAttachment.open({
-        ...{ ...options, ...windowOptions(domain.id, parts), socketFolder: paths.runDir, qmpPath: uuid },
+        ...options,
+        ...windowOptions(domain.id, parts),
+        socketFolder: paths.runDir,
+        qmpPath: uuid,
         connections: { acquire: (path) => acquireHere(qmp, path, arriving) },
         holding: libvirtHolding({
           vbds,
@@ -180,7 +183,10 @@ function xenEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntry
       const qdisks = qdisksOf(domain);
       if (qdisks !== undefined)
         return QmpAttachment.open({
-          ...{ ...windowed, ...qdisks, connections: qmp, socketFolder: runDir },
+          ...windowed,
+          ...qdisks,
+          connections: qmp,
+          socketFolder: runDir,
           // Xen's tool xl has started this QEMU in such a way that the guest gets an error when a disk is full.
           allocatesFiles: true,
         });

@@ -134,11 +134,16 @@ async function openHost(config: NodeConfig): Promise<HostParts> {
   const ask = (host: string, nonce: string): Promise<void> => control.askToDial(host, nonce);
   const network = new DialBackNetwork({ network: listening, ask });
   const room: ReceptionRoom = new ReceptionRoom({
-    ...{ hostName: config.name, paths, limits: config.migration },
+    hostName: config.name,
+    paths,
+    limits: config.migration,
     makeRoom: () => keptMemory.shrink(0),
   });
   const keptMemory = new KeptMemory({
-    ...{ paths, log, control, bytesMax: config.migration.keptMemoryBytesMax },
+    paths,
+    log,
+    control,
+    bytesMax: config.migration.keptMemoryBytesMax,
     spareBytes: () => room.spareBytes(),
     isRemoved: async (domain) => (await control.metadata.domains.get(domain))?.state === "gone",
   });
@@ -165,7 +170,11 @@ async function openHost(config: NodeConfig): Promise<HostParts> {
     network,
     sign: hostSigner(privateKey),
     forecasts: new Forecasts({
-      ...{ self: hostId, metadata: control.metadata, clock: systemClock, log, limits: config.migration },
+      self: hostId,
+      metadata: control.metadata,
+      clock: systemClock,
+      log,
+      limits: config.migration,
       measure: async (host) =>
         measureLink({ network, clock: systemClock }, await control.peers.dataAddressOf(host)),
     }),
@@ -184,7 +193,10 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const exports = new ExportRegistry();
   const exported = new NbdServer({ exports, log });
   const { hypervisors: unleased, attach } = hypervisorsOf({
-    ...{ config, paths, log, harvestEveryMs: HARVEST_EVERY_MS },
+    config,
+    paths,
+    log,
+    harvestEveryMs: HARVEST_EVERY_MS,
     serveExports: (unixPath) => exported.listen({ unixPath }),
     onEnd: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
     window: {
@@ -195,7 +207,10 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const isMoving = (domain: string): boolean =>
     migrations.outgoing(domain) !== undefined || migrations.incoming(domain) !== undefined;
   const leases = hostLeases({
-    ...{ ...host, config, isMoving, hypervisors: unleased },
+    ...host,
+    config,
+    isMoving,
+    hypervisors: unleased,
     domains: (): HostDomains => domains,
     outgoing: (domain) => migrations.outgoing(domain),
     ended: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
@@ -221,12 +236,20 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     mayRun: (domain) => control.mayRun(domain),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),
     withoutPoints: (domain, work) => courier.without(domain, () => protections.without(domain, work)),
-    ...{ protections, points },
+    protections,
+    points,
   });
   watchers.push((domain) => void Promise.all([protections.changed(domain), points.changed(domain)]));
   return {
-    ...{ exports, exported, hypervisors, domains, migrations, leases },
-    ...{ protections, points, courier },
+    exports,
+    exported,
+    hypervisors,
+    domains,
+    migrations,
+    leases,
+    protections,
+    points,
+    courier,
     readers: new Readers({
       ...shared,
       exports,

@@ -32,7 +32,10 @@ const DomainFile = z.object({
     config: z.string(),
     vbds: z.array(
       z.object({
-        ...{ name: z.string(), sizeBytes: z.number(), socketPath: z.string(), exportName: z.string() },
+        name: z.string(),
+        sizeBytes: z.number(),
+        socketPath: z.string(),
+        exportName: z.string(),
         path: z.string().exactOptional(),
         isQcow2: z.literal(true).exactOptional(),
       }),

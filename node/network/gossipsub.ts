@@ -358,7 +358,10 @@ function settings(topics: readonly string[]): Partial<GossipsubOpts> {
     // Send "I have this message, do not send it to me" only for messages of at least this size. For smaller
     // ones, that costs more than receiving them twice.
     idontwantMinDataSize: 8 << 10,
-    ...{ D: 6, Dlo: 4, Dhi: 12, Dlazy: 6 },
+    D: 6,
+    Dlo: 4,
+    Dhi: 12,
+    Dlazy: 6,
     allowedTopics: [...topics],
     // Use the signature as the message's id. gossipsub recognises copies of a message by this id, and does not check
     // their signatures again.

@@ -31,7 +31,9 @@ export function buildVersion(root: string, release: string): string {
 function git(root: string, ...args: readonly string[]): string | undefined {
   try {
     const options: ExecFileSyncOptionsWithStringEncoding = {
-      ...{ cwd: root, encoding: "utf8", stdio: ["ignore", "pipe", "ignore"] },
+      cwd: root,
+      encoding: "utf8",
+      stdio: ["ignore", "pipe", "ignore"],
     };
     // The sources may lie in a folder of another repository.
     if (execFileSync("git", ["rev-parse", "--show-prefix"], options).trim() !== "") return undefined;

@@ -161,7 +161,8 @@ export function MoveButton({ domain, to, costs, refusal }: MoveProps) {
       </p>
     ),
     command: commandLine`sojourn migrate ${name} ${to}`,
-    ...{ yes: "Move", no: "Not now" },
+    yes: "Move",
+    no: "Not now",
     run: async () => {
       const migration = await ask<Migration>("/migrations", {
         method: "POST",
@@ -180,7 +181,8 @@ export function CancelButton({ migration, isSmall = false }: { migration: Migrat
     title: `Keep ${name} on ${fromName}?`,
     text: <p>It never left: nothing is interrupted. What {toName} has received is kept for the next time.</p>,
     command: commandLine`sojourn cancel ${name}`,
-    ...{ yes: "Cancel the move", no: "Let it move" },
+    yes: "Cancel the move",
+    no: "Let it move",
     run: async () => {
       await ask(`/migrations/${part(id)}/cancel`, { method: "POST", body: {} });
       return undefined;
@@ -201,13 +203,17 @@ export function CopyHintButton({ name, isShown }: { name: string; isShown: boole
           title: `Is one copy of ${name} meant?`,
           text: <p>This host then reminds no more that {name} would be lost with its host.</p>,
           command: commandLine`sojourn status --put-away ${name}`,
-          ...{ yes: "One copy is meant", no: "Remind me", run },
+          yes: "One copy is meant",
+          no: "Remind me",
+          run,
         }
       : {
           title: `Remind again of ${name}?`,
           text: <p>This host then says so while {name} has no copy on a second host.</p>,
           command: commandLine`sojourn status --bring-back ${name}`,
-          ...{ yes: "Remind me", no: "One copy is meant", run },
+          yes: "Remind me",
+          no: "One copy is meant",
+          run,
         };
   return (
     <AskingButton
@@ -233,13 +239,17 @@ export function PowerButton({ domain, isOn, refusal }: PowerProps) {
           title: `Shut ${name} down?`,
           text: <p>The guest is asked to end, and its services with it. Its disk stays on {hostName}.</p>,
           command: commandLine`sojourn stop ${name}`,
-          ...{ yes: "Shut down", no: "Keep it running", run: () => put("shutoff") },
+          yes: "Shut down",
+          no: "Keep it running",
+          run: () => put("shutoff"),
         }
       : {
           title: `Start ${name}?`,
           text: <p>It boots from its disk on {hostName}.</p>,
           command: commandLine`sojourn start ${name}`,
-          ...{ yes: "Start", no: "Not now", run: () => put("running") },
+          yes: "Start",
+          no: "Not now",
+          run: () => put("running"),
         };
   return <AskingButton label={isOn ? "Shut down" : "Start"} {...{ refusal, asks }} />;
 }

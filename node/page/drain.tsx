@@ -34,7 +34,8 @@ export function DrainButton({ hostName, isSelf, others, domains }: DrainButtonPr
         return {
           title: `Empty ${hostName}?`,
           text: <WayQuestion {...{ way, others, domains }} {...(!isSelf && { hostName })} />,
-          ...{ yes: "Drain", no: "Not now" },
+          yes: "Drain",
+          no: "Not now",
           run: async () => {
             await ask<Drain>("/drains", { method: "POST", body: { host: hostName, ...bodyOf(way.value) } });
             return undefined;
@@ -162,7 +163,8 @@ function CancelDrain({ drain: { id } }: { drain: Drain }) {
         asks={() => ({
           title: "Stop draining?",
           text: <p>What has moved stays where it is now. What has not been handed over stays here.</p>,
-          ...{ yes: "Stop draining", no: "Go on" },
+          yes: "Stop draining",
+          no: "Go on",
           run: async () => {
             await ask(`/drains/${part(id)}/cancel`, { method: "POST", body: {} });
             return undefined;

@@ -51,7 +51,11 @@ function lineOf(events: readonly Happening[]): Line {
   const more = names.length - shown.length;
   const named = `${shown.join(", ")}${more > 0 ? ` and ${more} more` : ""}`;
   return {
-    ...{ number, at, host, isWrong: false, began: clock(oldest.at) },
+    number,
+    at,
+    host,
+    isWrong: false,
+    began: clock(oldest.at),
     says: `${names.length} domains moved away from ${host}: ${named}`,
   };
 }

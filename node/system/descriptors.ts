@@ -53,9 +53,13 @@ export const descriptorCalls: () => DescriptorCalls | undefined = systemCalls((l
   const ioctl = libc.func("int ioctl(int fd, unsigned long request, void *argument)");
   const Piece = koffi.struct({ data: "void *", length: "size_t" });
   const Message = koffi.struct({
-    ...{ name: "void *", nameLength: "uint32_t" },
-    ...{ pieces: koffi.pointer(Piece), pieceCount: "size_t" },
-    ...{ control: "void *", controlLength: "size_t", flags: "int" },
+    name: "void *",
+    nameLength: "uint32_t",
+    pieces: koffi.pointer(Piece),
+    pieceCount: "size_t",
+    control: "void *",
+    controlLength: "size_t",
+    flags: "int",
   });
   const sendmsg = libc.func("sendmsg", "int64_t", ["int", koffi.pointer(Message), "int"]);
   const recvmsg = libc.func("recvmsg", "int64_t", ["int", koffi.inout(koffi.pointer(Message)), "int"]);
@@ -66,8 +70,13 @@ export const descriptorCalls: () => DescriptorCalls | undefined = systemCalls((l
     return Object.assign(new Error(`${call}: ${code}`), { code, errno, syscall: call });
   };
   const messageOf = (data: Uint8Array, control: Buffer): Record<string, unknown> => ({
-    ...{ name: null, nameLength: 0, pieces: [{ data, length: data.length }], pieceCount: 1 },
-    ...{ control, controlLength: control.length, flags: 0 },
+    name: null,
+    nameLength: 0,
+    pieces: [{ data, length: data.length }],
+    pieceCount: 1,
+    control,
+    controlLength: control.length,
+    flags: 0,
   });
 
   const unixSocket = (flags = 0): number => {

@@ -50,8 +50,17 @@ export function start(
   { nowMs, times = TIMES }: { nowMs: number; times?: Times },
 ): GuardState {
   return {
-    ...{ self, times, record, startedAtMs: nowMs, leaseFromMs: undefined, grants: {}, askedAtMs: undefined },
-    ...{ refusedFor: 0, round: undefined, reachedSinceMs: undefined, quietUntilMs: nowMs },
+    self,
+    times,
+    record,
+    startedAtMs: nowMs,
+    leaseFromMs: undefined,
+    grants: {},
+    askedAtMs: undefined,
+    refusedFor: 0,
+    round: undefined,
+    reachedSinceMs: undefined,
+    quietUntilMs: nowMs,
     boundUntilMs: nowMs + timesOf(record?.claim.guard ?? { patience: 1 }, times).promiseMs,
   };
 }

@@ -75,7 +75,8 @@ export function imageFormatOf(path: string): ImageFormat | undefined {
       return target;
     };
     const sample = {
-      ...{ path, sizeBytes },
+      path,
+      sizeBytes,
       head: read(0, HEAD_BYTES),
       tail: read(sizeBytes - TRAILER_BYTES, TRAILER_BYTES),
       volume: read(VOLUME_OFFSET, VOLUME_BYTES),

@@ -147,7 +147,10 @@ function layoutOf(head: Buffer): Qcow2Layout | undefined {
   if (clusterBits < CLUSTER_BITS.min || clusterBits > CLUSTER_BITS.max) return undefined;
   if (order > REFCOUNT_ORDER_MAX || refcountTable.length > REFCOUNT_TABLE_BYTES_MAX) return undefined;
   return {
-    ...{ diskBytes: offsetAt(head, 24), clusterBytes, refcountBits: 2 ** order, refcountTable },
+    diskBytes: offsetAt(head, 24),
+    clusterBytes,
+    refcountBits: 2 ** order,
+    refcountTable,
     l1Table: { offset: offsetAt(head, 40), length: head.readUInt32BE(36) * ENTRY_BYTES },
     snapshotTable: { offset: offsetAt(head, 64), length: head.readUInt32BE(60) * SNAPSHOT_BYTES_MAX },
     isWrittenAtOpen:

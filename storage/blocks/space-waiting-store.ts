@@ -61,7 +61,9 @@ export class SpaceWaitingStore implements BlockStore {
   write(offset: number, data: Uint8Array, writer = ANYBODY): Completion {
     let bytes = data;
     return this.#perform({
-      ...{ offset, length: data.length, writer },
+      offset,
+      length: data.length,
+      writer,
       issue: () => this.#store.write(offset, bytes),
       keep: () => {
         bytes = writer.keep(data);

@@ -65,8 +65,13 @@ export function historyRecord(changes: Partial<HistoryRecord> = {}): HistoryReco
 
 export function failureRecord(changes: Partial<FailureRecord> = {}): FailureRecord {
   return {
-    ...{ migration: "m", domain: "d", generation: 1, to: "host-b", endedAt: 2 },
-    ...{ code: "MIGRATION_FAILED", message: "a read error" },
+    migration: "m",
+    domain: "d",
+    generation: 1,
+    to: "host-b",
+    endedAt: 2,
+    code: "MIGRATION_FAILED",
+    message: "a read error",
     ...changes,
   };
 }

@@ -24,8 +24,11 @@ describe.skipIf(!CAN_RUN_QEMU)("if the destination cannot take a domain's settin
   ): Promise<{ reason: string; cause: unknown }> {
     const name = `web-${++count}`;
     const { domain } = await stage.alpha.call("create", {
-      ...{ name, hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES },
-      ...{ vbds: [{ name: "root", sizeBytes: 1 << 20 }], config: JSON.stringify(config) },
+      name,
+      hypervisor: "qemu",
+      memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+      vbds: [{ name: "root", sizeBytes: 1 << 20 }],
+      config: JSON.stringify(config),
     });
     try {
       await prepare();

@@ -255,7 +255,10 @@ describe("try", () => {
       await cluster.formed();
       await makeImage(inFolder("pc.qcow2"));
       await alpha.call("create", {
-        ...{ name: "pc", hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}" },
+        name: "pc",
+        hypervisor: "qemu",
+        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+        config: "{}",
         vbds: [{ name: "root", path: inFolder("pc.qcow2") }],
       });
       const folder = inFolder("of-qcow2");

@@ -5,7 +5,7 @@
 
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { PlanRow } from "../../node/contract/api.ts";
-import { codec } from "../../node/data/migration/session.ts";
+import { codec } from "../../node/data/transfer/codec.ts";
 import type { Network } from "../../node/network/network.ts";
 import { HOSTS_PROTOCOL, MIGRATION_PROTOCOL, PROTOCOL_VERSION } from "../../protocol/limits.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";

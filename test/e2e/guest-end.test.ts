@@ -14,7 +14,10 @@ describe("when the process of a guest is killed", () => {
     cluster = await Cluster.start({ names: ["alpha", "beta"] });
     alpha = cluster.host("alpha");
     const made = await alpha.call("create", {
-      ...{ name: "web", hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}" },
+      name: "web",
+      hypervisor: "wasm",
+      memoryBytes: 4 << 20,
+      config: "{}",
       vbds: [{ name: "root", sizeBytes: 1 << 20 }],
     });
     id = made.domain;

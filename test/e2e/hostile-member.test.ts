@@ -117,8 +117,17 @@ function rss({ pid = 0 }: { pid?: number | undefined }): Promise<number> {
 function word(said: Partial<Placement>): Uint8Array {
   const nowMs = Date.now();
   const placement: Placement = {
-    ...{ domain: "lie", name: "lie", host: evil.id, hostName: "evil", generation: 1, state: "running" },
-    ...{ memoryBytes: 4096, vbds: [], replicas: [], seq: nowMs, timeMs: nowMs },
+    domain: "lie",
+    name: "lie",
+    host: evil.id,
+    hostName: "evil",
+    generation: 1,
+    state: "running",
+    memoryBytes: 4096,
+    vbds: [],
+    replicas: [],
+    seq: nowMs,
+    timeMs: nowMs,
     ...said,
   };
   const octets = placementOctets(placement);
@@ -201,8 +210,15 @@ function ownership(): object {
 function adoption(domain: string): object {
   return certify(
     {
-      ...{ kind: "adopted", domain, generation: 99, from: alpha.hostId, to: evil.id, timeMs: Date.now() },
-      ...{ word: "alpha burnt down", before: undefined, written: undefined },
+      kind: "adopted",
+      domain,
+      generation: 99,
+      from: alpha.hostId,
+      to: evil.id,
+      timeMs: Date.now(),
+      word: "alpha burnt down",
+      before: undefined,
+      written: undefined,
     },
     { self: evil.id, sign: hostSigner(evil.identity.privateKey) },
   );
@@ -227,8 +243,14 @@ test("a forged departure and a record from the future are refused, and the hosti
   const rows = await alpha.call("members", {});
   const target = rows.find(({ hostName }) => hostName === "beta")!;
   const unsigned = {
-    ...{ host: beta.hostId, incarnation: target.incarnation! + 1, state: "left" as const },
-    ...{ name: "beta", addresses: [], freeBytes: 0, domainCount: 0, life: "lie" },
+    host: beta.hostId,
+    incarnation: target.incarnation! + 1,
+    state: "left" as const,
+    name: "beta",
+    addresses: [],
+    freeBytes: 0,
+    domainCount: 0,
+    life: "lie",
   };
   const sign = hostSigner(evil.identity.privateKey, "sojourn membership 1");
   const say = async (record: Omit<MemberRecord, "signature">, done: AbortSignal): Promise<void> => {
@@ -266,8 +288,11 @@ test("a member that floods the cluster is named; memory stays limited, and other
   });
   expect((most - before) / MIB).toBeLessThan(GROWTH_MAX / MIB);
   await beta.call("create", {
-    ...{ name: "beside", hypervisor: "wasm", memoryBytes: 8 * MIB },
-    ...{ vbds: [{ name: "root", sizeBytes: 4 * MIB }], config: JSON.stringify({ workload: "idle" }) },
+    name: "beside",
+    hypervisor: "wasm",
+    memoryBytes: 8 * MIB,
+    vbds: [{ name: "root", sizeBytes: 4 * MIB }],
+    config: JSON.stringify({ workload: "idle" }),
   });
   await until("alpha hears of beta's new domain", async () => {
     const rows = await alpha.call("list", {});

@@ -33,7 +33,9 @@ try {
 async function fill(alpha: ClusterHost, beta: ClusterHost): Promise<void> {
   for (const name of ["home", "visitor", "cut", "lost"]) {
     await alpha.call("create", {
-      ...{ name, hypervisor: "wasm", memoryBytes: MEMORY_BYTES },
+      name,
+      hypervisor: "wasm",
+      memoryBytes: MEMORY_BYTES,
       vbds: [{ name: "root", sizeBytes: VBD_BYTES }],
       config: JSON.stringify({ workload: "idle", opsPerSecond: 0, fillBytes: FILL_BYTES }),
     });
@@ -70,13 +72,23 @@ async function addXenDomain({ dataDir, hostId }: ClusterHost): Promise<void> {
   const config = { type: "pvh", kernel: "vmlinuz", append: "root=/dev/xvda ro" };
   await metadata.journal.commit({
     domain: {
-      ...{ id, name: "pvh", hypervisor: "xen", memoryBytes: 256 << 20, config: JSON.stringify(config) },
-      ...{ vbds: [{ name: "xvda", sizeBytes: VBD_BYTES }], generation: 3, owner: hostId },
-      ...{ state: "stopped", createdAt: 1_766_000_000_000 },
+      id,
+      name: "pvh",
+      hypervisor: "xen",
+      memoryBytes: 256 << 20,
+      config: JSON.stringify(config),
+      vbds: [{ name: "xvda", sizeBytes: VBD_BYTES }],
+      generation: 3,
+      owner: hostId,
+      state: "stopped",
+      createdAt: 1_766_000_000_000,
     },
     vbds: [
       {
-        ...{ domain: id, name: "xvda", path: "/dev/vg0/pvh", sizeBytes: VBD_BYTES },
+        domain: id,
+        name: "xvda",
+        path: "/dev/vg0/pvh",
+        sizeBytes: VBD_BYTES,
         exportToken: "0f6c1c0c7a115d0c2f0e6a434c399a53",
       },
     ],

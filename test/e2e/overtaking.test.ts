@@ -24,7 +24,10 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)("while `stop` waits for a guest t
     alpha = cluster.host("alpha");
     // The guest finds nothing to boot.
     await alpha.call("create", {
-      ...{ name: "web", hypervisor: "qemu", memoryBytes: 64 << 20, config: "{}" },
+      name: "web",
+      hypervisor: "qemu",
+      memoryBytes: 64 << 20,
+      config: "{}",
       vbds: [{ name: "root", sizeBytes: 8 << 20 }],
     });
   });

@@ -86,7 +86,10 @@ test("a domain runs on from its last point when its host is lost, and that host 
   await losePower(alpha);
   const waits = await sojourn(beta, "recover", "web", "--json");
   expect({ code: waits.code, ...JSON.parse(waits.stdout) }).toMatchObject({
-    ...{ code: 4, decision: "wait", did: [], adoption: { from: "replica" } },
+    code: 4,
+    decision: "wait",
+    did: [],
+    adoption: { from: "replica" },
   });
   const [here] = await beta.call("points", { domain: "web" });
   expect(here?.point?.name).toBe(last.name);

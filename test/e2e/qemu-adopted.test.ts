@@ -90,7 +90,9 @@ describe.skipIf(!CAN_RUN_QEMU)("when a running QEMU of another program becomes a
 
   async function adopt({ folder, disk, node }: Awaited<ReturnType<typeof startTheirs>>): Promise<string> {
     const { domain } = await stage.alpha.call("create", {
-      ...{ name, hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES },
+      name,
+      hypervisor: "qemu",
+      memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
       vbds: [{ name: "root", path: disk }],
       config: JSON.stringify({ qmp: folder.controlPath, nodes: [node] }),
     });

@@ -63,7 +63,10 @@ describe.skipIf(lacks !== undefined)(`limits of a QEMU process (needs ${lacks ??
         await alpha.call("destroy", { domain: stage.name });
         stage.name = `${stage.name}-device`;
         const { domain } = await alpha.call("create", {
-          ...{ name: stage.name, hypervisor: "qemu", memoryBytes: 32 << 20, config: "{}" },
+          name: stage.name,
+          hypervisor: "qemu",
+          memoryBytes: 32 << 20,
+          config: "{}",
           vbds: [{ name: "root", path: device }],
         });
         stage.id = domain;

@@ -24,7 +24,10 @@ describe.skipIf(!hasBoth)("with an old QEMU and a new one", () => {
 
   test("a new domain gets a machine that both can build, and moves to the old one and back", async () => {
     await alpha.call("create", {
-      ...{ name: "vm", hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}" },
+      name: "vm",
+      hypervisor: "qemu",
+      memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+      config: "{}",
       vbds: [{ name: "root", sizeBytes: 1 << 20 }],
     });
     const { config } = await alpha.call("show", { domain: "vm" });

@@ -47,8 +47,10 @@ function configure({ dataDir, ports }: ClusterHost): void {
     .map((other) => `/ip4/127.0.0.1/tcp/${other.ports.control}/p2p/${other.hostId}`);
   const config = {
     ...(JSON.parse(readFileSync(file, "utf8")) as object),
-    ...{ control: { listen: `127.0.0.1:${ports.control}` }, data: { listen: `127.0.0.1:${ports.data}` } },
-    ...{ discovery: { seeds }, qemu: { executable: QEMU_EXECUTABLE ?? "none", acceleration: "tcg" } },
+    control: { listen: `127.0.0.1:${ports.control}` },
+    data: { listen: `127.0.0.1:${ports.data}` },
+    discovery: { seeds },
+    qemu: { executable: QEMU_EXECUTABLE ?? "none", acceleration: "tcg" },
   };
   writeFileSync(file, JSON.stringify(config));
 }
@@ -58,13 +60,12 @@ test("data folders of the released version still have all of their domains", asy
   expect(
     Object.fromEntries(rows.map(({ name, hostName, state }) => [name, `${state} on ${hostName}`])),
   ).toEqual({
-    ...{
-      home: "shutoff on alpha",
-      lost: "crashed on alpha",
-      vm: "shutoff on alpha",
-      pvh: "unknown on alpha",
-    },
-    ...{ visitor: "shutoff on beta", cut: "undecided on beta" },
+    home: "shutoff on alpha",
+    lost: "crashed on alpha",
+    vm: "shutoff on alpha",
+    pvh: "unknown on alpha",
+    visitor: "shutoff on beta",
+    cut: "undecided on beta",
   });
 });
 

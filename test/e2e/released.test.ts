@@ -76,7 +76,9 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       (await bootSector()).copy(image);
       await writeFile(join(folder, "image"), image);
       const { domain } = await alpha.call("create", {
-        ...{ name, hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES },
+        name,
+        hypervisor: "qemu",
+        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
         config: JSON.stringify(config),
         vbds: [{ name: "root", image: join(folder, "image") }],
       });
@@ -139,7 +141,10 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
         const path = join(folder, "vm.qcow2");
         await makeImage(path);
         const { domain } = await alpha.call("create", {
-          ...{ name: "image", hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}" },
+          name: "image",
+          hypervisor: "qemu",
+          memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+          config: "{}",
           vbds: [{ name: "root", path }],
         });
         const why = "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";

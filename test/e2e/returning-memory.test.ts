@@ -14,8 +14,12 @@ import { expectUnharmed } from "./hosts.ts";
 
 const MIB = 1 << 20;
 const CONFIG = {
-  ...{ workload: "idle", opsPerSecond: 0, imageOpsPerSecond: 0, fillBytes: 4096 },
-  ...{ memoryPagesPerSecond: 20, touchedMemoryBytes: 6 * MIB },
+  workload: "idle",
+  opsPerSecond: 0,
+  imageOpsPerSecond: 0,
+  fillBytes: 4096,
+  memoryPagesPerSecond: 20,
+  touchedMemoryBytes: 6 * MIB,
 };
 let cluster: Cluster;
 let domain: string;

@@ -17,8 +17,13 @@ const folder = mkdtempSync(join(tmpdir(), "sojourn-thin-"));
 const template = join(folder, "template.img");
 const image = join(folder, "image.img");
 const REST = {
-  ...{ workload: "idle", opsPerSecond: 0, memoryPagesPerSecond: 0, imageOpsPerSecond: 0 },
-  ...{ touchedMemoryBytes: 0, fillBytes: 0, imageVbds: ["root"] },
+  workload: "idle",
+  opsPerSecond: 0,
+  memoryPagesPerSecond: 0,
+  imageOpsPerSecond: 0,
+  touchedMemoryBytes: 0,
+  fillBytes: 0,
+  imageVbds: ["root"],
 };
 let cluster: Cluster;
 
@@ -39,7 +44,10 @@ afterAll(async () => {
 test("over a slow link, data is compressed, and blocks that the destination already has are not sent", async () => {
   const [a, b] = [cluster.host("A"), cluster.host("B")];
   await a.call("create", {
-    ...{ name: "far", hypervisor: "wasm", memoryBytes: 4 * MIB, config: JSON.stringify(REST) },
+    name: "far",
+    hypervisor: "wasm",
+    memoryBytes: 4 * MIB,
+    config: JSON.stringify(REST),
     vbds: [{ name: "root", image }],
   });
   const options = { bandwidthMaxBytesPerSecond: 64 << 10 };
@@ -62,7 +70,10 @@ test("over a slow link, data is compressed, and blocks that the destination alre
 test("a migration with a late deadline sends no faster than it must", async () => {
   const a = cluster.host("A");
   await a.call("create", {
-    ...{ name: "unhurried", hypervisor: "wasm", memoryBytes: 4 * MIB, config: JSON.stringify(REST) },
+    name: "unhurried",
+    hypervisor: "wasm",
+    memoryBytes: 4 * MIB,
+    config: JSON.stringify(REST),
     vbds: [{ name: "root", image }],
   });
   // In a day, 64 KiB per second are enough. Without the deadline, the disk would arrive within a second.

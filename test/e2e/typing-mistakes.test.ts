@@ -20,7 +20,8 @@ let beta: ClusterHost;
 
 beforeAll(async () => {
   cluster = await Cluster.start({
-    ...{ names: ["alpha", "beta"], http: "127.0.0.1:0" },
+    names: ["alpha", "beta"],
+    http: "127.0.0.1:0",
     config: { migration: { atOnceMax: 1 } },
   });
   [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
@@ -188,7 +189,8 @@ test("HTTP refuses a mistyped name before it does anything, and suggests the rig
   ];
   for (const [method, path, body, right, status = 404] of wrong) {
     const answer = await fetch(new URL(`/api/v1/${path}`, url), {
-      ...{ method, headers },
+      method,
+      headers,
       ...(body !== undefined && { body: JSON.stringify(body) }),
     });
     const { detail } = (await answer.json()) as { detail: string };

@@ -67,9 +67,18 @@ async function start({ folder, network, dom0, say }: Place): Promise<XenHost> {
   const images = { ...(await xenImages(packages, { cacheDir: XEN_CACHE, say, dom0 })), product };
   const [controlPort, apiPort] = await freePorts(2);
   const host = new XenHost({
-    ...{ name: "K", number: 1, folder, images, qemu: "qemu-system-x86_64", network },
-    ...{ controlPort: controlPort!, apiPort: apiPort!, isPlain: true },
-    ...{ memoryMib: 1000, dom0MemoryMib: 0, diskBytes: 1 << 30 },
+    name: "K",
+    number: 1,
+    folder,
+    images,
+    qemu: "qemu-system-x86_64",
+    network,
+    controlPort: controlPort!,
+    apiPort: apiPort!,
+    isPlain: true,
+    memoryMib: 1000,
+    dom0MemoryMib: 0,
+    diskBytes: 1 << 30,
   });
   say("the machine boots");
   await host.start();

@@ -284,7 +284,8 @@ export function adopt(draft: Draft, name: HostName, rival?: HostName, cut?: Cut)
     host,
     { ...base, generation: raised, state: "running" },
     {
-      ...{ kind: "adopted", from },
+      kind: "adopted",
+      from,
       ...removed,
     },
   );

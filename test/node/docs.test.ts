@@ -17,13 +17,10 @@ test.each(Object.entries(await pages()))(
 );
 
 test("every link in the documentation leads to a file that exists", () => {
-  const found = [
-    "README.md",
-    "test/README.md",
-    "testnet/README.md",
-    "testnet/xen/README.md",
-  ];
-  const docs = readdirSync(join(ROOT, "docs"), { recursive: true, encoding: "utf8" }).filter((name) => name.endsWith(".md"));
+  const found = ["README.md", "test/README.md", "testnet/README.md", "testnet/xen/README.md"];
+  const docs = readdirSync(join(ROOT, "docs"), { recursive: true, encoding: "utf8" }).filter((name) =>
+    name.endsWith(".md"),
+  );
   const all = [...found, ...docs.map((name) => join("docs", name))];
   expect(all.length).toBeGreaterThan(10);
   const dead = all.flatMap((page) => {

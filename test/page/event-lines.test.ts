@@ -10,15 +10,15 @@ let number = 100;
  */
 function moved(domain: string, minute: number, more: Partial<Happening> = {}): Happening {
   return {
-    ...{ number: number--, at: `2026-01-02T02:${String(minute).padStart(2, "0")}:00Z`, isWrong: false },
-    ...{
-      kind: "migration",
-      domain,
-      domainId: `id-${domain}`,
-      migration: `m-${domain}`,
-      from: "osl",
-      host: "ams",
-    },
+    number: number--,
+    at: `2026-01-02T02:${String(minute).padStart(2, "0")}:00Z`,
+    isWrong: false,
+    kind: "migration",
+    domain,
+    domainId: `id-${domain}`,
+    migration: `m-${domain}`,
+    from: "osl",
+    host: "ams",
     says: `The migration of ${domain} took 1 s`,
     ...more,
   };

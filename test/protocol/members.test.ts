@@ -243,7 +243,12 @@ describe("membership statement", () => {
     const [a, b, c] = hosts as [TestHost, TestHost, TestHost];
     const { cluster } = speaker;
     const forged = await sign(b, {
-      ...{ kind: "admit", cluster, by: a.id, host: c.id, name: "c", addresses: NO_ADDRESSES },
+      kind: "admit",
+      cluster,
+      by: a.id,
+      host: c.id,
+      name: "c",
+      addresses: NO_ADDRESSES,
       nonce: "0".repeat(32),
     } as const);
     expect(speaker.list().add([forged.bytes])).toMatchObject({
@@ -283,7 +288,12 @@ test("a member that sends too many statements is stopped and named, and other me
   list.add([(await speaker.admit(a, b)).bytes]);
   const body = (by: string, host: string) =>
     encodeBody({
-      ...{ kind: "admit", cluster: speaker.cluster, by, host, name: "flood", addresses: NO_ADDRESSES },
+      kind: "admit",
+      cluster: speaker.cluster,
+      by,
+      host,
+      name: "flood",
+      addresses: NO_ADDRESSES,
       nonce: "0".repeat(32),
     } as const);
   const signed = (bytes: Uint8Array): Uint8Array =>

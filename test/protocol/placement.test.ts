@@ -40,8 +40,16 @@ beforeAll(async () => {
 
 function placement(by: TestHost, changes: Partial<Placement> = {}): Placement {
   return {
-    ...{ domain: "d1", name: "web", host: by.id, hostName: by.name, generation: 3, state: "running" },
-    ...{ memoryBytes: 1 << 26, vbds: [{ name: "root", sizeBytes: 1 << 30 }], seq: NOW, timeMs: NOW },
+    domain: "d1",
+    name: "web",
+    host: by.id,
+    hostName: by.name,
+    generation: 3,
+    state: "running",
+    memoryBytes: 1 << 26,
+    vbds: [{ name: "root", sizeBytes: 1 << 30 }],
+    seq: NOW,
+    timeMs: NOW,
     replicas: [{ host: "somewhere", generation: 2, atMs: NOW - 1000, dirtyBlocks: 7 }],
     ...changes,
   };

@@ -118,7 +118,10 @@ export const EXAMPLES = {
   finished: [{ type: "finished", migration: "\ufeffm" }],
   offer: [
     {
-      ...{ type: "offer", ticket: 5, purpose: "precopy", vbd: 1 },
+      type: "offer",
+      ticket: 5,
+      purpose: "precopy",
+      vbd: 1,
       runs: [{ start: 1, count: 2 }],
       zeroes: [{ start: 4, count: 1 }],
       digests: octets(2 * DIGEST_SIZE_BYTES),
@@ -129,17 +132,17 @@ export const EXAMPLES = {
   schedules: [
     { type: "schedules", domain: "web", generation: 7, schedules: [] },
     {
-      ...{ type: "schedules", domain: "web", generation: 7 },
+      type: "schedules",
+      domain: "web",
+      generation: 7,
       schedules: [
         { host: "alpha" },
         {
-          ...{
-            host: "beta",
-            everyMs: 60_000,
-            keep: 24,
-            quiesce: true,
-            point: { generation: 7, number: 1, atMs: 5 },
-          },
+          host: "beta",
+          everyMs: 60_000,
+          keep: 24,
+          quiesce: true,
+          point: { generation: 7, number: 1, atMs: 5 },
           bandwidth: [{ bytesPerSecond: 9, hours: { from: 22, to: 0 } }, { bytesPerSecond: 1 }],
         },
       ],
@@ -148,8 +151,11 @@ export const EXAMPLES = {
   "ask-pages": [{ type: "ask-pages" }],
   "memory-short": [
     {
-      ...{ type: "memory-short", offset: 2 ** 33, places: [12, 4108, 9000] },
-      ...{ digests: octets(3 * DIGEST_SIZE_BYTES), data: octets(1000) },
+      type: "memory-short",
+      offset: 2 ** 33,
+      places: [12, 4108, 9000],
+      digests: octets(3 * DIGEST_SIZE_BYTES),
+      data: octets(1000),
     },
     { type: "memory-short", offset: 0, places: [0], digests: octets(DIGEST_SIZE_BYTES), data: octets(0) },
   ],

@@ -66,11 +66,18 @@ class Play {
     this.#guest = guest;
     const vbds = [{ name: "root", sizeBytes: BLOCK_COUNT * BLOCK_SIZE_BYTES }];
     this.#context = {
-      ...{ migration: "m", destination: "B", dataBytes: 0, generation: 1, replicas: [] },
+      migration: "m",
+      destination: "B",
+      dataBytes: 0,
+      generation: 1,
+      replicas: [],
       domain: { id: "d", name: "d", hypervisor: "h", memoryBytes: 1, config: "", vbds },
       log: GenerationLog.of([BLOCK_COUNT], []),
-      ...{ inFlightBlocksMax: 256, iterationsMax: 30, totalSentFactorMax: 3 },
-      ...{ remainingBlocksToFreeze: 64, hotSendsMax: 3 },
+      inFlightBlocksMax: 256,
+      iterationsMax: 30,
+      totalSentFactorMax: 3,
+      remainingBlocksToFreeze: 64,
+      hotSendsMax: 3,
       ...limits,
     };
     const [state, effects] = start(this.#context);

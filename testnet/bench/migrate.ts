@@ -165,7 +165,10 @@ class Bench {
     await FileBlockStore.create(files("here")[1]!.path, { sizeBytes: SECOND_BYTES }).close();
     this.#status.update("the guest boots on QEMU alone");
     const guest = await PlainGuest.boot({
-      ...{ folder, executable, acceleration: "tcg", memoryBytes: this.#options.memory },
+      folder,
+      executable,
+      acceleration: "tcg",
+      memoryBytes: this.#options.memory,
       kernelFolder: join(this.#cluster.host("A").dataDir, "kernels"),
       config: this.#config(),
       vbds: files("here"),

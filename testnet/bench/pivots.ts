@@ -214,7 +214,9 @@ class Stage {
 
   #attach(runDir: string): Promise<QmpAttachment> {
     const holding = libvirtHolding({
-      ...{ vbds: this.#vbds, generation: 1, formats: async () => formatsOf(this.#vbds) },
+      vbds: this.#vbds,
+      generation: 1,
+      formats: async () => formatsOf(this.#vbds),
       sockets: async () => ({ folder: runDir, exports: this.#socketPath }),
     });
     return QmpAttachment.open({

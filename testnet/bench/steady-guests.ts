@@ -208,7 +208,10 @@ export class SteadyGuests {
     await copyFile(image, vbds[0]!.path);
     await FileBlockStore.create(vbds[1]!.path, { sizeBytes: this.#options.size }).close();
     const guest = await PlainGuest.boot({
-      ...{ folder: this.#plainFolder, executable: this.#executable, acceleration: "tcg", vbds },
+      folder: this.#plainFolder,
+      executable: this.#executable,
+      acceleration: "tcg",
+      vbds,
       kernelFolder: join(this.#host.dataDir, "kernels"),
       memoryBytes: FIO_MEMORY_BYTES,
       config: configOf(),
@@ -222,7 +225,9 @@ export class SteadyGuests {
     // The daemon uses the machine's own QMP socket.
     const monitor = join(this.#cluster.folder, "monitor");
     const { domain: id } = await this.#host.call("create", {
-      ...{ name: DOMAIN, hypervisor: "qemu", memoryBytes: FIO_MEMORY_BYTES },
+      name: DOMAIN,
+      hypervisor: "qemu",
+      memoryBytes: FIO_MEMORY_BYTES,
       vbds: [
         { name: "root", image },
         { name: "second", sizeBytes: this.#options.size },

@@ -74,8 +74,10 @@ export function copyRows(rounds: readonly (readonly CopySample[])[]): CopyRow[] 
       median(pairs.map(([own, none]) => figure(own!, none!)));
     return {
       way,
-      ...{ iops: of(({ iops }) => iops), bytesPerSecond: of(({ bytesPerSecond }) => bytesPerSecond) },
-      ...{ p50Us: of(({ p50Us }) => p50Us), p99Us: of(({ p99Us }) => p99Us) },
+      iops: of(({ iops }) => iops),
+      bytesPerSecond: of(({ bytesPerSecond }) => bytesPerSecond),
+      p50Us: of(({ p50Us }) => p50Us),
+      p99Us: of(({ p99Us }) => p99Us),
       ...(way !== NONE[way] && { copyMs: of(({ copyMs = 0 }) => copyMs) }),
       ofNone: of((own, none) => own.iops / none.iops),
       p99OfNone: of((own, none) => own.p99Us / none.p99Us),

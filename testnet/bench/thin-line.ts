@@ -126,7 +126,9 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     say(`point ${rows.length + 1} of ${points}`);
     const now = await next();
     rows.push({
-      ...{ name: now.name, afterMs: now.atMs - last.atMs, tookMs: now.wholeMs - now.atMs },
+      name: now.name,
+      afterMs: now.atMs - last.atMs,
+      tookMs: now.wholeMs - now.atMs,
       changedBytes: countDiffering(last.sums, now.sums) * BLOCK_SIZE_BYTES,
       linkBytes: now.sentBytes - last.sentBytes,
       guestBitsPerSecond: rateOf(last.guest, now.guest),

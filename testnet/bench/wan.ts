@@ -37,7 +37,11 @@ const QUICK_SHARE = 4;
 const GUEST_MEMORY_BYTES = 4 << 20;
 const IDLE = {
   workload: "idle",
-  ...{ opsPerSecond: 0, memoryPagesPerSecond: 0, imageOpsPerSecond: 0, touchedMemoryBytes: 0, fillBytes: 0 },
+  opsPerSecond: 0,
+  memoryPagesPerSecond: 0,
+  imageOpsPerSecond: 0,
+  touchedMemoryBytes: 0,
+  fillBytes: 0,
 };
 /** How long the hosts ask each other questions on the idle link, before each migration. */
 const REST_MS = 4_000;
@@ -172,7 +176,9 @@ class Bench {
     this.#cluster ??= await this.#startCluster();
     const [a, b] = [this.#cluster.host("A"), this.#cluster.host("B")];
     const { domain } = await a.call("create", {
-      ...{ name: "far", hypervisor: "wasm", memoryBytes: GUEST_MEMORY_BYTES },
+      name: "far",
+      hypervisor: "wasm",
+      memoryBytes: GUEST_MEMORY_BYTES,
       vbds: [{ name: "disk", image }],
       config: JSON.stringify({ ...IDLE, imageVbds: ["disk"] }),
     });

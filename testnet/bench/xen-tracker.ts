@@ -69,7 +69,10 @@ export async function runXenTracker(argv: readonly string[]): Promise<boolean> {
   const images = await xenImages(packages, { cacheDir: XEN_CACHE, say });
   const guestMemoryMib = (FIO_MEMORY_BYTES >> 20) + 80;
   const cluster = await XenCluster.start(["A"], {
-    ...{ images, qemu: "qemu-system-x86_64", say, guestMemoryMib },
+    images,
+    qemu: "qemu-system-x86_64",
+    say,
+    guestMemoryMib,
     countsInstructions: true,
   });
   try {

@@ -78,7 +78,9 @@ export class Stage {
       vbds: [{ name: "root", sizeBytes: VBD_BYTES }],
       config: JSON.stringify({
         ...(workload === "writes" ? WRITES : { workload }),
-        ...{ seed, fillBytes: FILL_BYTES, touchedMemoryBytes: MEMORY_BYTES / 2 },
+        seed,
+        fillBytes: FILL_BYTES,
+        touchedMemoryBytes: MEMORY_BYTES / 2,
       }),
     });
     await guestIsFilled(this.source, { domain: name, onFigures: () => {} });

@@ -133,7 +133,11 @@ export class LibvirtStage {
       (libvirt === "paused" &&
         (await this.virsh(host, "domstate", "--reason").catch(() => "")).includes("I/O"));
     return {
-      ...{ name: host.name, libvirt, state: row?.state, phase: row?.migration?.phase, way: ways[0] },
+      name: host.name,
+      libvirt,
+      state: row?.state,
+      phase: row?.migration?.phase,
+      way: ways[0],
       isOwner: row?.host === host.hostId,
       isDirect: libvirt === "shut off" || (isLive && ways.every((it) => it.includes("native"))),
     };

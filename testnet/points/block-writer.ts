@@ -64,7 +64,9 @@ export class BlockWriter implements Writer<ClusterHost> {
 
   async create(host: ClusterHost): Promise<void> {
     await host.call("create", {
-      ...{ name: DOMAIN, hypervisor: "wasm", memoryBytes: 8 << 20 },
+      name: DOMAIN,
+      hypervisor: "wasm",
+      memoryBytes: 8 << 20,
       vbds: [...VBDS.map((name) => ({ name, sizeBytes: SIZE_BYTES })), { name: "root", sizeBytes: 32 << 20 }],
       config: JSON.stringify({
         fillBytes: 8 << 20,

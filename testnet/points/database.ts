@@ -22,7 +22,10 @@ const ROWS_KEPT = 1000;
 export const BOOTED = /(\{"type":"booted".*\})\r*\n/;
 
 const State = z.object({
-  ...{ last: z.int(), first: z.int(), count: z.int(), tally: z.int() },
+  last: z.int(),
+  first: z.int(),
+  count: z.int(),
+  tally: z.int(),
   integrity: z.string(),
 });
 

@@ -32,8 +32,11 @@ export async function qemuWriter(
     async create(host) {
       const machine = { kernel: "vmlinuz", initrd: "initrd.img", append: "console=ttyS0 quiet", agent: true };
       await host.call("create", {
-        ...{ name: DOMAIN, hypervisor: "qemu", memoryBytes: 192 << 20 },
-        ...{ vbds: await makeDisks(cluster.folder, 32 << 20), config: JSON.stringify(machine) },
+        name: DOMAIN,
+        hypervisor: "qemu",
+        memoryBytes: 192 << 20,
+        vbds: await makeDisks(cluster.folder, 32 << 20),
+        config: JSON.stringify(machine),
       });
     },
     async booted(host) {

@@ -53,8 +53,11 @@ export async function xenWriter(
         options: { cpu_weight: 32 },
       };
       await host.call("create", {
-        ...{ name: DOMAIN, hypervisor: "xen", memoryBytes: 144 << 20 },
-        ...{ vbds, config: JSON.stringify(machine) },
+        name: DOMAIN,
+        hypervisor: "xen",
+        memoryBytes: 144 << 20,
+        vbds,
+        config: JSON.stringify(machine),
       });
     },
     async booted(host) {

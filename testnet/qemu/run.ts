@@ -97,7 +97,10 @@ async function bootPlain(
 ): Promise<PlainGuest> {
   const vbds = await makeDisks(folder, options);
   return PlainGuest.boot({
-    ...{ folder, executable, kernelFolder, vbds },
+    folder,
+    executable,
+    kernelFolder,
+    vbds,
     arguments: await tlsArguments(join(folder, "tls")),
     acceleration: options.accel,
     memoryBytes: options.memory,

@@ -32,12 +32,10 @@ export async function linuxRun(site: Site): Promise<void> {
   ];
   await Promise.all([makeFileSystem(root, 64 << 20), listenToFrames(site, network)]);
   const { domain } = await alpha.call("create", {
-    ...{
-      name: DOMAIN,
-      hypervisor: "qemu",
-      memoryBytes: 192 << 20,
-      config: JSON.stringify(guestConfig(WORK, network)),
-    },
+    name: DOMAIN,
+    hypervisor: "qemu",
+    memoryBytes: 192 << 20,
+    config: JSON.stringify(guestConfig(WORK, network)),
     vbds: [
       { name: "root", image: root },
       { name: "second", sizeBytes: 8 << 20 },

@@ -139,8 +139,12 @@ function optionsOf(args: readonly string[]) {
     args: [...args],
     allowPositionals: true,
     options: {
-      ...{ runs: { type: "string" }, from: number("1"), faults: number("2"), "at-once": number("3") },
-      ...{ patience: number("1"), built: { type: "boolean", default: false } },
+      runs: { type: "string" },
+      from: number("1"),
+      faults: number("2"),
+      "at-once": number("3"),
+      patience: number("1"),
+      built: { type: "boolean", default: false },
     } as const,
   });
   const [kind = "faults"] = positionals as (keyof typeof RUNS)[];

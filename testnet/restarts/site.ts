@@ -69,7 +69,10 @@ export class Site {
       return this.namespaces.place(name);
     };
     this.#cluster = await Cluster.start({
-      ...{ names: NAMES, within: this.#folder, place, build: { executable: this.install() } },
+      names: NAMES,
+      within: this.#folder,
+      place,
+      build: { executable: this.install() },
       config: { ...config, restart: { afterBootMs: 0 } },
       env: { SOJOURN_LOG: process.env.SOJOURN_LOG ?? "info" },
     });

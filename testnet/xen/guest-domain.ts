@@ -61,12 +61,10 @@ async function create(host: XenHost, guest: Guest, { options, initrd }: Making):
   };
   const boot = bootOf(host, options, initrd);
   await host.call("create", {
-    ...{
-      name: guest.name,
-      hypervisor: "xen",
-      memoryBytes: memory,
-      config: JSON.stringify({ ...machine, ...boot }),
-    },
+    name: guest.name,
+    hypervisor: "xen",
+    memoryBytes: memory,
+    config: JSON.stringify({ ...machine, ...boot }),
     vbds: host.isDebian ? await volumes(host, guest, options) : await files(host, options),
   });
   await host.must(`rm -f ${IMAGE}`);
@@ -86,7 +84,10 @@ export async function makeBroken(host: XenHost): Promise<void> {
   const path = "/var/lib/sojourn/lost.img";
   await host.must(`truncate -s 16M ${path}`);
   await host.call("create", {
-    ...{ name: "broken", hypervisor: "wasm", memoryBytes: 16 << 20, config: '{"workload":"idle"}' },
+    name: "broken",
+    hypervisor: "wasm",
+    memoryBytes: 16 << 20,
+    config: '{"workload":"idle"}',
     vbds: [{ name: "root", path }],
   });
   await host.must(`pkill -KILL -f guest-process && rm ${path}`);

@@ -39,7 +39,10 @@ async function main(): Promise<boolean> {
   process.once("SIGINT", () => void end());
   process.once("SIGTERM", () => void end());
   const cluster = await XenCluster.start(hostsOf(options), {
-    ...{ images, firstImages, qemu: QEMU, say },
+    images,
+    firstImages,
+    qemu: QEMU,
+    say,
     guestMemoryMib: (options.memory >> 20) + GUEST_OVERHEAD_MIB,
     guestCount: options.type.length,
     hasPvhDom0: options.pvhDom0 === true,

@@ -86,10 +86,19 @@ export class XenCluster {
     const hosts = names.map((name, index) => {
       const images = (index === 0 ? parts.firstImages : undefined) ?? parts.images;
       return new XenHost({
-        ...{ name, number: index + 1, folder, images, qemu, network: socket, countsInstructions },
-        ...{ isPlain: name === WITNESS, hasPvhDom0: parts.hasPvhDom0 === true && name !== WITNESS },
-        ...{ controlPort: ports[2 * index]!, apiPort: ports[2 * index + 1]! },
-        ...{ ...memory[images.dom0], diskBytes: DISK_BYTES[images.dom0] },
+        name,
+        number: index + 1,
+        folder,
+        images,
+        qemu,
+        network: socket,
+        countsInstructions,
+        isPlain: name === WITNESS,
+        hasPvhDom0: parts.hasPvhDom0 === true && name !== WITNESS,
+        controlPort: ports[2 * index]!,
+        apiPort: ports[2 * index + 1]!,
+        ...memory[images.dom0],
+        diskBytes: DISK_BYTES[images.dom0],
       });
     });
     const cluster = new XenCluster(folder, hosts, network);

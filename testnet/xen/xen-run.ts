@@ -101,8 +101,11 @@ export class XenRun {
     const blackout = this.#cluster.network.heard.blackout(sinceMs, performance.now(), this.guest.mac);
     const lastMs = performance.timeOrigin + blackout.begunAtMs;
     const pause = await silenceOf({
-      ...{ source, destination, domain: (await this.#show(destination)).id },
-      ...{ lastMs, firstMs: lastMs + blackout.longestMs },
+      source,
+      destination,
+      domain: (await this.#show(destination)).id,
+      lastMs,
+      firstMs: lastMs + blackout.longestMs,
     });
     const running = await this.#domains();
     const below = await this.#belowDisks(destination);
@@ -270,7 +273,13 @@ export class XenRun {
     const guestErrors = await this.verify(this.#cluster.host(runsOn));
     const expected = ends === "source" ? source.name : destination.name;
     return {
-      ...{ break: step, what, from, to: destination.name, runsOn, settledMs, guestErrors },
+      break: step,
+      what,
+      from,
+      to: destination.name,
+      runsOn,
+      settledMs,
+      guestErrors,
       said: [...said],
       checks: [
         check(`${step}: where it ends`, runsOn === expected, `on ${runsOn}, expected ${expected}`),

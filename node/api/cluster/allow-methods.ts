@@ -19,7 +19,8 @@ export function allowHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
   const { allowed, peers, self, hostName } = parts;
   const rows = (): AllowedHost[] =>
     allowed.all().map(({ commands, ...row }) => ({
-      ...{ ...row, hostName: peers.nameOf(row.host) },
+      ...row,
+      hostName: peers.nameOf(row.host),
       commands: HOST_COMMANDS.filter((command) => commands.includes(command)),
     }));
   return {
@@ -58,7 +59,9 @@ async function takenCommands(parts: ApiParts, query: string): Promise<TakenComma
     if (commands.length === HOST_COMMANDS.length) return { ...there, commands };
     const lacking = HOST_COMMANDS.filter((command) => !commands.includes(command));
     const { message, remedy = "" } = new NodeError("COMMANDS_NOT_TAKEN", {
-      ...{ host: there.hostName, from: hostName, command: lacking.join(" or ") },
+      host: there.hostName,
+      from: hostName,
+      command: lacking.join(" or "),
     });
     return { ...there, commands, reason: message.replace("; nothing was done", ""), remedy };
   } catch (error) {

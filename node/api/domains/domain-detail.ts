@@ -73,8 +73,11 @@ async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
     advice:
       alarmOf(row, history[0]) ??
       adviceOf(row, {
-        ...{ isMine: record.owner === self, hypervisor: record.hypervisor, seen },
-        ...{ ownerName: peers.nameOf(record.owner), wasOff: record.leftAs !== undefined },
+        isMine: record.owner === self,
+        hypervisor: record.hypervisor,
+        seen,
+        ownerName: peers.nameOf(record.owner),
+        wasOff: record.leftAs !== undefined,
       }),
   };
 }

@@ -41,7 +41,11 @@ export function withFailures(
     const during = failures
       .filter(({ generation }) => generation === row.generation)
       .map(({ migration, to, endedAt, code, message, remedy }) => ({
-        ...{ migration, toName: nameOf(to), endedAt: new Date(endedAt).toISOString(), code, message },
+        migration,
+        toName: nameOf(to),
+        endedAt: new Date(endedAt).toISOString(),
+        code,
+        message,
         ...(remedy !== undefined && { remedy }),
       }));
     return during.length === 0 ? row : { ...row, failures: during };

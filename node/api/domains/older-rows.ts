@@ -25,7 +25,8 @@ export async function olderRow(
   const { had, writtenAtMs, copies } = older;
   return {
     older: {
-      ...{ generation: older.generation, had },
+      generation: older.generation,
+      had,
       ...(writtenAtMs !== undefined && { writtenAt: new Date(writtenAtMs).toISOString() }),
       copies: copies.map(({ host, generation, atMs }) => {
         return { hostName: hostNameOf(parts, host), generation, at: new Date(atMs).toISOString() };
@@ -51,7 +52,10 @@ export function olderStates({ domains }: { domains: readonly DomainRow[] }): Wan
     const text = olderText(row);
     if (text === undefined) return [];
     return {
-      ...{ code: "DOMAIN_IN_DOUBT", isUrgent: true, domain: name, host: hostName },
+      code: "DOMAIN_IN_DOUBT",
+      isUrgent: true,
+      domain: name,
+      host: hostName,
       says: `${name} is not up to date on ${hostName}: ${text}`,
       remedy: `${toType`sojourn recover ${name}`} says how to choose one`,
     };

@@ -21,7 +21,8 @@ export async function vbdMap(
   const stays = await historyRows({ metadata: parts.metadata, nameOf }, await parts.recovery.custody(domain));
   const [seen] = await looksOf(parts, [record]);
   return {
-    ...{ vbd: part.vbd ?? record.vbds[0]?.name ?? "", ...map },
+    vbd: part.vbd ?? record.vbds[0]?.name ?? "",
+    ...map,
     lanes: lanes.map(({ cells, ...lane }) => {
       const stay = stays.find(({ generation }) => generation === lane.first && generation === lane.last);
       const startedAt = stay?.startedAt === undefined ? {} : { startedAt: stay.startedAt };
@@ -34,7 +35,8 @@ export async function vbdMap(
       const lacksBytes = above.reduce((sum, { bytes }) => sum + bytes, 0);
       return { hostName, generation, ...(isBorder && { lacksBytes }) };
     }),
-    ...{ seenBy: parts.hostName, ageSeconds: 0 },
+    seenBy: parts.hostName,
+    ageSeconds: 0,
   };
 }
 

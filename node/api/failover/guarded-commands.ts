@@ -56,10 +56,8 @@ export function refuseLastVoter(parts: ApiParts, host: string): void {
     if (!guard.voters.includes(host) || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
     const domain = placements.view(id)?.claim.name ?? id;
     throw new NodeError("DOMAIN_GUARDED", {
-      ...{
-        domain,
-        reason: `without ${hostNameOf(parts, host)} no majority of its voters is up, so it could run nowhere`,
-      },
+      domain,
+      reason: `without ${hostNameOf(parts, host)} no majority of its voters is up, so it could run nowhere`,
       remedy: `on its host, ${toType`sojourn protect ${domain} --restart --witness HOST`} chooses other voters; --force revokes the host nevertheless`,
     });
   }

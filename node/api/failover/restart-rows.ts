@@ -24,7 +24,8 @@ export function withRestart<R extends Row>(parts: Parts, row: R): R & Pick<Domai
   const { claim } = look;
   const about = { row, claim, nameOf: (host: string) => hostNameOf(parts, host) };
   const voters = claim.guard.voters.map((host) => ({
-    ...{ host, hostName: about.nameOf(host) },
+    host,
+    hostName: about.nameOf(host),
     ...(look.role === "holder" && { answers: look.answering.includes(host) }),
   }));
   const told = look.role === "holder" ? atHolder(look, about) : atWatcher(parts, look, about);
@@ -49,11 +50,9 @@ function atHolder(look: HolderLook, about: About): Told {
     const why = silent.length > 0 ? `${here} gets no lease from ${named(silent)}` : `${here} has no lease`;
     const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;
     return {
-      ...{
-        ...known,
-        state: "cut-off",
-        says: `${why}; it goes on with the next one, unless another host has taken over`,
-      },
+      ...known,
+      state: "cut-off",
+      says: `${why}; it goes on with the next one, unless another host has taken over`,
       remedy: `look at the network; if the other voters are certainly off, ${adopt} on ${here} lets it run without them`,
     };
   }

@@ -43,7 +43,8 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
     const answering = voters.length - silent.length;
     const risk = 2 * (answering - 1) < voters.length ? ", so one more loss suspends it" : "";
     wants.push({
-      ...{ ...want, says: `${answering} of ${voters.length} voters of ${name} answer${risk}` },
+      ...want,
+      says: `${answering} of ${voters.length} voters of ${name} answer${risk}`,
       remedy: `bring ${named(silent)} up; after ten minutes another member votes instead, if there is one`,
     });
   }
@@ -69,7 +70,10 @@ function withoutRoom(domains: readonly DomainRow[]): Want[] {
     if (neededBytes <= freeBytes) return [];
     return [
       {
-        ...{ code: "RESTART_NO_ROOM", isUrgent: false, host, domains: names.slice(0, 100) },
+        code: "RESTART_NO_ROOM",
+        isUrgent: false,
+        host,
+        domains: names.slice(0, 100),
         says: `${host} has ${formatSize(freeBytes)} of memory free, and would need ${formatSize(neededBytes)} to restart ${named(names)}`,
         remedy: `end a guest on ${host}, or give a domain another copy: ${toType`sojourn protect ${names[0]!} --on HOST`}`,
       },

@@ -176,8 +176,11 @@ type RefusedChange = { line: Route; visitor: Visitor; error: HttpError };
 function recordRefused(c: Asking, { line, visitor, error }: RefusedChange, audit: AppParts["audit"]): void {
   const domain = PathPart.safeParse(c.req.param("domain"));
   const asked = {
-    ...{ at: new Date().toISOString(), caller: visitor.caller, from: addressOf(c) },
-    ...{ change: `${line.verb.toUpperCase()} ${line.path}`, ...(domain.success && { domain: domain.data }) },
+    at: new Date().toISOString(),
+    caller: visitor.caller,
+    from: addressOf(c),
+    change: `${line.verb.toUpperCase()} ${line.path}`,
+    ...(domain.success && { domain: domain.data }),
   };
   audit.begin(asked)(failedEnding(error));
 }

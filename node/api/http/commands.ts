@@ -32,13 +32,18 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
   };
   return [
     route({
-      ...{ ...command, verb: "put", path: "/domains/{domain}/power", body: Power },
+      ...command,
+      verb: "put",
+      path: "/domains/{domain}/power",
+      body: Power,
       summary: "Start a domain, or shut it down",
       answers: { 200: Done, 202: Done },
       run: ({ path: { domain = "" }, body, call }) => power(domain, body, call),
     }),
     route({
-      ...{ ...command, verb: "put", path: "/domains/{domain}/copy-hint" },
+      ...command,
+      verb: "put",
+      path: "/domains/{domain}/copy-hint",
       summary: "Whether `status` reminds of it while the domain has no copy on a second host",
       body: z.strictObject({ shown: z.boolean() }),
       answers: { 200: QUESTIONS["put-away"].result },
@@ -47,12 +52,10 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       },
     }),
     route({
-      ...{
-        ...command,
-        verb: "post",
-        path: "/migrations",
-        body: QUESTIONS.migrate.params.omit({ anywhere: true }),
-      },
+      ...command,
+      verb: "post",
+      path: "/migrations",
+      body: QUESTIONS.migrate.params.omit({ anywhere: true }),
       summary: "Move a domain to another host",
       answers: { 200: Migration, 202: Migration },
       run: async ({ body, call }) => {
@@ -62,7 +65,10 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       },
     }),
     route({
-      ...{ ...command, verb: "post", path: "/migrations/{migration}/cancel", body: z.strictObject({}) },
+      ...command,
+      verb: "post",
+      path: "/migrations/{migration}/cancel",
+      body: z.strictObject({}),
       summary: "Cancel a migration; answers when it is certain that the domain stays where it is",
       answers: { 200: Migration },
       run: async ({ path: { migration = "" }, call }) => {

@@ -58,7 +58,10 @@ export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
   };
   return [
     route({
-      ...{ verb: "post", path: "/drains", role: "operate", answers: { 202: Drain } },
+      verb: "post",
+      path: "/drains",
+      role: "operate",
+      answers: { 202: Drain },
       summary: "Move all running domains of a host to another one, or shut them down",
       body: DrainWish,
       run: async ({ body, call }) => {
@@ -70,7 +73,10 @@ export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
       },
     }),
     route({
-      ...{ verb: "get", path: "/drains", role: "view", answers: { 200: listOf(Drain) } },
+      verb: "get",
+      path: "/drains",
+      role: "view",
+      answers: { 200: listOf(Drain) },
       summary: "The drains that were asked for here since the daemon's start, the newest first",
       run: async () => {
         const items = [...drains.values()].map(({ drain }) => drain).reverse();
@@ -78,12 +84,18 @@ export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
       },
     }),
     route({
-      ...{ verb: "get", path: "/drains/{drain}", role: "view", answers: { 200: Drain } },
+      verb: "get",
+      path: "/drains/{drain}",
+      role: "view",
+      answers: { 200: Drain },
       summary: "How far a drain is",
       run: async ({ path: { drain } }) => ({ status: 200, body: find(drain).drain }),
     }),
     route({
-      ...{ verb: "post", path: "/drains/{drain}/cancel", role: "operate", answers: { 200: Drain } },
+      verb: "post",
+      path: "/drains/{drain}/cancel",
+      role: "operate",
+      answers: { 200: Drain },
       summary: "Move no further domain, and cancel the migrations that can be",
       body: z.strictObject({}),
       run: async ({ path, call }) => {

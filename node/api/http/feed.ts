@@ -80,7 +80,10 @@ export class Feed {
 
   route(): Route {
     return route({
-      ...{ verb: "get", path: "/events/stream", role: "view", answers: { 200: undefined } },
+      verb: "get",
+      path: "/events/stream",
+      role: "view",
+      answers: { 200: undefined },
       summary: "Changes as server-sent events: status, host, domain, migration, happened, reset",
       run: async ({ header, token }) => ({
         status: 200,

@@ -7,7 +7,10 @@ import { type Route, route } from "./route.ts";
 
 export function metricsRoute(meter: HttpMeter): Route {
   return route({
-    ...{ verb: "get", path: "/metrics", role: "view", answers: { 200: undefined } },
+    verb: "get",
+    path: "/metrics",
+    role: "view",
+    answers: { 200: undefined },
     summary: "Figures for Prometheus",
     run: async ({ call }) => {
       const own = [

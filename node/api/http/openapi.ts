@@ -88,18 +88,23 @@ function answerOf(schema: z.ZodType | undefined, id: string, parts: Parts): Json
  * to them.
  */
 const NAMED = {
-  ...{
-    CustodyReport,
-    DomainRow,
-    DomainRowState,
-    Forecast,
-    Happening,
-    HistoryRow,
-    HopReport,
-    MemberRow,
-    Migration,
-  },
-  ...{ MigrationSummary, PlanRow, Problem, Progress, ReplicaSummary, Revocation, Status, Want },
+  CustodyReport,
+  DomainRow,
+  DomainRowState,
+  Forecast,
+  Happening,
+  HistoryRow,
+  HopReport,
+  MemberRow,
+  Migration,
+  MigrationSummary,
+  PlanRow,
+  Problem,
+  Progress,
+  ReplicaSummary,
+  Revocation,
+  Status,
+  Want,
 };
 
 /**

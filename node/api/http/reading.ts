@@ -40,7 +40,9 @@ function questionRoutes(list: List): Route[] {
     const form = result instanceof z.ZodReadonly ? result.unwrap() : result;
     const row = form instanceof z.ZodArray ? (form.element as z.ZodType) : undefined;
     return route({
-      ...{ ...view, ...http, answers: { 200: row === undefined ? result : listOf(row) } },
+      ...view,
+      ...http,
+      answers: { 200: row === undefined ? result : listOf(row) },
       run: async ({ call, path }) => {
         const answer = await call(method, path);
         return row === undefined ? ok(answer) : list({ items: answer });
@@ -57,7 +59,10 @@ function ok(body: unknown): Reply {
 function hostRoutes(list: List, kept: AnswerCache): Route[] {
   return [
     route({
-      ...{ ...view, path: "/hosts", query: ListQuery, answers: { 200: listOf(MemberRow) } },
+      ...view,
+      path: "/hosts",
+      query: ListQuery,
+      answers: { 200: listOf(MemberRow) },
       summary: "The members of the cluster, as this host sees them",
       run: async ({ call, query }) => {
         const rows = await call("members", {});
@@ -65,7 +70,9 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/hosts/map", answers: { 200: listOf(HostHears) } },
+      ...view,
+      path: "/hosts/map",
+      answers: { 200: listOf(HostHears) },
       summary: "Who hears whom: each member's own word, asked for at most once in 5 s",
       query: z.strictObject({
         wrong: z
@@ -80,7 +87,9 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/hosts/{host}", answers: { 200: HostDetail } },
+      ...view,
+      path: "/hosts/{host}",
+      answers: { 200: HostDetail },
       summary: "One host, and what would be lost with it",
       run: async ({ call, path: { host = "" } }) => {
         const member = (await call("members", {})).find((row) => row.host === host || row.hostName === host);
@@ -89,7 +98,9 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/hosts/{host}/commands", answers: { 200: TakenCommands } },
+      ...view,
+      path: "/hosts/{host}/commands",
+      answers: { 200: TakenCommands },
       summary: "Which commands the host takes from the one that answers; asked anew at most every 10 s",
       run: async ({ call, path: { host = "" } }) =>
         ok(await kept.get(host, () => call("taken-commands", { host }, { isDetached: true }))),
@@ -109,7 +120,9 @@ function isHeardBadly({ status, heardSecondsAgo }: HostHears["hears"][number]): 
 function domainRoutes(list: List, plans: AnswerCache): Route[] {
   return [
     route({
-      ...{ ...view, path: "/domains", answers: { 200: listOf(DomainRow) } },
+      ...view,
+      path: "/domains",
+      answers: { 200: listOf(DomainRow) },
       summary: "The domains of the cluster",
       query: ListQuery.extend({
         host: PathPart.describe("only domains of the host with this name or id").exactOptional(),
@@ -134,12 +147,16 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/domains/{domain}", answers: { 200: SeenDomain } },
+      ...view,
+      path: "/domains/{domain}",
+      answers: { 200: SeenDomain },
       summary: "All that this host knows of one domain",
       run: async ({ call, path: { domain = "" } }) => ok(seenDomain(await call("show", { domain }))),
     }),
     route({
-      ...{ ...view, path: "/domains/{domain}/plan", answers: { 200: listOf(PlanRow) } },
+      ...view,
+      path: "/domains/{domain}/plan",
+      answers: { 200: listOf(PlanRow) },
       summary:
         "What a migration to each host would send, and how long it would take; asked anew at most every 10 s",
       query: z.strictObject({
@@ -153,7 +170,9 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/domains/{domain}/vbds/{vbd}/map", answers: { 200: VbdMap } },
+      ...view,
+      path: "/domains/{domain}/vbds/{vbd}/map",
+      answers: { 200: VbdMap },
       summary: "Where on a virtual disk each generation wrote last; drawn anew at most every 10 s",
       query: z.strictObject({
         cells: QueryCount.refine((count) => count >= 1 && count <= 2048, "must be 1 to 2048").exactOptional(),
@@ -170,7 +189,10 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
 function recordRoutes(list: List): Route[] {
   return [
     route({
-      ...{ ...view, path: "/migrations", query: ListQuery, answers: { 200: listOf(Migration) } },
+      ...view,
+      path: "/migrations",
+      query: ListQuery,
+      answers: { 200: listOf(Migration) },
       summary: "Migrations of this host's domains, running and past, the newest first",
       run: async ({ call, query }) => {
         const rows = await call("migrations", {});
@@ -179,7 +201,9 @@ function recordRoutes(list: List): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/migrations/{migration}", answers: { 200: Migration } },
+      ...view,
+      path: "/migrations/{migration}",
+      answers: { 200: Migration },
       summary: "One migration",
       run: async ({ call, path: { migration } }) => {
         const found = (await call("migrations", {})).find(({ id }) => id === migration);
@@ -189,7 +213,9 @@ function recordRoutes(list: List): Route[] {
       },
     }),
     route({
-      ...{ ...view, path: "/events", answers: { 200: listOf(Happening) } },
+      ...view,
+      path: "/events",
+      answers: { 200: listOf(Happening) },
       summary: "What has happened, the newest first",
       query: z.strictObject({
         host: PathPart.describe("a host's name").exactOptional(),

@@ -14,7 +14,10 @@ export function hostDetail(member: MemberRow, domains: readonly DomainRow[]): Ho
     return replicas
       .filter((replica) => replica.hostName === hostName)
       .map(({ generation, dirtyBlocks }) => ({
-        ...{ domain: id, name, generation, hostName: ownerName },
+        domain: id,
+        name,
+        generation,
+        hostName: ownerName,
         ...(dirtyBlocks !== undefined && { lacksBlocks: dirtyBlocks }),
       }));
   });
@@ -33,7 +36,9 @@ function lossOf({ id, name, state, replicas }: DomainRow, hostName: string): Hos
   if (newest === undefined) return lost;
   const { generation, dirtyBlocks, ageSeconds } = newest;
   return {
-    ...{ ...lost, copyOn: newest.hostName, copyGeneration: generation },
+    ...lost,
+    copyOn: newest.hostName,
+    copyGeneration: generation,
     ...(dirtyBlocks !== undefined && { copyLacksBlocks: dirtyBlocks }),
     ...(ageSeconds !== undefined && { copyCountedSecondsAgo: ageSeconds }),
   };

@@ -97,7 +97,12 @@ export class HttpServer {
     ];
     let description: string | undefined;
     const app = httpApp({
-      ...{ ...parts, routes, names, log, audit, stopping },
+      ...parts,
+      routes,
+      names,
+      log,
+      audit,
+      stopping,
       description: () => (description ??= JSON.stringify(openApi(routes, API_PATH))),
     });
     const listener = getRequestListener(app.fetch as Parameters<typeof getRequestListener>[0], {

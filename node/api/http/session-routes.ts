@@ -22,7 +22,10 @@ export function sessionRoutes({ visitors, audit }: SessionParts): Route[] {
   };
   return [
     route({
-      ...{ verb: "post", path: "/sessions", role: "none", answers: { 201: Session } },
+      verb: "post",
+      path: "/sessions",
+      role: "none",
+      answers: { 201: Session },
       summary: "Exchange the code of `sojourn ui` for a token",
       body: z.strictObject({ code: z.string().min(1).max(256) }),
       run: async ({ body: { code }, from }) => {
@@ -42,7 +45,10 @@ export function sessionRoutes({ visitors, audit }: SessionParts): Route[] {
       },
     }),
     route({
-      ...{ verb: "delete", path: "/sessions/current", role: "view", answers: { 204: undefined } },
+      verb: "delete",
+      path: "/sessions/current",
+      role: "view",
+      answers: { 204: undefined },
       summary: "Sign out",
       run: async ({ token, from }) => {
         const session = visitors.leave(token);

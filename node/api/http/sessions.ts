@@ -81,8 +81,13 @@ export class Sessions {
     const [now, wallMs] = [this.#clock.nowMs(), this.#clock.wallMs()];
     const at = (ms: number): string => new Date(wallMs + ms - now).toISOString();
     return [...this.#sessions.values()].map(({ id, visitor, from, beganAtMs, usedAtMs }) => ({
-      ...{ session: id, caller: visitor.caller, role: visitor.role, from, beganAt: at(beganAtMs) },
-      ...{ lastUsedAt: at(usedAtMs), expiresAt: at(beganAtMs + SESSION_MS) },
+      session: id,
+      caller: visitor.caller,
+      role: visitor.role,
+      from,
+      beganAt: at(beganAtMs),
+      lastUsedAt: at(usedAtMs),
+      expiresAt: at(beganAtMs + SESSION_MS),
     }));
   }
 

@@ -79,7 +79,9 @@ export class AskedMigrations {
       const name = placements.view(domain)?.claim.name ?? domain;
       const reason = `the daemon of ${fromName} ended meanwhile`;
       const { code, message, remedy } = new NodeError("MIGRATION_FAILED", {
-        ...{ domain: name, host: fromName, reason },
+        domain: name,
+        host: fromName,
+        reason,
       });
       const problem = { code, message, ...(remedy !== undefined && { remedy }) };
       migrations.settled(id, { state: "failed", domainIs: "at-source", problem });

@@ -111,8 +111,14 @@ export class MigrationBook {
     const linkLostAt = isCut ? (known?.linkLostAt ?? at) : undefined;
     if (progress.phase !== "waiting") this.rates.note(migration, progress, this.#now());
     this.#set({
-      ...{ id: migration, domain, fromName, toName, state: "running", progress },
-      ...{ startedAt: known?.startedAt ?? at, domainIs: placeIn(progress.phase) },
+      id: migration,
+      domain,
+      fromName,
+      toName,
+      state: "running",
+      progress,
+      startedAt: known?.startedAt ?? at,
+      domainIs: placeIn(progress.phase),
       ...(linkLostAt !== undefined && { linkLostAt }),
     });
   }

@@ -98,9 +98,13 @@ function named({ changedAtMs: _, ...entry }: BookedMigration, name: string | und
 
 function recorded(parts: ApiParts, record: HistoryRecord, name: string | undefined): Migration {
   return {
-    ...{ id: record.migration, domain: record.domain, name: name ?? record.domain },
-    ...{ fromName: hostNameOf(parts, record.from), toName: hostNameOf(parts, record.to) },
-    ...{ state: "completed", domainIs: "at-destination" },
+    id: record.migration,
+    domain: record.domain,
+    name: name ?? record.domain,
+    fromName: hostNameOf(parts, record.from),
+    toName: hostNameOf(parts, record.to),
+    state: "completed",
+    domainIs: "at-destination",
     startedAt: new Date(record.startedAt).toISOString(),
     endedAt: new Date(record.endedAt).toISOString(),
     report: JSON.parse(record.figures) as HopReport,
@@ -110,9 +114,13 @@ function recorded(parts: ApiParts, record: HistoryRecord, name: string | undefin
 function failure(parts: ApiParts, record: FailureRecord, name: string | undefined): Migration {
   const { migration, domain, to, endedAt, code, message, remedy } = record;
   return {
-    ...{ id: migration, domain, name: name ?? domain },
-    ...{ fromName: parts.hostName, toName: hostNameOf(parts, to) },
-    ...{ state: code === "MIGRATION_CANCELLED" ? "cancelled" : "failed", domainIs: "at-source" },
+    id: migration,
+    domain,
+    name: name ?? domain,
+    fromName: parts.hostName,
+    toName: hostNameOf(parts, to),
+    state: code === "MIGRATION_CANCELLED" ? "cancelled" : "failed",
+    domainIs: "at-source",
     endedAt: new Date(endedAt).toISOString(),
     problem: { code, message, ...(remedy !== undefined && { remedy }) },
   };

@@ -35,7 +35,10 @@ export function newerCopies({
 }): Want[] {
   const timeOf = (ms: number): string => `${new Date(ms).toISOString().slice(0, 16).replace("T", " ")} UTC`;
   return later.map(({ name, point, atMs, untilMs }) => ({
-    ...{ code: "COPY_NEWER", isUrgent: true, domain: name, host },
+    code: "COPY_NEWER",
+    isUrgent: true,
+    domain: name,
+    host,
     says: `The host of ${name} has gone back to an earlier state; ${host} keeps the later one, of ${timeOf(atMs)}, until ${timeOf(untilMs)}`,
     remedy: `${toType`sojourn backup ${name} --point ${point} --to FOLDER`} on ${host} saves its disks; ${toType`sojourn purge ${name}`} there deletes it`,
   }));

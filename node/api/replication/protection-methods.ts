@@ -147,7 +147,9 @@ function keptOf({
 }: HeldPoint): NonNullable<Protection["kept"]>[number] {
   const until = ownEndUntilMs === undefined ? undefined : new Date(ownEndUntilMs).toISOString();
   return {
-    ...{ ...pointOf(point), bytes, isFrozen },
+    ...pointOf(point),
+    bytes,
+    isFrozen,
     ...(until !== undefined && (isLaterState ? { laterStateUntil: until } : { ownEndUntil: until })),
   };
 }

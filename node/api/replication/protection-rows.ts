@@ -11,7 +11,10 @@ export function protections(names: Names, looks: readonly ProtectionLook[] = [])
     const { host, everyMs, point, problem, isLast, sentBytesPerSecond: _rate, ...told } = look;
     const late = lateText(look);
     return {
-      ...{ host, hostName: hostNameOf(names, host), everySeconds: everyMs / 1000, ...told },
+      host,
+      hostName: hostNameOf(names, host),
+      everySeconds: everyMs / 1000,
+      ...told,
       ...(point && { point: pointOf({ name: nameOfPoint(point), atMs: point.atMs }) }),
       ...(isLast && { isLast, behindBytes: 0 }),
       ...(late !== undefined && { late }),

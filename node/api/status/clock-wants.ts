@@ -24,7 +24,9 @@ export function wrongClocks({
   const wants: Want[] = [];
   if (!clock.isSet) {
     wants.push({
-      ...{ code: "CLOCK_WRONG", isUrgent: false, host: hostName },
+      code: "CLOCK_WRONG",
+      isUrgent: false,
+      host: hostName,
       says: `The clock of ${hostName} was never set: it shows ${now.toISOString().slice(0, 10)}. Until it is, dates there are wrong, and its invitations will expire at once`,
       remedy: `${SET_IT} on ${hostName}`,
     });
@@ -34,7 +36,9 @@ export function wrongClocks({
     const least = Math.min(...clock.ahead.map(({ seconds }) => seconds));
     const isOne = clock.ahead.length === 1;
     wants.push({
-      ...{ code: "CLOCK_WRONG", isUrgent: true, host: hostName },
+      code: "CLOCK_WRONG",
+      isUrgent: true,
+      host: hostName,
       says: `The clock${isOne ? "" : "s"} of ${names} ${isOne ? "is" : "are"} at least ${roughly(least)} ahead of that of ${hostName}, so ${hostName} does not see ${isOne ? "its" : "their"} domains`,
       remedy: `\`date\` on each host says which clock is wrong; ${SET_IT} there sets it`,
     });

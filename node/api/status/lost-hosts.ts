@@ -75,7 +75,9 @@ function silent({ hostName, state, stateSeconds = 0 }: MemberRow, domains: reado
   const were = names.length === 0 ? "no domain was there" : `${named(names)} ${was(names)} there`;
   const look = `look at ${hostName} and its network; \`sojourn members\` says who misses it`;
   return {
-    ...{ code: "HOST_SILENT", isUrgent: names.length > 0, host: hostName },
+    code: "HOST_SILENT",
+    isUrgent: names.length > 0,
+    host: hostName,
     says: `${hostName} is silent for ${since}${roughly(stateSeconds)}; ${were}`,
     remedy: names.length === 0 ? look : `${look}. If ${hostName} is lost, ${whatIsLeft(domains)}`,
     ...about(names),
@@ -86,7 +88,9 @@ function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]):
   const names = domains.map(({ name }) => name);
   const went = state === "revoked" ? "was revoked" : "left the cluster";
   return {
-    ...{ code: "HOST_SILENT", isUrgent: domains.some(hasCopy), host: hostName },
+    code: "HOST_SILENT",
+    isUrgent: domains.some(hasCopy),
+    host: hostName,
     says: `${hostName} ${went}; ${named(names)} ${was(names)} there, and no other host has taken over`,
     remedy: domains.some(hasCopy)
       ? whatIsLeft(domains)

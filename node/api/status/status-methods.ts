@@ -41,7 +41,10 @@ async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): P
   const [domains, members] = [await domainRows(parts), listedMembers(parts, await memberRows(parts))];
   const { bavail, blocks, bsize } = await statfs(parts.dataDir);
   return statusOf({
-    ...{ hostName: parts.hostName, now: new Date(), members, domains },
+    hostName: parts.hostName,
+    now: new Date(),
+    members,
+    domains,
     migrations: await lastMigrations(
       parts,
       domains.filter(({ host }) => host === parts.self),
@@ -61,7 +64,8 @@ async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): P
 
 function clockFacts({ clock, peers }: ApiParts): ClockFacts {
   const ahead = clock.ahead().map(({ host, aheadMs }) => ({
-    ...{ host, hostName: peers.nameOf(host) },
+    host,
+    hostName: peers.nameOf(host),
     seconds: aheadMs / 1000,
   }));
   return { isSet: clock.isSet, ahead };

@@ -83,7 +83,9 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       if (conflict === undefined) return [];
       const claims = conflict.map(({ hostName, generation }) => `${hostName} (generation ${generation})`);
       return {
-        ...{ code: "DOMAIN_CONFLICT", isUrgent: true, domain: name },
+        code: "DOMAIN_CONFLICT",
+        isUrgent: true,
+        domain: name,
         says: `${claims.join(" and ")} both claim ${name}; neither copy is changed`,
         remedy: `${toType`sojourn recover ${name}`} says how to settle it`,
       };
@@ -94,7 +96,9 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       const at = twinAddresses.map((address) => address.split("/")[2] ?? address);
       const where = new Set(at).size < 2 ? "" : `, at ${named(at)}`;
       return {
-        ...{ code: "HOST_TWICE", isUrgent: true, host: hostName },
+        code: "HOST_TWICE",
+        isUrgent: true,
+        host: hostName,
         says: `Two daemons run as ${hostName}, on copies of one data folder${where}`,
         remedy:
           "stop one of the two, and the guests on its machine. If the copy is to be a host of its own, move host.key out of its data folder, and `sojourn join` there",
@@ -109,7 +113,10 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       if (stateSeconds(id) < PATIENCE_SECONDS) return [];
       const awaited = migration === undefined ? "" : `, and waits for ${migration.toName}`;
       return {
-        ...{ code: "DOMAIN_IN_DOUBT", isUrgent: true, domain: name, host: hostName },
+        code: "DOMAIN_IN_DOUBT",
+        isUrgent: true,
+        domain: name,
+        host: hostName,
         says:
           state === "suspended"
             ? `${name} is frozen on ${hostName} for ${roughly(stateSeconds(id))}${awaited}`
@@ -121,7 +128,10 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     domains.flatMap(({ name, state, hostName, older, restart }) => {
       if (state !== "crashed" || older !== undefined || restart?.leaseSeconds !== undefined) return [];
       return {
-        ...{ code: "DOMAIN_CRASHED", isUrgent: true, domain: name, host: hostName },
+        code: "DOMAIN_CRASHED",
+        isUrgent: true,
+        domain: name,
+        host: hostName,
         says: `${name} crashed on ${hostName}; its disks are whole`,
         remedy: `${toType`sojourn start ${name}`} on ${hostName}`,
       };
@@ -139,15 +149,20 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   troubledMigrations,
   ({ hostName, doubts = [] }) =>
     doubts.map(({ found, costs, remedy }) => ({
-      ...{ code: "SETTING_DOUBTFUL", isUrgent: true, host: hostName },
-      ...{ says: `On ${hostName} ${found}; ${costs}`, remedy },
+      code: "SETTING_DOUBTFUL",
+      isUrgent: true,
+      host: hostName,
+      says: `On ${hostName} ${found}; ${costs}`,
+      remedy,
     })),
   ({ hostName, domains }) => {
     const own = domains.filter((domain) => domain.hostName === hostName).length;
     if (own <= DOMAINS_PER_HOST_MAX) return [];
     return [
       {
-        ...{ code: "DOMAINS_UNLISTED", isUrgent: false, host: hostName },
+        code: "DOMAINS_UNLISTED",
+        isUrgent: false,
+        host: hostName,
         says: `Other hosts list ${DOMAINS_PER_HOST_MAX} of the ${own} domains of ${hostName}`,
         remedy: `${toType`sojourn list`} on ${hostName} shows all`,
       },
@@ -159,7 +174,9 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     const percent = Math.floor((freeBytes / sizeBytes) * 100);
     return [
       {
-        ...{ code: "DISK_NEARLY_FULL", isUrgent: false, host: hostName },
+        code: "DISK_NEARLY_FULL",
+        isUrgent: false,
+        host: hostName,
         says: `${percent} % of the disk of ${hostName} is free; when it is full, guests' writes wait`,
         remedy: "`sojourn replicas` lists old copies; `sojourn destroy NAME --purge` removes one",
       },
@@ -170,7 +187,10 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     domains.flatMap(({ name, hostName, untrusted }) => {
       if (untrusted === undefined) return [];
       return {
-        ...{ code: "TRACKER_NOT_TRUSTED", isUrgent: false, domain: name, host: hostName },
+        code: "TRACKER_NOT_TRUSTED",
+        isUrgent: false,
+        domain: name,
+        host: hostName,
         says: `The next migration of ${name} compares the whole disk: ${untrusted}`,
       };
     }),
@@ -191,7 +211,8 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     const only = alone.length === 1 ? alone[0]!.name : undefined;
     return [
       {
-        ...{ code: "COPY_MISSING", isUrgent: false },
+        code: "COPY_MISSING",
+        isUrgent: false,
         ...(only !== undefined && { domain: only }),
         says: `${named(alone.map(({ name }) => name))} ${alone.length === 1 ? "has" : "have"} no copy on a second host`,
         remedy: `a migration leaves a copy behind; if one copy is enough, ${toType`sojourn status --put-away ${only ?? "DOMAIN"}`}`,
@@ -210,7 +231,10 @@ function lateCopies({ domains }: StatusFacts): Want[] {
       const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
       return [
         {
-          ...{ code: "COPY_LATE", isUrgent: false, domain: name, host: hostName },
+          code: "COPY_LATE",
+          isUrgent: false,
+          domain: name,
+          host: hostName,
           says: `The copy of ${name} on ${copyHost} ${age}: ${late}`,
         },
       ];
@@ -243,7 +267,9 @@ function endingAtReboot({ domains, members, hostName }: StatusFacts): Want[] {
     : `${toType`sojourn stop ${first}`} and ${toType`sojourn start ${first}`} mend`;
   return [
     {
-      ...{ code: "DOMAIN_ENDS_AT_REBOOT", isUrgent: false, host: hostName },
+      code: "DOMAIN_ENDS_AT_REBOOT",
+      isUrgent: false,
+      host: hostName,
       ...(isAlone && { domain: first }),
       says:
         `An earlier version moved ${named(names)} here with a fault: QEMU ends when the guest reboots or powers off, ` +
@@ -258,7 +284,9 @@ function narrowPath({ hostName, narrowPaths = [] }: StatusFacts): Want[] {
   if (narrowPaths.length === 0) return [];
   return [
     {
-      ...{ code: "PATH_NARROW", isUrgent: false, host: hostName },
+      code: "PATH_NARROW",
+      isUrgent: false,
+      host: hostName,
       says: `Large packets from ${hostName} to ${named(narrowPaths)} get lost on the way, and no router says so; migrations use smaller ones`,
       remedy:
         'let ICMP\'s "fragmentation needed" through the firewalls on the way, or set the MTU of the network cards to what the path carries',
@@ -274,7 +302,10 @@ function troubledMigrations({ migrations, now }: StatusFacts): Want[] {
       const where = domainIs === "at-destination" ? toName : fromName;
       return [
         {
-          ...{ code: "MIGRATION_FAILED", isUrgent: true, domain: name, host: where },
+          code: "MIGRATION_FAILED",
+          isUrgent: true,
+          domain: name,
+          host: where,
           says: `The migration of ${name} to ${toName} failed: ${problem?.message ?? "its cause is not known"}`,
           ...(problem?.remedy !== undefined && { remedy: problem.remedy }),
         },
@@ -284,7 +315,10 @@ function troubledMigrations({ migrations, now }: StatusFacts): Want[] {
     if (state !== "running" || waits < PATIENCE_SECONDS) return [];
     return [
       {
-        ...{ code: "MIGRATION_STUCK", isUrgent: true, domain: name, host: fromName },
+        code: "MIGRATION_STUCK",
+        isUrgent: true,
+        domain: name,
+        host: fromName,
         says: `The migration of ${name} waits for its link to ${toName} for ${roughly(waits)}`,
         remedy: `it goes on by itself when ${toName} can be reached`,
       },

@@ -48,7 +48,8 @@ export async function endingWith<T>(
 function backupOf({ atMs, vbds, ...served }: ServedPoint): Backup {
   const socket = encodeURIComponent(served.socketPath).replaceAll("%2F", "/");
   return {
-    ...{ ...served, takenAt: new Date(atMs).toISOString() },
+    ...served,
+    takenAt: new Date(atMs).toISOString(),
     vbds: vbds.map((vbd) => ({ ...vbd, uri: `nbd+unix:///${vbd.name}?socket=${socket}` })),
   };
 }

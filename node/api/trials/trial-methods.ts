@@ -137,7 +137,9 @@ async function ask<M extends Far>(
     if (!(error instanceof TakesNoCommands) && (error as { code?: string }).code !== "CONTROL_BAD_REQUEST")
       throw error;
     throw new NodeError("TRIAL_REFUSED", {
-      ...{ domain: "the domain", host: hostName, reason: "it runs an earlier version of Sojourn" },
+      domain: "the domain",
+      host: hostName,
+      reason: "it runs an earlier version of Sojourn",
       remedy: `install this version on ${hostName}, too`,
     });
   }

@@ -19,7 +19,9 @@ export async function triedHere({ metadata, self, hostName }: ApiParts): Promise
     if (record === undefined || record.state === "gone" || !(schedule ?? last)) continue;
     const { atMs = 0, ...outcome } = last ?? { point: "", hasBooted: false, reason: "" };
     rows.push({
-      ...{ domain, name: record.name, hostName },
+      domain,
+      name: record.name,
+      hostName,
       ...(schedule && {
         schedule: {
           everySeconds: schedule.everyMs / 1000,

@@ -16,7 +16,9 @@ export async function examineCompletion(root = "/"): Promise<Finding[]> {
   return FILES.filter((_, index) => texts[index]!.includes(EXPANDS_NAMES)).map((file) => {
     const path = join(root, file);
     return {
-      ...{ what: "completion", state: "limited", found: `${path} is of an earlier version` },
+      what: "completion",
+      state: "limited",
+      found: `${path} is of an earlier version`,
       costs: "when you press Tab, bash runs commands that another host has put into its name",
       remedy: toType`sojourn completion bash > ${path}`,
     };

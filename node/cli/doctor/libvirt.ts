@@ -62,7 +62,9 @@ function examineImageFolder(root: string, imageFolder: string): Finding[] {
   if (existsSync(join(root, imageFolder))) return [];
   return [
     {
-      ...{ what: "libvirt's images", state: "missing", found: `there is no ${imageFolder}` },
+      what: "libvirt's images",
+      state: "missing",
+      found: `there is no ${imageFolder}`,
       costs: "no domain of libvirt can arrive",
       remedy: "create the folder, or name that of a pool with libvirt.imageFolder",
     },

@@ -17,7 +17,9 @@ export async function readLibvirtDomain(
   const { uuid, name: called, memoryBytes, disks } = readDomain(xml);
   if (disks.some(({ isQcow2 }) => isQcow2)) refuseChains(await virsh.run("dumpxml", domain));
   return {
-    ...{ name: name ?? called, hypervisor: "libvirt", memoryBytes },
+    name: name ?? called,
+    hypervisor: "libvirt",
+    memoryBytes,
     vbds: disks.map((disk) => ({ name: disk.name, path: disk.path })),
     config: JSON.stringify({ uuid, ...qcow2Of(disks) }),
   };

@@ -36,8 +36,12 @@ export const trialQuestions = {
   /** Boots a throw-away guest from a copy. Answers when that guest is gone. Throws TRIAL_FAILED if it did not boot. */
   try: question({
     params: z.strictObject({
-      ...{ id, domain: reference, host, point: reference.exactOptional() },
-      ...{ expect: expect.exactOptional(), forMs: forMs.exactOptional() },
+      id,
+      domain: reference,
+      host,
+      point: reference.exactOptional(),
+      expect: expect.exactOptional(),
+      forMs: forMs.exactOptional(),
       bridge: z
         .string()
         .regex(/^[\w.-]{1,15}$/, "must be the name of a bridge")
@@ -51,7 +55,8 @@ export const trialQuestions = {
   /** Sets the schedule on which a host boots its copy as a trial. Without `schedule`, removes it. */
   "try-every": question({
     params: z.strictObject({
-      ...{ domain: reference, host },
+      domain: reference,
+      host,
       schedule: z
         .strictObject({
           everyMs: z

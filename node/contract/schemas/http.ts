@@ -40,7 +40,9 @@ export const HostDetail = z.strictObject({
   copies: z
     .array(
       z.strictObject({
-        ...{ domain: z.string(), name: z.string(), generation: GenerationNumber },
+        domain: z.string(),
+        name: z.string(),
+        generation: GenerationNumber,
         hostName: z.string().describe("the domain's host"),
         lacksBlocks: Count.describe("blocks of 4 KiB written since this copy").exactOptional(),
       }),

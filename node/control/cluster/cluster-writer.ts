@@ -49,7 +49,8 @@ export class ClusterWriter {
     if ((change.operator || this.#unwritten?.operator) && operator !== undefined)
       await writeOperator(file, operator);
     await writeClusterFile(file, {
-      ...{ genesis: list.genesis, statements: list.statements() },
+      genesis: list.genesis,
+      statements: list.statements(),
       secrets: [...secrets.all()],
       invitations: [...invitations],
     });

@@ -46,7 +46,9 @@ export class AllowedHosts {
       if ((error as NodeJS.ErrnoException).code !== "ENOENT") {
         const reason = error instanceof z.ZodError ? "it is no list of allowed hosts" : messageOf(error);
         log.error("no other host may command this one: the list of those that may cannot be read", {
-          ...{ file: path, reason, remedy: "`sojourn allow HOST` begins a new list" },
+          file: path,
+          reason,
+          remedy: "`sojourn allow HOST` begins a new list",
         });
       }
       return new AllowedHosts(path, []);

@@ -150,7 +150,8 @@ function refused({ name }: DomainRecord, reason: string, remedy: string): NodeEr
 function unanswered({ name }: DomainRecord, reason: string): NodeError {
   const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
   return new NodeError("DOMAIN_GUARDED", {
-    ...{ domain: name, reason },
+    domain: name,
+    reason,
     remedy: `bring the voters up; if they are lost for good, ${adopt} lets it run here without them`,
   });
 }

@@ -66,7 +66,9 @@ export function lookAt(
   if (!domain.isHolder) {
     const isSilent = isOwnerSilent(state, nowMs());
     return {
-      ...{ claim, role: "watcher", freeInMs: Math.max(0, state.boundUntilMs - nowMs()) },
+      claim,
+      role: "watcher",
+      freeInMs: Math.max(0, state.boundUntilMs - nowMs()),
       silentMs: isSilent ? nowMs() - state.boundUntilMs + promiseMs : undefined,
       copy: isSilent ? copies.lately(id, claim) : undefined,
       reachesVoters: state.reachedSinceMs !== undefined,
@@ -75,7 +77,11 @@ export function lookAt(
   const fuse = feed.look(id);
   const { problem = fuse?.problem, isExhausted } = restarts.look(id);
   return {
-    ...{ claim, role: "holder", problem, isExhausted, isHeld: fuse?.isHeld === true },
+    claim,
+    role: "holder",
+    problem,
+    isExhausted,
+    isHeld: fuse?.isHeld === true,
     givesWayTo: givesWayTo({ restarts, upkeep }, domain),
     fastClocks: claim.guard.voters
       .map((host) => ({ host, rate: link.clocks.of(host) }))

@@ -46,7 +46,11 @@ export function guardParts(
   { identity: { hostId: self, privateKey }, hostName, ...parts }: LocalParts,
 ): GuardParts {
   return {
-    ...{ ...parts, self, links, sign: hostSigner(privateKey), nowMs: uptimeMs },
+    ...parts,
+    self,
+    links,
+    sign: hostSigner(privateKey),
+    nowMs: uptimeMs,
     nameOf: (host) => (host === self ? hostName : peers.nameOf(host)),
     living: () => membership.active().filter((host) => host !== self),
     claimants: (domain) => {

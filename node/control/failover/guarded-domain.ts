@@ -202,12 +202,10 @@ export class GuardedDomain {
     const isNeeded = isGuarded(state) && this.isActive && !this.isHolder && isOwnerSilent(state, nowMs());
     const copy = isNeeded ? copies.lately(this.id, state.record.claim) : undefined;
     return {
-      ...{
-        ...read,
-        movingTo: isNamed ? leavingFor : undefined,
-        isFit: isFit(this),
-        invited: this.invitation?.guard,
-      },
+      ...read,
+      movingTo: isNamed ? leavingFor : undefined,
+      isFit: isFit(this),
+      invited: this.invitation?.guard,
       copy: copy !== undefined && "generation" in copy ? copy.generation : undefined,
     };
   }

@@ -167,10 +167,8 @@ export class Guards {
     restarts.reset(id, { isOwed: !hasLease && record !== undefined && isOffState(record.state) });
     if (hasLease) return;
     throw new NodeError("DOMAIN_GUARDED", {
-      ...{
-        domain: record?.name ?? id,
-        reason: "this host has no lease for it now; it starts as soon as a majority of its voters answers",
-      },
+      domain: record?.name ?? id,
+      reason: "this host has no lease for it now; it starts as soon as a majority of its voters answers",
       remedy: `${toType`sojourn show ${record?.name ?? id}`} names the voters that are silent`,
     });
   }

@@ -36,7 +36,10 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
     (host) => host !== self,
   );
   return {
-    ...{ record, leavingFor, copies: copies.slice(0, COPIES_MAX), isStopped: record?.state === "stopped" },
+    record,
+    leavingFor,
+    copies: copies.slice(0, COPIES_MAX),
+    isStopped: record?.state === "stopped",
     pointsOf: new Map(protections.map(({ host, point }) => [host, point?.generation])),
     journal: record && { owner: record.owner, generation: record.generation },
   };

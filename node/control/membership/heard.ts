@@ -9,7 +9,8 @@ import type { HostMembership } from "./host-membership.ts";
 export function heardBy(membership: Pick<HostMembership, "views">): Heard[] {
   const now = performance.now();
   return membership.views().map(({ host, status, rttMs, heardAtMs }) => ({
-    ...{ host, status },
+    host,
+    status,
     ...(rttMs !== undefined && { roundTripMs: rttMs }),
     ...(heardAtMs !== undefined && { heardSecondsAgo: Math.max(0, (now - heardAtMs) / 1000) }),
   }));

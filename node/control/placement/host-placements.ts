@@ -106,7 +106,10 @@ export class HostPlacements {
     });
     this.#offences = new OffenceLog(log, "placement");
     this.#news = new PlacementNews({
-      ...{ gossip: network.gossip, membership, offences: this.#offences, budget: this.#budget },
+      gossip: network.gossip,
+      membership,
+      offences: this.#offences,
+      budget: this.#budget,
       judge: (author, bytes, by) => this.#judge(author, bytes, by),
     });
     this.#channels = new PeerChannels(

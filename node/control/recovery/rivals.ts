@@ -162,7 +162,10 @@ export class Rivals {
       if (doubt === UNSHOWN || doubt === undefined) left.push(claim);
       if (doubt === undefined && generation === record.generation)
         log.error("another host has the same generation of a domain; neither is touched", {
-          ...{ domain, generation, host, hostName: nameOf(host) },
+          domain,
+          generation,
+          host,
+          hostName: nameOf(host),
         });
     }
     return { claims: left, silent };

@@ -72,7 +72,12 @@ export class Backups implements BackupSide {
       const socketPath = await this.#serve(backup, instant, changed);
       const { id: domain, name, hypervisor, memoryBytes, config } = instant.domain;
       return {
-        ...{ domain, name, point: instant.name, atMs: instant.atMs, source, socketPath },
+        domain,
+        name,
+        point: instant.name,
+        atMs: instant.atMs,
+        source,
+        socketPath,
         ...(instant.changed && { since: wish.since! }),
         settings: { hypervisor, memoryBytes, config },
         vbds: withFormats(instant.domain, instant.vbds).map(
@@ -158,7 +163,10 @@ export class Backups implements BackupSide {
       const extentsOf = (offset: number, length: number) =>
         writtenExtents([changed[vbd]!], { offset, length });
       exports.add({
-        ...{ name, readOnly: true, canMultiConn: true, listed: true },
+        name,
+        readOnly: true,
+        canMultiConn: true,
+        listed: true,
         store: new WatchedStore(store, (error) => void backup.end(messageOf(error))),
         description: `vbd ${name} of ${instant.domain.name}, point ${instant.name}`,
         contexts: () => [{ name: CHANGED_CONTEXT, extentsOf }],

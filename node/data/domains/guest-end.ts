@@ -5,14 +5,22 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Log } from "../../system/log.ts";
-import type { Migrations } from "../migration/migrations.ts";
 import type { HostDomains } from "./host-domains.ts";
+
+/** The part of this host's migrations that the end of a guest concerns. */
+type RunningMigrations = {
+  /** The ids of all domains that are leaving or arriving. */
+  readonly moving: readonly string[];
+  outgoing(domain: string): { isOff: boolean; settled: Promise<unknown>; guestEnded(): void } | undefined;
+  incoming(domain: string): object | string | undefined;
+  recheck(domain: string): Promise<void>;
+};
 
 export type GuestEndParts = {
   self: string;
   metadata: Metadata;
   domains: HostDomains;
-  migrations: Pick<Migrations, "outgoing" | "incoming" | "recheck" | "moving">;
+  migrations: RunningMigrations;
   changed(domain: string): void;
   log: Log;
 };

@@ -39,7 +39,8 @@ export function besideKept(
   if (known !== undefined) {
     const { sizeBytes: formerBytes, exportToken, identity, origin } = known;
     kept.before = {
-      ...{ sizeBytes: formerBytes, exportToken },
+      sizeBytes: formerBytes,
+      exportToken,
       ...(identity && { identity }),
       ...(origin && { origin }),
     };

@@ -110,7 +110,10 @@ export class Couriers implements CourierSide {
     const { id, name, generation } = domain;
     const contents: Contents = {
       ...(cluster !== undefined && { cluster }),
-      ...{ source: self, sourceName: hostName, generation, domain: domains.describe(domain) },
+      source: self,
+      sourceName: hostName,
+      generation,
+      domain: domains.describe(domain),
     };
     try {
       const attachment = domains.attachment(id);
@@ -162,7 +165,11 @@ export class Couriers implements CourierSide {
     const ending = Ending.optional().parse(described.ending);
     const { domain, generation, sourceName } = contents;
     const facts = {
-      ...{ domain: domain.id, name: domain.name, generation, sourceName, hostName },
+      domain: domain.id,
+      name: domain.name,
+      generation,
+      sourceName,
+      hostName,
       ...(ending && { at: new Date(ending.atMs).toISOString() }),
     };
     const refuse = (reason: string, remedy: string): never => {

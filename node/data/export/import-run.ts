@@ -80,8 +80,12 @@ class ImportRun {
     const { contents, ending, file } = this.#wish;
     const { domain, generation } = contents;
     const { copies } = await this.#talk.begin({
-      ...{ type: "begin", version: PROTOCOL_VERSION, migration: randomUUID() },
-      ...{ generation, domain, dataBytes: ending?.dataBytes ?? 0 },
+      type: "begin",
+      version: PROTOCOL_VERSION,
+      migration: randomUUID(),
+      generation,
+      domain,
+      dataBytes: ending?.dataBytes ?? 0,
     });
     this.#isNew = copies.map(({ kind }) => kind === "none");
     let next = await file.next();

@@ -80,7 +80,11 @@ export class Forecasts {
         known,
         { domain: id, hypervisor, from: self, to: host },
         {
-          ...{ vbdsBytes, memorySizeBytes, isOff, roundTripMs, rules: limits },
+          vbdsBytes,
+          memorySizeBytes,
+          isOff,
+          roundTripMs,
+          rules: limits,
           readBytes: bytesOf(planned.filter(({ rung }) => rung !== "bitmaps")),
           isCompared: planned.some(({ rung }) => rung === "hashes"),
           lackedBytes: bytesOf(planned),

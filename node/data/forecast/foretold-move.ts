@@ -45,8 +45,13 @@ export class ForetoldMove {
     this.#context = context;
     this.#bytesPerSecondMax = bytesPerSecondMax;
     this.#record = {
-      ...{ kind: "move", id: migration, domain: domain.id, hypervisor: domain.hypervisor },
-      ...{ from: parts.self, to: destination, atMs: parts.clock.wallMs() },
+      kind: "move",
+      id: migration,
+      domain: domain.id,
+      hypervisor: domain.hypervisor,
+      from: parts.self,
+      to: destination,
+      atMs: parts.clock.wallMs(),
     };
   }
 
@@ -144,18 +149,14 @@ export class ForetoldMove {
     const unreadBytes = unread.reduce((sum, vbd) => sum + domain.vbds[vbd]!.sizeBytes, 0);
     const readBytes = Math.min(unreadBytes, (dataBytes * unreadBytes) / Math.max(1, vbdsBytes));
     return {
-      ...{
-        vbdsBytes,
-        readBytes,
-        isCompared: compared.length > 0,
-        lackedBytes: leftBytesOf(trip) + readBytes,
-      },
-      ...{
-        isOff,
-        memorySizeBytes: isOff ? 0 : domain.memoryBytes,
-        roundTripMs: 0,
-        bytesPerMsMax: this.#bytesPerSecondMax() / 1000,
-      },
+      vbdsBytes,
+      readBytes,
+      isCompared: compared.length > 0,
+      lackedBytes: leftBytesOf(trip) + readBytes,
+      isOff,
+      memorySizeBytes: isOff ? 0 : domain.memoryBytes,
+      roundTripMs: 0,
+      bytesPerMsMax: this.#bytesPerSecondMax() / 1000,
       rules: this.#context,
     };
   }

@@ -30,13 +30,25 @@ export function moveOfReport(
   if (!(copyingMs > 0 && sentBytes > 0)) return undefined;
   const transfer = (bytes: number) => ({ bytes, ms: (copyingMs * bytes) / sentBytes });
   return {
-    ...{ kind: "move", id: migration, domain: id, hypervisor, from, to, atMs: startedAt },
+    kind: "move",
+    id: migration,
+    domain: id,
+    hypervisor,
+    from,
+    to,
+    atMs: startedAt,
     outcome: {
-      ...{ totalMs, downtimeMs, isCompared: false, read: { ms: 0, bytes: 0 } },
+      totalMs,
+      downtimeMs,
+      isCompared: false,
+      read: { ms: 0, bytes: 0 },
       vbdsBytes: vbds.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
       lackedBytes: Math.min(blocksChanged * 4096, diskBytesSent),
-      ...{ disk: transfer(diskBytesSent), diskWrites: [] },
-      ...{ memorySizeBytes: memoryBytes, memory: transfer(memoryBytesSent), memoryWrites: [] },
+      disk: transfer(diskBytesSent),
+      diskWrites: [],
+      memorySizeBytes: memoryBytes,
+      memory: transfer(memoryBytesSent),
+      memoryWrites: [],
       firstPassBytes: Math.min(memoryBytes, memoryBytesSent),
     },
   };

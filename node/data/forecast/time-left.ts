@@ -27,11 +27,16 @@ export function timeLeftMs(state: SourceState, { errand, guest, meter }: Seen): 
   const diskBytes = leftBytesOf(copying);
   if (state.phase !== "pre-copy" && state.phase !== "memory-copy") return diskBytes / bytesPerMs;
   const load = {
-    ...{ vbdsBytes: errand.vbdsBytes, readBytes: 0, diskBytes },
+    vbdsBytes: errand.vbdsBytes,
+    readBytes: 0,
+    diskBytes,
     memoryBytes: Math.max(0, guest.memoryBytes - memorySentBytes),
   };
   const conditions = {
-    ...{ readBytesPerMs: 1, linkBytesPerMs: bytesPerMs, memoryBytesPerMs: bytesPerMs, roundTripMs: 0 },
+    readBytesPerMs: 1,
+    linkBytesPerMs: bytesPerMs,
+    memoryBytesPerMs: bytesPerMs,
+    roundTripMs: 0,
     diskWrites: writesOf(diskWrites) ?? guest.diskWrites,
     memoryWrites: guest.memoryWrites,
   };

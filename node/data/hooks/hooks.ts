@@ -75,7 +75,8 @@ export class Hooks {
       if (this.#strays.has(found)) continue;
       this.#strays.add(found);
       this.#log.warn("a file among the hooks is not run: its name is not that of a hook", {
-        ...{ folder, found },
+        folder,
+        found,
         ...(meant && { meant }),
       });
     }

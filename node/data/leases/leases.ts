@@ -187,7 +187,10 @@ export class Leases implements LeaseSide {
   #add(id: string, mark: Mark, saved: Wick | undefined, endedAtMs = 0): GuardedGuest {
     const { hypervisors, log, ownGeneration, cancelMigration, changed } = this.#parts;
     const parts = {
-      ...{ id, log, fuse: this.#fuse, hypervisor: hypervisors.get(mark.hypervisor) },
+      id,
+      log,
+      fuse: this.#fuse,
+      hypervisor: hypervisors.get(mark.hypervisor),
       isStarted: () => this.#isStarted,
       isOurs: async () => (await ownGeneration(id)) !== undefined,
       cancelMigration: () => cancelMigration(id, "this host has no lease for the domain"),

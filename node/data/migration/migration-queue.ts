@@ -112,10 +112,18 @@ export class MigrationQueue {
     if (found === undefined) return undefined;
     const { record, names } = found.place;
     return {
-      ...{ phase: "waiting", place: found.number, connected: true },
-      ...{ migration: record.migration, fromName: this.#parts.hostName, toName: names.to },
-      ...{ iteration: 0, sentBytes: 0, memoryBytes: 0, remainingBlocks: 0 },
-      ...{ rateBytesPerSecond: 0, dirtyRateBytesPerSecond: 0 },
+      phase: "waiting",
+      place: found.number,
+      connected: true,
+      migration: record.migration,
+      fromName: this.#parts.hostName,
+      toName: names.to,
+      iteration: 0,
+      sentBytes: 0,
+      memoryBytes: 0,
+      remainingBlocks: 0,
+      rateBytesPerSecond: 0,
+      dirtyRateBytesPerSecond: 0,
     };
   }
 

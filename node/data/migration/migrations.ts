@@ -64,7 +64,9 @@ export class Migrations {
       thawed: (domain) => this.#thawing.get(domain),
     });
     this.#queue = new MigrationQueue({
-      ...{ hostName: parts.hostName, log: parts.log, waiting: parts.metadata.waiting },
+      hostName: parts.hostName,
+      log: parts.log,
+      waiting: parts.metadata.waiting,
       atOnceMax: parts.limits.atOnceMax,
       begun: () =>
         [...this.#outgoing.values()]

@@ -7,7 +7,7 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { codec } from "./session.ts";
+import { codec } from "../transfer/codec.ts";
 
 /** Number of repetitions, enough for V8 to optimise the functions. They take some 50 ms in all, a few at a time. */
 const TIMES = 12;

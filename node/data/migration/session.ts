@@ -5,19 +5,17 @@
  */
 
 import { setTimeout as wait } from "node:timers/promises";
-import { crc32 } from "node:zlib";
 import { messageOf, ProtocolError, toError } from "../../../protocol/errors.ts";
 import type { Message } from "../../../protocol/messages.ts";
-import { createCodec, type Decoder, type Frame } from "../../../protocol/wire.ts";
+import type { Decoder, Frame } from "../../../protocol/wire.ts";
 import type { Channel } from "../../network/network.ts";
+import { codec } from "../transfer/codec.ts";
 import { Outbox, type Precedence } from "../transfer/outbox.ts";
 import type { PackOptions } from "../transfer/packing/packer.ts";
 import { unpack } from "../transfer/packing/zstd.ts";
 import { PackingStream, UnpackingStream } from "../transfer/packing/zstd-stream.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import { crashIfOurs } from "./machine-driver.ts";
-
-export const codec = createCodec({ crc32: (bytes, seed) => crc32(bytes, seed) });
 
 export type SessionListener<M extends Message> = {
   /** Awaited before the next message is read, so a peer cannot send faster than this host stores. */

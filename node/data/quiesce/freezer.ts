@@ -74,7 +74,8 @@ export class Freezer {
       const install = "install and start qemu-guest-agent in the guest, or leave out --quiesce";
       const remedy = error.isOff ? "start the domain first, or leave out --quiesce" : error.remedy;
       throw new NodeError("GUEST_AGENT", {
-        ...{ domain: domain.name, reason: error.message },
+        domain: domain.name,
+        reason: error.message,
         remedy: remedy ?? install,
       });
     } finally {
@@ -183,7 +184,8 @@ export class Freezer {
         }
         if (attempt === 2)
           this.#parts.log.error("a guest's file systems may be frozen; the thaw is tried on", {
-            ...{ domain: id, reason: messageOf(error) },
+            domain: id,
+            reason: messageOf(error),
           });
       } finally {
         agent?.close();

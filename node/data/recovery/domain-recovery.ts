@@ -338,7 +338,11 @@ export class DomainRecovery {
     if (ownEnd !== undefined) {
       await this.#endGuest(id, known.hypervisor, { evenRunning: true });
       log.error("this host was fenced: the domain is another's, and what it wrote here is kept as a point", {
-        ...{ domain: id, generation: known.generation, owner, ownerGeneration: generation, point: ownEnd },
+        domain: id,
+        generation: known.generation,
+        owner,
+        ownerGeneration: generation,
+        point: ownEnd,
       });
       return {
         did: `stopped generation ${known.generation}, and keeps its vbds as point ${ownEnd} for a week`,
@@ -381,7 +385,9 @@ export class DomainRecovery {
     const point = nameOfPoint(end.point);
     const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
     await metadata.journal.commit({
-      ...{ ...end.changes, domain: record, log: { domain: id, entries: [] } },
+      ...end.changes,
+      domain: record,
+      log: { domain: id, entries: [] },
       journalRemoved: entries.map((entry) => entry.record.migration),
       history: history({ files: end.changes.vbds?.map(({ path }) => path), point }),
     });

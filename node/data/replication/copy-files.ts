@@ -36,13 +36,11 @@ export async function prepareFiles(
     const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
     // Drop the file's stored identity, so that a half-written file cannot be mistaken for a replica.
     const { identity: _identity, ...known } = found ?? {
-      ...{
-        domain: domain.id,
-        name,
-        sizeBytes,
-        exportToken: randomBytes(16).toString("hex"),
-        identity: undefined,
-      },
+      domain: domain.id,
+      name,
+      sizeBytes,
+      exportToken: randomBytes(16).toString("hex"),
+      identity: undefined,
       path: newFileOf({ hypervisor: domains.hypervisorFor(domain), paths }, domain, name),
     };
     if (!existsSync(known.path)) {

@@ -67,7 +67,9 @@ export class IncomingPoints {
     if (held === undefined) return [];
     return [{ ...held.newest, logs: [] }, ...held.older].map(
       ({ atMs, isFrozen, ownEndUntilMs, isLaterState, logs, ...state }) => ({
-        ...{ name: nameOfState(state), atMs, isFrozen: isFrozen === true },
+        name: nameOfState(state),
+        atMs,
+        isFrozen: isFrozen === true,
         bytes: logs.reduce((sum, { blocks }) => sum + blocks * BLOCK_SIZE_BYTES, 0),
         ...(ownEndUntilMs !== undefined && { ownEndUntilMs }),
         ...(isLaterState && { isLaterState }),

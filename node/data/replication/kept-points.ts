@@ -214,7 +214,9 @@ export class KeptPoints {
     const state = name === undefined ? all[0] : (named.find(({ isLaterState }) => isLaterState) ?? named[0]);
     if (held !== undefined && state !== undefined) return { held, state };
     throw new NodeError("POINT_UNKNOWN", {
-      ...{ domain: (await metadata.domains.get(domain))?.name ?? domain, host, points: all.map(nameOfState) },
+      domain: (await metadata.domains.get(domain))?.name ?? domain,
+      host,
+      points: all.map(nameOfState),
       ...(name !== undefined && { point: name }),
     });
   }

@@ -31,9 +31,9 @@ import type { SpareCores } from "../../system/spare-cores.ts";
 import { untilAborted } from "../../system/turns.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
-import { codec } from "../migration/session.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { differingDigests, readBlocks } from "../transfer/block-reader.ts";
+import { codec } from "../transfer/codec.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import { Several } from "../transfer/several.ts";
@@ -235,8 +235,11 @@ export class OutgoingPoint {
       try {
         const files = await domains.vbdsOf(domain);
         const accepted = await talk.begin({
-          ...{ type: "begin", version: PROTOCOL_VERSION, migration: randomUUID() },
-          ...{ generation: domain.generation, domain: domains.describe(domain) },
+          type: "begin",
+          version: PROTOCOL_VERSION,
+          migration: randomUUID(),
+          generation: domain.generation,
+          domain: domains.describe(domain),
           dataBytes: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
         });
         return await work(talk, accepted);

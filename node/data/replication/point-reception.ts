@@ -273,7 +273,10 @@ export class PointReception {
     const { hostName, domains, room } = this.#parts;
     const { domain, generation, dataBytes, migration } = this.#begin;
     const { copies, need, doubt } = await examineCopies(this.#parts, {
-      ...{ domain, generation, source: this.#channel.peer, bytesNeeded: dataBytes },
+      domain,
+      generation,
+      source: this.#channel.peer,
+      bytesNeeded: dataBytes,
       // A point brings only disks, so treat the domain as off: it needs no memory here.
       isOff: true,
       hypervisor: domains.hypervisorFor(domain),
@@ -325,7 +328,14 @@ export class PointReception {
     const source = this.#channel.peer;
     const { id, name, hypervisor, memoryBytes, config } = domain;
     const record: DomainRecord = {
-      ...{ id, name, hypervisor, memoryBytes, config, generation, owner: source, state: "away" },
+      id,
+      name,
+      hypervisor,
+      memoryBytes,
+      config,
+      generation,
+      owner: source,
+      state: "away",
       vbds: domain.vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes })),
       createdAt: known?.createdAt ?? clock.wallMs(),
     };
@@ -414,7 +424,9 @@ export class PointReception {
     const logs = changed.map(({ population }, vbd) => ({ vbd: domain.vbds[vbd]!.name, blocks: population }));
     await kept.advance(domain.id, await wholeCommit(this.#parts, domain, record), {
       newest: { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) },
-      ...{ undo: arriving.undo, logs, keep: this.#keep },
+      undo: arriving.undo,
+      logs,
+      keep: this.#keep,
     });
     this.#arriving = undefined;
     this.isWhole = true;

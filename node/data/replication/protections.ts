@@ -122,7 +122,9 @@ export class Protections {
     });
     const { point, state } = (await metadata.protections.list(id)).find((each) => each.host === host) ?? {};
     const record: ScheduledRecord = {
-      ...{ domain: id, host, everyMs },
+      domain: id,
+      host,
+      everyMs,
       ...(point && { point }),
       ...(state && { state }),
       ...(bandwidth && bandwidth.length > 0 && { bandwidth: [...bandwidth] }),

@@ -52,7 +52,9 @@ export function lookOf(
   const since = copies?.since(host, point);
   const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
   return {
-    ...{ host, everyMs, ...more },
+    host,
+    everyMs,
+    ...more,
     ...(point && { point }),
     ...(problem !== undefined && { problem }),
     ...(isLast && { isLast }),

@@ -62,7 +62,9 @@ export async function watchOver(
       : [END_ON_XEN, places.xl, xenName];
   const shell = spawn("sh", ["-c", script, "sojourn-try", ...words], {
     // In a session of its own, so that a signal for the daemon does not end it.
-    ...{ detached: true, cwd: "/", env: { PATH: xenPath() } },
+    detached: true,
+    cwd: "/",
+    env: { PATH: xenPath() },
     stdio: ["pipe", "ignore", "ignore"],
   });
   await begun(shell);

@@ -75,7 +75,9 @@ function xenSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): s
   // Leave the domain's display and the names of its cards free: the domain may be adopted here at any time.
   const { vncdisplay: _display, ...others } = options;
   return JSON.stringify({
-    ...{ ...config, backend: "phy", options: { ...others, on_crash: "preserve" } },
+    ...config,
+    backend: "phy",
+    options: { ...others, on_crash: "preserve" },
     vifs: vifs.map(({ vifname: _name, script: _script, ip: _ip, ...vif }) => ({
       ...vif,
       bridge: bridge ?? NO_NETWORK,

@@ -110,7 +110,10 @@ export class Trial extends Reading<TrialOutcome> {
     const server = new NbdServer({ exports });
     this.defer(() => server.stop());
     return new LibvirtTrialGuest({
-      ...{ virsh: new Virsh(libvirt.virsh), runDir: paths.runDir, bridge: this.#wish.bridge, diskBytes },
+      virsh: new Virsh(libvirt.virsh),
+      runDir: paths.runDir,
+      bridge: this.#wish.bridge,
+      diskBytes,
       filesFolder: filesFolderOf(placesOf(this.#parts), this.#guest),
       serveExports: (unixPath) => server.listen({ unixPath }),
     });

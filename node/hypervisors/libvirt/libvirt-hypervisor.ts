@@ -388,8 +388,12 @@ export class LibvirtHypervisor implements Hypervisor {
     const machine = await this.#definitions.settle(spec, "xml");
     await elsewhere.arrives(uuid, pathsOf(spec));
     const began = LibvirtTaker.begin({
-      ...{ virsh, uuid, name: readDomain(xml).name, pipePath: join(folder.path, "memory") },
-      ...{ xml: machine, frozen: this.#frozen },
+      virsh,
+      uuid,
+      name: readDomain(xml).name,
+      pipePath: join(folder.path, "memory"),
+      xml: machine,
+      frozen: this.#frozen,
       began: (restored) => {
         restored.then(() => this.#restored.add(restored)).catch(() => undefined);
         arriving.set(uuid, restored);

@@ -56,8 +56,14 @@ export function parseXml(text: string): XmlElement {
     } else if (name !== undefined) {
       const words = text.slice(lineStart, text.indexOf("\n", at) >>> 0).trim();
       const found: Open = {
-        ...{ name, attributes: attributesOf(attributes), children: [], text: "" },
-        ...{ line, words, start: at, end },
+        name,
+        attributes: attributesOf(attributes),
+        children: [],
+        text: "",
+        line,
+        words,
+        start: at,
+        end,
       };
       within.children.push(found);
       if (isEmpty === "") open.push(found);

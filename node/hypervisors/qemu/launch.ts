@@ -56,11 +56,18 @@ export async function launchDomain(
     const guardedArgs = [
       ...(guard.sandbox === undefined ? [] : ["-sandbox", guard.sandbox]),
       ...qemuArguments({ ...spec, vbds: asGuestsSee(spec.vbds) }, config, {
-        ...{ folder, host, mode, opened: opened.names },
+        folder,
+        host,
+        mode,
+        opened: opened.names,
       }),
     ];
     const launched = await launchQemu(folder, {
-      ...{ executable, args: guardedArgs, qmp, onExit, secondsMax },
+      executable,
+      args: guardedArgs,
+      qmp,
+      onExit,
+      secondsMax,
       guarded: { ids, opened },
     });
     await limitQemu(launched.pid, spec);

@@ -43,7 +43,10 @@ export async function nextMachine(
   await folder.create(spec.id, { mode: "incoming", spec });
   try {
     const { lease } = await launchQemu(folder, {
-      ...{ executable: host.executable, args, qmp, secondsMax: LIFE_SECONDS },
+      executable: host.executable,
+      args,
+      qmp,
+      secondsMax: LIFE_SECONDS,
       onExit: () => undefined,
     });
     try {

@@ -346,7 +346,13 @@ export class QemuHypervisor implements Hypervisor {
     await folder.create(spec.id, { mode, spec });
     this.#resetFaults.forget(folder);
     const { pid, lease, uid } = await launchDomain(folder, {
-      ...{ spec, config, mode, args, host: this.#host, qmp: this.#qmp, guestSockets: this.#guestSockets },
+      spec,
+      config,
+      mode,
+      args,
+      host: this.#host,
+      qmp: this.#qmp,
+      guestSockets: this.#guestSockets,
       log: this.#log,
       onExit: (exit) => this.#log?.info("QEMU ended", { domain: spec.id, ...exit }),
     });

@@ -76,7 +76,12 @@ export class Trials {
     await folder.create(id, { mode: "incoming", spec });
     try {
       const { lease } = await launchDomain(folder, {
-        ...{ ...this.#parts, spec, config, args, mode: "incoming", secondsMax: LIFE_SECONDS },
+        ...this.#parts,
+        spec,
+        config,
+        args,
+        mode: "incoming",
+        secondsMax: LIFE_SECONDS,
         onExit: () => undefined,
       });
       try {
@@ -100,7 +105,8 @@ function withoutOwnParts({ kernel: _kernel, initrd: _initrd, nics, ...config }: 
   return {
     ...config,
     nics: nics.map(({ backend, ...nic }) => ({
-      ...{ ...nic, mac: ANY_MAC },
+      ...nic,
+      mac: ANY_MAC,
       backend: backend.type === "bridge" ? backend : { type: "user" },
     })),
   };

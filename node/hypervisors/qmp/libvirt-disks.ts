@@ -74,7 +74,9 @@ function qcow2Disk(storage: BlockNodeInfo, format: BlockNodeInfo): LibvirtDisk {
   if (format.ro || format.image["backing-filename"] !== undefined)
     throw new Error(`${storage.image.filename} is one of several files of a disk`);
   return {
-    ...{ device: "", upper: undefined, isOnUpper: false },
+    device: "",
+    upper: undefined,
+    isOnUpper: false,
     node: { ...storage, "node-name": storage["node-name"]! },
     format: { ...format, "node-name": format["node-name"]! },
   };

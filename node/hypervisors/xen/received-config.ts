@@ -62,7 +62,8 @@ const Received = z
       /** The memory that the guest has now. It is less than `max_memkb` if the guest has given memory back. */
       target_memkb: Kib.optional(),
       video_memkb: Kib.max(VIDEO_MEMORY_KIB_MAX).optional(),
-      ...{ max_grant_frames: GrantFrames, max_maptrack_frames: GrantFrames },
+      max_grant_frames: GrantFrames,
+      max_maptrack_frames: GrantFrames,
       max_grant_version: z.int().min(1).max(2).optional(),
       // The other host may have another scheduler, whose values mean nothing here.
       sched_params: z
@@ -75,9 +76,13 @@ const Received = z
     }),
     disks: z.array(Disk).default([]),
     nics: z.array(Nic).max(NICS_MAX).default([]),
-    ...{ vfbs: Screens, vkbs: Screens },
-    ...{ on_poweroff: Ignored, on_reboot: Ignored, on_watchdog: Ignored },
-    ...{ on_crash: Ignored, on_soft_reset: Ignored },
+    vfbs: Screens,
+    vkbs: Screens,
+    on_poweroff: Ignored,
+    on_reboot: Ignored,
+    on_watchdog: Ignored,
+    on_crash: Ignored,
+    on_soft_reset: Ignored,
   })
   // Refuse devices of any other kind, because the guest would lose them here.
   .catchall(None);
@@ -156,8 +161,11 @@ function detailsOf(
   const memoryBytes = Math.min(maxBytes, targetBytes);
   const { max_grant_frames, max_maptrack_frames, max_grant_version, sched_params, arch_x86 } = machine;
   const settings = {
-    ...{ max_grant_frames, max_maptrack_frames, max_grant_version },
-    ...{ cpu_weight: sched_params?.weight, cap: sched_params?.cap },
+    max_grant_frames,
+    max_maptrack_frames,
+    max_grant_version,
+    cpu_weight: sched_params?.weight,
+    cap: sched_params?.cap,
     maxvcpus: config.options.maxvcpus ?? config.cpus,
     maxmem: memoryBytes < maxBytes ? maxBytes / MIB : undefined,
     videoram: config.type === "hvm" && videoKib > 0 ? Math.ceil(videoKib / KIB) : undefined,

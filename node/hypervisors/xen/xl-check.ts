@@ -13,8 +13,15 @@ const MIB = 1 << 20;
 
 /** For each of our settings that xl calls differently: the names of xl's settings. */
 const XL_KEYS: Readonly<Record<string, readonly string[]>> = {
-  ...{ cpus: ["vcpus"], initrd: ["ramdisk"], append: ["cmdline", "extra", "root"], tscMode: ["tsc_mode"] },
-  ...{ vifs: ["vif"], vdevs: ["disk"], readOnly: ["disk"], noDiscard: ["disk"], cdroms: ["disk"] },
+  cpus: ["vcpus"],
+  initrd: ["ramdisk"],
+  append: ["cmdline", "extra", "root"],
+  tscMode: ["tsc_mode"],
+  vifs: ["vif"],
+  vdevs: ["disk"],
+  readOnly: ["disk"],
+  noDiscard: ["disk"],
+  cdroms: ["disk"],
 };
 
 export function refusedByHosts(

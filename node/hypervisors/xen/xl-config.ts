@@ -39,7 +39,10 @@ export function xlConfig(
   const places = spec.vbds.map(({ name }) => placeOf({ id: spec.id, name }, config));
   const pathOf = (name: string): string => (running ? join(host.kernelFolder, name) : kernelFile(name, host));
   return textOf(spec, config, {
-    ...{ host, places, pathOf, running },
+    host,
+    places,
+    pathOf,
+    running,
     more: config.backend === "qdisk" ? qdiskLines(spec.id) : [],
   });
 }

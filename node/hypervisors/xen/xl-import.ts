@@ -177,8 +177,19 @@ const TAKERS: Record<string, Taker> = {
 export function importXl(text: string, options: XlImportOptions = {}): XlImport {
   const { defaults = {}, type: way, file = "FILE" } = options;
   const draft: Draft = {
-    ...{ name: "", memoryBytes: 0, vbds: [], config: {}, notes: [], unread: [], defaults },
-    ...{ kernel: "", ramdisk: "", root: "", extra: "", maxmemBytes: undefined, disks: [] },
+    name: "",
+    memoryBytes: 0,
+    vbds: [],
+    config: {},
+    notes: [],
+    unread: [],
+    defaults,
+    kernel: "",
+    ramdisk: "",
+    root: "",
+    extra: "",
+    maxmemBytes: undefined,
+    disks: [],
   };
   const problems: XlImportProblem[] = [];
   const settings = readSettings(text);
@@ -376,7 +387,8 @@ function missing(
     problems.push({ line: 1, reason: "it has no memory", remedy: "memory = 1024" });
   if (!isDiskRefused && disks.every(({ isCdrom }) => isCdrom))
     problems.push({
-      ...{ line: lineOf("disk"), reason: "it has no disk" },
+      line: lineOf("disk"),
+      reason: "it has no disk",
       remedy: "disk = [ '/dev/vg/web,raw,xvda,rw' ]",
     });
   if (maxmemBytes !== undefined && maxmemBytes < memoryBytes)

@@ -98,13 +98,11 @@ export class Hosts {
         return [[voter, ms > leaseFromMs && older(ms) > NOW - MODEL_TIMES.suspendMs ? older(ms) : LONG_AGO]];
       });
       return this.states.of({
-        ...{
-          ...state,
-          quietUntilMs: NOW,
-          askedAtMs: NOW,
-          reachedSinceMs: undefined,
-          grants: Object.fromEntries(grants),
-        },
+        ...state,
+        quietUntilMs: NOW,
+        askedAtMs: NOW,
+        reachedSinceMs: undefined,
+        grants: Object.fromEntries(grants),
         startedAtMs: record === undefined || record.isBlank ? older(state.startedAtMs) : LONG_AGO,
         boundUntilMs: older(state.boundUntilMs, NOW),
         leaseFromMs: isLeased ? older(leaseFromMs) : undefined,

@@ -116,7 +116,8 @@ export class World {
       movingTo: this.isLeaving(host) ? NAMES[1] : undefined,
       copy: copy === 0 || this.owns(host) ? undefined : copy,
       invited: invited === 0 ? undefined : { born: invited >> 4, number: invited & 15 },
-      ...{ isStopped: false, isFit: true },
+      isStopped: false,
+      isFit: true,
     };
   }
 
@@ -152,8 +153,10 @@ export class World {
     if (answer === 0) return;
     const { requests, answers } = this.context.hosts;
     this.take(to, `answered ${from} ${request} ${answer}`, () => ({
-      ...{ type: "answered", from: NAMES[from]! },
-      ...{ request: requests.get(request), answer: answers.get(answer) },
+      type: "answered",
+      from: NAMES[from]!,
+      request: requests.get(request),
+      answer: answers.get(answer),
     }));
   }
 

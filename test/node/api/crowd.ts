@@ -38,18 +38,33 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     for (let number = 0; number < domainsEach; number++) {
       const domain = `domain-${index}-${number}`;
       const said: Placement = {
-        ...{ domain, name: domain, host, hostName, generation: 3, state: "running", memoryBytes: 1 << 30 },
+        domain,
+        name: domain,
+        host,
+        hostName,
+        generation: 3,
+        state: "running",
+        memoryBytes: 1 << 30,
         vbds: [{ name: "root", sizeBytes: 1 << 32 }],
         replicas: [{ host: copyOn, generation: 2, atMs: timeMs, dirtyBlocks: 512 }],
-        ...{ seq: timeMs + number, timeMs },
+        seq: timeMs + number,
+        timeMs,
       };
       const octets = placementOctets(said);
       const signed = Buffer.from(joinPlacement(said, { octets, signature: sign(octets) }).octets);
       const { generation, state, seq } = said;
       await alpha.metadata.placements.put(
         {
-          ...{ domain, name: domain, host, hostName, generation, state, seq },
-          ...{ updatedAt: timeMs, from: host, signed: signed.toString("base64") },
+          domain,
+          name: domain,
+          host,
+          hostName,
+          generation,
+          state,
+          seq,
+          updatedAt: timeMs,
+          from: host,
+          signed: signed.toString("base64"),
         },
         { sync: false },
       );
@@ -62,11 +77,22 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
   const migrations = new MigrationBook(Date.now);
   const known = { hostName: alpha.name, membership, placements, peers, migrations };
   const parts = {
-    ...{ ...known, self: alpha.id, dataDir: ".", metadata, startedAtMs: Date.now() },
-    ...{ cluster: { list: () => undefined }, happenings: new Happenings({ ...known, now: Date.now }) },
-    ...{ addresses: () => [], domainCount: async () => 0, freeBytes: async () => 0 },
-    ...{ putAway: { has: () => false }, hypervisors: async () => [], doubts: async () => [] },
-    ...{ httpUrl: () => undefined, httpTaken: () => undefined, clock: new ClusterClock(systemClock) },
+    ...known,
+    self: alpha.id,
+    dataDir: ".",
+    metadata,
+    startedAtMs: Date.now(),
+    cluster: { list: () => undefined },
+    happenings: new Happenings({ ...known, now: Date.now }),
+    addresses: () => [],
+    domainCount: async () => 0,
+    freeBytes: async () => 0,
+    putAway: { has: () => false },
+    hypervisors: async () => [],
+    doubts: async () => [],
+    httpUrl: () => undefined,
+    httpTaken: () => undefined,
+    clock: new ClusterClock(systemClock),
     narrowPaths: () => [],
     data: () => ({ problemOf: async () => undefined }),
   };

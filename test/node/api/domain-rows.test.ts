@@ -15,14 +15,26 @@ async function stage() {
   await metadata.domains.put(domainRecord({ id: "web", owner: "beta", state: "away" }), { sync: true });
   const claims = ["web", "db"].map((domain) => ({
     claim: {
-      ...{ domain, name: domain, host: "beta", hostName: "beta", generation: 1, state: "running" },
-      ...{ memoryBytes: 0, vbds: [], replicas: [], timeMs: 0 },
+      domain,
+      name: domain,
+      host: "beta",
+      hostName: "beta",
+      generation: 1,
+      state: "running",
+      memoryBytes: 0,
+      vbds: [],
+      replicas: [],
+      timeMs: 0,
     },
     others: [],
   }));
   const migrations = new MigrationBook(() => 0);
   const parts = {
-    ...{ self: "alpha", hostName: "alpha", metadata, migrations, peers: { nameOf: (host: string) => host } },
+    self: "alpha",
+    hostName: "alpha",
+    metadata,
+    migrations,
+    peers: { nameOf: (host: string) => host },
     placements: {
       views: () => claims,
       view: (id: string) => claims.find(({ claim }) => claim.domain === id),

@@ -31,7 +31,11 @@ async function begin() {
     return () => undefined;
   };
   const happenings = new Happenings({
-    ...{ hostName: "alpha", past, migrations, now: () => 1000, peers: { nameOf: (host) => host } },
+    hostName: "alpha",
+    past,
+    migrations,
+    now: () => 1000,
+    peers: { nameOf: (host) => host },
     membership: { views: () => [], onChange: listen },
     placements: { views: () => [], view: () => undefined, onChange: () => () => undefined },
   });

@@ -30,9 +30,13 @@ describe("events that other hosts tell", () => {
   function begin(): Happenings {
     const none = { views: () => [], view: () => undefined, onChange: () => () => undefined };
     const happenings = new Happenings({
-      ...{ hostName: "alpha", past: [own(1, -61, "db crashed on beta"), own(2, -60, "web runs on beta")] },
-      ...{ membership: none, placements: none, peers: { nameOf: (host) => host } },
-      ...{ migrations: new MigrationBook(() => STARTED_MS), now: () => STARTED_MS },
+      hostName: "alpha",
+      past: [own(1, -61, "db crashed on beta"), own(2, -60, "web runs on beta")],
+      membership: none,
+      placements: none,
+      peers: { nameOf: (host) => host },
+      migrations: new MigrationBook(() => STARTED_MS),
+      now: () => STARTED_MS,
     });
     happenings.start();
     return happenings;
@@ -65,8 +69,12 @@ describe("events that other hosts tell", () => {
       return () => undefined;
     };
     learnMissedEvents({
-      ...{ happenings, reader: { read: read as never }, peers: { nameOf: (host) => host } },
-      ...{ log: NO_LOG, now: () => clock.nowMs, membership: { views: () => [], onChange } },
+      happenings,
+      reader: { read: read as never },
+      peers: { nameOf: (host) => host },
+      log: NO_LOG,
+      now: () => clock.nowMs,
+      membership: { views: () => [], onChange },
     });
     return {
       clock,
@@ -202,8 +210,14 @@ test("from each host only that is taken which it alone knows of a domain's histo
 });
 
 const moving: Migration = {
-  ...{ id: "m-1", domain: "id-1", name: "web", fromName: "beta", toName: "gamma", state: "running" },
-  ...{ domainIs: "at-source", progress },
+  id: "m-1",
+  domain: "id-1",
+  name: "web",
+  fromName: "beta",
+  toName: "gamma",
+  state: "running",
+  domainIs: "at-source",
+  progress,
 };
 const report = { ...hopReport, migration: "m-1" };
 
@@ -213,7 +227,9 @@ function partsFor(answer: () => readonly Migration[], at = "beta") {
   const status = { of: "alive" };
   const migrations = new MigrationBook(() => clock.nowMs);
   const parts = {
-    ...{ migrations, hostName: "alpha", log: { debug: () => undefined } },
+    migrations,
+    hostName: "alpha",
+    log: { debug: () => undefined },
     peers: { nameOf: (host: string) => host, find: (name: string) => ({ host: name }) },
     membership: { views: () => [{ host: "beta", status: "alive" }], statusOf: () => status.of },
     placements: {

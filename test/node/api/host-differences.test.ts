@@ -58,7 +58,11 @@ async function partsOf({
     },
   };
   return {
-    ...{ self: "self", hostName: "alpha", metadata, log: NO_LOG, data: () => data },
+    self: "self",
+    hostName: "alpha",
+    metadata,
+    log: NO_LOG,
+    data: () => data,
     peers: {
       ask: async () => asker,
       views: () => [{ host: "beta", hostName: "beta" }],
@@ -83,7 +87,8 @@ function migrate(parts: ApiParts) {
 test("a domain that could not run at the destination does not migrate, and the error says why", async () => {
   const parts = await partsOf({ answer: [OLDER, NO_BRIDGE] });
   await expect(migrate(parts)).rejects.toMatchObject({
-    ...{ code: "HOST_UNFIT", message: "the domain cannot run on beta: it has no bridge lan" },
+    code: "HOST_UNFIT",
+    message: "the domain cannot run on beta: it has no bridge lan",
   });
   expect(migrated).toBe(0);
 });

@@ -91,7 +91,11 @@ test.each([
 
 test("in a list, a name means this host's own domain, then one that exists, and never one of two", () => {
   const row = (id: string, host: string, state: "running" | "gone" = "running") => ({
-    ...{ ...domainRow, id, host, hostName: host, state },
+    ...domainRow,
+    id,
+    host,
+    hostName: host,
+    state,
   });
   const beta = row("b", "beta");
   expect(rowCalled([row("g", "gamma"), row("a", "alpha")], "web", "alpha").id).toBe("a");

@@ -6,8 +6,16 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 
 const RECORD: DomainRecord = {
-  ...{ id: "d", name: "web", hypervisor: "wasm", memoryBytes: 1, config: "{}", vbds: [] },
-  ...{ generation: 4, owner: "self", state: "stopped", createdAt: 0 },
+  id: "d",
+  name: "web",
+  hypervisor: "wasm",
+  memoryBytes: 1,
+  config: "{}",
+  vbds: [],
+  generation: 4,
+  owner: "self",
+  state: "stopped",
+  createdAt: 0,
 };
 
 /**
@@ -19,7 +27,9 @@ async function stage(record: DomainRecord, parts: Partial<PurgeParts>) {
   await metadata.domains.put(record, { sync: true });
   const purged: string[] = [];
   const all = {
-    ...{ self: "self", metadata, peers: { nameOf: (host: string) => host } },
+    self: "self",
+    metadata,
+    peers: { nameOf: (host: string) => host },
     membership: { statusOf: () => "alive" },
     placements: { view: () => undefined },
     recovery: { unfenced: async () => undefined },
@@ -59,7 +69,10 @@ test("a domain is not purged while a host that it was adopted from may still run
   ];
   for (const [claim, stray] of claims) {
     const recovery = new Recovery({
-      ...{ self: "self", isMember: () => true, nameOf: (host: string) => host, log: { info() {} } },
+      self: "self",
+      isMember: () => true,
+      nameOf: (host: string) => host,
+      log: { info() {} },
       custody: { chain: async () => [{ certificate }] },
       asker: {
         custody: async () => {

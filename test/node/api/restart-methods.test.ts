@@ -22,7 +22,10 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
   await metadata.domains.put(WEB, { sync: false });
   let guard: GuardWish = { voters: [], patience: 1 };
   return {
-    ...{ self: "alpha", hostName: "alpha", metadata, migrations: new MigrationBook(() => 0) },
+    self: "alpha",
+    hostName: "alpha",
+    metadata,
+    migrations: new MigrationBook(() => 0),
     peers: { views: () => hosts.map((host) => ({ host, hostName: host })), nameOf: (host: string) => host },
     placements: { view: () => undefined, laterStay: () => undefined },
     membership: { active: () => hosts, view: (host: string) => ({ freeBytes: 100 - hosts.indexOf(host) }) },
@@ -35,7 +38,11 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
       whyNoVoter: async () => undefined,
       begin: async (_: string, wish: GuardWish) => void (guard = wish),
       look: () => ({
-        ...{ role: "holder", answering: guard.voters, leaseMs: 12_000, fitness, fastClocks: [] },
+        role: "holder",
+        answering: guard.voters,
+        leaseMs: 12_000,
+        fitness,
+        fastClocks: [],
         claim: { guard, owner: "alpha", copies, since: 1, term: 1, wish: "on" },
       }),
     },

@@ -14,16 +14,17 @@ const GIB = 2 ** 30;
 function row(name: string, restart: Partial<Restart>): DomainRow {
   const voters = ["alpha", "beta", "gamma"].map((host) => ({ host, hostName: host, answers: true }));
   return {
-    ...{
-      id: name,
-      name,
-      state: "running",
-      host: "alpha",
-      hostName: "alpha",
-      generation: 1,
-      memoryBytes: 2 * GIB,
-    },
-    ...{ vbds: [], replicas: [], seenBy: "alpha", ageSeconds: 0 },
+    id: name,
+    name,
+    state: "running",
+    host: "alpha",
+    hostName: "alpha",
+    generation: 1,
+    memoryBytes: 2 * GIB,
+    vbds: [],
+    replicas: [],
+    seenBy: "alpha",
+    ageSeconds: 0,
     restart: {
       state: "ready",
       says: "so it is",
@@ -84,7 +85,10 @@ it("the metrics have the memory that a host lacks, the untried copies, and other
   const claim = { guard, owner: "gamma", copies: ["beta"], wish: "on" };
   const silentMs: Record<string, number | undefined> = { lost: 120_000, heard: undefined };
   const parts = {
-    ...{ self: "alpha", hostName: "alpha", metadata, membership: { statusOf: () => "dead" } },
+    self: "alpha",
+    hostName: "alpha",
+    metadata,
+    membership: { statusOf: () => "dead" },
     peers: { views: () => [], nameOf: (host: string) => host },
     placements: { view: (id: string) => ({ claim: { name: `${id}-shop` } }) },
     guards: {

@@ -128,7 +128,10 @@ export const domainDetail: DomainDetail = {
   hypervisor: "wasm",
   vbdFiles: [
     {
-      ...{ name: "root", path: "/srv/root.img", attachment: "nbd", bytesAllocated: 100 * MIB },
+      name: "root",
+      path: "/srv/root.img",
+      attachment: "nbd",
+      bytesAllocated: 100 * MIB,
       uri: "nbd+unix:///root-3-9f-read?socket=/run/nbd.sock",
     },
     { name: "data", path: "/dev/vg/data", attachment: "qmp, native" },
@@ -214,24 +217,31 @@ export const historyRows: readonly HistoryRow[] = [
 ];
 
 export const status: Status = {
-  ...{ isFine: true, sentence: "All is well.", wants: [], hostName: "alpha", at: "2026-01-02T03:04:05Z" },
+  isFine: true,
+  sentence: "All is well.",
+  wants: [],
+  hostName: "alpha",
+  at: "2026-01-02T03:04:05Z",
   counts: { hosts: 1, hostsAlive: 1, domains: 1, domainsRunning: 1, migrations: 0 },
 };
 
 export const custodyReport: CustodyReport = {
-  ...{
-    domain: domainRow.id,
-    name: "web",
-    certificates: [],
-    problems: [],
-    incomplete: [],
-    gaps: [],
-    cutOff: [],
-  },
-  ...{ seenBy: "alpha", ageSeconds: 0 },
+  domain: domainRow.id,
+  name: "web",
+  certificates: [],
+  problems: [],
+  incomplete: [],
+  gaps: [],
+  cutOff: [],
+  seenBy: "alpha",
+  ageSeconds: 0,
 };
 
 export const readyRestart: NonNullable<DomainRow["restart"]> = {
-  ...{ state: "ready", says: "beta would take over", takesOver: "beta" },
-  ...{ voters: [], patience: 1, term: 1 },
+  state: "ready",
+  says: "beta would take over",
+  takesOver: "beta",
+  voters: [],
+  patience: 1,
+  term: 1,
 };

@@ -76,12 +76,13 @@ test.each(["own", "away"])(
           all.map(({ generations }) => ({ hypervisorState: "running", lacking: generations.map(() => 7) })),
       };
       const parts = {
-        ...{ self: "alpha", hostName: "alpha", migrations: new MigrationBook(() => 0) },
-        ...{ metadata: counted("metadata", metadata), data: () => counted("data", data) },
-        ...{
-          peers: { nameOf: (host: string) => host },
-          placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
-        },
+        self: "alpha",
+        hostName: "alpha",
+        migrations: new MigrationBook(() => 0),
+        metadata: counted("metadata", metadata),
+        data: () => counted("data", data),
+        peers: { nameOf: (host: string) => host },
+        placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
         guards: { look: () => undefined },
       } as unknown as ApiParts;
       const rows = await domainRows(parts);
@@ -109,10 +110,16 @@ test.each(["web", "db"])(
       await put("meant", name);
       for (let number = 0; number < count; number++) await put(`other-${number}`);
       const parts = {
-        ...{ self: "alpha", hostName: "alpha", dataDir: ".", metadata, putAway: new Set() },
-        ...{ peers: { nameOf: (host: string) => host }, cluster: { list: () => undefined } },
+        self: "alpha",
+        hostName: "alpha",
+        dataDir: ".",
+        metadata,
+        putAway: new Set(),
+        peers: { nameOf: (host: string) => host },
+        cluster: { list: () => undefined },
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
-        ...{ guards: { look: () => undefined }, recovery: { cameFrom: async () => undefined } },
+        guards: { look: () => undefined },
+        recovery: { cameFrom: async () => undefined },
         data: () => ({ lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }] }),
       } as unknown as ApiParts;
       const show: ApiHandlers["show"] = ({ domain }) => showDomain(parts, domain);
@@ -141,7 +148,8 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
     for (const [host, generation] of [...Object.entries({ "host-7": 2, "host-31": 5, "host-50": 4 })])
       await metadata.replicas.put({ domain: "web", host, generation, updatedAt: 1 }, { sync: false });
     const parts = {
-      ...{ metadata, self: "alpha" },
+      metadata,
+      self: "alpha",
       membership: {
         views: () =>
           hosts.map((host, number) => ({
@@ -157,7 +165,9 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
           asked.push(host);
           const copies = [{ kind: "none" }];
           return {
-            ...{ host, moves: async () => [], differences: async () => [] },
+            host,
+            moves: async () => [],
+            differences: async () => [],
             probe: async () => (refusing.includes(host) ? { refusal: "it is full" } : { copies }),
           };
         },
@@ -219,11 +229,9 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
   test("the domains of a drained host are spread over the hosts", async () => {
     const views = Array.from({ length: 59 }, (_, number) => ({ host: `host-${number}`, freeBytes: 1 << 30 }));
     const parts = {
-      ...{
-        metadata: new MemoryMetadata(),
-        membership: { views: () => views },
-        peers: { views: () => views },
-      },
+      metadata: new MemoryMetadata(),
+      membership: { views: () => views },
+      peers: { views: () => views },
       guards: { look: () => undefined },
     } as unknown as ApiParts;
     const first = await Promise.all(

@@ -29,8 +29,14 @@ const fine: StatusFacts = {
 };
 
 const migration: Migration = {
-  ...{ id: "m-1", domain: domainRow.id, name: "web", fromName: "alpha", toName: "beta" },
-  ...{ state: "running", domainIs: "at-source", progress },
+  id: "m-1",
+  domain: domainRow.id,
+  name: "web",
+  fromName: "alpha",
+  toName: "beta",
+  state: "running",
+  domainIs: "at-source",
+  progress,
 };
 
 describe("when a user asks for the status", () => {
@@ -73,11 +79,15 @@ describe("when a user asks for the status", () => {
 
   const stuck = { ...migration, linkLostAt: "2026-01-02T03:02:05Z" };
   const failed: Migration = {
-    ...{ ...migration, state: "failed", endedAt: "2026-01-02T03:00:00Z" },
+    ...migration,
+    state: "failed",
+    endedAt: "2026-01-02T03:00:00Z",
     problem: { code: "MIGRATION_FAILED", message: "a read error" },
   };
   const burnt: MemberRow = {
-    ...{ ...alpha, self: false, state: "revoked" },
+    ...alpha,
+    self: false,
+    state: "revoked",
     revoked: { byName: "beta", reason: "it burned" },
   };
   const newer = { hostName: "beta", generation: 4 };
@@ -282,7 +292,8 @@ describe("when a user asks for the status", () => {
     const copy = { host: beta.host, hostName: "beta", everySeconds: 60, point };
     const protectedRow = (late?: string): DomainRow => ({
       ...domainRow,
-      ...{ replicas: [], protection: [{ ...copy, ...(late && { late }) }] },
+      replicas: [],
+      protection: [{ ...copy, ...(late && { late }) }],
     });
     expect(statusOf({ ...fine, domains: [protectedRow()] }).wants).toEqual([]);
     expect(statusOf({ ...fine, domains: [protectedRow("beta does not answer")] }).wants).toMatchObject([
@@ -336,7 +347,8 @@ describe("when a user asks for the status", () => {
     const facts = [fine, { ...fine, domains: [{ ...domainRow, state: "crashed" as const }] }];
     await using daemon = await startTestDaemon({ status: () => statusOf(facts.shift()!) });
     expect(await runSojourn(["status"], daemon)).toEqual({
-      ...{ code: 0, stderr: "" },
+      code: 0,
+      stderr: "",
       stdout: "1 of 2 domains run, and 2 hosts are up.\n",
     });
     const { code, stdout } = await runSojourn(["status", "--json"], daemon);

@@ -4,7 +4,10 @@ import { startTestDaemon } from "../api/test-daemon.ts";
 import { runSojourn } from "./run-sojourn.ts";
 
 const row = {
-  ...{ host: "12D3KooWBeta", hostName: "beta", since: "2026-01-02T03:04:05Z", by: "root (anna)" },
+  host: "12D3KooWBeta",
+  hostName: "beta",
+  since: "2026-01-02T03:04:05Z",
+  by: "root (anna)",
   commands: ["migrate", "cancel"] as const,
 };
 
@@ -50,7 +53,8 @@ test("`drain` and `undrain` of another host concern that host's domains only, at
     info: () => hostInfo,
     hosts: () => hostRows,
     list: () => [{ ...domainRow, id: "id-here" }, there, off],
-    ...{ stop: act, start: act },
+    stop: act,
+    start: act,
     drained: () => [
       { domain: off.id, name: "off", generation: off.generation },
       { domain: "id-here", name: "moved here meanwhile", generation: 1 },

@@ -82,7 +82,10 @@ describe("in the tables for people", () => {
   test("`plan` asks a few hosts of a large cluster, and says how to ask the others", async () => {
     const asked: unknown[] = [];
     const hosts = Array.from({ length: 60 }, (_, index) => ({
-      ...{ ...hostRows[1]!, host: `id-${index}`, hostName: `host-${index}`, self: index === 0 },
+      ...hostRows[1]!,
+      host: `id-${index}`,
+      hostName: `host-${index}`,
+      self: index === 0,
     }));
     await using daemon = await startTestDaemon({
       plan: ({ nearest }) => {

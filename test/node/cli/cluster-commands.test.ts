@@ -64,12 +64,25 @@ test("`watch` names the host that reports, and prints a line for each change unt
       const at = "2026-01-02T03:04:05.678Z";
       emit({ kind: "member", at, host: "b", hostName: "beta", from: "alive", to: "suspect" });
       emit({
-        ...{ kind: "migration", at, domain: "id-1", name: "web", fromName: "alpha", toName: "beta" },
-        ...{ state: "running", phase: "pre-copy" },
+        kind: "migration",
+        at,
+        domain: "id-1",
+        name: "web",
+        fromName: "alpha",
+        toName: "beta",
+        state: "running",
+        phase: "pre-copy",
       });
       emit({
-        ...{ kind: "domain", at, domain: "id-1", name: "web", host: "b", hostName: "beta", generation: 4 },
-        ...{ state: "running", conflict: ["gamma"] },
+        kind: "domain",
+        at,
+        domain: "id-1",
+        name: "web",
+        host: "b",
+        hostName: "beta",
+        generation: 4,
+        state: "running",
+        conflict: ["gamma"],
       });
       await new Promise((resolve) => signal.addEventListener("abort", resolve, { once: true }));
       return { ended: true };
@@ -91,8 +104,13 @@ test("`watch` names the host that reports, and prints a line for each change unt
 
 test("`recover` prints what it found, did and advises, and exits with 4 if the domain's place is unknown", async () => {
   const report: RecoverReport = {
-    ...{ domain: "id-1", name: "web", found: ["alpha: no guest"], did: [], where: "unknown" },
-    ...{ decision: "wait", advice: "beta may be running it" },
+    domain: "id-1",
+    name: "web",
+    found: ["alpha: no guest"],
+    did: [],
+    where: "unknown",
+    decision: "wait",
+    advice: "beta may be running it",
   };
   await using daemon = await startTestDaemon({ recover: () => report });
   const { code, stdout } = await runSojourn(["recover", "web"], daemon);
@@ -105,19 +123,25 @@ test("`recover` prints what it found, did and advises, and exits with 4 if the d
 });
 
 const custody: CustodyReport = {
-  ...{ domain: "id-1", name: "web", seenBy: "alpha", ageSeconds: 0, unreached: "beta" },
+  domain: "id-1",
+  name: "web",
+  seenBy: "alpha",
+  ageSeconds: 0,
+  unreached: "beta",
   certificates: [
     {
-      ...{
-        domain: "id-1",
-        kind: "adopted",
-        generation: 4,
-        from: "A",
-        to: "B",
-        fromName: "alpha",
-        toName: "beta",
-      },
-      ...{ previous: "none", digest: "unknown", timeMs: 0, word: "{}", signedBy: ["beta"] },
+      domain: "id-1",
+      kind: "adopted",
+      generation: 4,
+      from: "A",
+      to: "B",
+      fromName: "alpha",
+      toName: "beta",
+      previous: "none",
+      digest: "unknown",
+      timeMs: 0,
+      word: "{}",
+      signedBy: ["beta"],
     },
   ],
   problems: [],
@@ -171,9 +195,17 @@ test("`history --chain` needs no daemon, and says what is wrong with the file", 
 
 test('`migrate` prints "connecting" before the first connection, and "link down" only after one', async () => {
   const progress = {
-    ...{ migration: "m-77", fromName: "alpha", toName: "beta" },
-    ...{ phase: "negotiating", iteration: 0, sentBytes: 0, memoryBytes: 0, rateBytesPerSecond: 0 },
-    ...{ dirtyRateBytesPerSecond: 0, remainingBlocks: 0, connected: false },
+    migration: "m-77",
+    fromName: "alpha",
+    toName: "beta",
+    phase: "negotiating",
+    iteration: 0,
+    sentBytes: 0,
+    memoryBytes: 0,
+    rateBytesPerSecond: 0,
+    dirtyRateBytesPerSecond: 0,
+    remainingBlocks: 0,
+    connected: false,
   };
   await using daemon = await startTestDaemon({
     migrate: async (_, { emit }) => {
@@ -206,7 +238,9 @@ test.skipIf(!mayBeNameless)("a user who has a number and no name can use every c
   const args = ["recover", "web", "--adopt", "--reason", "it is off"];
   const { HOME: _, ...env } = environmentOf();
   const child = spawn(process.execPath, [EXECUTABLE, ...args], {
-    ...{ uid: 4242, gid: 4242, stdio: "ignore" },
+    uid: 4242,
+    gid: 4242,
+    stdio: "ignore",
     env: { ...env, SOJOURN_ADDR: daemon.socketPath },
   });
   expect(await once(child, "exit")).toEqual([0, null]);

@@ -132,7 +132,8 @@ describe("with `sojourn create`", () => {
         const args = ["create", "srv", "--memory", "1GiB", "--vbd", `root=${disk}`];
         const { code, stderr } = await runSojourn(args, daemon);
         expect({ code, stderr, seen }).toEqual({
-          ...{ code: 2, seen: [] },
+          code: 2,
+          seen: [],
           stderr: expect.stringMatching(
             /disk\.img is there already.*--hypervisor qemu or --hypervisor xen\?/,
           ),

@@ -43,8 +43,16 @@ let endTogether: boolean;
 let isGuarded: boolean;
 
 const record: DomainRecord = {
-  ...{ id: domainRow.id, name: "web", hypervisor: "wasm", memoryBytes: 1, config: "{}", vbds: [] },
-  ...{ generation: domainRow.generation, owner: SELF, state: "running", createdAt: 0 },
+  id: domainRow.id,
+  name: "web",
+  hypervisor: "wasm",
+  memoryBytes: 1,
+  config: "{}",
+  vbds: [],
+  generation: domainRow.generation,
+  owner: SELF,
+  state: "running",
+  createdAt: 0,
 };
 
 function nameOf(domain: string): string {
@@ -74,8 +82,16 @@ beforeEach(async () => {
   let notes: DrainNotes | undefined;
   daemon = await startTestDaemon({
     info: () => ({
-      ...{ host: SELF, hostName: "alpha", version: "1", protocolVersion: 1, pid: 1, startedAt: "" },
-      ...{ dataDir: daemon.folder, addresses: [], hypervisors: [], domains: 4 },
+      host: SELF,
+      hostName: "alpha",
+      version: "1",
+      protocolVersion: 1,
+      pid: 1,
+      startedAt: "",
+      dataDir: daemon.folder,
+      addresses: [],
+      hypervisors: [],
+      domains: 4,
       ...(hasQueue && { migrationsAtOnceMax: 1 }),
     }),
     list: () => OWN.map((row) => (isGuarded && row === domainRow ? { ...row, restart: readyRestart } : row)),
@@ -108,7 +124,11 @@ beforeEach(async () => {
     plan: ({ nearest }) => {
       if (nearest !== undefined && isOld) throw badParams("plan");
       return ["unfit", "beta", "gamma"].map((hostName, index) => ({
-        ...{ host: `id-${hostName}`, hostName, reachable: true, vbds: [], bytes: index },
+        host: `id-${hostName}`,
+        hostName,
+        reachable: true,
+        vbds: [],
+        bytes: index,
         ...(hostName === "unfit" && { differences: [{ text: "its processor lacks avx2", isFatal: true }] }),
       }));
     },
@@ -173,7 +193,10 @@ describe("with `sojourn drain`", () => {
 
   test("`drain --all` also moves the domains that are off, and those that it has to shut down first", async () => {
     const full = new NodeError("DESTINATION_MEMORY", {
-      ...{ host: "beta", neededBytes: 2, freeBytes: 1, reservedBytes: 0 },
+      host: "beta",
+      neededBytes: 2,
+      freeBytes: 1,
+      reservedBytes: 0,
     });
     refusals.set("migrate to beta id-of-mail", full);
     refusals.set("migrate to beta id-of-dead", full);
@@ -229,7 +252,8 @@ describe("with `sojourn drain`", () => {
     });
     const env = { SERVICE_RESULT: "success" };
     expect(await runSojourn(["drain"], { ...daemon, env })).toMatchObject({
-      ...{ code: 0, stdout: "stopped web\nstopped mail\n" },
+      code: 0,
+      stdout: "stopped web\nstopped mail\n",
     });
   });
 

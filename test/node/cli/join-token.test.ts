@@ -127,8 +127,11 @@ test("`join` asks the daemon at SOJOURN_ADDR, unless the command line names a da
 test("`invite` lists invitations and withdraws one by its id, and takes no other option with these", async () => {
   const withdrawn: string[] = [];
   const row = {
-    ...{ id: "0123456789abcdef", madeBy: "ada", usesLeft: 2 },
-    ...{ madeAt: "2026-01-02T03:04:05.678Z", expiresAt: "2026-01-02T04:04:05.678Z" },
+    id: "0123456789abcdef",
+    madeBy: "ada",
+    usesLeft: 2,
+    madeAt: "2026-01-02T03:04:05.678Z",
+    expiresAt: "2026-01-02T04:04:05.678Z",
   };
   await using daemon = await startTestDaemon({
     invitations: () => [row, { id: "old", expiresAt: row.expiresAt, usesLeft: 1 }],

@@ -30,7 +30,8 @@ test("a user without a daemon of his own is told of the host's daemon, unless he
   });
   const asked = { socketPath: "/nowhere/api.sock", words: ["list"], systemDir };
   expect(await withOwner(none, { ...asked, isNamed: false })).toMatchObject({
-    ...{ code: "CONTROL_NOT_PERMITTED", remedy: `\`${sudo} sojourn list --address ${socketPath}\`` },
+    code: "CONTROL_NOT_PERMITTED",
+    remedy: `\`${sudo} sojourn list --address ${socketPath}\``,
   });
   expect(await withOwner(none, { ...asked, isNamed: true })).toBe(none);
 });

@@ -77,12 +77,16 @@ describe.each(XL)("a recorded stream of xl $version", ({ version, passes, pages 
 describe("at a host that has kept a part of the guest's memory", () => {
   it.each<{ name: string; stream: Buffer; reader: Reader; finders: ExtentFinder[] }>([
     ...["7", "10"].map((version) => ({
-      ...{ name: `QEMU ${version}`, stream: recordedQemuStream(version) },
-      ...{ reader: new QemuExtents({ isFramed: false }), finders: [new QemuExtents(), new QemuExtents()] },
+      name: `QEMU ${version}`,
+      stream: recordedQemuStream(version),
+      reader: new QemuExtents({ isFramed: false }),
+      finders: [new QemuExtents(), new QemuExtents()],
     })),
     ...XL.map(({ version }) => ({
-      ...{ name: `xl ${version}`, stream: recordedXlStream(version) },
-      ...{ reader: new XlStreamReader(), finders: [new XenExtents(), new XenExtents()] },
+      name: `xl ${version}`,
+      stream: recordedXlStream(version),
+      reader: new XlStreamReader(),
+      finders: [new XenExtents(), new XenExtents()],
     })),
   ])("the recorded stream of $name arrives octet for octet", async ({ name, stream, reader, finders }) => {
     const frames = framesOf(stream, reader);

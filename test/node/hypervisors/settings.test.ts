@@ -17,7 +17,8 @@ test.each(["00:16:3E:0A:00:01", "00-16-3e-0a-00-01", " 00:16:3e:0a:00:01 "])(
       JSON.parse(QUESTIONS.create.params.parse({ ...common, config }).config);
     expect(stored(xen)).toEqual({ vifs: [{ mac: plain, bridge: "br0" }] });
     expect(stored(qemu)).toEqual({
-      ...{ nics: [{ mac: plain, backend: { type: "user" } }], append: `"mac": "${mac}"` },
+      nics: [{ mac: plain, backend: { type: "user" } }],
+      append: `"mac": "${mac}"`,
     });
   },
 );

@@ -57,12 +57,18 @@ describe("when a hypervisor's stream is put into frames", () => {
 
   it.each([
     {
-      ...{ name: "xl", stream: ofXl, pages: 5 },
-      ...{ reader: () => new XlStreamReader(), finder: () => new XenExtents() },
+      name: "xl",
+      stream: ofXl,
+      pages: 5,
+      reader: () => new XlStreamReader(),
+      finder: () => new XenExtents(),
     },
     {
-      ...{ name: "QEMU", stream: ofQemu, pages: 12 },
-      ...{ reader: () => new QemuExtents({ isFramed: false }), finder: () => new QemuExtents() },
+      name: "QEMU",
+      stream: ofQemu,
+      pages: 12,
+      reader: () => new QemuExtents({ isFramed: false }),
+      finder: () => new QemuExtents(),
     },
   ])(
     "no frame cuts a page of $name in two, and less than a page is held back, whatever pieces come",

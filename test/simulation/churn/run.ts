@@ -39,7 +39,11 @@ export function runChurnSimulation(args: readonly string[]): number {
   setFlagsFromString("--expose-gc");
   const collect = runInNewContext("gc") as () => void;
   const cluster = new ChurnedCluster({
-    ...{ days, hosts, domains: number("domains"), seed: number("seed"), config: LAN },
+    days,
+    hosts,
+    domains: number("domains"),
+    seed: number("seed"),
+    config: LAN,
   });
   const rows: Row[] = [];
   for (let day = 1; day <= days; day++) {

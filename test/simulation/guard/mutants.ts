@@ -5,7 +5,10 @@ type Mutant = { name: string; file: string; find: string; replace: string; survi
 const inFile =
   (file: string) =>
   (name: string, find: string, replace: string, survives?: string): Mutant => ({
-    ...{ name, file, find, replace },
+    name,
+    file,
+    find,
+    replace,
     ...(survives && { survives }),
   });
 

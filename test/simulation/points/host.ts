@@ -122,13 +122,19 @@ export class Host {
       isMoving: () => false,
     };
     this.domains = new HostDomains({
-      ...{ ...basics, exports: new ExportRegistry(), refuseBusy: () => undefined },
+      ...basics,
+      exports: new ExportRegistry(),
+      refuseBusy: () => undefined,
       hypervisors: new Map([["wasm", this.#hypervisor()]]),
       attach: (_domain, options) => NbdAttachment.open(options),
     });
     Object.assign(this.domains, { bootId: `00000000-0000-4000-8000-${`${this.#boots}`.padStart(12, "0")}` });
     const parts = {
-      ...{ ...basics, domains: this.domains, faults, network: this.#network, cores: new SpareCores(clock) },
+      ...basics,
+      domains: this.domains,
+      faults,
+      network: this.#network,
+      cores: new SpareCores(clock),
       room: new ReceptionRoom({ hostName: name, paths, limits: { freeBytesMin: 1, checkMemory: false } }),
       control: { doubtOfArrival: async () => undefined },
       freezer: { refuseWithout: async () => undefined, around: () => Promise.reject(new Error("no agent")) },
@@ -201,8 +207,12 @@ export class Host {
     };
     return {
       status: async () => ({ state: this.guest }),
-      ...{ start: becomes("running"), resume: becomes("running"), suspend: becomes("suspended") },
-      ...{ shutdown: becomes("shutoff"), destroy: becomes("shutoff"), resizeVbds: async () => undefined },
+      start: becomes("running"),
+      resume: becomes("running"),
+      suspend: becomes("suspended"),
+      shutdown: becomes("shutoff"),
+      destroy: becomes("shutoff"),
+      resizeVbds: async () => undefined,
     } as unknown as Hypervisor;
   }
 }

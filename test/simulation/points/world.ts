@@ -39,8 +39,15 @@ export type Counts = Record<
 export class World {
   readonly lines: string[] = [];
   readonly counts: Counts = {
-    ...{ points: 0, kills: 0, powerLosses: 0, tornFiles: 0, cutLinks: 0 },
-    ...{ adoptions: 0, olderAdoptions: 0, returns: 0, bases: 0 },
+    points: 0,
+    kills: 0,
+    powerLosses: 0,
+    tornFiles: 0,
+    cutLinks: 0,
+    adoptions: 0,
+    olderAdoptions: 0,
+    returns: 0,
+    bases: 0,
   };
   readonly #random: Prng;
   readonly #hosts: Host[];
@@ -63,7 +70,9 @@ export class World {
     this.#keep = this.#random.pick([1, 2, 4]);
     this.#generation = this.#random.between(1, 3);
     const world = {
-      ...{ folder, hub: new MemoryHub(), note: (text: string) => void this.lines.push(text) },
+      folder,
+      hub: new MemoryHub(),
+      note: (text: string) => void this.lines.push(text),
       clock: { nowMs: () => this.#nowMs, wallMs: () => this.#nowMs },
       held: (name: string) =>
         this.#hosts
@@ -105,8 +114,15 @@ export class World {
       vbds.push(await identified({ domain: ID, name, path, sizeBytes, exportToken: name }));
     }
     const record: DomainRecord = {
-      ...{ id: ID, name: "web", hypervisor: "wasm", memoryBytes: 0, config: "{}", createdAt: 0 },
-      ...{ generation: this.#generation, owner: "alpha", state: "stopped" },
+      id: ID,
+      name: "web",
+      hypervisor: "wasm",
+      memoryBytes: 0,
+      config: "{}",
+      createdAt: 0,
+      generation: this.#generation,
+      owner: "alpha",
+      state: "stopped",
       vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })),
     };
     await metadata.journal.commit({ domain: record, vbds });

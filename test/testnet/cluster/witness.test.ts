@@ -2,10 +2,17 @@ import { describe, expect, it } from "vitest";
 import { offencesIn, type Resume, type Sight } from "../../../testnet/cluster/witness.ts";
 
 const resume = (host: string, generation: number, atMs: number): Resume => ({
-  ...{ host, generation, atMs, domain: "d" },
+  host,
+  generation,
+  atMs,
+  domain: "d",
 });
 const sight = (host: string, generation: number, fromMs: number): Sight => ({
-  ...{ host, generation, fromMs, toMs: fromMs + 5, domain: "d" },
+  host,
+  generation,
+  fromMs,
+  toMs: fromMs + 5,
+  domain: "d",
 });
 
 describe("witness: detects a domain that runs twice", () => {

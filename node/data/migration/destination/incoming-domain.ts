@@ -171,7 +171,11 @@ export class DomainReception {
     log.warn(
       "a source has not proved that it has the domain: its copy gets new files, and the old copy is kept",
       {
-        ...{ domain: domain.id, migration, source, reason, generation },
+        domain: domain.id,
+        migration,
+        source,
+        reason,
+        generation,
       },
     );
     return { generation, keptAt: clock.wallMs(), migration, reason };

@@ -6,8 +6,9 @@
 import { ProtocolError, toError } from "../../../../protocol/errors.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
+import { codec } from "../../transfer/codec.ts";
 import { UnpackingStream } from "../../transfer/packing/zstd-stream.ts";
-import { codec, decode } from "../session.ts";
+import { decode } from "../session.ts";
 import type { ShortMemory } from "./kept-pages.ts";
 
 export const MEMORY_LOST = "the domain that was being received has ended";

@@ -10,8 +10,9 @@ import type { Ability, DestinationMessage } from "../../../../protocol/messages.
 import { hasEnded, isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
 import { TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../../errors/peer-words.ts";
 import type { Connection, Pace } from "../../../network/network.ts";
+import { codec } from "../../transfer/codec.ts";
 import { wait, watchForStall } from "../../transfer/stall-watch.ts";
-import { codec, Session } from "../session.ts";
+import { Session } from "../session.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
 import { FirstContact, type Refusal, refusalOfOlder } from "./refusal.ts";
 import type { SourceRun } from "./source-parts.ts";

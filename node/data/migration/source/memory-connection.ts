@@ -3,7 +3,7 @@
 import { MEMORY_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import type { Channel, Connection } from "../../../network/network.ts";
-import { codec } from "../session.ts";
+import { codec } from "../../transfer/codec.ts";
 
 /** Connects to the destination before the connection is needed. */
 export class MemoryDial {

@@ -129,8 +129,11 @@ export class MemoryPages {
     rest.push(data.subarray(from));
     this.#short.push({ end: offset + data.length, leftOutBytes: places.length * PAGE_BYTES });
     return {
-      ...{ type: "memory-short", offset, places },
-      ...{ digests: Buffer.concat(digests), data: Buffer.concat(rest) },
+      type: "memory-short",
+      offset,
+      places,
+      digests: Buffer.concat(digests),
+      data: Buffer.concat(rest),
     };
   }
 

@@ -6,11 +6,12 @@
 import { MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
+import { codec } from "../../transfer/codec.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { PackingStream } from "../../transfer/packing/zstd-stream.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import { wait } from "../../transfer/stall-watch.ts";
-import { codec, type PackFrame } from "../session.ts";
+import type { PackFrame } from "../session.ts";
 import type { MemoryPages } from "./memory-pages.ts";
 
 /**

@@ -39,7 +39,9 @@ function handedOver(
   return {
     domain: {
       ...domain,
-      ...{ owner: destination, generation: generation + 1, state: "away" },
+      owner: destination,
+      generation: generation + 1,
+      state: "away",
       ...(isOffState(domain.state) && { leftAs: domain.state }),
     },
     replicas: [

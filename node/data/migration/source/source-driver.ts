@@ -20,11 +20,12 @@ import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../../proto
 import { allocatedNonZeroBlocks } from "../../../../storage/blocks/digests.ts";
 import { compareDigests, readBlocks } from "../../transfer/block-reader.ts";
 import { splitRuns } from "../../transfer/block-runs.ts";
+import { codec } from "../../transfer/codec.ts";
 import { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import { MachineDriver } from "../machine-driver.ts";
 import { isHandoverRefused } from "../records.ts";
-import { codec, reasonOf, type Session } from "../session.ts";
+import { reasonOf, type Session } from "../session.ts";
 import { CarriedBlocks } from "./carried-blocks.ts";
 import { planFor } from "./deadline.ts";
 import { DestinationLink } from "./destination-link.ts";

@@ -51,7 +51,8 @@ describe("when a migration is requested over HTTP", () => {
     const { json } = await http.ask(first.headers.location!);
     expect(json).toMatchObject({ id, state: "running", domainIs: "at-source" });
     expect(await http.ask("/api/v1/migrations", post({ ...wish, to: "gamma" }))).toMatchObject({
-      ...{ status: 409, json: { code: "MIGRATION_BUSY" } },
+      status: 409,
+      json: { code: "MIGRATION_BUSY" },
     });
   });
 
@@ -228,7 +229,11 @@ describe("when a drain is requested over HTTP", () => {
   test("a drain with `nearest` moves each domain to the host that lacks least of it, or to the next best", async () => {
     const rows = ["web", "db", "mail"].map((name) => ({ ...domainRow, id: `id-${name}`, name }));
     const row = (hostName: string, bytes: number) => ({
-      ...{ host: `id-${hostName}`, hostName, reachable: true, vbds: [], bytes },
+      host: `id-${hostName}`,
+      hostName,
+      reachable: true,
+      vbds: [],
+      bytes,
     });
     const asked: string[] = [];
     await using http = await startTestHttp({
@@ -249,7 +254,9 @@ describe("when a drain is requested over HTTP", () => {
     const { json } = await http.ask(headers.location!);
     expect(asked).toContain("id-web id-epsilon");
     expect(json).toMatchObject({
-      ...{ state: "completed", nearest: true, hostName: "alpha" },
+      state: "completed",
+      nearest: true,
+      hostName: "alpha",
       domains: [
         { name: "web", outcome: "moved", to: "beta" },
         { name: "db", outcome: "moved" },

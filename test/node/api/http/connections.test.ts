@@ -40,7 +40,9 @@ async function crowd({ port }: TestHttp, count: number, localAddress: string, te
 test("idle connections and unfinished requests give way to a new client, the oldest first", async () => {
   await using http = await startTestHttp({ list, status: () => ({}) as never });
   const stream = request({
-    ...{ port: http.port, host: "127.0.0.1", path: "/api/v1/events/stream" },
+    port: http.port,
+    host: "127.0.0.1",
+    path: "/api/v1/events/stream",
     headers: { authorization: `Bearer ${http.tokens.view}` },
   }).end();
   const [events] = (await once(stream, "response")) as [NodeJS.ReadableStream];

@@ -83,7 +83,9 @@ export async function startTestHttp(
       },
     },
     placements: { views: () => [], view: () => undefined, onChange: listen },
-    ...{ peers: { nameOf: (host) => host }, migrations, now },
+    peers: { nameOf: (host) => host },
+    migrations,
+    now,
   });
   happenings.start();
   const meter = new HttpMeter();
@@ -104,7 +106,15 @@ export async function startTestHttp(
     get port() {
       return portNow();
     },
-    ...{ server, visitors, meter, logged, clock, tokens, tokenPath, migrations, audit },
+    server,
+    visitors,
+    meter,
+    logged,
+    clock,
+    tokens,
+    tokenPath,
+    migrations,
+    audit,
     member: (change) => {
       for (const listener of members) listener(change);
     },

@@ -143,7 +143,9 @@ describe("when `doctor` checks QEMU's sandbox", () => {
     expect(await examineGuard(qemu, async () => ({ guard }))).toMatchObject({ state: "ok" });
     const remedy = "another QEMU";
     expect(await examineGuard(qemu, async () => ({ guard, lacks: "seccomp", remedy }))).toMatchObject({
-      ...{ state: "limited", found: "QEMU runs without seccomp", remedy },
+      state: "limited",
+      found: "QEMU runs without seccomp",
+      remedy,
     });
   });
 

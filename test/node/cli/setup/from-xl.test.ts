@@ -60,7 +60,8 @@ describe("when a domain is taken over from xl", () => {
     }
     writeFileSync(file, Buffer.from(TEXT.replace("vg0/web", "vg0/büro"), "latin1"));
     await expect(readXlDomain(file, options)).rejects.toMatchObject({
-      ...{ code: "XL_CONFIG", message: expect.stringMatching(/line 4: .*iconv/) },
+      code: "XL_CONFIG",
+      message: expect.stringMatching(/line 4: .*iconv/),
     });
   });
 
@@ -85,7 +86,8 @@ describe("when a domain is taken over from xl", () => {
   it("a domain that xl still runs is refused", async () => {
     runs(line("web"));
     await expect(readXlDomain(file, options)).rejects.toMatchObject({
-      ...{ code: "XL_RUNNING", remedy: expect.stringContaining("xl shutdown -w web") },
+      code: "XL_RUNNING",
+      remedy: expect.stringContaining("xl shutdown -w web"),
     });
   });
 
@@ -102,7 +104,8 @@ describe("when a domain is taken over from xl", () => {
     const link = join(options.autoFolder, "10-first");
     symlinkSync("../web.cfg", link);
     await expect(readXlDomain(file, options)).rejects.toMatchObject({
-      ...{ code: "XL_AUTOSTART", remedy: expect.stringContaining(`rm ${link}`) },
+      code: "XL_AUTOSTART",
+      remedy: expect.stringContaining(`rm ${link}`),
     });
   });
 
@@ -128,7 +131,9 @@ describe("with `sojourn create --from-xl`", () => {
     expect(code).toBe(0);
     expect(asked).toMatchObject([
       {
-        ...{ name: "shop", hypervisor: "xen", memoryBytes: 512 << 20 },
+        name: "shop",
+        hypervisor: "xen",
+        memoryBytes: 512 << 20,
         vbds: [{ name: "xvda", path: "/dev/vg0/web" }],
       },
     ]);

@@ -14,7 +14,10 @@ const web = domainRecord({ id: "d", generation: 3, owner: "alpha" });
  */
 function stage(metadata = new MemoryMetadata(), entries: AuditEntry[] = [], asked: string[] = []) {
   const moves = new DomainMoves({
-    ...{ self: "alpha", hostName: "alpha", metadata, nameOf: (host: string) => host },
+    self: "alpha",
+    hostName: "alpha",
+    metadata,
+    nameOf: (host: string) => host,
     audit: {
       add: (entry: AuditEntry) => void entries.push(entry),
       search: async (change, look) => void entries.filter((entry) => entry.change === change).some(look),
@@ -44,8 +47,13 @@ test("the audit log records a domain that another host brings, once, even if the
   await moves.load();
   await arrive(metadata, web);
   const entry = {
-    ...{ caller: { kind: "host", host: "beta", name: "beta" }, from: "beta", change: "migrate" },
-    ...{ domain: "web", domainId: "d", parameters: { to: "alpha", generation: 3 }, result: "done" },
+    caller: { kind: "host", host: "beta", name: "beta" },
+    from: "beta",
+    change: "migrate",
+    domain: "web",
+    domainId: "d",
+    parameters: { to: "alpha", generation: 3 },
+    result: "done",
   };
   const next = stage(metadata, []);
   await next.moves.load();
@@ -79,8 +87,14 @@ test("a move that a user of this host requested has one line in the audit log, a
   const { metadata } = stage();
   await arrive(metadata, web);
   const requested = (at: number, more: Partial<AuditEntry>): AuditEntry => ({
-    ...{ at: new Date(at).toISOString(), caller: { kind: "user", name: "anna" }, from: "local" },
-    ...{ change: "migrate", domain: "web", parameters: { to: "alpha" }, result: "done", ...more },
+    at: new Date(at).toISOString(),
+    caller: { kind: "user", name: "anna" },
+    from: "local",
+    change: "migrate",
+    domain: "web",
+    parameters: { to: "alpha" },
+    result: "done",
+    ...more,
   });
   const load = async (entries: AuditEntry[]): Promise<number> => {
     const { moves } = stage(metadata, entries);

@@ -332,14 +332,12 @@ test("a member that sends garbage, forgeries and floods is named in the log, and
   const hostile = await member(alpha, "hostile");
   const before = alpha.cluster.list()!.ids();
   const forged = await signStatement(hostile.identity.privateKey, {
-    ...{
-      kind: "revoke",
-      cluster: alpha.cluster.id!,
-      by: beta.id,
-      host: alpha.id,
-      reason: "forged",
-      keeps: [],
-    },
+    kind: "revoke",
+    cluster: alpha.cluster.id!,
+    by: beta.id,
+    host: alpha.id,
+    reason: "forged",
+    keeps: [],
   } as const);
   const connection = await dial(hostile, alpha);
   const send = async (frames: readonly Uint8Array[]): Promise<void> => {

@@ -14,7 +14,10 @@ beforeEach(async () => {
 afterEach(() => rm(folder, { recursive: true }));
 
 const row = (host: string, commands = ["migrate"]) => ({
-  ...{ host, commands, since: "2026-01-02T03:04:05Z", by: "root" },
+  host,
+  commands,
+  since: "2026-01-02T03:04:05Z",
+  by: "root",
 });
 
 async function loaded(): Promise<string[]> {

@@ -147,7 +147,8 @@ describe("if a domain is on another host", () => {
   test("`cancel` means the migration that this host has not finished, not one of the domain's new host", async () => {
     const late = new NodeError("MIGRATION_TOO_LATE", { domain: "web", host: "beta" });
     const alpha = await hosts.start("alpha", {
-      ...{ placed: { web: "beta" }, isLeaving: true },
+      placed: { web: "beta" },
+      isLeaving: true,
       handlers: { cancel: () => Promise.reject(late) },
     });
     expect(await alpha.type("cancel", { domain: "web" })).toMatchObject({

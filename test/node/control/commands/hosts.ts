@@ -120,8 +120,11 @@ export class CommandHost {
   /** Replaces the host's daemon by a new one, which does not remember earlier commands. */
   async restart(): Promise<void> {
     const taker = new CommandTaker({
-      ...{ hostName: this.network.self, allowed: this.allowed, dispatcher: this.dispatcher },
-      ...{ nameOf: (host: string) => host, nowMs: () => systemClock.nowMs() + this.aheadMs },
+      hostName: this.network.self,
+      allowed: this.allowed,
+      dispatcher: this.dispatcher,
+      nameOf: (host: string) => host,
+      nowMs: () => systemClock.nowMs() + this.aheadMs,
       hostOf: async (domain) => (await domainElsewhere(this.#parts, domain))?.host,
     });
     const handle = async (_: string, handler: ChannelHandler): Promise<void> =>
@@ -171,8 +174,12 @@ export class CommandHost {
       others: [],
     }));
     return {
-      ...{ self, hostName: self, metadata: this.#metadata, migrations: this.migrations },
-      ...{ dataDir: this.#options.dataDir, commands: this.sender },
+      self,
+      hostName: self,
+      metadata: this.#metadata,
+      migrations: this.migrations,
+      dataDir: this.#options.dataDir,
+      commands: this.sender,
       peers: {
         nameOf: (host: string) => host,
         find: (host: string) => ({ host, hostName: host }),

@@ -8,7 +8,13 @@ import type { Testimony } from "../../../../protocol/recovery.ts";
 const GIB = 2 ** 30;
 const CLAIM: Claim = {
   guard: { born: 1, number: 1, voters: ["alpha", "beta", "gamma"], patience: 1 },
-  ...{ term: 1, generation: 3, serial: 1, owner: "alpha", copies: ["beta"], since: 3, wish: "on" },
+  term: 1,
+  generation: 3,
+  serial: 1,
+  owner: "alpha",
+  copies: ["beta"],
+  since: 3,
+  wish: "on",
 };
 
 type Facts = {
@@ -32,16 +38,25 @@ function copyWith({
   freeBytes,
 }: Facts): Promise<OwnCopy> {
   const testimony: Testimony = {
-    ...{ host: "beta", claim: { owner: "alpha", generation: 3 }, guest: "none", isStopped: false },
-    ...{ outgoing: undefined, incoming: undefined, replica: 3, ...mine },
+    host: "beta",
+    claim: { owner: "alpha", generation: 3 },
+    guest: "none",
+    isStopped: false,
+    outgoing: undefined,
+    incoming: undefined,
+    replica: 3,
+    ...mine,
   };
   const outlook = async () => {
     if (typeof alpha === "string") throw Object.assign(new Error(alpha), { code: alpha });
     return alpha;
   };
   const parts = {
-    ...{ nowMs: () => upMs, afterBootMs: 300_000, nameOf: (host: string) => host },
-    ...{ living: () => (alpha === undefined ? [] : ["alpha"]), link: { outlook } },
+    nowMs: () => upMs,
+    afterBootMs: 300_000,
+    nameOf: (host: string) => host,
+    living: () => (alpha === undefined ? [] : ["alpha"]),
+    link: { outlook },
     claimants: () => (adopter === undefined ? [] : [{ host: adopter, generation: 4 }]),
     restarts: { look: () => ({ isUnable }) },
     leases: () => ({ obstacle: async () => leaseObstacle }),

@@ -13,7 +13,9 @@ const [BETA, GAMMA] = ["B", "C"].map((letter) => `12D3KooW${letter.repeat(44)}`)
 function known(name: string): Peers[] {
   const network = { onConnection: () => undefined, connections: () => [] } as Partial<KeyedNetwork>;
   const listed = (host: string, called: string) => ({
-    ...{ host, name: called, addresses: { control: [], data: [] } },
+    host,
+    name: called,
+    addresses: { control: [], data: [] },
   });
   return ["list", "gossip"].map((by) => {
     const links = new Links(

@@ -39,7 +39,9 @@ class Host {
   static async start(options: { announce?: string[] } = {}): Promise<Host> {
     const host = new Host(await hosts.create({ role: "control", ...options }));
     const dialBack = new HostDialBack({
-      ...{ self: host.id, peers: host.peers, links: host.links },
+      self: host.id,
+      peers: host.peers,
+      links: host.links,
       active: () => host.others,
       dialBulk: () => Promise.reject(new Error("no bulk network here")),
     });

@@ -64,8 +64,17 @@ function signedBy(host: GossipHost, said: Placement): Uint8Array {
 function wordOf(host: GossipHost, said: Partial<Placement>): Placement {
   const nowMs = Date.now();
   return {
-    ...{ domain: "lie", name: "lie", host: host.id, hostName: host.name, generation: 1, state: "running" },
-    ...{ memoryBytes: 4096, vbds: [], replicas: [], seq: nowMs, timeMs: nowMs },
+    domain: "lie",
+    name: "lie",
+    host: host.id,
+    hostName: host.name,
+    generation: 1,
+    state: "running",
+    memoryBytes: 4096,
+    vbds: [],
+    replicas: [],
+    seq: nowMs,
+    timeMs: nowMs,
     ...said,
   };
 }

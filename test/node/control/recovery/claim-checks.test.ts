@@ -20,7 +20,9 @@ async function stage(
   let nowMs = 1;
   const checked: string[] = [];
   checks = new ClaimChecks({
-    ...{ metadata, clock, log: NO_LOG },
+    metadata,
+    clock,
+    log: NO_LOG,
     check: async (domain) => {
       checked.push(domain);
       return quietMs(domain);

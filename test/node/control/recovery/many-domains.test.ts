@@ -85,7 +85,11 @@ async function startWith(count: number, { rival }: { rival?: string } = {}): Pro
     testify: async () => ({ host: alpha.id, guest: "none" }),
   } satisfies Partial<Record<keyof DataSide, (asked: readonly unknown[]) => unknown>> as unknown as DataSide;
   recovery = Recovery.over({ links, membership, placements, peers } as Parameters<typeof Recovery.over>[0], {
-    ...{ hostName: "alpha", metadata, clock, log: NO_LOG, data: () => data },
+    hostName: "alpha",
+    metadata,
+    clock,
+    log: NO_LOG,
+    data: () => data,
     identity: { privateKey: alpha.privateKey, hostId: alpha.id },
   });
   // The time for the first answer includes no dial then.

@@ -68,7 +68,11 @@ beforeEach(async () => {
     return { testimony: theirs, description: undefined };
   };
   recovery = new Recovery({
-    ...{ self: "A", hostName: "alpha", metadata, log: NO_LOG, nameOf: (host) => host },
+    self: "A",
+    hostName: "alpha",
+    metadata,
+    log: NO_LOG,
+    nameOf: (host) => host,
     clock: { nowMs: () => (nowMs += 5000), wallMs: () => nowMs },
     asker: { custody, yourTurn: async () => [] } as unknown as RecoveryAsker,
     custody: {
@@ -95,7 +99,11 @@ beforeEach(async () => {
 describe("if a domain was handed over to a host that does not answer", () => {
   beforeEach(() => {
     mine = {
-      ...{ ...nothing, host: "A", guest: "none", isStopped: false, replica: 1 },
+      ...nothing,
+      host: "A",
+      guest: "none",
+      isStopped: false,
+      replica: 1,
       claim: { owner: "B", generation: 2 },
     };
   });
@@ -144,7 +152,10 @@ describe("if a domain was handed over to a host that does not answer", () => {
 describe("if another host claims a domain of this one", () => {
   beforeEach(() => {
     mine = {
-      ...{ ...nothing, host: "A", guest: "none", isStopped: false },
+      ...nothing,
+      host: "A",
+      guest: "none",
+      isStopped: false,
       claim: { owner: "A", generation: 2 },
     };
     placed = [{ host: "B", generation: 9 }];
@@ -176,7 +187,10 @@ describe("if another host claims a domain of this one", () => {
 describe("if this host's journal came from a backup", () => {
   beforeEach(() => {
     mine = {
-      ...{ ...nothing, host: "A", guest: "none", isStopped: false },
+      ...nothing,
+      host: "A",
+      guest: "none",
+      isStopped: false,
       claim: { owner: "A", generation: 2 },
     };
     later = { generation: 7, replicas: [] } as unknown as Placement;

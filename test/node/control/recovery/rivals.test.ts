@@ -50,7 +50,10 @@ beforeEach(async () => {
   const copy = { domain: "d", host: B, generation: 1, updatedAt: 0, state: "whole" } as const;
   await metadata.replicas.put(copy, SYNC);
   const parts = {
-    ...{ self: A, metadata, log: NO_LOG, clock: { nowMs: () => nowMs, wallMs: () => nowMs } },
+    self: A,
+    metadata,
+    log: NO_LOG,
+    clock: { nowMs: () => nowMs, wallMs: () => nowMs },
     nameOf: (host: string) => (host === B ? "beta" : "gamma"),
     isMember: () => true,
     members: () => [B, C],

@@ -42,8 +42,9 @@ describe("when a domain arrives from another host", () => {
       ...(allowed.length > 0 && { networksAllowed: allowed }),
     };
     await refuseNetworks(parts, {
-      domain: { ...{ id: "web-id", name: "web", memoryBytes: 0, vbds: [] }, ...domain },
-      ...{ generation: 3, source: "B" },
+      domain: { id: "web-id", name: "web", memoryBytes: 0, vbds: [], ...domain },
+      generation: 3,
+      source: "B",
     });
   }
 
@@ -64,8 +65,15 @@ describe("when a domain arrives from another host", () => {
     id = "mail-id",
   ): Promise<void> {
     const record: DomainRecord = {
-      ...{ id, name: "mail", memoryBytes: 0, vbds: [], generation: 2, owner, createdAt: 0 },
-      ...{ state: "stopped", ...domain },
+      id,
+      name: "mail",
+      memoryBytes: 0,
+      vbds: [],
+      generation: 2,
+      owner,
+      createdAt: 0,
+      state: "stopped",
+      ...domain,
     };
     await metadata.journal.commit({ domain: record });
   }

@@ -23,9 +23,16 @@ test.skipIf(qemuMajor < 9)(
     const options = { ...stage.options(), qmpPath, nbdSocketPath: socketPath };
     const attachment = await QmpAttachment.open(options);
     const record: DomainRecord = {
-      ...{ id: ID, name: "guest", hypervisor: "qemu", memoryBytes: 32 << 20 },
+      id: ID,
+      name: "guest",
+      hypervisor: "qemu",
+      memoryBytes: 32 << 20,
       config: JSON.stringify({ qmp: stage.qmpPath }),
-      ...{ vbds: [], generation: 1, owner: "", state: "running", createdAt: 0 },
+      vbds: [],
+      generation: 1,
+      owner: "",
+      state: "running",
+      createdAt: 0,
     };
     try {
       await stage.startQemu({ native: true });

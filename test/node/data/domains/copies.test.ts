@@ -40,7 +40,10 @@ async function hostWith(path: string): Promise<CopiesParts> {
   const parts = { self: "A", metadata, custody, clock: systemClock, isMember: () => false };
   const limits = { freeBytesMin: 1, checkMemory: true };
   return {
-    ...{ metadata, paths, self: "A", hostName: "alpha" },
+    metadata,
+    paths,
+    self: "A",
+    hostName: "alpha",
     control: { doubtOfArrival: (domain, source) => doubtOfArrival(parts, { domain, source }) },
     room: new ReceptionRoom({ hostName: "alpha", paths, limits }),
   };
@@ -110,6 +113,7 @@ test("a domain is refused if this host has another one of its name, and the erro
   const third = arrivalFrom("B");
   const stranger = { ...third, domain: { ...third.domain, id: "11111111-0000-4000-8000-000000000003" } };
   await expect(examineCopies(host, stranger)).rejects.toMatchObject({
-    ...{ code: "DOMAIN_EXISTS", remedy: expect.stringContaining("on alpha deletes that copy") },
+    code: "DOMAIN_EXISTS",
+    remedy: expect.stringContaining("on alpha deletes that copy"),
   });
 });

@@ -24,7 +24,13 @@ beforeAll(async () => {
   nbd = new NbdServer({ exports, log: NO_LOG });
   await nbd.listen({ unixPath: paths.nbdSocket });
   domains = new HostDomains({
-    ...{ self: "A", hostName: "a", paths, exports, clock: systemClock, log: NO_LOG, changed: () => {} },
+    self: "A",
+    hostName: "a",
+    paths,
+    exports,
+    clock: systemClock,
+    log: NO_LOG,
+    changed: () => {},
     metadata: new MemoryMetadata(),
     hypervisors: new Map([["wasm", new WasmHypervisor({ runDir: paths.runDir })]]),
     attach: (_domain, options) => NbdAttachment.open(options),

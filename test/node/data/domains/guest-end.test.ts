@@ -41,7 +41,11 @@ test("a guest that is still being started is never taken for one that has ended"
   const metadata = new MemoryMetadata();
   const common = { self: "A", metadata, log: NO_LOG, changed: () => {} };
   const domains = new HostDomains({
-    ...{ ...common, hostName: "a", paths, exports, clock: systemClock },
+    ...common,
+    hostName: "a",
+    paths,
+    exports,
+    clock: systemClock,
     hypervisors: new Map([["wasm", hypervisor]]),
     isMoving: () => false,
     refuseBusy: () => {},

@@ -39,7 +39,12 @@ beforeEach(async () => {
   const hypervisors = new Map([["wasm", hypervisor]]);
   const common = { self: "A", metadata: new MemoryMetadata(), log: NO_LOG, changed: () => {} };
   domains = new HostDomains({
-    ...{ ...common, hostName: "a", paths, exports, clock: systemClock, hypervisors },
+    ...common,
+    hostName: "a",
+    paths,
+    exports,
+    clock: systemClock,
+    hypervisors,
     isMoving: () => false,
     refuseBusy: () => {},
     attach: (_domain, options) => NbdAttachment.open(options),
@@ -47,7 +52,10 @@ beforeEach(async () => {
   const migrations = { outgoing: () => undefined, incoming: () => undefined, recheck: async () => undefined };
   parts = { ...common, domains, hypervisors, migrations: migrations as unknown as Migrations };
   web = await domains.create({
-    ...{ name: "web", hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}" },
+    name: "web",
+    hypervisor: "wasm",
+    memoryBytes: 4 << 20,
+    config: "{}",
     vbds: [{ name: "root", sizeBytes: 1 << 20 }],
   });
   await hypervisor.destroy(web.id);

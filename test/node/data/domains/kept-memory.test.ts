@@ -31,7 +31,9 @@ afterEach(() => rmSync(folder, { recursive: true }));
 
 function keptWith({ bytesMax = 3 * MIB, spareBytes = 100 * MIB } = {}): KeptMemory {
   return new KeptMemory({
-    ...{ paths: hostPaths(folder), log: NO_LOG, bytesMax },
+    paths: hostPaths(folder),
+    log: NO_LOG,
+    bytesMax,
     control: { doubtOfArrival: async () => doubt },
     spareBytes: async () => spareBytes,
     isRemoved: async (domain) => removed.has(domain),

@@ -52,14 +52,22 @@ beforeEach(() => {
   const qemu = { executable: "qemu-system-x86_64", acceleration: "kvm", extraArguments: true } as const;
   const qmp = new QmpConnections();
   domains = new HostDomains({
-    ...{ self: "A", hostName: "alpha", paths, metadata, exports: new ExportRegistry(), clock: systemClock },
+    self: "A",
+    hostName: "alpha",
+    paths,
+    metadata,
+    exports: new ExportRegistry(),
+    clock: systemClock,
     hypervisors: new Map<string, Hypervisor>([
       ["xen", new XenHypervisor({ runDir, host, qmp })],
       ["qemu", new QemuHypervisor({ runDir, host: { ...qemu, kernelFolder: paths.kernels }, qmp })],
       ["wasm", new WasmHypervisor({ runDir })],
     ]),
     attach: (_domain, options) => NbdAttachment.open(options),
-    ...{ log: NO_LOG, changed: () => {}, isMoving: () => false, refuseBusy: () => {} },
+    log: NO_LOG,
+    changed: () => {},
+    isMoving: () => false,
+    refuseBusy: () => {},
   });
 });
 afterEach(() => rmSync(folder, { recursive: true }));
@@ -68,8 +76,16 @@ async function recordOf(hypervisor: string, config = "{}"): Promise<DomainRecord
   const files = { root: theirs, data: ours };
   const vbds = Object.keys(files).map((name) => ({ name, sizeBytes: SIZE_BYTES }));
   const record: DomainRecord = {
-    ...{ id: ID, name: "web", hypervisor, memoryBytes: 512 << 20, config, vbds },
-    ...{ generation: 3, owner: "A", state: "stopped", createdAt: 0 },
+    id: ID,
+    name: "web",
+    hypervisor,
+    memoryBytes: 512 << 20,
+    config,
+    vbds,
+    generation: 3,
+    owner: "A",
+    state: "stopped",
+    createdAt: 0,
   };
   const rows = Object.entries(files).map(([name, path]) => {
     return { domain: ID, name, path, sizeBytes: SIZE_BYTES, exportToken: "t" };
@@ -111,7 +127,8 @@ test("a release refuses to overwrite an xl configuration, and then leaves the do
   writeFileSync(file, "name = 'web'\n");
   const record = await recordOf("xen");
   await expect(release(record)).rejects.toMatchObject({
-    ...{ code: "RELEASE_REFUSED", remedy: expect.stringContaining(`mv ${file}`) },
+    code: "RELEASE_REFUSED",
+    remedy: expect.stringContaining(`mv ${file}`),
   });
   expect(readFileSync(file, "utf8")).toBe("name = 'web'\n");
   expect(await metadata.domains.get(ID)).toEqual(record);

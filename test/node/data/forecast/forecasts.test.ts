@@ -25,7 +25,9 @@ function host(store = new MemoryStore(), changes: Partial<ForecastsParts> = {}) 
   const time = { ms: 1e12 };
   const measured: string[] = [];
   const forecasts = new Forecasts({
-    ...{ self: "here", metadata: new MemoryMetadata(store), log: NO_LOG },
+    self: "here",
+    metadata: new MemoryMetadata(store),
+    log: NO_LOG,
     clock: { nowMs: () => time.ms, wallMs: () => time.ms },
     limits: {
       remainingBlocksToFreeze: 1024,

@@ -5,8 +5,13 @@ import { hopReport } from "../../api/samples.ts";
 
 const BLOCK = 4096;
 const ERRAND = {
-  ...{ vbdsBytes: 16 * BLOCK, readBytes: 0, isCompared: false, lackedBytes: 0, memorySizeBytes: 1000 },
-  ...{ roundTripMs: 0, bytesPerMsMax: Number.POSITIVE_INFINITY },
+  vbdsBytes: 16 * BLOCK,
+  readBytes: 0,
+  isCompared: false,
+  lackedBytes: 0,
+  memorySizeBytes: 1000,
+  roundTripMs: 0,
+  bytesPerMsMax: Number.POSITIVE_INFINITY,
   rules: {
     remainingBlocksToFreeze: 0,
     iterationsMax: 4,
@@ -71,7 +76,8 @@ test("a migration's record has the data that was lacking, sent and written, and 
   story.dirty();
   expect(story.state.phase).toBe("freezing");
   expect(story.outcome()).toMatchObject({
-    ...{ totalMs: 10_000, downtimeMs: 50 },
+    totalMs: 10_000,
+    downtimeMs: 50,
     lackedBytes: 2 * BLOCK,
     disk: { ms: 10, bytes: 2 * BLOCK },
     memory: { ms: 50, bytes: 900 },

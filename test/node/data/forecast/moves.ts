@@ -30,7 +30,12 @@ export function move(
   { outcome, ...changes }: Partial<Omit<EndedMove, "outcome">> & { outcome?: Partial<MoveOutcome> } = {},
 ): EndedMove {
   return {
-    ...{ kind: "move", id: `m${number}`, domain: "web", hypervisor: "qemu", from: "here", to: "there" },
+    kind: "move",
+    id: `m${number}`,
+    domain: "web",
+    hypervisor: "qemu",
+    from: "here",
+    to: "there",
     atMs: number * 60_000,
     ...changes,
     outcome: { ...OUTCOME, ...outcome },

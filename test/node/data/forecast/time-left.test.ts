@@ -13,11 +13,18 @@ const GUEST = { diskWrites: NO_WRITES, memoryWrites: NO_WRITES, memoryBytes: 10 
 function left(story: SourceStory): number | undefined {
   const { context, state } = story;
   const errand = {
-    ...{ vbdsBytes: 16 * BLOCK, readBytes: 0, isCompared: false, lackedBytes: 0, memorySizeBytes: 0 },
-    ...{ roundTripMs: 0, bytesPerMsMax: Number.POSITIVE_INFINITY, rules: context },
+    vbdsBytes: 16 * BLOCK,
+    readBytes: 0,
+    isCompared: false,
+    lackedBytes: 0,
+    memorySizeBytes: 0,
+    roundTripMs: 0,
+    bytesPerMsMax: Number.POSITIVE_INFINITY,
+    rules: context,
   };
   return timeLeftMs(state, {
-    ...{ errand, guest: GUEST },
+    errand,
+    guest: GUEST,
     meter: { bytesPerMs: BLOCK, diskWrites: [], memorySentBytes: 4 * BLOCK },
   });
 }

@@ -66,10 +66,17 @@ async function prepare(wanted: "wasm" | "qemu"): Promise<void> {
 function open(parts: Partial<LeasesParts> = {}, restart = {}): void {
   leases?.stop();
   leases = new Leases({
-    ...{ paths: hostPaths(vbds.dir), config: parseConfig({ restart }, "a test"), log: NO_LOG },
+    paths: hostPaths(vbds.dir),
+    config: parseConfig({ restart }, "a test"),
+    log: NO_LOG,
     hypervisors: new Map([[kind, bare]]),
-    ...{ ownGeneration: async () => 1, isMoving: () => false, cancelMigration: () => false },
-    ...{ refuseLeaving: () => {}, changed: () => {}, ended: () => {}, keepAway: async () => {} },
+    ownGeneration: async () => 1,
+    isMoving: () => false,
+    cancelMigration: () => false,
+    refuseLeaving: () => {},
+    changed: () => {},
+    ended: () => {},
+    keepAway: async () => {},
     ...parts,
   });
   leases.vbdsAreOpen();

@@ -1,7 +1,7 @@
 import { describe, expect, it, vi } from "vitest";
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
-import { codec } from "../../../../node/data/migration/session.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
+import { codec } from "../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";
 import { MemoryHub } from "../../../../node/network/memory-network.ts";

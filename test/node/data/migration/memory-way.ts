@@ -5,9 +5,10 @@
 
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
-import { codec, type PackFrame } from "../../../../node/data/migration/session.ts";
+import type { PackFrame } from "../../../../node/data/migration/session.ts";
 import { KnownPages, MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
+import { codec } from "../../../../node/data/transfer/codec.ts";
 import { lengthOf } from "../../../../node/data/transfer/outbox.ts";
 import type { PackOptions } from "../../../../node/data/transfer/packing/packer.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
@@ -28,8 +29,12 @@ export function outgoing(pieces: readonly Uint8Array[]): OutgoingMemory {
   }
   const none = async (): Promise<undefined> => undefined;
   return {
-    ...{ stream: stream(), onPass: () => undefined, ended: async () => 0 },
-    ...{ freeze: none, thaw: none, cancel: none },
+    stream: stream(),
+    onPass: () => undefined,
+    ended: async () => 0,
+    freeze: none,
+    thaw: none,
+    cancel: none,
   };
 }
 
@@ -108,7 +113,9 @@ export async function send(
   const { memory, taken, whole } = hypervisor(pieces.reduce((sum, piece) => sum + piece.length, 0));
   const pages = new MemoryPages(finder, { known, file: undefined });
   const relay = new MemoryRelay(outgoing(pieces), {
-    ...{ onLost: () => undefined, limiter, pages },
+    onLost: () => undefined,
+    limiter,
+    pages,
     onSent: (_bytes, leftOut) => {
       pagesLeftOut += leftOut;
     },

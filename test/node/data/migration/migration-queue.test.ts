@@ -26,7 +26,10 @@ afterEach(async () => {
 
 function queueOf({ waiting }: MemoryMetadata): MigrationQueue {
   return new MigrationQueue({
-    ...{ hostName: "alpha", waiting, log: NO_LOG, atOnceMax: 2 },
+    hostName: "alpha",
+    waiting,
+    log: NO_LOG,
+    atOnceMax: 2,
     begun: () => begun,
     begin: async (place) => {
       begun.push({ place, destination: place.record.destination, isResting: false });

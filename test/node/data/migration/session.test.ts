@@ -1,6 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { expect, it, vi } from "vitest";
-import { codec, Session } from "../../../../node/data/migration/session.ts";
+import { Session } from "../../../../node/data/migration/session.ts";
+import { codec } from "../../../../node/data/transfer/codec.ts";
 import { Packer } from "../../../../node/data/transfer/packing/packer.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import { MemoryHub } from "../../../../node/network/memory-network.ts";

@@ -24,8 +24,16 @@ afterEach(() => rm(folder, { recursive: true, force: true }));
 test("a domain that is given up loses its unfinished migrations in the same commit", async () => {
   const metadata = new MemoryMetadata();
   const known: DomainRecord = {
-    ...{ id: "d", name: "web", hypervisor: "wasm", memoryBytes: 1, config: "{}", createdAt: 0 },
-    ...{ vbds: [{ name: "root", sizeBytes: 4096 }], generation: 2, owner: "A", state: "running" },
+    id: "d",
+    name: "web",
+    hypervisor: "wasm",
+    memoryBytes: 1,
+    config: "{}",
+    createdAt: 0,
+    vbds: [{ name: "root", sizeBytes: 4096 }],
+    generation: 2,
+    owner: "A",
+    state: "running",
   };
   const path = join(folder, "root.raw");
   await writeFile(path, "what it wrote");
@@ -40,7 +48,9 @@ test("a domain that is given up loses its unfinished migrations in the same comm
   const once = { list: () => journal.list(), commit: journal.commit.bind(journal) };
   const domain: DomainRecord = { ...known, owner: "B", generation: 3, state: "away" };
   const parts = {
-    ...{ self: "A", paths: hostPaths(folder), clock: systemClock },
+    self: "A",
+    paths: hostPaths(folder),
+    clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal: once }) as MemoryMetadata,
     domains: { hypervisor: () => ({}), vbdsOf: async () => [vbd] } as unknown as HostDomains,
   };
@@ -61,7 +71,9 @@ test("after a crash between moving a domain's files and writing its records, the
   const vbd: VbdRecord = { domain: "d", name: "root", path, sizeBytes: 4096, exportToken: "t" };
   const cut = { commit: () => Promise.reject(new Error("the host lost power")), list: async () => [] };
   const partsWith = (journal: object) => ({
-    ...{ self: "A", paths: hostPaths(folder), clock: systemClock },
+    self: "A",
+    paths: hostPaths(folder),
+    clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal }) as MemoryMetadata,
     domains: { hypervisor: () => ({}), vbdsOf: async () => [vbd] } as unknown as HostDomains,
   });

@@ -101,11 +101,18 @@ export class PointHost {
     this.metadata = new MemoryMetadata(this.store);
     const { runDir } = this.paths;
     this.domains = new HostDomains({
-      ...{ self: name, hostName: name, paths: this.paths, metadata: this.metadata, clock: systemClock },
+      self: name,
+      hostName: name,
+      paths: this.paths,
+      metadata: this.metadata,
+      clock: systemClock,
       exports: new ExportRegistry(),
       hypervisors: new Map([["wasm", new WasmHypervisor({ runDir })]]),
       attach: (_domain, options) => NbdAttachment.open(options),
-      ...{ log: NO_LOG, changed: () => {}, isMoving: () => false, refuseBusy: () => {} },
+      log: NO_LOG,
+      changed: () => {},
+      isMoving: () => false,
+      refuseBusy: () => {},
     });
   }
 
@@ -114,7 +121,14 @@ export class PointHost {
     const faults = new WatchedFaults(this.steps);
     const limits = { freeBytesMin: 1, checkMemory: false };
     return {
-      ...{ self: name, hostName: name, paths, metadata, domains, faults, network, clock: systemClock },
+      self: name,
+      hostName: name,
+      paths,
+      metadata,
+      domains,
+      faults,
+      network,
+      clock: systemClock,
       log: NO_LOG,
       room: new ReceptionRoom({ hostName: name, paths, limits }),
       control: { doubtOfArrival: async () => undefined },
@@ -160,8 +174,15 @@ export class TwoHosts {
       vbds.push(await identified({ domain: ID, name, path, sizeBytes: SIZE_BYTES, exportToken: name }));
     }
     const record: DomainRecord = {
-      ...{ id: ID, name: "web", hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}" },
-      ...{ generation: 3, owner: "alpha", state: "running", createdAt: 0 },
+      id: ID,
+      name: "web",
+      hypervisor: "wasm",
+      memoryBytes: 4 << 20,
+      config: "{}",
+      generation: 3,
+      owner: "alpha",
+      state: "running",
+      createdAt: 0,
       vbds: VBDS.map((name) => ({ name, sizeBytes: SIZE_BYTES })),
     };
     await metadata.journal.commit({ domain: record, vbds });

@@ -51,7 +51,8 @@ test("memory kept of other domains is deleted before an arriving domain is refus
   writeFileSync(file, Buffer.alloc(100 * MIB));
   const { bavail, bsize } = statfsSync(vbds);
   const room = new ReceptionRoom({
-    ...{ hostName: "beta", paths: { vbds, dataDir: vbds } },
+    hostName: "beta",
+    paths: { vbds, dataDir: vbds },
     limits: { freeBytesMin: bavail * bsize - 50 * MIB, checkMemory: true },
     makeRoom: async () => rmSync(file, { force: true }),
   });

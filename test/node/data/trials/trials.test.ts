@@ -148,11 +148,9 @@ describe("the marks of backups", () => {
         { blocks = 8, newest = number, overwritten = [] as number[] } = {},
       ) {
         const point = {
-          ...{
-            name: `1.${number}`,
-            vbds: vbdsOf(blocks),
-            overwritten: () => [BlockBitmap.of(blocks, overwritten)],
-          },
+          name: `1.${number}`,
+          vbds: vbdsOf(blocks),
+          overwritten: () => [BlockBitmap.of(blocks, overwritten)],
           newest: async () => ({ name: `1.${newest}`, atMs: newest }),
         };
         const changed = await marks.mark("d", point, since);

@@ -102,10 +102,15 @@ class Heard extends LibvirtHypervisor {
 function adapter(side: string, listen: NbdVbds["listen"], virsh: Virsh): Heard {
   const dataDir = join(folder, side);
   const hypervisor = new Heard({
-    ...{ virsh, runDir: join(dataDir, "run"), host: { virsh: "", imageFolder: "" } },
-    ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, listen, rootOf(side)) },
-    ...{ elsewhere: new Elsewhere(dataDir), states: new FirmwareStates(dataDir, rootOf(side)) },
-    ...{ arriving: new Map(), endWindow: async () => undefined },
+    virsh,
+    runDir: join(dataDir, "run"),
+    host: { virsh: "", imageFolder: "" },
+    qmp: new LibvirtConnections(virsh),
+    sockets: new LibvirtSockets(virsh, listen, rootOf(side)),
+    elsewhere: new Elsewhere(dataDir),
+    states: new FirmwareStates(dataDir, rootOf(side)),
+    arriving: new Map(),
+    endWindow: async () => undefined,
   });
   return Object.assign(hypervisor, { side });
 }
@@ -145,11 +150,9 @@ describe.skipIf(LACK !== undefined)(
       const heard = (hypervisor: Hypervisor): Heard => hypervisor as Heard;
       return {
         spec: {
-          ...{
-            id: "6f9619ff-8b86-4d01-b42d-00c04fc964ff",
-            name: "guest",
-            memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
-          },
+          id: "6f9619ff-8b86-4d01-b42d-00c04fc964ff",
+          name: "guest",
+          memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
           config: JSON.stringify({ uuid: UUID, xml, definition: xml }),
           vbds: [{ ...vbds.vbds[0]!, name: "vda", path: DISK }],
         },

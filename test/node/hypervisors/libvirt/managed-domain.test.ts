@@ -38,8 +38,16 @@ const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
 const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
 const VBD = { name: "vda", sizeBytes: 1 << 20 };
 const record: DomainRecord = {
-  ...{ id: ID, name: "web", hypervisor: "libvirt", memoryBytes: 256 << 20, vbds: [VBD] },
-  ...{ config: JSON.stringify({ uuid: UUID }), generation: 3, owner: "A", state: "running", createdAt: 0 },
+  id: ID,
+  name: "web",
+  hypervisor: "libvirt",
+  memoryBytes: 256 << 20,
+  vbds: [VBD],
+  config: JSON.stringify({ uuid: UUID }),
+  generation: 3,
+  owner: "A",
+  state: "running",
+  createdAt: 0,
 };
 
 /** A host without migrations. */
@@ -74,12 +82,21 @@ beforeEach(async () => {
   metadata = new MemoryMetadata();
   elsewhere = new Elsewhere(paths.dataDir);
   hypervisor = new LibvirtHypervisor({
-    ...{ virsh, states, elsewhere, runDir: paths.runDir, host: { virsh: "", imageFolder } },
-    ...{ qmp: new LibvirtConnections(virsh), sockets: new LibvirtSockets(virsh, async () => {}, root) },
-    ...{ root, arriving: new Map(), endWindow: async () => {} },
+    virsh,
+    states,
+    elsewhere,
+    runDir: paths.runDir,
+    host: { virsh: "", imageFolder },
+    qmp: new LibvirtConnections(virsh),
+    sockets: new LibvirtSockets(virsh, async () => {}, root),
+    root,
+    arriving: new Map(),
+    endWindow: async () => {},
   });
   domains = new HostDomains({
-    ...{ ...parts(), exports: new ExportRegistry(), refuseBusy: () => {} },
+    ...parts(),
+    exports: new ExportRegistry(),
+    refuseBusy: () => {},
     attach: async (domain, options) => {
       await hypervisor.hasAllBlocks(domain);
       return NbdAttachment.open(options);

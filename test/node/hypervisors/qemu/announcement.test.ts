@@ -42,7 +42,10 @@ describe.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(
       }).listen(path);
       await once(network, "listening");
       spec = {
-        ...{ id: ID, name: "guest", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, vbds: vbds.vbds },
+        id: ID,
+        name: "guest",
+        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+        vbds: vbds.vbds,
         config: JSON.stringify({ nics: [{ mac: "52:54:00:12:34:56", backend: { type: "stream", path } }] }),
       };
       const host = { executable: QEMU_EXECUTABLE!, acceleration: "tcg", kernelFolder: "" } as const;

@@ -42,7 +42,10 @@ const backends = [
 const nics = backends.map((backend, index) => ({ mac: `52:54:00:00:00:0${index}`, backend }));
 try {
   await hypervisor.start({
-    ...{ id: ID, name: "guest", memoryBytes: 32 << 20, vbds: vbds.vbds },
+    id: ID,
+    name: "guest",
+    memoryBytes: 32 << 20,
+    vbds: vbds.vbds,
     config: JSON.stringify({ nics }),
   });
   const { pid } = await hypervisor.inspect(ID);

@@ -33,7 +33,10 @@ describe.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(
       vbds = await serveVbds([MIB]);
       await vbds.stores[0]!.write(0, await bootSector());
       spec = {
-        ...{ id: ID, name: "guest", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, vbds: vbds.vbds },
+        id: ID,
+        name: "guest",
+        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+        vbds: vbds.vbds,
         config: JSON.stringify({ nics: [{ mac: "52:54:00:12:34:56", backend: { type: "user" } }] }),
       };
       folder = new DomainFolder({ runDir: join(vbds.dir, "b"), id: ID });
@@ -48,7 +51,9 @@ describe.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(
     function open(side: string, qmp = new QmpConnections()): QemuHypervisor {
       const host = { executable: QEMU_EXECUTABLE!, acceleration: "tcg", kernelFolder: vbds.dir } as const;
       return new QemuHypervisor({
-        ...{ runDir: join(vbds.dir, side), host: { ...host, extraArguments: false }, qmp },
+        runDir: join(vbds.dir, side),
+        host: { ...host, extraArguments: false },
+        qmp,
         onEnd: () => {
           for (const resolve of ends.splice(0)) resolve();
         },

@@ -70,7 +70,10 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
     beforeEach(async () => {
       folder = await mkdtemp(join(tmpdir(), "sojourn-survey-"));
       const host: QemuHostOptions = {
-        ...{ executable: QEMU_EXECUTABLE!, acceleration: "tcg", kernelFolder: folder, extraArguments: true },
+        executable: QEMU_EXECUTABLE!,
+        acceleration: "tcg",
+        kernelFolder: folder,
+        extraArguments: true,
       };
       const open = (side: string): QemuHypervisor =>
         new QemuHypervisor({ runDir: join(folder, side), host, qmp: new QmpConnections() });

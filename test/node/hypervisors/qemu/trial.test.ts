@@ -16,7 +16,10 @@ beforeEach(async () => {
   writeFileSync(executable, `#!/bin/sh\necho >>${folder}/starts\nexec ${QEMU_EXECUTABLE} "$@"\n`);
   chmodSync(executable, 0o755);
   trials = new Trials({
-    ...{ runDir: join(folder, "run"), qmp: new QmpConnections(), guestSockets: undefined, log: undefined },
+    runDir: join(folder, "run"),
+    qmp: new QmpConnections(),
+    guestSockets: undefined,
+    log: undefined,
     host: { executable, acceleration: "tcg", kernelFolder: folder, extraArguments: true },
   });
 });

@@ -69,7 +69,10 @@ test("a Xen host with an older Xen is reported, and 4.9 is older than 4.17", asy
 test("a missing bridge keeps a domain from a Xen host; missing files matter only at the next boot", async () => {
   const vif = { mac: "00:16:3e:00:00:01" };
   const config = {
-    ...{ type: "hvm", kernel: "vmlinuz", initrd: "initrd", cdroms: [{ vdev: "hdc", image: "a.iso" }] },
+    type: "hvm",
+    kernel: "vmlinuz",
+    initrd: "initrd",
+    cdroms: [{ vdev: "hdc", image: "a.iso" }],
     vifs: [
       { ...vif, bridge: "lan" },
       { ...vif, bridge: "ovs0.12:13" },

@@ -21,10 +21,18 @@ const NIC = { devid: 0, mac: MAC, bridge: "br7", nictype: "vif" };
 const CONFIG = {
   c_info: { type: "pvh", name: "web", uuid: ID, run_hotplug_scripts: "True" },
   b_info: {
-    ...{ max_vcpus: 2, avail_vcpus: [0, 1], max_memkb: 98304, target_memkb: 98304 },
-    ...{ kernel: "/elsewhere/vmlinuz", "type.pvh": {}, arch_x86: { msr_relaxed: "False" } },
+    max_vcpus: 2,
+    avail_vcpus: [0, 1],
+    max_memkb: 98304,
+    target_memkb: 98304,
+    kernel: "/elsewhere/vmlinuz",
+    "type.pvh": {},
+    arch_x86: { msr_relaxed: "False" },
   },
-  ...{ disks: [DISK], nics: [NIC], on_reboot: "restart", on_crash: "preserve" },
+  disks: [DISK],
+  nics: [NIC],
+  on_reboot: "restart",
+  on_crash: "preserve",
 };
 
 function own(config: unknown, spec = SPEC): string[] {
@@ -49,10 +57,21 @@ describe("when a Xen domain arrives with its xl configuration", () => {
 
   it("an arriving domain's configuration has no path, script or argument that the peer wrote", () => {
     const bad = {
-      ...{ iomem: [{ start: 0, number: 666 }], ioports: [{ first: 666, number: 1 }], irqs: [666] },
-      ...{ kernel: "/evil", ramdisk: "/evil", cmdline: "evil", device_tree: "/evil", bootloader: "/evil" },
-      ...{ bootloader_args: ["evil"], device_model: "/evil", extra: ["-evil"], extra_hvm: ["-evil"] },
-      ...{ stubdomain_kernel: "/evil", blkdev_start: "evil", exec_ssid_label: "evil" },
+      iomem: [{ start: 0, number: 666 }],
+      ioports: [{ first: 666, number: 1 }],
+      irqs: [666],
+      kernel: "/evil",
+      ramdisk: "/evil",
+      cmdline: "evil",
+      device_tree: "/evil",
+      bootloader: "/evil",
+      bootloader_args: ["evil"],
+      device_model: "/evil",
+      extra: ["-evil"],
+      extra_hvm: ["-evil"],
+      stubdomain_kernel: "/evil",
+      blkdev_start: "evil",
+      exec_ssid_label: "evil",
       "type.hvm": {
         serial: "file:/evil",
         serial_list: ["file:/evil"],
@@ -84,8 +103,12 @@ describe("when a Xen domain arrives with its xl configuration", () => {
 
   it("an arriving domain keeps what was changed with xl while it ran", () => {
     const changed = withMachine({
-      ...{ avail_vcpus: [0], target_memkb: 65_000, max_grant_frames: 128, max_maptrack_frames: 2048 },
-      ...{ max_grant_version: 1, sched_params: { sched: "credit2", weight: 512, cap: 50 } },
+      avail_vcpus: [0],
+      target_memkb: 65_000,
+      max_grant_frames: 128,
+      max_maptrack_frames: 2048,
+      max_grant_version: 1,
+      sched_params: { sched: "credit2", weight: 512, cap: 50 },
       arch_x86: { msr_relaxed: "True" },
     });
     expect(own(changed)).toEqual(

@@ -29,7 +29,11 @@ describe.skipIf(!hasQemu)("if a QEMU of Xen serves a domain's vbds", () => {
     const found = qdisksOf({ id: ID, config: CONFIG, vbds }, qemus.path)!;
     const log = createLog({ level: "warn", sink: () => undefined });
     attachment = await QmpAttachment.open({
-      ...{ ...folder.options(), ...found, connections, log, nbdSocketPath },
+      ...folder.options(),
+      ...found,
+      connections,
+      log,
+      nbdSocketPath,
       socketFolder: qemus.path,
     });
     const attached = vbds.map((vbd) => ({ ...vbd, socketPath: nbdSocketPath }));

@@ -48,8 +48,12 @@ describe("when an xl configuration is imported", () => {
     });
     // Check the result with the same code that a host uses when it starts the domain.
     expect(parseXenConfig(JSON.stringify(config))).toMatchObject({
-      ...{ type: "pvh", cpus: 2, kernel: "vmlinuz-6.1", initrd: "initrd.img-6.1" },
-      ...{ append: "root=/dev/xvda1 ro console=hvc0", vdevs: ["xvda1", "xvda2"] },
+      type: "pvh",
+      cpus: 2,
+      kernel: "vmlinuz-6.1",
+      initrd: "initrd.img-6.1",
+      append: "root=/dev/xvda1 ro console=hvc0",
+      vdevs: ["xvda1", "xvda2"],
       vifs: [{ mac: "00:16:3e:12:34:56", bridge: "br0" }],
     });
   });
@@ -141,7 +145,8 @@ describe("when an xl configuration is imported", () => {
     const bridgeOf = (defaults: object) => importXl(text, { defaults }).config.vifs![0];
     expect(bridgeOf({})).toMatchObject({ bridge: "xenbr0" });
     expect(bridgeOf({ bridge: "lan", script: "vif-openvswitch" })).toMatchObject({
-      ...{ bridge: "lan", script: "vif-openvswitch" },
+      bridge: "lan",
+      script: "vif-openvswitch",
     });
     expect(() => importXl(text, { defaults: { script: "vif-route" } })).toThrow(
       /network script vif-route, which is vif\.default\.script in \/etc\/xen\/xl\.conf/,
@@ -275,7 +280,9 @@ describe("when a PV domain is imported", () => {
 
   it("a PV domain can become one that migrates, with its own kernel or with one for PVH", () => {
     expect(importXl(PV, { type: "pvshim" }).config).toMatchObject({
-      ...{ type: "pvh", kernel: "grub-x86_64-xen.bin", options: { pvshim: 1 } },
+      type: "pvh",
+      kernel: "grub-x86_64-xen.bin",
+      options: { pvshim: 1 },
     });
     const { config, notes } = importXl(PV, { type: "pvh" });
     expect(config).toMatchObject({ type: "pvh", kernel: "grub-i386-xen_pvh.bin" });

@@ -26,8 +26,12 @@ mode = 010
 offset = -3
 `;
     expect(valuesOf(text)).toEqual({
-      ...{ name: "web", extra: "root=/dev/xvda1 # no comment", memory: 1024 },
-      ...{ vcpus: 2, mode: 8, offset: -3 },
+      name: "web",
+      extra: "root=/dev/xvda1 # no comment",
+      memory: 1024,
+      vcpus: 2,
+      mode: 8,
+      offset: -3,
     });
   });
 
@@ -47,14 +51,16 @@ cpus = [ [0, 1], 2 ]`;
 
   it("the name of a setting in an xl configuration is read in small letters", () => {
     expect(valuesOf("Memory = 1024\nvif.default.bridge = 'br0'")).toEqual({
-      ...{ memory: 1024, "vif.default.bridge": "br0" },
+      memory: 1024,
+      "vif.default.bridge": "br0",
     });
   });
 
   it("a line of an xl configuration may end as on any system, and have non-breaking spaces", () => {
     for (const end of ["\n", "\r\n", "\r"])
       expect(valuesOf(["# a comment", "a\u00A0=\u00A01", "b = [ 'x',", "  'y' ]", ""].join(end))).toEqual({
-        ...{ a: 1, b: ["x", "y"] },
+        a: 1,
+        b: ["x", "y"],
       });
   });
 

@@ -26,8 +26,15 @@ async function handedOver(
     replicas: [{ domain: id, host: "B", generation, ...NOW, state: "whole" }],
   });
   const certificate = {
-    ...{ kind, domain: id, generation: generation + 1, from: "B", to },
-    ...{ previous: "none", digest: "unknown", timeMs: 0, word: "" },
+    kind,
+    domain: id,
+    generation: generation + 1,
+    from: "B",
+    to,
+    previous: "none",
+    digest: "unknown",
+    timeMs: 0,
+    word: "",
   };
   await metadata.custody.put([{ certificate }], { sync: true });
 }

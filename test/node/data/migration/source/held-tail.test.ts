@@ -20,7 +20,11 @@ function stage(): {
   const counts = { given: 0, passed: 0 };
   const nothing = async (): Promise<void> => undefined;
   const memory: OutgoingMemory = {
-    ...{ stream, onPass: nothing, freeze: nothing, thaw: nothing, cancel: nothing },
+    stream,
+    onPass: nothing,
+    freeze: nothing,
+    thaw: nothing,
+    cancel: nothing,
     ended: async () => counts.given,
   };
   const tail = new HeldTail(memory);

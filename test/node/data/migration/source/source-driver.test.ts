@@ -3,9 +3,10 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import type { Attachment } from "../../../../../node/data/attachment/attachment.ts";
-import { codec, Session } from "../../../../../node/data/migration/session.ts";
+import { Session } from "../../../../../node/data/migration/session.ts";
 import { SourceDriver } from "../../../../../node/data/migration/source/source-driver.ts";
 import type { SourceOptions, SourceParts } from "../../../../../node/data/migration/source/source-parts.ts";
+import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
 import { MemoryHub } from "../../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../../node/network/network.ts";
@@ -75,14 +76,19 @@ async function startSource(
     state,
     { ...context, domain: { ...context.domain, vbds }, log: GenerationLog.of([BLOCK_COUNT], []) },
     {
-      ...{ network: here, clock, cores: new SpareCores(clock), log: NO_LOG },
+      network: here,
+      clock,
+      cores: new SpareCores(clock),
+      log: NO_LOG,
       faults: new FaultPoints({ enabled: false }),
       attachment: { ...attachment, store: () => disk } as Partial<Attachment>,
       changed: () => undefined,
     } as Partial<SourceParts> as SourceParts,
     {
       address: async () => there.addresses()[0]!,
-      ...{ stallTimeoutMs: 60_000, freezeTimeoutMs: 1000, connectionBytesMax: Number.POSITIVE_INFINITY },
+      stallTimeoutMs: 60_000,
+      freezeTimeoutMs: 1000,
+      connectionBytesMax: Number.POSITIVE_INFINITY,
       reconnectDelayMs: { min: 10, max: 10 },
       limiter: new RateLimiter(clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]),
     } satisfies SourceOptions,

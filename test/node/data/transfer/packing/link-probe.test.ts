@@ -1,5 +1,5 @@
 import { expect, it } from "vitest";
-import { codec } from "../../../../../node/data/migration/session.ts";
+import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { Packer } from "../../../../../node/data/transfer/packing/packer.ts";
 import { PackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";

@@ -1,7 +1,8 @@
 import { randomBytes } from "node:crypto";
 import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import { expect, it } from "vitest";
-import { codec, decode } from "../../../../../node/data/migration/session.ts";
+import { decode } from "../../../../../node/data/migration/session.ts";
+import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { compressionFor, slownessAfter } from "../../../../../node/data/transfer/packing/level.ts";
 import { Packer, presentAbilities } from "../../../../../node/data/transfer/packing/packer.ts";
 import { PackingStream, UnpackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
