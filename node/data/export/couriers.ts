@@ -1,6 +1,5 @@
 /** Runs this host's exports and imports: decides whether one may begin, and ends an export when its disks are needed. */
 
-import { stat, statfs } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -16,9 +15,10 @@ import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
 import type { Protections } from "../replication/protections.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ExportParts, ExportRun } from "./export-run.ts";
 import { Contents, Ending } from "./file/format.ts";
-import type { ExportTarget, ImportSource, Reserve } from "./file-link.ts";
+import type { ExportTarget, ImportSource } from "./file-link.ts";
 import { FileSocket } from "./file-socket.ts";
 import { importFile } from "./import-run.ts";
 
@@ -30,6 +30,7 @@ export type CouriersParts = ExportParts & {
   points: Pick<IncomingPoints, "receiveFromFile">;
   protections: Pick<Protections, "nextNumber">;
   freezer: Pick<Freezer, "refuseWithout">;
+  room: Pick<ReceptionRoom, "reserves">;
   /** Throws MIGRATION_BUSY if a migration of the domain has begun. */
   refuseBusy(domain: DomainRecord): void;
   /** Called when this host has got a copy of the domain. */
@@ -120,7 +121,7 @@ export class Couriers implements CourierSide {
       if (isRunning && attachment?.points === undefined)
         throw new Error("the daemon does not have its disks yet");
       const file = await link.file<ExportTarget>();
-      await file.begin(contents, await this.#reserves());
+      await file.begin(contents, await this.#parts.room.reserves(await metadata.vbds.list()));
       const run = new ExportRun(this.#parts, { domain, file, signal: link.signal });
       const { atMs, notFrozen, ...instant } = await (isRunning
         ? run.ofRunning(attachment!, { quiesce })
@@ -134,19 +135,6 @@ export class Couriers implements CourierSide {
     } catch (error) {
       throw told(`export of ${name}`, error, link);
     }
-  }
-
-  /** Returns the space to keep free on each file system with a vbd or the journal: a twentieth of it, at most 1 GiB. */
-  async #reserves(): Promise<Reserve[]> {
-    const { metadata, paths } = this.#parts;
-    const reserves = new Map<number, Reserve>();
-    for (const path of [paths.dataDir, ...(await metadata.vbds.list()).map((vbd) => vbd.path)]) {
-      const info = await stat(path).catch(() => undefined);
-      if (info === undefined || info.isBlockDevice() || reserves.has(info.dev)) continue;
-      const { blocks, bsize } = await statfs(path);
-      reserves.set(info.dev, { device: info.dev, freeBytesMin: Math.min(2 ** 30, (blocks * bsize) / 20) });
-    }
-    return [...reserves.values()];
   }
 
   import(socket: string, wish: ImportWish): Promise<Imported> {

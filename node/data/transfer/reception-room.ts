@@ -5,19 +5,14 @@
  * and journal need it.
  */
 
-import { existsSync } from "node:fs";
-import { readFile, statfs } from "node:fs/promises";
+import { existsSync, statfsSync } from "node:fs";
+import { readFile } from "node:fs/promises";
+import { type Reserve, reserveBytesOf, reservesOf, SpaceMeter } from "../../../storage/files/free-space.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 
-/**
- * If the configuration does not say how much disk space always stays free, it is this much, but at most a twentieth
- * of the file system.
- */
-const FREE_BYTES_MIN = 1 << 30;
-const FREE_SHARE_MIN = 1 / 20;
 /** The free disk space is checked again each time that a migration has brought this much. */
 const LOOK_EVERY_BYTES = 32 << 20;
 
@@ -94,8 +89,7 @@ export class ReceptionRoom {
     if (grownBytes <= 0) return;
     const leftBytes = arrival.diskBytes - grownBytes;
     if (leftBytes > 0) return this.#refuseSpace(Math.min(leftBytes, LOOK_EVERY_BYTES), [], arrival.folder);
-    const others = [...this.#arrivals].flatMap(([id, other]) => (id === migration ? [] : [other]));
-    await this.#refuseSpace(LOOK_EVERY_BYTES, others, arrival.folder);
+    await this.#refuseSpace(LOOK_EVERY_BYTES, this.#others(migration), arrival.folder);
   }
 
   /**
@@ -139,27 +133,47 @@ export class ReceptionRoom {
 
   /** Returns the disk space that neither this host nor an arriving domain needs. */
   async spareBytes(): Promise<number> {
-    const { freeBytes, reservedBytes } = await this.#space([...this.#arrivals.values()]);
-    return freeBytes - reservedBytes;
+    return spareOf(this.#space(this.#others()));
+  }
+
+  /**
+   * Returns a meter of the spare space in `folder`, by default in the folder of the disks. `arrival`: the migration or
+   * recovery point that writes there, and may use the space that was reserved for it.
+   */
+  meter({ folder, arrival }: { folder?: string; arrival?: string } = {}): SpaceMeter {
+    return new SpaceMeter(() => spareOf(this.#space(this.#others(arrival), folder)));
+  }
+
+  /** Frees what this host can do without if `bytes` do not fit, and throws DESTINATION_FULL if they still do not. */
+  demand(bytes: number, { folder, arrival }: { folder?: string; arrival?: string } = {}): Promise<void> {
+    return this.#refuseSpace(bytes, this.#others(arrival), folder);
+  }
+
+  /** Returns what has to stay free on the file systems with the journal or one of these disks. */
+  reserves(vbds: readonly { path: string }[]): Promise<Reserve[]> {
+    const { paths, limits } = this.#parts;
+    return reservesOf([paths.dataDir, paths.vbds, ...vbds.map(({ path }) => path)], limits.freeBytesMin);
+  }
+
+  #others(own?: string): Arrival[] {
+    return [...this.#arrivals].flatMap(([id, other]) => (id === own ? [] : [other]));
   }
 
   async #refuseSpace(neededBytes: number, others: readonly Arrival[], folder?: string): Promise<void> {
     const { hostName: host, makeRoom } = this.#parts;
-    const isEnough = ({ freeBytes, reservedBytes }: Space): boolean =>
-      freeBytes - reservedBytes >= neededBytes;
-    if (isEnough(await this.#space(others, folder))) return;
+    if (spareOf(this.#space(others, folder)) >= neededBytes) return;
     await makeRoom?.();
-    const space = await this.#space(others, folder);
-    if (isEnough(space)) return;
+    const space = this.#space(others, folder);
+    if (spareOf(space) >= neededBytes) return;
     throw new NodeError("DESTINATION_FULL", { host, neededBytes, ...space });
   }
 
-  async #space(others: readonly Arrival[], folder?: string): Promise<Space> {
+  #space(others: readonly Arrival[], folder?: string): Space {
     const { paths, limits } = this.#parts;
+    const wanted = folder ?? paths.vbds;
     // Fall back to the data folder: the vbds' folder is only created with the first domain.
-    const { bavail, blocks, bsize } = await statfs(folder ?? paths.vbds).catch(() => statfs(paths.dataDir));
-    const keptBytes =
-      limits.freeBytesMin ?? Math.min(FREE_BYTES_MIN, Math.floor(blocks * bsize * FREE_SHARE_MIN));
+    const { bavail, blocks, bsize } = statfsSync(existsSync(wanted) ? wanted : paths.dataDir);
+    const keptBytes = reserveBytesOf({ blocks, bsize }, limits.freeBytesMin);
     const promisedBytes = sumOf(
       others.map(({ diskBytes, files, bytesBefore }) => diskBytes - (spaceOf(files) - bytesBefore)),
     );
@@ -172,6 +186,10 @@ async function availableMemoryBytes(): Promise<number | undefined> {
   const text = await readFile("/proc/meminfo", "utf8").catch(() => "");
   const found = /^MemAvailable:\s+(\d+) kB$/m.exec(text);
   return found === null ? undefined : Number(found[1]) * 1024;
+}
+
+function spareOf({ freeBytes, reservedBytes }: Space): number {
+  return freeBytes - reservedBytes;
 }
 
 function spaceOf(files: readonly string[]): number {
