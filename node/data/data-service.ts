@@ -19,7 +19,7 @@ import type {
 import { NodeError } from "../errors/errors.ts";
 import { refusalOf } from "../errors/peer-words.ts";
 import { type Hypervisor, isOff } from "../hypervisors/hypervisor.ts";
-import { isMachineOpen, withMachine } from "../hypervisors/qemu/new-machine.ts";
+import { isMachineOpen, machinesOf, withMachine } from "../hypervisors/qemu/new-machine.ts";
 import type {
   AdoptionWord,
   Candidate,
@@ -54,7 +54,7 @@ import { type CopiesParts, examineCopies } from "./domains/copies.ts";
 import { fullDisksOf, fullPathsOf } from "./domains/full-disks.ts";
 import type { HostDomains } from "./domains/host-domains.ts";
 import { LackingBlocks } from "./domains/lacking-blocks.ts";
-import { filesOf, leftOverOf, removeLeftOver } from "./domains/left-over.ts";
+import { leftOverOf, removeLeftOver } from "./domains/left-over.ts";
 import { releaseDomain } from "./domains/release.ts";
 import { resizeVbd } from "./domains/resize-vbd.ts";
 import type { Couriers } from "./export/couriers.ts";
@@ -69,6 +69,7 @@ import type { ReceptionRoom } from "./transfer/reception-room.ts";
 
 export type DataServiceParts = CopiesParts & {
   metadata: Metadata;
+  qemuExecutable: string;
   hypervisors: ReadonlyMap<string, Hypervisor>;
   domains: HostDomains;
   forecasts: Forecasts;
@@ -112,7 +113,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
 
   async machines(config = ""): Promise<readonly string[]> {
     if (!isMachineOpen(config)) return [];
-    return (await this.#parts.domains.hypervisor("qemu").machines?.()) ?? [];
+    return machinesOf(this.#parts.qemuExecutable);
   }
 
   async withMachine(config: string, machines: Parameters<typeof withMachine>[1]): Promise<string> {
@@ -200,7 +201,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
       const record = await metadata.domains.get(id);
       if (record !== undefined) migrations.refuseBusy(record);
       await this.#parts.points.removeLeftOver(id);
-      return domains.exclusive(filesOf(id), () => removeLeftOver(this.#parts, id));
+      return domains.locks.files.run(id, () => removeLeftOver(this.#parts, id));
     });
   }
 
@@ -280,11 +281,13 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
   async verify(query: string): Promise<VerifyReport> {
     const record = await this.#there(query);
     const hypervisor = this.#parts.domains.hypervisor(record.hypervisor);
-    if (hypervisor.verify === undefined) {
+    if (hypervisor.selfCheck === undefined) {
       throw new NodeError("USAGE", { reason: `a ${record.hypervisor} domain has no self-check` });
     }
     const startedAt = performance.now();
-    const { ok, errors, blocksChecked, pagesChecked, ...detail } = await hypervisor.verify(record.id);
+    const { ok, errors, blocksChecked, pagesChecked, ...detail } = await hypervisor.selfCheck.verify(
+      record.id,
+    );
     return {
       domain: record.id,
       name: record.name,
@@ -340,7 +343,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
       : (status.detail ?? migrations.problemOf(id));
     const outgoing = migrations.summary(id);
     const incoming = migrations.incoming(id)?.phase;
-    const attachment = domains.attachment(id);
+    const attachment = domains.vbds.attachment(id);
     const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
     const isAsked = options.guest && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;
@@ -356,7 +359,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
       ...(endsAtReboot && { endsAtReboot }),
       ...(attachment === undefined
         ? {}
-        : { attachment: attachment.way, uris: await domains.readersUris(record) }),
+        : { attachment: attachment.way, uris: await domains.vbds.readersUris(record) }),
     };
   }
 
@@ -405,12 +408,12 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
     const record = await this.#parts.domains.mine(id);
     const hypervisor = this.#parts.domains.hypervisor(record.hypervisor);
     const { state } = await hypervisor.status(record.id);
-    return state === "running" ? hypervisor.needs?.(record.id) : undefined;
+    return state === "running" ? hypervisor.compatibility?.needs(record.id) : undefined;
   }
 
   async differences({ domain, needs }: Needy): Promise<readonly HostDifference[]> {
     const hypervisor = this.#parts.domains.hypervisorFor(domain);
-    return (await hypervisor.differences?.(domain, needs)) ?? [];
+    return (await hypervisor.compatibility?.differences(domain, needs)) ?? [];
   }
 
   plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]> {
@@ -422,7 +425,7 @@ export class DataService implements Omit<DataSide, "backups" | "trials"> {
     const record = await domains.mine(query);
     void forecasts.watch(record, () =>
       domains.exclusive(record.id, async () => {
-        const attachment = domains.attachment(record.id);
+        const attachment = domains.vbds.attachment(record.id);
         if (attachment === undefined) throw new Error("the domain is off");
         await attachment.harvest();
         return attachment.written().reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);

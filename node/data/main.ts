@@ -108,7 +108,7 @@ async function main(): Promise<void> {
   const parts = buildDomains(config, host);
   const { exported } = parts;
   served.leases = parts.leases;
-  served.service = Object.assign(buildService({ ...host, ...parts }), parts.readers.served);
+  served.service = Object.assign(buildService(config, { ...host, ...parts }), parts.readers.served);
   await exported.listen({ unixPath: host.paths.nbdSocket });
   await listenForGuests(exported, host.paths);
   await startDomains({ ...host, ...parts });
@@ -266,13 +266,14 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
  * Builds the service that the control process calls. Until its `stop`, regular checks find guests that have ended or started, and
  * vbds that have grown.
  */
-function buildService(parts: HostParts & DomainParts): DataService {
+function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataService {
   const { domains, migrations, protections, points, network, exported, keptMemory } = parts;
   const stopMakingRoom = keptMemory.watch(HARVEST_EVERY_MS);
   const stopLooking = [lookForEnds(parts), lookForStarts(parts)];
   const stopMeasuring = watchSizes(parts, HARVEST_EVERY_MS);
   return new DataService({
     ...parts,
+    qemuExecutable: config.qemu.executable,
     recovery: new DomainRecovery(parts),
     progress: (domain, progress) => rpc.notify("progress", { domain, progress }),
     ended: (domain) => void noteEnd(domain, parts),
@@ -286,7 +287,7 @@ function buildService(parts: HostParts & DomainParts): DataService {
       await points.stop();
       await migrations.stop();
       parts.leases.stop();
-      await domains.stopAll();
+      await domains.vbds.stopAll();
       await exported.stop();
       await network.stop();
       process.disconnect?.();

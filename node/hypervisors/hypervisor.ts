@@ -176,141 +176,163 @@ export type RestingDomains = {
 /** Result of a guest's check of its own data: how much it checked, and the first few errors as text. */
 export type VerifyResult = { ok: boolean; blocksChecked: number; pagesChecked: number; errors: string[] };
 
-export interface Hypervisor {
-  readonly kind: string;
-  /** True if `migrateOut` accepts a domain that its operator has paused. */
-  readonly movesPaused?: boolean;
+/** Tells whether a domain that runs on one host can run on another. */
+export interface Compatibility {
   /**
-   * True if another program manages the domains all the time, and Sojourn only moves them. Such a domain can be released while
-   * it runs.
+   * Returns a running domain's settings, completed with those that only the domain itself knows. Throws
+   * HYPERVISOR_IMMOVABLE if no other host could continue it. Called before a domain is adopted, and before anything is
+   * copied.
    */
-  readonly isTheirs?: boolean;
-  /** True if a domain with these settings may have qcow2 images as vbds. Its setting `qcow2` then names them. */
-  takesQcow2?(config: string): boolean;
-  /** Keeps another program from starting a domain that moves while it is off. Missing if only Sojourn starts domains. */
-  readonly resting?: RestingDomains;
-  /** Boots a domain and lets it run. */
-  start(spec: DomainSpec): Promise<void>;
+  survey(spec: DomainSpec): Promise<string>;
   /**
-   * For a test guest, which writes to all its vbds: returns a changed `config` with which the guest only reads the
-   * vbds named in `vbds`.
+   * Throws if this host could not run an arriving domain, because it lacks something or does not allow it. Called before
+   * anything is copied, and also when the user only asks for a plan. May take a second.
    */
-  sparing?(config: string, vbds: readonly string[]): string;
+  tryOut(domain: ArrivingDomain): Promise<void>;
+  /**
+   * Returns what a running domain needs of a host besides its settings, such as features of the processor. Another
+   * host passes this text to `differences`. Undefined if the settings say everything.
+   */
+  needs(id: string): Promise<string | undefined>;
+  /**
+   * Returns what this host lacks to run a domain that runs on another host. `needs`: the text that the other host's
+   * method `needs` has returned; it may be wrong.
+   */
+  differences(domain: Pick<DomainSpec, "config">, needs: string): Promise<readonly HostDifference[]>;
+}
+
+/** Takes over domains that another program has started. */
+export interface Adoption {
+  /** True if `config` names a domain that another program has started. */
+  adopts(config: string): boolean;
+  /**
+   * Takes over the domain. The domain itself is not changed, and runs on. With a `Manager`, this is called only once, the
+   * domain may be off, and the caller calls `disown` after a failure.
+   */
+  adopt(spec: DomainSpec): Promise<void>;
+  /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
+  disown(id: string): Promise<void>;
+}
+
+/**
+ * Another program, such as libvirt, that manages the domains all the time, while Sojourn only moves them. Such a domain can
+ * be released while it runs.
+ */
+export interface Manager {
+  /** Keeps the manager from starting a domain that moves while it is off. */
+  readonly resting: RestingDomains;
+  /** Returns the UUID by which the manager knows the domain. */
+  uuidOf(config: string): string;
+  /** Returns the memory that these settings give a domain. The manager can change it. */
+  memoryBytesOf(config: string): number | undefined;
+  /**
+   * Asks the manager for the state of the guest with this `uuid`. Unlike this, `Hypervisor.status` relies on the domain's
+   * folder, and may report `incoming` or `shutoff` for a running guest.
+   */
+  guestStatus(id: string, uuid: string): Promise<DomainStatus>;
+  /** True if the running guest's process is connected to one of the exports in `spec`. */
+  usesExports(spec: DomainSpec): Promise<boolean>;
+  /** Returns where the file of an arriving vbd is created, because the manager's guests cannot open the data folder. */
+  arrivingFile(domain: string, vbd: string): string;
+  /** Called when the last block of a domain that has arrived is on disk. Until then, the manager must not start it. */
+  hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
+  /**
+   * Removes what is left here of a domain that is off and is being purged, including the files that `arrivingFile` named.
+   * `twin` is set if another domain here has the same UUID: `twin.files`, and everything stored under that UUID, then stay.
+   */
+  forget(id: string, twin?: { files: readonly string[] }): Promise<void>;
+}
+
+/** A test guest that writes to all its vbds and checks its own data. */
+export interface SelfCheck {
+  /** Returns a changed `config` with which the guest only reads the vbds named in `vbds`. */
+  sparing(config: string, vbds: readonly string[]): string;
+  /** The guest reads back everything that it ever wrote. It must be running; its workload pauses meanwhile. */
+  verify(id: string): Promise<VerifyResult>;
+}
+
+/** Checks and changes the settings of domains. Nothing here touches a guest. */
+export interface DomainSettings {
+  /** Throws HYPERVISOR_BAD_SPEC if this host will not run the domain. Called before anything is created or moved. */
+  check(domain: Pick<DomainSpec, "memoryBytes" | "config">): void;
   /**
    * Returns the settings with which a new domain is stored. They may differ from the defaults, which cannot change
    * because existing domains rely on them.
    */
-  newSettings?(config: string): string;
-  /** Returns the machine types that this host offers for new domains. */
-  machines?(): Promise<readonly string[]>;
+  newSettings(config: string): string;
   /**
    * Returns the settings that a domain has after `change`. `spec` is the domain as it will be, but with its present
    * settings. Throws HYPERVISOR_BAD_SPEC if no host could start it.
    */
   changeSettings(spec: DomainSpec, change: SettingsChange): ChangedSettings;
-  /** True if `config` names a domain that another program has started. */
-  adopts?(config: string): boolean;
-  /** Throws HYPERVISOR_BAD_SPEC if this host will not run the domain. Called before anything is created or moved. */
-  check?(domain: Pick<DomainSpec, "memoryBytes" | "config">): void;
-  /**
-   * Throws if this host could not run an arriving domain, because it lacks something or does not allow it. Called before
-   * anything is copied, and also when the user only asks for a plan. May take a second.
-   */
-  tryOut?(domain: ArrivingDomain): Promise<void>;
-  /**
-   * Returns a running domain's settings, completed with those that only the domain itself knows. Throws HYPERVISOR_IMMOVABLE
-   * if no other host could continue it. Called before a domain is adopted, and before anything is copied.
-   */
-  survey?(spec: DomainSpec): Promise<string>;
-  /** Returns the UUID by which another program knows the domain. Missing if only Sojourn starts the domains. */
-  uuidOf?(config: string): string;
-  /** Returns the memory that these settings give a domain, if another program can change it. */
-  memoryBytesOf?(config: string): number | undefined;
-  /**
-   * Takes over a domain that another program has started. The domain itself is not changed, and runs on. If `isTheirs` is
-   * true, this is called only once, the domain may be off, and the caller calls `disown` after a failure.
-   */
-  adopt?(spec: DomainSpec): Promise<void>;
-  /** True if the running guest's process is connected to one of the exports in `spec`. Only needed with `isTheirs`. */
-  usesExports?(spec: DomainSpec): Promise<boolean>;
-  /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
-  disown?(id: string): Promise<void>;
-  /**
-   * Returns what a running domain needs of a host besides its settings, such as features of the processor. Another
-   * host passes this text to `differences`.
-   */
-  needs?(id: string): Promise<string>;
-  /**
-   * Returns what this host lacks to run a domain that runs on another host. `needs`: the text that the other host's
-   * method `needs` has returned; it may be wrong.
-   */
-  differences?(domain: Pick<DomainSpec, "config">, needs: string): Promise<readonly HostDifference[]>;
-  /**
-   * Returns what a user needs to run the domain without Sojourn, on the files and devices that `spec` names. This
-   * method is missing if no other program can run the domain.
-   */
-  release?(spec: DomainSpec): Release;
-  /**
-   * Returns where the file of an arriving vbd is created. This method is missing if the hypervisor can open files in the
-   * data folder.
-   */
-  arrivingFile?(domain: string, vbd: string): string;
-  /**
-   * Returns how much memory a new domain can have; undefined if that is not known. Missing if domains are processes,
-   * which share the kernel's free memory.
-   */
-  freeMemoryBytes?(): Promise<number | undefined>;
+  /** True if a domain with these settings may have qcow2 images as vbds. Its setting `qcow2` then names them. */
+  takesQcow2(config: string): boolean;
+}
+
+/** Boots, stops and observes guests. */
+export interface GuestControl {
   /** True while this hypervisor reports each guest's end at once, so that the daemon need not poll for it. */
-  readonly tellsEnds?: boolean;
+  readonly tellsEnds: boolean;
+  /** Boots a domain and lets it run. */
+  start(spec: DomainSpec): Promise<void>;
   status(id: string): Promise<DomainStatus>;
-  /**
-   * Asks the managing program, such as libvirt, for the state of the guest with this `uuid`. Unlike this, `status` relies
-   * on the domain's folder, and may report `incoming` or `shutoff` for a running guest. Missing if only Sojourn starts the
-   * domains.
-   */
-  guestStatus?(id: string, uuid: string): Promise<DomainStatus>;
   suspend(id: string): Promise<void>;
   resume(id: string): Promise<void>;
-  /**
-   * Does the part of `resume` that is possible before a received domain may run, such as connecting its vbds; writes cannot
-   * reach them yet. Steps that need the domain's memory must wait for `loaded`. Missing if there is nothing to
-   * prepare.
-   */
-  makeReady?(id: string, loaded: Promise<unknown>): Promise<void>;
-  /**
-   * Called when the last block of a domain that has arrived is on disk. Until then, no other program may start the domain.
-   * Missing if only Sojourn starts the domains.
-   */
-  hasAllBlocks?(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
-  /**
-   * Tells a running guest the new size of its vbds on our exports. Resolves when the guest sees it. Rejects, without
-   * any change, if this guest must be restarted to see it. Missing if the domain's `Attachment` tells the guest.
-   */
-  resizeVbds?(id: string, vbds: readonly VbdAttachment[]): Promise<void>;
-  /**
-   * Gives a running domain its new name, which `spec` has. Missing if the hypervisor uses the new name only from the
-   * domain's next start on.
-   */
-  rename?(spec: DomainSpec): Promise<void>;
   /** Shuts the domain down: the guest finishes its I/O and flushes. */
   shutdown(id: string): Promise<void>;
   /** Ends the domain at once. Idempotent. */
   destroy(id: string): Promise<void>;
-  /**
-   * Removes what is left here of a domain that is off and is being purged, including the files that `arrivingFile` named.
-   * `twin` is set if another domain here has the same UUID: `twin.files`, and everything stored under that UUID, then stay.
-   */
-  forget?(id: string, twin?: { files: readonly string[] }): Promise<void>;
-  migrateOut(id: string): Promise<OutgoingMemory>;
-  migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /** The hypervisor's figures for `show`, such as counters of the workload and errors that the guest found. */
   inspect(id: string): Promise<Record<string, unknown>>;
+}
+
+/** Sends and receives the memory of a running guest. */
+export interface LiveMigration {
+  /** True if `migrateOut` accepts a domain that its operator has paused. */
+  readonly movesPaused: boolean;
+  migrateOut(id: string): Promise<OutgoingMemory>;
+  migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /**
-   * For our own test guest: it reads back everything that it ever wrote. The domain must be running; its workload pauses
-   * meanwhile.
+   * Does the part of `resume` that is possible before a received domain may run, such as connecting its vbds; writes cannot
+   * reach them yet. Steps that need the domain's memory must wait for `loaded`.
    */
-  verify?(id: string): Promise<VerifyResult>;
+  makeReady(id: string, loaded: Promise<unknown>): Promise<void>;
+}
+
+/**
+ * No member is optional. An adapter that lacks a capability says `undefined`, so the compiler makes its author decide on
+ * each one.
+ */
+export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration {
+  readonly kind: string;
+  /** Undefined if every host can run every domain that passes `check`. */
+  readonly compatibility: Compatibility | undefined;
+  /** Undefined if only Sojourn starts the domains. */
+  readonly adoption: Adoption | undefined;
+  /** Undefined if Sojourn manages the domains. */
+  readonly manager: Manager | undefined;
+  /** Undefined for real machines. */
+  readonly selfCheck: SelfCheck | undefined;
+  /**
+   * Returns what a user needs to run the domain without Sojourn, on the files and devices that `spec` names. Undefined if
+   * no other program can run the domain, or if a `Manager` runs it anyway.
+   */
+  readonly release: ((spec: DomainSpec) => Release) | undefined;
+  /**
+   * Returns how much memory a new domain can have, if that is known. Undefined if domains are processes, which share the
+   * kernel's free memory.
+   */
+  readonly freeMemoryBytes: (() => Promise<number | undefined>) | undefined;
+  /**
+   * Tells a running guest the new size of its vbds on our exports. Resolves when the guest sees it. Rejects, without
+   * any change, if this guest must be restarted to see it. Undefined if the domain's `Attachment` tells the guest.
+   */
+  readonly resizeVbds: ((id: string, vbds: readonly VbdAttachment[]) => Promise<void>) | undefined;
+  /** Gives a running domain its new name, which `spec` has. Undefined if the name applies from the next start on. */
+  readonly rename: ((spec: DomainSpec) => Promise<void>) | undefined;
 }
 
 /** What a throw-away guest needs of a hypervisor (`sojourn try`). */
-export type TrialGuest = Pick<Hypervisor, "start" | "status" | "inspect" | "destroy" | "verify">;
+export type TrialGuest = Pick<Hypervisor, "start" | "status" | "inspect" | "destroy"> & {
+  readonly selfCheck?: SelfCheck | undefined;
+};

@@ -19,6 +19,24 @@ export class Turns {
   }
 }
 
+/** A lock for each key. It keeps nothing for a key without work. */
+export class KeyedLock {
+  readonly #queues = new Map<string, { turns: Turns; waiting: number }>();
+
+  /** Runs `work` after all earlier work with the same key. */
+  async run<T>(key: string, work: () => Promise<T>): Promise<T> {
+    const queue = this.#queues.get(key) ?? { turns: new Turns(), waiting: 0 };
+    this.#queues.set(key, queue);
+    queue.waiting += 1;
+    try {
+      return await queue.turns.run(work);
+    } finally {
+      queue.waiting -= 1;
+      if (queue.waiting === 0) this.#queues.delete(key);
+    }
+  }
+}
+
 /** Runs pieces of work side by side, at most `atOnce` of them at a time, in the order of the calls. */
 export class Lanes {
   readonly #waiting: (() => void)[] = [];

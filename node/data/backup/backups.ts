@@ -147,8 +147,8 @@ export class Backups implements BackupSide {
     const { domains } = this.#parts;
     return domains.promptly(known, async () => {
       const record = await domains.mine(known.id);
-      const { isTheirs } = domains.hypervisor(record.hypervisor);
-      return domains.fit(isTheirs === true ? await domains.survey(record) : record);
+      const { manager } = domains.hypervisor(record.hypervisor);
+      return domains.fit(manager !== undefined ? await domains.survey(record) : record);
     });
   }
 

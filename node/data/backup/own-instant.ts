@@ -23,7 +23,7 @@ import { MARKS_MAX } from "./backup-marks.ts";
 import type { Instant, InstantWish } from "./instant.ts";
 
 export type OwnInstantParts = {
-  domains: Pick<HostDomains, "filesOf">;
+  domains: Pick<HostDomains, "vbds">;
   protections: Pick<Protections, "lend">;
   room: Pick<ReceptionRoom, "spareBytes">;
   paths: HostPaths;
@@ -104,7 +104,7 @@ export async function restingInstant(parts: OwnInstantParts, domain: DomainRecor
   const vbds: Instant["vbds"][number][] = [];
   const close = async (): Promise<void> => void (await Promise.all(vbds.map(({ store }) => store.close())));
   try {
-    for (const vbd of await parts.domains.filesOf(domain)) {
+    for (const vbd of await parts.domains.vbds.filesOf(domain)) {
       const asOpened = await lastChangeOf(vbd.path);
       vbds.push({
         name: vbd.name,

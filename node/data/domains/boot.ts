@@ -15,7 +15,7 @@ export function isTheirs(
   hypervisor: Hypervisor,
   { generation, config }: Pick<DomainRecord, "generation" | "config">,
 ): boolean {
-  return generation === 1 && (hypervisor.adopts?.(config) ?? false);
+  return generation === 1 && (hypervisor.adoption?.adopts(config) ?? false);
 }
 
 /**
@@ -27,14 +27,14 @@ export async function boot(
   { record, spec, attachment }: { record: DomainRecord; spec: DomainSpec; attachment: Attachment },
 ): Promise<void> {
   // Only `takeOver` adopts a libvirt domain. Just start it here, so that a failed start does not disown it (see below).
-  if (hypervisor.isTheirs || !isTheirs(hypervisor, record)) return hypervisor.start(spec);
-  await hypervisor.adopt?.(spec);
+  if (hypervisor.manager !== undefined || !isTheirs(hypervisor, record)) return hypervisor.start(spec);
+  await hypervisor.adoption?.adopt(spec);
   try {
     await moveToExports(attachment);
   } catch (error) {
     // Our exports would track the domain's writes. Without them, give the domain back to the program that started it,
     // and do not end it.
-    await hypervisor.disown?.(spec.id);
+    await hypervisor.adoption?.disown(spec.id);
     throw error;
   }
 }
@@ -47,7 +47,7 @@ export async function takeOver(
   hypervisor: Hypervisor,
   { spec, open }: { spec: DomainSpec; open(): Promise<Attachment> },
 ): Promise<boolean> {
-  await hypervisor.adopt?.(spec);
+  await hypervisor.adoption?.adopt(spec);
   if (hasEnded(await hypervisor.status(spec.id))) return false;
   await moveToExports(await open());
   return true;

@@ -57,7 +57,7 @@ export async function changeDomain(
     await domains.store({ domain: record });
     return { record, notes };
   }
-  if (hypervisor.isTheirs || (!isOn && isTheirs(hypervisor, known)))
+  if (hypervisor.manager !== undefined || (!isOn && isTheirs(hypervisor, known)))
     throw usage(`another program starts ${known.name}, and decides what it consists of: change it there`);
   if (isOn) {
     const now = isOff(state) ? "running" : state;
@@ -72,7 +72,7 @@ async function refuseName(
   record: DomainRecord,
   hypervisor: Hypervisor,
 ): Promise<void> {
-  const kept = (await domains.vbdsOf(record)).map((vbd) => ({ vbd, name: vbd.name }));
+  const kept = (await domains.vbds.vbdsOf(record)).map((vbd) => ({ vbd, name: vbd.name }));
   const changes = { kept, removed: [], grown: [], added: [] };
   configAfter(record, { hypervisor, machine: {}, changes, note: () => undefined });
 }
@@ -84,17 +84,18 @@ async function renameGuest(
   { isOn }: { isOn: boolean },
 ): Promise<string[]> {
   const hypervisor = domains.hypervisor(record.hypervisor);
-  if (hypervisor.isTheirs) return [`this is its name in Sojourn only: ${hypervisor.kind} keeps its own`];
+  if (hypervisor.manager !== undefined)
+    return [`this is its name in Sojourn only: ${hypervisor.kind} keeps its own`];
   if (!isOn) return [];
   if (hypervisor.rename === undefined)
     return [`the guest's process on this host shows the name ${record.name} from its next start on`];
-  await hypervisor.rename(domains.spec(record, await domains.vbdsOf(record)));
+  await hypervisor.rename(domains.vbds.spec(record, await domains.vbds.vbdsOf(record)));
   return [];
 }
 
 /** If the guest has ended by itself, closes its vbds and ends its process. Returns the record with the vbds' sizes now. */
 async function closed({ domains }: ChangeParts, known: DomainRecord): Promise<DomainRecord> {
-  if (domains.attachment(known.id) !== undefined) {
+  if (domains.vbds.attachment(known.id) !== undefined) {
     await domains.closeLeft(known);
     // End the guest's process, which may still have the files open.
     await domains.hypervisor(known.hypervisor).destroy(known.id);
@@ -116,7 +117,7 @@ async function changeMachine(
   const { domains, metadata, paths } = parts;
   const { id } = record;
   const { memoryBytes = record.memoryBytes } = machine;
-  const vbds = await domains.vbdsOf(record);
+  const vbds = await domains.vbds.vbdsOf(record);
   const known = await metadata.vbds.list(id);
   const changes = vbdChanges(
     { id, name: record.name, vbds, known, paths, qcow2: qcow2Names(record) },
@@ -130,12 +131,12 @@ async function changeMachine(
   ];
   const settings = configAfter({ ...record, name, memoryBytes }, { hypervisor, machine, changes, note });
   const config = withQcow2Names(settings, qcow2);
-  hypervisor.check?.({ memoryBytes, config });
+  hypervisor.check({ memoryBytes, config });
   const { after, removed } = await storeNew(parts, id, changes, async () => {
     const made = await newVbds(changes.added, { domain: id, paths, mayBeOpen: false, qcow2, note });
     refuseSameFile(vbds, made);
     // Do this for one domain at a time: two could want the same file.
-    return domains.exclusive("new domains", async () => {
+    return domains.locks.newVbds.run(async () => {
       await refuseOtherDomains(metadata, made);
       await enlargeVbds(metadata, changes.grown);
       const next = { ...(await domains.fit(record)), name, memoryBytes, config };
@@ -253,7 +254,7 @@ async function storeVbds(
     // Delete any log of written blocks that an earlier disk of this name has left.
     await rm(path, { force: true });
     const blockCount = blockCountOf(sizeBytes);
-    const options = { generation, bootId: domains.bootId, blockCount };
+    const options = { generation, bootId: domains.vbds.bootId, blockCount };
     const log = await DirtyLog.create(FdByteFile.create(path), options, BlockBitmap.full(blockCount));
     await log.close({ clean: true });
   }

@@ -82,7 +82,7 @@ export async function examineCopies(
     });
   }
   await refuseNamesake(parts, domain, { isNew: known === undefined });
-  await hypervisor.tryOut?.(domain);
+  await hypervisor.compatibility?.tryOut(domain);
   const replica = await metadata.replicas.get(domain.id, self);
   const places: Place[] = [];
   for (const vbd of domain.vbds) {
@@ -90,7 +90,7 @@ export async function examineCopies(
     const path = record?.path ?? newFileOf({ hypervisor, paths }, domain, vbd.name);
     places.push({ vbd, record, path });
   }
-  const folder = hypervisor.arrivingFile && dirname(hypervisor.arrivingFile(domain.id, ""));
+  const folder = hypervisor.manager && dirname(hypervisor.manager.arrivingFile(domain.id, ""));
   const present = places.filter(({ path }) => existsSync(path));
   // True if this host may have a complete copy of the vbd. If the domain's first migration to this host was aborted,
   // its copy was never complete, and any source may overwrite it without a proof.
@@ -123,7 +123,7 @@ export function newFileOf(
   vbd: string,
 ): string {
   const format = qcow2Names(domain).includes(vbd) ? "qcow2" : "raw";
-  return hypervisor.arrivingFile?.(domain.id, vbd) ?? paths.vbdFile(domain.id, vbd, format);
+  return hypervisor.manager?.arrivingFile(domain.id, vbd) ?? paths.vbdFile(domain.id, vbd, format);
 }
 
 /**

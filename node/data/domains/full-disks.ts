@@ -12,19 +12,19 @@ import type { HostVbds } from "./host-vbds.ts";
 /** Returns the vbds whose disk is full: those whose writes wait in our export, and those that the hypervisor reports. */
 export async function fullDisksOf(
   record: DomainRecord,
-  { domains, status }: { domains: Pick<HostVbds, "attachment" | "vbdsOf">; status: DomainStatus },
+  { domains, status }: { domains: { vbds: HostVbds }; status: DomainStatus },
 ): Promise<FullDisk[]> {
   const waiting = new Set([
-    ...(domains.attachment(record.id)?.waitForSpace() ?? []),
+    ...(domains.vbds.attachment(record.id)?.waitForSpace() ?? []),
     ...(status.fullVbds ?? []),
   ]);
   if (waiting.size === 0) return [];
-  return (await domains.vbdsOf(record)).flatMap(({ name, path }, vbd) => {
+  return (await domains.vbds.vbdsOf(record)).flatMap(({ name, path }, vbd) => {
     return waiting.has(vbd) ? [{ vbd: name, path, fullPath: mountPointOf(path) }] : [];
   });
 }
 
-type Asked = { domains: Pick<HostVbds, "attachment" | "vbdsOf">; status(): Promise<DomainStatus> };
+type Asked = { domains: { vbds: HostVbds }; status(): Promise<DomainStatus> };
 
 const LOOK_EVERY_MS = 1000;
 

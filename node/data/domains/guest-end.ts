@@ -52,7 +52,7 @@ export function lookForEnds(parts: GuestEndParts): () => void {
     }
   };
   const timers = [
-    setInterval(() => parts.domains.attached.forEach(look), LOOK_EVERY_MS),
+    setInterval(() => parts.domains.vbds.attached.forEach(look), LOOK_EVERY_MS),
     setInterval(() => void lookAtMoving().catch(() => undefined), LOOK_AT_MOVING_EVERY_MS),
   ];
   for (const timer of timers) timer.unref();
@@ -104,7 +104,7 @@ async function note(
   if (!isOff(state)) return true;
   if (migrations.outgoing(id) !== undefined) return false;
   // The domain has no open vbds, so its guest failed to start and its record is being removed. Do not note an end.
-  if (domains.attachment(id) === undefined) return true;
+  if (domains.vbds.attachment(id) === undefined) return true;
   if (isRebooting) {
     if (migrations.incoming(id) !== undefined) return false;
     log.warn("a guest's reboot has ended its process: the domain is booted again", { domain: id });

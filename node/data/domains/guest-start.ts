@@ -7,7 +7,7 @@ import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { GuestEndParts } from "./guest-end.ts";
 
 export type GuestStartParts = Omit<GuestEndParts, "migrations"> & {
-  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "isTheirs" | "status">>;
+  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager" | "status">>;
   migrations: Pick<GuestEndParts["migrations"], "outgoing" | "incoming">;
 };
 
@@ -16,7 +16,7 @@ const LOOK_EVERY_MS = 30_000;
 
 /** Checks regularly for domains that such a program has started. Returns a function that stops the checks. */
 export function lookForStarts(parts: GuestStartParts): () => void {
-  if (![...parts.hypervisors.values()].some(({ isTheirs }) => isTheirs)) return () => undefined;
+  if (![...parts.hypervisors.values()].some(({ manager }) => manager !== undefined)) return () => undefined;
   let isLooking = false;
   const look = async (): Promise<void> => {
     if (isLooking) return;
@@ -46,7 +46,9 @@ export async function noteStart(id: string, parts: GuestStartParts): Promise<voi
 }
 
 function mayHaveStarted({ owner, state, hypervisor }: DomainRecord, parts: GuestStartParts): boolean {
-  return owner === parts.self && isOffState(state) && parts.hypervisors.get(hypervisor)?.isTheirs === true;
+  return (
+    owner === parts.self && isOffState(state) && parts.hypervisors.get(hypervisor)?.manager !== undefined
+  );
 }
 
 async function note(id: string, parts: GuestStartParts): Promise<void> {
@@ -57,10 +59,10 @@ async function note(id: string, parts: GuestStartParts): Promise<void> {
   if (migrations.outgoing(id) !== undefined || migrations.incoming(id) !== undefined) return;
   if ((await hypervisors.get(record.hypervisor)?.status(id))?.state !== "running") return;
   // The open attachment belongs to an earlier guest that has ended.
-  await domains.close(id);
+  await domains.vbds.close(id);
   const fitting = await domains.fitIfPossible(record);
   // Opening the vbds starts the tracking of the guest's writes.
-  await domains.open(fitting);
+  await domains.vbds.open(fitting);
   await metadata.journal.commit({ domain: { ...fitting, state: "running" } });
   changed(id);
 }

@@ -24,7 +24,8 @@ import { type Hypervisor, hasEnded, isOff } from "../../hypervisors/hypervisor.t
 import { boot, isTheirs, takeOver } from "./boot.ts";
 import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
-import { HostVbds, type HostVbdsParts } from "./host-vbds.ts";
+import { HostLocks } from "./host-locks.ts";
+import { HostVbds, type HostVbdsParts, hypervisorOf } from "./host-vbds.ts";
 import { newVbds, qcow2Among } from "./new-vbd.ts";
 import { refuseUnlessOff, removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
@@ -52,35 +53,40 @@ type Note = (text: string) => void;
 /** Before a domain is killed, its hypervisor gets this much time to report which blocks the guest has written. */
 const LAST_WINDOW_TIMEOUT_MS = 3_000;
 
-export class HostDomains extends HostVbds {
+export class HostDomains {
   readonly #parts: HostDomainsParts;
-  readonly #turns = new Map<string, Promise<unknown>>();
   readonly #areOwnedOpen = Promise.withResolvers<void>();
   readonly #drained: DrainNotes;
   readonly #shutdowns = new Shutdowns();
+  readonly vbds: HostVbds;
+  readonly locks = new HostLocks();
   readonly startUp: StartUpChecks;
 
   constructor(parts: HostDomainsParts) {
-    super(parts);
+    this.vbds = new HostVbds(parts);
     this.#parts = parts;
     this.#drained = new DrainNotes(parts.paths.drained, parts.log);
     this.startUp = new StartUpChecks(this, parts);
   }
 
+  /** Returns this host's adapter of that kind. Throws HYPERVISOR_UNSUPPORTED. */
+  hypervisor(kind: string): Hypervisor {
+    return hypervisorOf(this.#parts, kind);
+  }
+
+  /** True if this hypervisor's domains do not share the kernel's free memory with this host's processes. */
+  hasOwnMemory(kind: string): boolean {
+    return this.#parts.hypervisors.get(kind)?.freeMemoryBytes !== undefined;
+  }
+
+  describe(record: DomainRecord): DomainDescription {
+    const { id, name, hypervisor, memoryBytes, config, vbds } = record;
+    return { id, name, hypervisor, memoryBytes, config, vbds };
+  }
+
   /** Runs `work` when no other operation on the domain is in progress. */
-  async exclusive<T>(domain: string, work: () => Promise<T>): Promise<T> {
-    const before = this.#turns.get(domain) ?? Promise.resolve();
-    const turn = before.then(work, work);
-    const settled = turn.then(
-      () => undefined,
-      () => undefined,
-    );
-    this.#turns.set(domain, settled);
-    try {
-      return await turn;
-    } finally {
-      if (this.#turns.get(domain) === settled) this.#turns.delete(domain);
-    }
+  exclusive<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    return this.locks.domain.run(domain, work);
   }
 
   /**
@@ -95,7 +101,7 @@ export class HostDomains extends HostVbds {
   /** Returns the hypervisor that would run the domain here. Throws HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
   hypervisorFor(domain: Pick<DomainDescription, "hypervisor" | "memoryBytes" | "config">): Hypervisor {
     const hypervisor = this.hypervisor(domain.hypervisor);
-    hypervisor.check?.(domain);
+    hypervisor.check(domain);
     return hypervisor;
   }
 
@@ -176,7 +182,7 @@ export class HostDomains extends HostVbds {
     const { metadata, paths, self, clock } = this.#parts;
     makeDomainFolder(paths, id);
     try {
-      const mayBeOpen = hypervisor.adopts?.(params.config) ?? false;
+      const mayBeOpen = hypervisor.adoption?.adopts(params.config) ?? false;
       const qcow2 = qcow2Among(params.vbds, { hypervisor, config: params.config });
       const vbds = await newVbds(params.vbds, { domain: id, paths, mayBeOpen, qcow2, note });
       const settings = withQcow2Names(sparingConfig(params, { hypervisor, note }), qcow2);
@@ -185,33 +191,39 @@ export class HostDomains extends HostVbds {
         name: params.name,
         hypervisor: params.hypervisor,
         memoryBytes: params.memoryBytes,
-        config: hypervisor.newSettings?.(settings) ?? settings,
+        config: hypervisor.newSettings(settings),
         vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })),
         generation: 1,
         owner: self,
         state: "running",
         createdAt: clock.wallMs(),
       };
-      const config = mayBeOpen ? await hypervisor.survey?.(this.spec(requested, vbds)) : undefined;
+      const config = mayBeOpen
+        ? await hypervisor.compatibility?.survey(this.vbds.spec(requested, vbds))
+        : undefined;
       const record = config === undefined ? requested : withSurvey(hypervisor, requested, config);
-      await this.startGeneration(record, vbds);
+      await this.vbds.startGeneration(record, vbds);
       // Store the record first: a running domain without a record could be started twice. Create one domain at a time: two
       // could want the same file.
-      await this.exclusive("new domains", async () => {
+      await this.locks.newVbds.run(async () => {
         await refuseOtherDomains(metadata, vbds);
         await metadata.journal.commit({ domain: record, vbds });
       });
-      const spec = this.spec(record, vbds);
-      const open = () => this.open(record);
-      if (!hypervisor.isTheirs) await boot(hypervisor, { record, spec, attachment: await open() });
+      const spec = this.vbds.spec(record, vbds);
+      const open = () => this.vbds.open(record);
+      if (hypervisor.manager === undefined)
+        await boot(hypervisor, { record, spec, attachment: await open() });
       else if (!(await takeOver(hypervisor, { spec, open }))) return await this.#setState(record, "stopped");
       await this.endWindow(id);
       this.#parts.changed(id);
       return record;
     } catch (error) {
-      await this.close(id);
+      await this.vbds.close(id);
       // Never end a guest that another program manages.
-      await (hypervisor.isTheirs ? hypervisor.disown?.(id) : hypervisor.destroy(id))?.catch(() => undefined);
+      await (hypervisor.manager !== undefined
+        ? hypervisor.adoption?.disown(id)
+        : hypervisor.destroy(id)
+      )?.catch(() => undefined);
       // The folder was created just now for this domain, so nothing else is in it.
       rmSync(paths.domainFolder(id), { recursive: true, force: true });
       await metadata.domains.remove(id, { sync: true });
@@ -225,11 +237,11 @@ export class HostDomains extends HostVbds {
    */
   async survey(record: DomainRecord): Promise<DomainRecord> {
     const hypervisor = this.hypervisor(record.hypervisor);
-    if (hypervisor.survey === undefined) return record;
-    if (hypervisor.isTheirs !== true && isOff((await hypervisor.status(record.id)).state)) return record;
-    const spec = this.spec(record, await this.vbdsOf(record));
+    if (hypervisor.compatibility === undefined) return record;
+    if (hypervisor.manager === undefined && isOff((await hypervisor.status(record.id)).state)) return record;
+    const spec = this.vbds.spec(record, await this.vbds.vbdsOf(record));
     try {
-      const config = await hypervisor.survey(spec);
+      const config = await hypervisor.compatibility.survey(spec);
       if (config === record.config) return record;
       const completed = withSurvey(hypervisor, record, config);
       await this.#parts.metadata.journal.commit({ domain: completed });
@@ -271,17 +283,17 @@ export class HostDomains extends HostVbds {
   async boot(known: DomainRecord): Promise<void> {
     const record = await this.fit(known);
     const hypervisor = this.hypervisor(record.hypervisor);
-    const vbds = await this.vbdsOf(record);
+    const vbds = await this.vbds.vbdsOf(record);
     // Refuse files that another process has open: we could not track its writes.
     if (!isTheirs(hypervisor, record)) for (const { path } of vbds) await refuseOpenElsewhere(path);
-    await refuseOtherDomains(this.#parts.metadata, vbds, ({ id }) => this.attachment(id) !== undefined);
+    await refuseOtherDomains(this.#parts.metadata, vbds, ({ id }) => this.vbds.attachment(id) !== undefined);
     try {
-      const isLeft = this.attachment(record.id) !== undefined;
-      const attachment = await this.open(record);
+      const isLeft = this.vbds.attachment(record.id) !== undefined;
+      const attachment = await this.vbds.open(record);
       // The guest must start on our exports, because nothing else tracks its first writes.
       await attachment.beginWindow();
       if (isLeft) await attachment.distrustChanged();
-      await boot(hypervisor, { record, spec: this.spec(record, vbds), attachment });
+      await boot(hypervisor, { record, spec: this.vbds.spec(record, vbds), attachment });
     } catch (error) {
       await this.closeLeft(record).catch(() => undefined);
       throw error;
@@ -375,9 +387,9 @@ export class HostDomains extends HostVbds {
     const shared = twins.length === 0 ? undefined : await sharedFiles(metadata, record, twins);
     if (!twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);
     if (shared === undefined) await hypervisor.destroy(record.id);
-    await this.close(record.id);
+    await this.vbds.close(record.id);
     await this.#drained.remove(record.id);
-    await hypervisor.forget?.(record.id, shared && { files: shared });
+    await hypervisor.manager?.forget(record.id, shared && { files: shared });
     const left = await removeDomain(this.#parts, record.id, [...spared, ...(shared ?? [])]);
     this.#parts.changed(record.id);
     return left;
@@ -395,8 +407,8 @@ export class HostDomains extends HostVbds {
   async writesNow(record: DomainRecord): Promise<Writes> {
     // A domain that ended by itself has left its vbds open.
     await this.closeLeft(record);
-    const isOpen = this.attachment(record.id) !== undefined;
-    const attachment = await this.open(record);
+    const isOpen = this.vbds.attachment(record.id) !== undefined;
+    const attachment = await this.vbds.open(record);
     await attachment.harvest();
     const known = { written: attachment.written(), untrusted: attachment.untrusted() };
     if (!isOpen) await this.closeLeft(record);
@@ -422,7 +434,7 @@ export class HostDomains extends HostVbds {
    */
   async endWindow(domain: string): Promise<void> {
     try {
-      await this.attachment(domain)?.endWindow();
+      await this.vbds.attachment(domain)?.endWindow();
     } catch (error) {
       const reason = messageOf(error);
       this.#parts.log.warn("the domain's vbds stay on our exports", { domain, reason });
@@ -436,8 +448,8 @@ export class HostDomains extends HostVbds {
    */
   async endsNext(id: string): Promise<void> {
     await this.#areOwnedOpen.promise;
-    if (this.attachment(id) === undefined) {
-      const open = async (): Promise<unknown> => this.open(await this.mine(id));
+    if (this.vbds.attachment(id) === undefined) {
+      const open = async (): Promise<unknown> => this.vbds.open(await this.mine(id));
       // Ignore the error: the domain is not this host's, or its vbds cannot be opened. When they are opened later, every
       // block counts as written.
       await this.exclusive(id, open).catch(() => undefined);
@@ -451,7 +463,7 @@ export class HostDomains extends HostVbds {
    */
   async #beginLastWindow(domain: string): Promise<boolean> {
     try {
-      await this.attachment(domain)?.beginWindow();
+      await this.vbds.attachment(domain)?.beginWindow();
       return true;
     } catch (error) {
       const reason = messageOf(error);
@@ -468,17 +480,17 @@ export class HostDomains extends HostVbds {
    * detected.
    */
   async #closeEnded(record: DomainRecord, { isKnown }: { isKnown: boolean }): Promise<void> {
-    const attachment = this.attachment(record.id);
+    const attachment = this.vbds.attachment(record.id);
     if (attachment === undefined) return;
     // Otherwise a loss of power could change the files later, and that would look like another program's writes.
     if (isKnown) await attachment.flush().catch(() => undefined);
-    if (isKnown) await this.#parts.metadata.journal.commit({ vbds: await this.identify(record) });
-    else await this.close(record.id);
+    if (isKnown) await this.#parts.metadata.journal.commit({ vbds: await this.vbds.identify(record) });
+    else await this.vbds.close(record.id);
   }
 
   /** Closes the vbds of a domain that ended by itself. Other processes may have written to them since. */
   async closeLeft(record: DomainRecord): Promise<void> {
-    const left = this.attachment(record.id);
+    const left = this.vbds.attachment(record.id);
     if (left === undefined) return;
     if (!hasEnded(await this.hypervisor(record.hypervisor).status(record.id))) return;
     const isKnown = await this.#beginLastWindow(record.id);
@@ -489,7 +501,7 @@ export class HostDomains extends HostVbds {
 
 /** Returns the record with the settings that a survey has found, and with the memory that they give the domain. */
 function withSurvey(hypervisor: Hypervisor, record: DomainRecord, config: string): DomainRecord {
-  return { ...record, config, memoryBytes: hypervisor.memoryBytesOf?.(config) ?? record.memoryBytes };
+  return { ...record, config, memoryBytes: hypervisor.manager?.memoryBytesOf(config) ?? record.memoryBytes };
 }
 
 function after(ms: number): Promise<undefined> {

@@ -58,19 +58,6 @@ export class HostVbds {
     this.#parts = parts;
   }
 
-  hypervisor(kind: string): Hypervisor {
-    const hypervisor = this.#parts.hypervisors.get(kind);
-    if (hypervisor === undefined) {
-      throw new NodeError("HYPERVISOR_UNSUPPORTED", { host: this.#parts.hostName, hypervisor: kind });
-    }
-    return hypervisor;
-  }
-
-  /** True if this hypervisor's domains do not share the kernel's free memory with this host's processes. */
-  hasOwnMemory(kind: string): boolean {
-    return this.#parts.hypervisors.get(kind)?.freeMemoryBytes !== undefined;
-  }
-
   /** The domains whose vbds are open. */
   get attached(): readonly string[] {
     return [...this.#attachments.keys()];
@@ -94,16 +81,17 @@ export class HostVbds {
 
   /** Per vbd: why another process may have changed it since it was closed. Empty if the guest still has the vbds open. */
   async #doubtsOf(record: DomainRecord): Promise<readonly (string | undefined)[]> {
-    const { isTheirs } = this.hypervisor(record.hypervisor);
+    const hypervisor = hypervisorOf(this.#parts, record.hypervisor);
+    const isManaged = hypervisor.manager !== undefined;
     const doubts = await Promise.all(
       withFormats(record, await this.vbdsOf(record)).map(async (vbd) => {
         // libvirt's QEMU opens an image before we can move it to our exports, so we miss what it writes then.
-        const isMissed = isTheirs && vbd.isQcow2 && readLayout(vbd.path)?.isWrittenAtOpen;
+        const isMissed = isManaged && vbd.isQcow2 && readLayout(vbd.path)?.isWrittenAtOpen;
         return (await changeOf(vbd)) ?? (isMissed ? "QEMU writes to this image when it opens it" : undefined);
       }),
     );
     if (doubts.every((doubt) => doubt === undefined)) return doubts;
-    const { state } = await this.hypervisor(record.hypervisor).status(record.id);
+    const { state } = await hypervisor.status(record.id);
     if (!isOff(state)) return [];
     this.#parts.log.warn("a domain's vbds may have been changed while they were closed", {
       domain: record.id,
@@ -269,11 +257,6 @@ export class HostVbds {
     return uris;
   }
 
-  describe(record: DomainRecord): DomainDescription {
-    const { id, name, hypervisor, memoryBytes, config, vbds } = record;
-    return { id, name, hypervisor, memoryBytes, config, vbds };
-  }
-
   /** Returns what a hypervisor needs to know of the domain, with the exports of its vbds. */
   spec(
     domain: DomainDescription & { generation: number; guestGeneration?: number },
@@ -312,6 +295,14 @@ export class HostVbds {
   async stopAll(): Promise<void> {
     for (const domain of [...this.#attachments.keys()]) await this.close(domain);
   }
+}
+
+/** Returns this host's adapter of that kind. Throws HYPERVISOR_UNSUPPORTED. */
+export function hypervisorOf({ hypervisors, hostName }: HostVbdsParts, kind: string): Hypervisor {
+  const hypervisor = hypervisors.get(kind);
+  if (hypervisor === undefined)
+    throw new NodeError("HYPERVISOR_UNSUPPORTED", { host: hostName, hypervisor: kind });
+  return hypervisor;
 }
 
 function exportNameOf({ name, exportToken }: VbdRecord, generation: number): string {

@@ -12,10 +12,10 @@ import { readGenerationLog } from "./stored-log.ts";
 type Counted = { when: string; counts: readonly (number | undefined)[] };
 
 export class LackingBlocks {
-  readonly #parts: { metadata: Metadata; domains: Pick<HostDomains, "attachment"> };
+  readonly #parts: { metadata: Metadata; domains: Pick<HostDomains, "vbds"> };
   readonly #counted = new Map<string, Counted>();
 
-  constructor(parts: { metadata: Metadata; domains: Pick<HostDomains, "attachment"> }) {
+  constructor(parts: { metadata: Metadata; domains: Pick<HostDomains, "vbds"> }) {
     this.#parts = parts;
   }
 
@@ -26,7 +26,7 @@ export class LackingBlocks {
   async of(record: DomainRecord, generations: readonly Generation[]): Promise<(number | undefined)[]> {
     const { metadata, domains } = this.#parts;
     const { id, generation: present, vbds } = record;
-    const written = generations.length === 0 ? undefined : domains.attachment(id)?.written();
+    const written = generations.length === 0 ? undefined : domains.vbds.attachment(id)?.written();
     if (written === undefined) {
       this.#counted.delete(id);
       return generations.map(() => undefined);

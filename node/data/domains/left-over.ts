@@ -14,11 +14,6 @@ import type { DomainRecord, KeptCopy, VbdRecord } from "../../../storage/metadat
 import type { LeftOver } from "../../ipc/data-side.ts";
 import { isOwnFile, type PurgeParts, removeDomain } from "./purge.ts";
 
-/** The name of the lock under which a domain's files here are created and deleted. */
-export function filesOf(domain: string): string {
-  return `files of ${domain}`;
-}
-
 type LeftOverParts = PurgeParts & { self: string };
 
 /** True if Sojourn created the old copy's file. A file outside the domain's folder counts only if a vbd record named it. */

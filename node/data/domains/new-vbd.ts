@@ -43,9 +43,9 @@ export function qcow2Among(
   requests: readonly VbdRequest[],
   { hypervisor, config }: { hypervisor: Hypervisor; config: string },
 ): string[] {
-  if (hypervisor.takesQcow2?.(config) !== true) return [];
+  if (!hypervisor.takesQcow2(config)) return [];
   // For a libvirt domain, take the disks' formats from its settings, not from the files' headers.
-  if (hypervisor.isTheirs) return [...qcow2Names({ config })];
+  if (hypervisor.manager !== undefined) return [...qcow2Names({ config })];
   const isQcow2 = (path = ""): boolean => existsSync(path) && readQcow2Header(path) !== undefined;
   return requests.filter(({ path }) => isQcow2(path)).map(({ name }) => name);
 }

@@ -13,13 +13,13 @@ import { removeUndoLogs } from "./undo-files.ts";
 export type PurgeParts = {
   metadata: Metadata;
   paths: HostPaths;
-  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "arrivingFile">>;
+  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager">>;
 };
 
 /** Throws DOMAIN_STATE if the domain has a guest, and HYPERVISOR_FAILED if libvirt does not say. */
 export async function refuseUnlessOff(hypervisor: Hypervisor, { id, name }: DomainRecord): Promise<void> {
   const { state, isSilent } = await hypervisor.status(id);
-  if (isSilent && hypervisor.isTheirs)
+  if (isSilent && hypervisor.manager !== undefined)
     throw new NodeError("HYPERVISOR_FAILED", { reason: `${hypervisor.kind} does not answer` });
   if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "shutoff" });
 }
@@ -34,7 +34,9 @@ export function isOwnFile(
 ): boolean {
   if (dirname(path) === paths.domainFolder(domain)) return true;
   const plain = path.replace(/\.\d+$/, "");
-  return [...hypervisors.values()].some((hypervisor) => hypervisor.arrivingFile?.(domain, name) === plain);
+  return [...hypervisors.values()].some(
+    (hypervisor) => hypervisor.manager?.arrivingFile(domain, name) === plain,
+  );
 }
 
 /**

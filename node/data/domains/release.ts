@@ -20,10 +20,7 @@ import type { HostDomains } from "./host-domains.ts";
 import { nameAlso, releasedPlace } from "./released-files.ts";
 
 type ReleaseParts = {
-  domains: Pick<
-    HostDomains,
-    "hypervisor" | "vbdsOf" | "spec" | "close" | "purge" | "attachment" | "endWindow"
-  >;
+  domains: Pick<HostDomains, "endWindow" | "hypervisor" | "purge" | "vbds">;
   metadata: Pick<Metadata, "journal">;
   paths: Pick<HostPaths, "vbds" | "domainFolder">;
 };
@@ -37,7 +34,7 @@ export async function releaseDomain(parts: ReleaseParts, record: DomainRecord): 
   const { domains, metadata } = parts;
   const { id, name } = record;
   const hypervisor = domains.hypervisor(record.hypervisor);
-  if (hypervisor.isTheirs) return releaseTheirs(parts, record);
+  if (hypervisor.manager !== undefined) return releaseTheirs(parts, record);
   if (hypervisor.release === undefined) {
     const reason = "it is a test guest, which no other program runs";
     const remedy = `${toType`sojourn destroy ${name} --purge`} removes it`;
@@ -45,12 +42,12 @@ export async function releaseDomain(parts: ReleaseParts, record: DomainRecord): 
   }
   const { state } = await hypervisor.status(id);
   if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "shutoff" });
-  const vbds = await domains.vbdsOf(record);
+  const vbds = await domains.vbds.vbdsOf(record);
   const places = vbds.map((vbd) => ({ ...vbd, path: releasedPlace(vbd, { ...parts, record }) }));
-  const { file, lines } = hypervisor.release(domains.spec(record, places));
+  const { file, lines } = hypervisor.release(domains.vbds.spec(record, places));
   if (file !== undefined) refuseOther(file, name);
   await hypervisor.destroy(id);
-  await domains.close(id);
+  await domains.vbds.close(id);
   for (const [index, place] of places.entries()) await nameAlso(vbds[index]!.path, place.path);
   await metadata.journal.commit({ vbds: places });
   if (file !== undefined) await replaceFile(file.path, file.text);
@@ -66,7 +63,7 @@ export async function releaseDomain(parts: ReleaseParts, record: DomainRecord): 
 /** Forgets a domain that another program manages, and that may run on. Its disks stay where they are. */
 async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): Promise<ReleasedHere> {
   const { id, name } = record;
-  const vbds = await domains.vbdsOf(record);
+  const vbds = await domains.vbds.vbdsOf(record);
   await domains.endWindow(id);
   const hypervisor = domains.hypervisor(record.hypervisor);
   const { state, isSilent } = await hypervisor.status(id);
@@ -81,8 +78,8 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
     const remedy = `${toType`sojourn logs ${name}`} says why; try again`;
     throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
   }
-  await domains.close(id);
-  await hypervisor.disown?.(id);
+  await domains.vbds.close(id);
+  await hypervisor.adoption?.disown(id);
   const disks = vbds.map(({ path }) => path);
   await domains.purge(record, disks);
   return {
@@ -93,12 +90,12 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
 
 /** True if the running guest uses our exports, or if its hypervisor does not say. */
 async function mayUseExports(domains: ReleaseParts["domains"], record: DomainRecord): Promise<boolean> {
-  const attachment = domains.attachment(record.id);
+  const attachment = domains.vbds.attachment(record.id);
   if (attachment !== undefined) return attachment.isNative !== true;
   // Ask the hypervisor: the vbds could not be opened, for example because the guest has other disks now.
-  const spec = domains.spec(record, await domains.vbdsOf(record));
+  const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
   const hypervisor = domains.hypervisor(record.hypervisor);
-  return (await hypervisor.usesExports?.(spec).catch(() => true)) ?? true;
+  return (await hypervisor.manager?.usesExports(spec).catch(() => true)) ?? true;
 }
 
 async function removeFormerNames(folder: string, vbds: readonly VbdRecord[]): Promise<void> {

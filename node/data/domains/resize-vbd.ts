@@ -24,18 +24,21 @@ export async function resizeVbd(
   known: DomainRecord,
   { vbd: name, sizeBytes }: Resize,
 ): Promise<VbdRecord> {
-  const before = find(await domains.vbdsOf(known), { domain: known.name, name });
+  const before = find(await domains.vbds.vbdsOf(known), { domain: known.name, name });
   if (qcow2Names(known).includes(name))
-    refuseQcow2Size(before, { sizeBytes, isTheirs: domains.hypervisor(known.hypervisor).isTheirs === true });
+    refuseQcow2Size(before, {
+      sizeBytes,
+      isTheirs: domains.hypervisor(known.hypervisor).manager !== undefined,
+    });
   const record = await domains.fit(known);
-  const vbd = find(await domains.vbdsOf(record), { domain: known.name, name });
+  const vbd = find(await domains.vbds.vbdsOf(record), { domain: known.name, name });
   // Accept a device that has grown beyond the requested size: LVM rounds sizes up.
   const hasGrown = vbd.sizeBytes > before.sizeBytes;
   if (hasGrown && sizeBytes > before.sizeBytes && sizeBytes < vbd.sizeBytes) return vbd;
   if (sizeBytes === vbd.sizeBytes) return vbd;
   refuseSize(record.name, vbd, sizeBytes);
   await enlargeVbds(metadata, [{ vbd, sizeBytes }]);
-  return find(await domains.vbdsOf(await domains.fit(record)), { domain: known.name, name });
+  return find(await domains.vbds.vbdsOf(await domains.fit(record)), { domain: known.name, name });
 }
 
 /** Throws USAGE: a qcow2 image stores the size that its guest sees, and only QEMU's tools can change that. */

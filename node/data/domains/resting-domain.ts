@@ -13,7 +13,7 @@ export async function openResting(domains: HostDomains, record: DomainRecord): P
   const { written, untrusted } = await domains.writesNow(record);
   // The vbds were just closed in order, so their records normally have the files' identity already.
   const vbds = await Promise.all(
-    (await domains.vbdsOf(record)).map((vbd) => (vbd.identity === undefined ? identified(vbd) : vbd)),
+    (await domains.vbds.vbdsOf(record)).map((vbd) => (vbd.identity === undefined ? identified(vbd) : vbd)),
   );
   return new RestingAttachment(CopyAttachment.open(withFormats(record, vbds)), {
     generation: record.generation,

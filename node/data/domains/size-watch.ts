@@ -62,7 +62,7 @@ async function isResized(
   if (record === undefined) return false;
   if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
   // A running `sojourn export` fails if the vbd grows. So during one, grow the vbd only once the file has outgrown it.
-  if (domains.attachment(domain)?.roundOf(0) !== undefined) return sizeOfPath(path) > sizeBytes;
+  if (domains.vbds.attachment(domain)?.roundOf(0) !== undefined) return sizeOfPath(path) > sizeBytes;
   // The vbd of a qcow2 image must grow before its file reaches its end, because our export refuses writes beyond that.
   return (roomOf(path, sizeBytes) ?? sizeBytes) > sizeBytes;
 }

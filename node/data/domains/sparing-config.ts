@@ -9,10 +9,10 @@ export function sparingConfig(
   { hypervisor, note }: { hypervisor: Hypervisor; note: (text: string) => void },
 ): string {
   const spared = vbds.filter(({ path, overwrite = false }) => path !== undefined && !overwrite);
-  if (hypervisor.sparing === undefined || spared.length === 0) return config;
+  if (hypervisor.selfCheck === undefined || spared.length === 0) return config;
   for (const { name, path } of spared)
     note(`vbd ${name} is ${path}, which was there before: the test guest reads it, and does not write to it`);
-  return hypervisor.sparing(
+  return hypervisor.selfCheck.sparing(
     config,
     spared.map(({ name }) => name),
   );

@@ -3,7 +3,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { hasEnded } from "../../hypervisors/hypervisor.ts";
+import { type Hypervisor, hasEnded } from "../../hypervisors/hypervisor.ts";
 import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
 import { twinsOf } from "./twins.ts";
 import { tellSizes } from "./vbd-growth.ts";
@@ -13,7 +13,9 @@ type Parts = Pick<HostVbdsParts, "self" | "metadata" | "hypervisors" | "log"> & 
 };
 
 /** The methods of `HostDomains` that the checks need. */
-type Domains = HostVbds & {
+type Domains = {
+  vbds: HostVbds;
+  hypervisor(kind: string): Hypervisor;
   exclusive<T>(id: string, work: () => Promise<T>): Promise<T>;
   mine(id: string): Promise<DomainRecord>;
   fitIfPossible(record: DomainRecord): Promise<DomainRecord>;
@@ -52,10 +54,12 @@ export class StartUpChecks {
   async keepAway(record: DomainRecord): Promise<void> {
     const { self, metadata, hypervisors, log } = this.#parts;
     const hypervisor = hypervisors.get(record.hypervisor);
-    if (hypervisor?.resting === undefined) return;
+    if (hypervisor?.manager === undefined) return;
     try {
       if ((await twinsOf(metadata, hypervisor, record)).some(({ owner }) => owner === self)) return;
-      await hypervisor.resting.staysAway(this.#domains.spec(record, await metadata.vbds.list(record.id)));
+      await hypervisor.manager.resting.staysAway(
+        this.#domains.vbds.spec(record, await metadata.vbds.list(record.id)),
+      );
     } catch (error) {
       const reason = messageOf(error);
       log.error("libvirt may start a domain that no host owns", { domain: record.id, reason });
@@ -84,7 +88,7 @@ export class StartUpChecks {
     try {
       const hypervisor = domains.hypervisor(record.hypervisor);
       const status = await hypervisor.status(id);
-      if (status.isSilent && hypervisor.isTheirs) this.#pending.add(id);
+      if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
       else this.#pending.delete(id);
       if (status.state !== "shutoff") await this.#openLeft(record);
       // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the record
@@ -103,9 +107,9 @@ export class StartUpChecks {
   async #openLeft(record: DomainRecord): Promise<void> {
     const domains = this.#domains;
     const fitting = await domains.fitIfPossible(record);
-    await domains.open(fitting);
+    await domains.vbds.open(fitting);
     // The earlier process may have died before it told the guest a vbd's new size, so tell it now. Ignore the error:
     // a vbd is never enlarged under a guest that cannot be told, so that guest knows the size since its start.
-    await tellSizes(domains, fitting, await domains.vbdsOf(fitting)).catch(() => undefined);
+    await tellSizes(domains, fitting, await domains.vbds.vbdsOf(fitting)).catch(() => undefined);
   }
 }

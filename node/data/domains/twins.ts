@@ -10,15 +10,15 @@ import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 
 export async function twinsOf(
   { domains }: Pick<Metadata, "domains">,
-  hypervisor: Pick<Hypervisor, "uuidOf">,
+  hypervisor: Pick<Hypervisor, "manager">,
   record: DomainRecord,
 ): Promise<DomainRecord[]> {
-  const uuid = hypervisor.uuidOf?.(record.config);
+  const uuid = hypervisor.manager?.uuidOf(record.config);
   if (uuid === undefined) return [];
   const others = (await domains.list()).filter(
     (other) => other.id !== record.id && other.hypervisor === record.hypervisor,
   );
-  return others.filter(({ config }) => hypervisor.uuidOf?.(config) === uuid);
+  return others.filter(({ config }) => hypervisor.manager?.uuidOf(config) === uuid);
 }
 
 /** Returns the paths of the domain's files that one of its twins has too, under any name. */

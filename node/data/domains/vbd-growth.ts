@@ -17,12 +17,14 @@ import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { isOff } from "../../hypervisors/hypervisor.ts";
+import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { growQcow2Log } from "../attachment/grown-log.ts";
 import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
 import { qcow2SizeOf, withFormats } from "./qcow2-vbds.ts";
 import { readGenerationLog, storedEntries } from "./stored-log.ts";
+
+type Host = { vbds: HostVbds; hypervisor(kind: string): Hypervisor };
 
 export type GrowthParts = Pick<HostVbdsParts, "metadata" | "paths" | "log"> & {
   isMoving(domain: string): boolean;
@@ -30,15 +32,11 @@ export type GrowthParts = Pick<HostVbdsParts, "metadata" | "paths" | "log"> & {
 };
 
 /** Detects vbds that have grown, and returns the domain's updated record: see `HostDomains.fit`. */
-export async function fitRecord(
-  host: HostVbds,
-  parts: GrowthParts,
-  record: DomainRecord,
-): Promise<DomainRecord> {
+export async function fitRecord(host: Host, parts: GrowthParts, record: DomainRecord): Promise<DomainRecord> {
   const { metadata, paths, log, isMoving, changed } = parts;
   const { id } = record;
   if (isMoving(id)) return record;
-  const vbds = await host.vbdsOf(record);
+  const vbds = await host.vbds.vbdsOf(record);
   const files = withFormats(record, vbds);
   const sizesBytes = measured(files);
   const fits = (vbd: { sizeBytes: number }, index: number): boolean => vbd.sizeBytes === sizesBytes[index];
@@ -46,11 +44,11 @@ export async function fitRecord(
   // First tell the guest the sizes that are recorded already. This changes nothing, but if the guest cannot be told
   // new sizes, the error comes here, before any change.
   await tellSizes(host, record, vbds);
-  const attachment = host.attachment(id);
+  const attachment = host.vbds.attachment(id);
   // Enlarge the logs before the records: after a crash in between, the next check completes the change.
   if (attachment !== undefined) await attachment.grow(sizesBytes);
   else {
-    const { bootId } = host;
+    const { bootId } = host.vbds;
     for (const [index, vbd] of files.entries()) {
       const log = { ...vbd, dirtyLogPath: paths.dirtyLog(id, vbd.name) };
       const after = { sizeBytes: sizesBytes[index]!, generation: record.generation, bootId };
@@ -66,17 +64,13 @@ export async function fitRecord(
 }
 
 /** Tells a running guest the present sizes of its vbds. Throws HYPERVISOR_FAILED. */
-export async function tellSizes(
-  host: HostVbds,
-  record: DomainRecord,
-  vbds: readonly VbdRecord[],
-): Promise<void> {
+export async function tellSizes(host: Host, record: DomainRecord, vbds: readonly VbdRecord[]): Promise<void> {
   const hypervisor = host.hypervisor(record.hypervisor);
   if (hypervisor.resizeVbds === undefined) return;
   const { state } = await hypervisor.status(record.id);
   if (isOff(state)) return;
   try {
-    await hypervisor.resizeVbds(record.id, host.spec(record, vbds).vbds);
+    await hypervisor.resizeVbds(record.id, host.vbds.spec(record, vbds).vbds);
   } catch (cause) {
     const { name } = record;
     const reason = `${name}'s guest cannot be told that a vbd has grown; ${toType`sojourn stop ${name}`} and ${toType`sojourn start ${name}`} let it see that`;

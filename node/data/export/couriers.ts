@@ -117,7 +117,7 @@ export class Couriers implements CourierSide {
       domain: domains.describe(domain),
     };
     try {
-      const attachment = domains.attachment(id);
+      const attachment = domains.vbds.attachment(id);
       if (isRunning && attachment?.points === undefined)
         throw new Error("the daemon does not have its disks yet");
       const file = await link.file<ExportTarget>();

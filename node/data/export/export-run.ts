@@ -31,7 +31,7 @@ import { blockDigests, type PieceHead } from "./file/format.ts";
 import type { ExportTarget } from "./file-link.ts";
 
 export type ExportParts = {
-  domains: Pick<HostDomains, "attachment" | "hypervisor" | "filesOf">;
+  domains: Pick<HostDomains, "hypervisor" | "vbds">;
   protections: Pick<Protections, "without">;
   freezer: Pick<Freezer, "around">;
   paths: HostPaths;
@@ -75,7 +75,7 @@ export class ExportRun {
   async ofResting(): Promise<Instant> {
     const { domains, clock } = this.#parts;
     const { id, hypervisor } = this.#domain;
-    const vbds = await domains.filesOf(this.#domain);
+    const vbds = await domains.vbds.filesOf(this.#domain);
     const seed = randomBytes(8).toString("hex");
     const identities = () => Promise.all(vbds.map(({ path }) => fingerprint(path, { seed })));
     const before = await identities();
@@ -89,7 +89,8 @@ export class ExportRun {
       await Promise.all(stores.map((store) => store.close()));
     }
     const { state } = await domains.hypervisor(hypervisor).status(id);
-    if (!isOff(state) || domains.attachment(id) !== undefined) throw new Error("it was started meanwhile");
+    if (!isOff(state) || domains.vbds.attachment(id) !== undefined)
+      throw new Error("it was started meanwhile");
     for (const [vbd, after] of (await identities()).entries())
       if (compareIdentity(before[vbd]!, after) !== undefined)
         throw new Error(`${vbds[vbd]!.path} was written to meanwhile`);
@@ -111,17 +112,17 @@ export class ExportRun {
       const { protections } = this.#parts;
       return await protections.without(this.#domain.id, () => this.#writeCut(attachment, lacking, quiesce));
     } catch (error) {
-      throw this.#parts.domains.attachment(this.#domain.id) === attachment
+      throw this.#parts.domains.vbds.attachment(this.#domain.id) === attachment
         ? error
         : new Error("its guest ended");
     } finally {
-      if (this.#parts.domains.attachment(this.#domain.id) === attachment) attachment.stopRounds();
+      if (this.#parts.domains.vbds.attachment(this.#domain.id) === attachment) attachment.stopRounds();
     }
   }
 
   /** Returns what the guest has written since the last call. */
   #round(attachment: Attachment): readonly BlockBitmap[] {
-    const isOpen = this.#parts.domains.attachment(this.#domain.id) === attachment;
+    const isOpen = this.#parts.domains.vbds.attachment(this.#domain.id) === attachment;
     if (!isOpen || this.#domain.vbds.some((_, vbd) => attachment.roundOf(vbd) === undefined))
       throw new Error("its guest ended or rebooted");
     return attachment.takeRound();

@@ -19,7 +19,7 @@ import type { FuseLink } from "./fuse-link.ts";
 export type GuardedGuestParts = {
   id: string;
   /** The unwrapped hypervisor, which does not check leases. Undefined if this host no longer has that hypervisor. */
-  hypervisor: Pick<Hypervisor, "status" | "guestStatus" | "suspend" | "resume"> | undefined;
+  hypervisor: Pick<Hypervisor, "status" | "manager" | "suspend" | "resume"> | undefined;
   fuse: FuseLink;
   log: Log;
   /** False until the daemon has opened its guests' vbds. */
@@ -192,7 +192,7 @@ export class GuardedGuest {
     }
     const { guest } = this.#wick;
     if (guest.kind === "libvirt" && (status.state === "incoming" || status.state === "shutoff"))
-      status = (await hypervisor?.guestStatus?.(id, guest.uuid)) ?? status;
+      status = (await hypervisor?.manager?.guestStatus(id, guest.uuid)) ?? status;
     if (status.state === "running" && !this.mayRun) {
       // The guest still runs without a lease. Clear `isStill`, so that the fuse ends it at the deadline.
       this.#quiet = undefined;

@@ -13,7 +13,7 @@ export type HostLeasesParts = Omit<
 > & {
   self: string;
   metadata: Metadata;
-  domains(): Pick<HostDomains, "exclusive" | "spec">;
+  domains(): Pick<HostDomains, "exclusive" | "vbds">;
   outgoing(id: string): OutgoingMigration | undefined;
 };
 
@@ -29,8 +29,8 @@ export function hostLeases({ self, metadata, domains, outgoing, ...parts }: Host
       domains().exclusive(id, async () => {
         const record = await metadata.domains.get(id);
         if (record === undefined || record.owner === self || parts.isMoving(id)) return;
-        const spec = domains().spec(record, await metadata.vbds.list(id));
-        await parts.hypervisors.get(record.hypervisor)?.resting?.staysAway(spec);
+        const spec = domains().vbds.spec(record, await metadata.vbds.list(id));
+        await parts.hypervisors.get(record.hypervisor)?.manager?.resting.staysAway(spec);
       }),
     refuseLeaving: ({ id, name }) => {
       const migration = outgoing(id)?.context.migration;

@@ -35,10 +35,10 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedPar
   const unhold = (id: string): void => {
     if (guestOf(id)?.isHeld) void guestOf(id)!.tell({ isHeld: false });
   };
-  const { adopt } = hypervisor;
+  const { adoption } = hypervisor;
   return overridden(hypervisor, {
     start: (spec) => boot(spec, () => hypervisor.start(spec)),
-    ...(adopt && { adopt: (spec) => boot(spec, () => adopt.call(hypervisor, spec)) }),
+    adoption: adoption && overridden(adoption, { adopt: (spec) => boot(spec, () => adoption.adopt(spec)) }),
     // Without a lease, do not throw, or a migration would fail at its end. The next lease resumes the guest.
     resume: async (id) => {
       const guest = guestOf(id);

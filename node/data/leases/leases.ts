@@ -89,7 +89,7 @@ export class Leases implements LeaseSide {
     const hypervisor = this.#parts.hypervisors.get(domain.hypervisor);
     if (hypervisor === undefined) return `this host cannot run domains of ${domain.hypervisor}`;
     const isFirst = (await this.#parts.ownGeneration(domain.id)) === 1;
-    const isTheirs = isFirst && (hypervisor.adopts?.(domain.config) ?? false);
+    const isTheirs = isFirst && (hypervisor.adoption?.adopts(domain.config) ?? false);
     return obstacleOf({ ...domain, isTheirs }, this.#parts);
   }
 
@@ -140,7 +140,7 @@ export class Leases implements LeaseSide {
       const hypervisor = hypervisors.get(kind);
       const status = await (uuid === undefined
         ? hypervisor?.status(id)
-        : hypervisor?.guestStatus?.(id, uuid));
+        : hypervisor?.manager?.guestStatus(id, uuid));
       if (status !== undefined && (!isOff(status.state) || status.isSilent)) return false;
       if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       if (uuid !== undefined) {

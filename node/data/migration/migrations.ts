@@ -317,7 +317,7 @@ export class Migrations {
     const context = outgoingContext(domain, {
       migration,
       destination,
-      dataBytes: sum((await domains.vbdsOf(domain)).map(({ path }) => occupiedBytes(path))),
+      dataBytes: sum((await domains.vbds.vbdsOf(domain)).map(({ path }) => occupiedBytes(path))),
       log: await readGenerationLog(metadata, domain),
       replicas: replicas
         .filter(({ host, generation }) => host !== self && generation > 0)

@@ -33,7 +33,7 @@ const EXTENTS_TIME_MAX_MS = 3_000;
 
 type Parts = {
   metadata: Metadata;
-  domains: Pick<HostDomains, "mine" | "writesOf" | "attachment" | "filesOf">;
+  domains: Pick<HostDomains, "mine" | "writesOf" | "vbds">;
   migrations: Pick<Migrations, "summary" | "incoming" | "outgoing">;
 };
 
@@ -103,7 +103,7 @@ export class VbdMaps {
   /** During a migration, our own logs have all of the domain's writes. Otherwise, ask the hypervisor for them. */
   async #writesOf(record: DomainRecord): ReturnType<HostDomains["writesOf"]> {
     const { domains, migrations } = this.#parts;
-    const attachment = domains.attachment(record.id);
+    const attachment = domains.vbds.attachment(record.id);
     const isMoving =
       migrations.outgoing(record.id) !== undefined || migrations.incoming(record.id) !== undefined;
     if (!isMoving || attachment === undefined) return domains.writesOf(record);
@@ -116,7 +116,7 @@ export class VbdMaps {
    */
   #missing({ id }: DomainRecord, vbd: number): BlockBitmap | undefined {
     const { domains, migrations } = this.#parts;
-    if (migrations.incoming(id) !== undefined) return domains.attachment(id)?.missing()[vbd];
+    if (migrations.incoming(id) !== undefined) return domains.vbds.attachment(id)?.missing()[vbd];
     const state = migrations.outgoing(id)?.state;
     if (state === undefined) return undefined;
     const sender = "sender" in state ? state.sender : "trip" in state ? state.trip?.sender : undefined;
@@ -149,7 +149,7 @@ export class VbdMaps {
     vbd: number,
     { cells, onTurn }: { cells: Cells; onTurn(): void },
   ): Promise<BlockBitmap | undefined> {
-    const file = (await this.#parts.domains.filesOf(record))[vbd]!;
+    const file = (await this.#parts.domains.vbds.filesOf(record))[vbd]!;
     const store = openCopy(file, { readOnly: true });
     const blocks = new BlockBitmap(blockCountOf(store.sizeBytes));
     const stopMs = performance.now() + EXTENTS_TIME_MAX_MS;

@@ -24,7 +24,7 @@ export async function planVbds(
   const { written, untrusted } = await domains.writesOf(await domains.mine(query));
   const record = await domains.mine(query);
   const log = await readGenerationLog(metadata, record);
-  const files = await domains.filesOf(record);
+  const files = await domains.vbds.filesOf(record);
   const allocated = new Map<number, number>();
   const allocatedBlocks = async (vbd: number): Promise<number> => {
     const known = allocated.get(vbd);

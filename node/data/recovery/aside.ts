@@ -33,7 +33,7 @@ export async function setAside(
   const now = clock.wallMs();
   const files: string[] = [];
   const vbds = [];
-  for (const { identity: _identity, ...vbd } of await domains.vbdsOf(known)) {
+  for (const { identity: _identity, ...vbd } of await domains.vbds.vbdsOf(known)) {
     const isFile = existsSync(vbd.path) && statSync(vbd.path).isFile();
     const name = `${vbd.path}.aside-${known.generation}-`;
     const aside = isFile ? `${name}${now}` : (renamedBefore(name) ?? vbd.path);

@@ -263,7 +263,7 @@ export class DomainRecovery {
     const found = (await this.find(id))?.description ?? description;
     if (found === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     await this.#endGuest(id, found.hypervisor);
-    await domains.close(id);
+    await domains.vbds.close(id);
     const createdAt = known?.createdAt ?? clock.wallMs();
     const replica = await metadata.replicas.get(id, self);
     await metadata.journal.commit({
@@ -313,7 +313,7 @@ export class DomainRecovery {
     const known = await metadata.domains.get(id);
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     await this.#endGuest(id, known.hypervisor);
-    await metadata.journal.commit({ journalRemoved: migration, vbds: await domains.identify(known) });
+    await metadata.journal.commit({ journalRemoved: migration, vbds: await domains.vbds.identify(known) });
     return { did: `ended the frozen remains: ${because}` };
   }
 
@@ -322,7 +322,7 @@ export class DomainRecovery {
     const known = await metadata.domains.get(id);
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const hypervisor = domains.hypervisor(known.hypervisor);
-    await hypervisor.resting?.leaves(domains.spec(known, await domains.vbdsOf(known)));
+    await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
     const { state } = await hypervisor.status(id);
     // Suspend the guest before its vbds are closed. Afterwards it could not finish its requests.
     if (state === "running") {
@@ -348,7 +348,7 @@ export class DomainRecovery {
         did: `stopped generation ${known.generation}, and keeps its vbds as point ${ownEnd} for a week`,
       };
     }
-    await domains.close(id);
+    await domains.vbds.close(id);
     const aside = await setAside(this.#parts, known, {
       domain: record,
       history: (files) => history({ files }),
@@ -379,8 +379,8 @@ export class DomainRecovery {
       log.warn("a fenced domain's vbds cannot stay as a copy", { domain: id, error });
     });
     // `ownEnd` may have opened the vbds as their owner, which lets libvirt start the domain again.
-    const { resting } = domains.hypervisor(known.hypervisor);
-    await resting?.leaves(domains.spec(known, await domains.vbdsOf(known)));
+    const resting = domains.hypervisor(known.hypervisor).manager?.resting;
+    await resting?.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
     if (end === undefined) return undefined;
     const point = nameOfPoint(end.point);
     const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
@@ -405,7 +405,7 @@ export class DomainRecovery {
     const hypervisor = domains.hypervisor(record.hypervisor);
     if (what === "boot") await domains.boot(record);
     else {
-      if (domains.attachment(id) === undefined) await domains.open(record);
+      if (domains.vbds.attachment(id) === undefined) await domains.vbds.open(record);
       await hypervisor.resume(id);
     }
     await metadata.journal.commit({ domain: { ...(await domains.mine(id)), state: "running" } });

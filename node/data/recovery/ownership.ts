@@ -59,7 +59,7 @@ export async function own(
 ): Promise<void> {
   const { self, metadata, domains, paths, clock } = parts;
   const { id, generation } = record;
-  await domains.close(id);
+  await domains.vbds.close(id);
   const { guestGeneration: known, ...rest } = record;
   const isFrozen = mine.guest === "suspended";
   // The names of exports contain the number of a generation (one stay of the domain on one host). A frozen guest
@@ -67,10 +67,10 @@ export async function own(
   const promised = mine.incoming === undefined ? generation : mine.incoming.generation + 1;
   const names = mine.claim?.owner === self ? mine.claim.generation : (mine.outgoing?.generation ?? promised);
   const next: DomainRecord = isFrozen ? { ...rest, guestGeneration: known ?? names } : rest;
-  const files = await domains.vbdsOf(next);
+  const files = await domains.vbds.vbdsOf(next);
   // Points come from another host, and QEMU would open any file that their images name.
   for (const { path, isQcow2 } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path);
-  await domains.startGeneration(next, files);
+  await domains.vbds.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(parts, next);
   const reason = "the domain runs on it";
   await metadata.journal.commit({
@@ -90,18 +90,18 @@ export async function own(
   const fitting = await domains.fitIfPossible(next);
   const hypervisor = domains.hypervisor(next.hypervisor);
   if (isOffState(next.state)) {
-    const vbds = await domains.identify(fitting);
+    const vbds = await domains.vbds.identify(fitting);
     await metadata.journal.commit({ vbds });
-    return hypervisor.resting?.arrives(domains.spec(fitting, vbds));
+    return hypervisor.manager?.resting.arrives(domains.vbds.spec(fitting, vbds));
   }
   if (isFrozen) {
-    await domains.open(fitting);
+    await domains.vbds.open(fitting);
     return hypervisor.resume(id);
   }
   try {
-    await domains.open(fitting);
+    await domains.vbds.open(fitting);
     await hypervisor.destroy(id);
-    await hypervisor.start(domains.spec(fitting, await domains.vbdsOf(fitting)));
+    await hypervisor.start(domains.vbds.spec(fitting, await domains.vbds.vbdsOf(fitting)));
   } catch (error) {
     await noteFailedBoot(parts, fitting).catch(() => undefined);
     throw error;

@@ -41,7 +41,7 @@ export async function testimonyOf(parts: TestimonyParts, id: string): Promise<Te
   const replica = await wholeGeneration(parts, record);
   const isPaused = record?.owner === self && record.state === "suspended";
   const files =
-    record === undefined || replica === undefined ? [] : await domains.vbdsOf(record).catch(() => []);
+    record === undefined || replica === undefined ? [] : await domains.vbds.vbdsOf(record).catch(() => []);
   return {
     host: self,
     claim: record === undefined ? undefined : { owner: record.owner, generation: record.generation },
@@ -82,7 +82,7 @@ async function incomingOf(
   { migration, source: peer, generation, phase, domain }: Incoming,
   { domains, paths }: { domains: HostDomains; paths: HostPaths },
 ): Promise<NonNullable<Testimony["incoming"]>> {
-  let missingBlocks: number | undefined = domains
+  let missingBlocks: number | undefined = domains.vbds
     .attachment(domain.id)
     ?.missing()
     .reduce((sum, { population }) => sum + population, 0);
@@ -93,7 +93,7 @@ async function incomingOf(
         const log = await PresenceLog.open(FdByteFile.open(paths.presenceLog(domain.id, name)), {
           generation: generation + 1,
           migration,
-          bootId: domains.bootId,
+          bootId: domains.vbds.bootId,
           blockCount: blockCountOf(sizeBytes),
         });
         missingBlocks += log.missing.population;

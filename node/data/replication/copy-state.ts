@@ -28,7 +28,7 @@ import { changeOf, seemsUnchanged } from "../domains/vbd-identity.ts";
 export type CopyStateParts = {
   self: string;
   metadata: Metadata;
-  domains: Pick<HostDomains, "identify" | "vbdsOf" | "exclusive" | "bootId">;
+  domains: Pick<HostDomains, "exclusive" | "locks" | "vbds">;
   paths: HostPaths;
   clock: Clock;
   log: Log;
@@ -52,7 +52,7 @@ export async function wholeCommit(
     ? { ...label, state: "whole" }
     : { ...label, state: "unknown", reason };
   return {
-    vbds: await domains.identify({ id, vbds: [...vbds] }),
+    vbds: await domains.vbds.identify({ id, vbds: [...vbds] }),
     replicas: [replica],
     point: { domain: id, labelledAt, ...record, whole },
   };

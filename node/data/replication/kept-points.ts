@@ -64,7 +64,7 @@ export class KeptPoints {
       refuse();
       const { held, state } = await this.#find(domain, point);
       const record = (await metadata.domains.get(domain))!;
-      const vbds = await domains.vbdsOf(record);
+      const vbds = await domains.vbds.vbdsOf(record);
       const pin = new Pin({ paths, logs: this.logs, onEnd }, { state, domain: record, vbds });
       await pin.follow(held, (await presentPoint(metadata, { domain, self }))?.arriving?.undo);
       this.#pins.set(domain, [...this.#pinsOf(domain), pin]);
@@ -146,7 +146,7 @@ export class KeptPoints {
     // Drop the files' identities: after a crash, the rollback's own writes would look like those of another program.
     const { left: _left, ...undoing } = arriving;
     await metadata.journal.commit({ point: { ...record, state: random, arriving: undoing } });
-    for (const vbd of withFormats(known, await domains.vbdsOf(known))) {
+    for (const vbd of withFormats(known, await domains.vbds.vbdsOf(known))) {
       const { name, sizeBytes } = vbd;
       const file = paths.undoLog(domain, name, arriving.undo);
       const hasLog = existsSync(file);
@@ -182,7 +182,7 @@ export class KeptPoints {
         await this.logs.with(paths.undoLog(domain, vbd, undo), 0, (log) => log.verify(blocks));
     for (const [index, { undo, logs: _logs, ...newest }] of steps.entries()) {
       const { source } = (await presentPoint(metadata, { domain, self }))!;
-      const arriving = { bootId: this.#parts.domains.bootId, undo };
+      const arriving = { bootId: this.#parts.domains.vbds.bootId, undo };
       const record = { domain, source, state: randomUUID(), whole: wholeOf(newest), arriving };
       // Record the newer state as a point that did not arrive completely, so that `goBackToWhole` undoes it.
       await this.commit(domain, {
@@ -277,6 +277,6 @@ export class KeptPoints {
   }
 
   #locked<T>(domain: string, work: () => Promise<T>): Promise<T> {
-    return this.#parts.domains.exclusive(`points of ${domain}`, work);
+    return this.#parts.domains.locks.points.run(domain, work);
   }
 }

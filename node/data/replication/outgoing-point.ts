@@ -43,7 +43,7 @@ import { PointTalk } from "./point-talk.ts";
 
 export type OutgoingPointParts = {
   network: Pick<Network, "dial">;
-  domains: Pick<HostDomains, "describe" | "vbdsOf">;
+  domains: Pick<HostDomains, "describe" | "vbds">;
   metadata: Metadata;
   paths: HostPaths;
   clock: Clock;
@@ -233,7 +233,7 @@ export class OutgoingPoint {
       const { stallTimeoutMs } = link;
       const watch = watchForStall(connection, { stallTimeoutMs, onStall: (error) => talk.end(error) });
       try {
-        const files = await domains.vbdsOf(domain);
+        const files = await domains.vbds.vbdsOf(domain);
         const accepted = await talk.begin({
           type: "begin",
           version: PROTOCOL_VERSION,

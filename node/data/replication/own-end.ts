@@ -45,7 +45,7 @@ export async function ownEndOf(
   const tight = since && (await sources.since(known, owner, since));
   const ownBlocks = since && written && encoded(since, tight ?? written, { isTight: tight !== undefined });
 
-  const paths = (await parts.domains.vbdsOf(known)).map(({ path }) => path);
+  const paths = (await parts.domains.vbds.vbdsOf(known)).map(({ path }) => path);
   const number = Math.max(0, ...protections.map(({ point }) => point?.number ?? 0)) + 1;
   const point = { generation, number, atMs: Math.round(Math.min(clock.wallMs(), lastWriteMs(paths))) };
   const whole = { generation: generation - 1, point };
@@ -67,7 +67,7 @@ async function stopWrites(
     const { written, untrusted } = await domains.writesNow(record);
     return untrusted.every((doubt) => doubt === undefined) ? written : undefined;
   }
-  const attachment = await domains.open(record);
+  const attachment = await domains.vbds.open(record);
   await attachment.beginWindow();
   attachment.startRounds();
   const { written, durable } = await attachment.fence();

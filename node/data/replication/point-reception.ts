@@ -49,7 +49,7 @@ import { keepTerms } from "./terms.ts";
 
 export type ReceptionParts = CopiesParts &
   CopyStateParts & {
-    domains: Pick<HostDomains, "identify" | "vbdsOf" | "hypervisorFor">;
+    domains: Pick<HostDomains, "hypervisorFor" | "vbds">;
     room: ReceptionRoom;
     faults: FaultPoints;
     kept: KeptPoints;
@@ -210,7 +210,7 @@ export class PointReception {
     const arriving = this.#arriving;
     if (arriving?.arriving === undefined) return;
     const { domains, metadata } = this.#parts;
-    const vbds = await domains.identify(this.#begin.domain);
+    const vbds = await domains.vbds.identify(this.#begin.domain);
     const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
     if (left.length < vbds.length) return;
     await metadata.journal.commit({ point: { ...arriving, arriving: { ...arriving.arriving, left } } });
@@ -242,7 +242,7 @@ export class PointReception {
     if (found.arriving !== undefined) {
       const { bootId, left = "unknown" } = found.arriving;
       // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair that.
-      const isSameBoot = bootId === this.#parts.domains.bootId;
+      const isSameBoot = bootId === this.#parts.domains.vbds.bootId;
       isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
       if (isTouched && !isKept && !(await seemsUntouched(metadata, known, left))) return {};
       if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
@@ -301,7 +301,7 @@ export class PointReception {
   ): Promise<void> {
     if (whole === undefined || held === undefined) return;
     const { id: domain } = this.#begin.domain;
-    const arriving = { bootId: this.#parts.domains.bootId, undo };
+    const arriving = { bootId: this.#parts.domains.vbds.bootId, undo };
     const record = { domain, source: this.#channel.peer, state: randomUUID(), whole, arriving };
     await this.#parts.kept.commit(domain, {
       ...receivingCommit(this.#parts, record),
@@ -340,7 +340,7 @@ export class PointReception {
       createdAt: known?.createdAt ?? clock.wallMs(),
     };
     const isKnown = known?.generation === generation && known.owner === source && isDescribed(known, domain);
-    const arriving = { bootId: this.#parts.domains.bootId, undo };
+    const arriving = { bootId: this.#parts.domains.vbds.bootId, undo };
     const marks = receivingCommit(this.#parts, {
       domain: id,
       source,

@@ -35,7 +35,7 @@ export class PointSources {
 
   /** Returns what is known of the copies of a domain whose vbds are open; undefined if they are not. */
   running(id: string): LackingCopies | undefined {
-    const attachment = this.#parts.domains.attachment(id);
+    const attachment = this.#parts.domains.vbds.attachment(id);
     if (attachment?.points === undefined) return undefined;
     const known = this.#known.get(id)?.copies;
     if (known?.attachment === attachment) return known;
@@ -48,7 +48,7 @@ export class PointSources {
   changed(id: string): void {
     const { domains, metadata } = this.#parts;
     const known = this.#known.get(id);
-    const attachment = domains.attachment(id);
+    const attachment = domains.vbds.attachment(id);
     if (known === undefined || attachment === known.copies.attachment) return;
     if (attachment !== undefined) this.#known.delete(id);
     else known.closedAs ??= metadata.vbds.list(id).catch(() => []);
@@ -71,7 +71,7 @@ export class PointSources {
       const before = await this.#closed(record);
       const source = restingSource(attachment, record);
       const copies = new LackingCopies(attachment, source, before);
-      const identities = (await domains.vbdsOf(record)).map(({ identity }) => identity ?? {});
+      const identities = (await domains.vbds.vbdsOf(record)).map(({ identity }) => identity ?? {});
       return { copies, rest: { identities, described: this.#described(record) } };
     } catch (error) {
       await attachment.close();
@@ -100,7 +100,7 @@ export class PointSources {
 
   /** As `LackingCopies.since`, also for a domain that is off. */
   async since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
-    if (this.#parts.domains.attachment(record.id) !== undefined)
+    if (this.#parts.domains.vbds.attachment(record.id) !== undefined)
       return this.running(record.id)?.since(host, point);
     if (await this.isLast(record, host, point)) return noBlocks(record);
     return (await this.#closed(record))?.since(host, point);
@@ -126,7 +126,7 @@ export class PointSources {
   }
 
   async #areUnchanged(record: DomainRecord, identities: readonly VbdRecord["identity"][]): Promise<boolean> {
-    for (const [index, vbd] of (await this.#parts.domains.vbdsOf(record)).entries()) {
+    for (const [index, vbd] of (await this.#parts.domains.vbds.vbdsOf(record)).entries()) {
       const identity = identities[index];
       if (identity === undefined) return false;
       if ((await changeOf({ ...vbd, identity }).catch(() => "unreadable")) !== undefined) return false;

@@ -271,7 +271,7 @@ export class Protections {
   /** Brings the schedules in memory up to date with where the domain is, and whether it runs. */
   #load(id: string): Promise<void> {
     const { metadata, domains, self, clock } = this.#parts;
-    return domains.exclusive(`schedules of ${id}`, async () => {
+    return domains.locks.schedules.run(id, async () => {
       const domain = await metadata.domains.get(id);
       if (domain?.owner !== self) return this.#forget(id);
       if (this.#loaded.get(id) !== domain.generation) {

@@ -26,11 +26,11 @@ export async function schedulesOf({ metadata, self }: TermsParts, domain: string
 
 /** Changes the terms (schedules and related facts, see `TermsRecord`) of a domain that this host owns. */
 export function changeTerms(
-  { metadata, self, domains }: TermsParts & { domains: Pick<HostDomains, "exclusive"> },
+  { metadata, self, domains }: TermsParts & { domains: Pick<HostDomains, "locks"> },
   { id, generation }: DomainRecord,
   change: (terms: TermsRecord) => TermsRecord,
 ): Promise<void> {
-  return domains.exclusive(`terms of ${id}`, async () => {
+  return domains.locks.terms.run(id, async () => {
     const known = await metadata.terms.get(id);
     const own = known?.owner === self ? known : { domain: id, owner: self, schedules: [] };
     await metadata.journal.commit({ terms: change({ ...own, generation }) });

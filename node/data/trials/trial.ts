@@ -187,7 +187,7 @@ export class Trial extends Reading<TrialOutcome> {
   /** The embedded test guest has no console. The result of its self-check is shown as console text instead. */
   async #checkItself(hypervisor: TrialGuest): Promise<void> {
     // Ignore the error: the guest has ended, and `#watch` says how.
-    const result = await hypervisor.verify?.(this.#guest).catch(() => undefined);
+    const result = await hypervisor.selfCheck?.verify(this.#guest).catch(() => undefined);
     if (result === undefined) return;
     const { ok, blocksChecked, errors } = result;
     this.console.add(

@@ -32,7 +32,7 @@ const Needs = z.object({
 });
 type Needs = z.infer<typeof Needs>;
 
-/** Implements `Hypervisor.tryOut`. One error lists all that this host lacks to run the domain, now or at its next start. */
+/** Implements `Compatibility.tryOut`. One error lists all that this host lacks to run the domain, now or at its next start. */
 export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   const config = parseLibvirtConfig(text);
   if (config.xml === "") throw badSpec("config", "its source has not read its machine from libvirt");
@@ -120,7 +120,7 @@ async function machineLacks({ virsh, root = "/" }: CheckedHost, domain: LibvirtD
   return lacks;
 }
 
-/** See `Hypervisor.needs`. */
+/** See `Compatibility.needs`. */
 export async function needsOf({ virsh, root = "/" }: CheckedHost, uuid: string): Promise<string> {
   const xml = await virsh.run("dumpxml", uuid, "--migratable");
   const domain = readDomain(xml);
@@ -146,7 +146,7 @@ async function hostsCpu(virsh: CheckedHost["virsh"], domain: LibvirtDomain): Pro
   return `<cpu mode='custom' match='exact'>${parts.map(({ start, end }) => xml.slice(start, end)).join("")}</cpu>`;
 }
 
-/** See `Hypervisor.differences`. */
+/** See `Compatibility.differences`. */
 export async function differencesHere(
   host: CheckedHost,
   config: string,

@@ -12,14 +12,17 @@ import { DomainFolder } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import { FramedIncomingMemory } from "../framed-memory.ts";
 import {
+  type Adoption,
   type ArrivingDomain,
   type ChangedSettings,
+  type Compatibility,
   type DomainSpec,
   type DomainStatus,
   type Hypervisor,
   hasEnded,
   type IncomingMemory,
   isOff,
+  type Manager,
   type OutgoingMemory,
   type RestingDomains,
 } from "../hypervisor.ts";
@@ -77,9 +80,19 @@ const FOLDER_POLL_MS = 100;
  */
 const UNASKED_STOP_MS = 3_000;
 
-export class LibvirtHypervisor implements Hypervisor {
+export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, Manager {
   readonly kind = "libvirt";
-  readonly isTheirs = true;
+  readonly movesPaused = false;
+  readonly tellsEnds = false;
+  readonly compatibility: Compatibility = this;
+  readonly adoption: Adoption = this;
+  readonly manager: Manager = this;
+  readonly selfCheck = undefined;
+  readonly release = undefined;
+  readonly freeMemoryBytes = undefined;
+  readonly resizeVbds = undefined;
+  readonly rename = undefined;
+  readonly newSettings = (config: string): string => config;
   readonly takesQcow2 = (): boolean => true;
   readonly #parts: LibvirtHypervisorOptions;
   readonly #leases = new Map<string, Promise<QmpLease>>();

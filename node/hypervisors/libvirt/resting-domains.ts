@@ -1,5 +1,5 @@
 /**
- * Domains of libvirt that are off while they move: see `Hypervisor.resting`. libvirt's hook begins to refuse them before
+ * Domains of libvirt that are off while they move: see `Manager.resting`. libvirt's hook begins to refuse them before
  * the disks' last check, so `virsh start` cannot change a disk that is being handed over.
  */
 

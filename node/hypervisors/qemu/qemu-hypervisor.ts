@@ -9,7 +9,9 @@ import type { Log } from "../../system/log.ts";
 import { DomainFolder, isAlive } from "../domain-folder.ts";
 import { badSpec, badState, HypervisorError } from "../errors.ts";
 import {
+  type Adoption,
   type ArrivingDomain,
+  type Compatibility,
   type DomainSpec,
   type DomainStatus,
   type Hypervisor,
@@ -33,7 +35,6 @@ import { goOnWithSpace, statusOf } from "./full-disk.ts";
 import { GuestEvents } from "./guest-events.ts";
 import { incomingQemu, receiveStream } from "./incoming-memory.ts";
 import { asGuestsSee, launchDomain } from "./launch.ts";
-import { machinesOf } from "./new-machine.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "./outgoing-memory.ts";
 import { openStream } from "./outgoing-stream.ts";
 import { putRawNodes, takeRawNodes } from "./raw-nodes.ts";
@@ -66,11 +67,18 @@ const DEATH_POLL_MS = 2;
 const SHUTDOWN_TIMEOUT_MS = 120_000;
 const LAST_EVENTS = ["SHUTDOWN", "GUEST_PANICKED"];
 
-export class QemuHypervisor implements Hypervisor {
+export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly kind = "qemu";
   readonly movesPaused = true;
+  readonly tellsEnds = false;
+  readonly compatibility: Compatibility = this;
+  readonly adoption: Adoption = this;
+  readonly manager = undefined;
+  readonly selfCheck = undefined;
+  readonly freeMemoryBytes = undefined;
+  readonly resizeVbds = undefined;
+  readonly rename = undefined;
   readonly newSettings = (config: string): string => withProcessor(config);
-  readonly machines = (): Promise<readonly string[]> => machinesOf(this.#host.executable);
   readonly takesQcow2 = (config: string): boolean => !this.adopts(config);
   readonly changeSettings = changedQemuSettings;
   readonly #runDir: string;
@@ -99,6 +107,16 @@ export class QemuHypervisor implements Hypervisor {
     this.#events = log && new GuestEvents(log);
     this.#onEnd = onEnd;
     this.#trials = new Trials({ runDir, host, qmp, guestSockets, log });
+  }
+
+  /** Checks nothing: `start` and `tryOut` check the settings when they build QEMU's command line. */
+  check(): void {}
+
+  /** The settings name the machine and the processor, and `tryOut` starts a QEMU with them. */
+  async needs(): Promise<undefined> {}
+
+  async differences(): Promise<[]> {
+    return [];
   }
 
   tryOut(domain: ArrivingDomain): Promise<void> {

@@ -10,7 +10,9 @@ import type {
   DomainStatus,
   Hypervisor,
   IncomingMemory,
+  Manager,
   OutgoingMemory,
+  SelfCheck,
   VbdAttachment,
   VerifyResult,
 } from "../hypervisor.ts";
@@ -37,9 +39,19 @@ const DEATH_POLL_MS = 2;
 /** A process that does not answer `destroy` within this time is killed from outside. */
 const DESTROY_ANSWER_MS = 1000;
 
-export class WasmHypervisor implements Hypervisor {
+export class WasmHypervisor implements Hypervisor, SelfCheck {
   readonly kind = "wasm";
   readonly movesPaused = true;
+  readonly tellsEnds = false;
+  readonly selfCheck: SelfCheck = this;
+  readonly compatibility = undefined;
+  readonly adoption = undefined;
+  readonly manager: Manager | undefined = undefined;
+  readonly release = undefined;
+  readonly freeMemoryBytes = undefined;
+  readonly rename = undefined;
+  readonly newSettings = (config: string): string => config;
+  readonly takesQcow2 = (): boolean => false;
   readonly changeSettings = changedGuestSettings;
   readonly #runDir: string;
   readonly #memoryMaxBytes: number;
@@ -66,6 +78,9 @@ export class WasmHypervisor implements Hypervisor {
     }
     parseGuestConfig(config);
   }
+
+  /** The guest connects to its vbds when it resumes, so there is nothing to prepare. */
+  async makeReady(): Promise<void> {}
 
   sparing(config: string, vbds: readonly string[]): string {
     const { imageVbds } = parseGuestConfig(config);

@@ -11,6 +11,7 @@ import type { HostDifference } from "../../ipc/data-side.ts";
 import { type DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import {
+  type Compatibility,
   type DomainSpec,
   type DomainStatus,
   type Hypervisor,
@@ -51,8 +52,16 @@ const AFTER_FREEZE_MS = 2_000;
 /** A file in the domain's folder. It exists when the received state is complete. */
 const WHOLE_FILE = "whole";
 
-export class XenHypervisor implements Hypervisor {
+export class XenHypervisor implements Hypervisor, Compatibility {
   readonly kind = "xen";
+  readonly movesPaused = false;
+  readonly compatibility: Compatibility = this;
+  readonly adoption = undefined;
+  readonly manager = undefined;
+  readonly selfCheck = undefined;
+  readonly resizeVbds = undefined;
+  readonly newSettings = (config: string): string => config;
+  readonly takesQcow2 = (): boolean => false;
   readonly changeSettings = changedXenSettings;
   readonly #runDir: string;
   readonly #host: XenHostOptions;
@@ -231,6 +240,12 @@ export class XenHypervisor implements Hypervisor {
     if (known !== name) await this.rename({ id, name });
     return config;
   }
+
+  /** Checks nothing: `start` and `migrateIn` check the settings when they write xl's configuration. */
+  check(): void {}
+
+  /** Tries nothing: `differences` compares the hosts. */
+  async tryOut(): Promise<void> {}
 
   async needs(id: string): Promise<string> {
     return needsOf(this.#xl, (await this.#domain(id)).domid);

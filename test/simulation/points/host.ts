@@ -128,7 +128,9 @@ export class Host {
       hypervisors: new Map([["wasm", this.#hypervisor()]]),
       attach: (_domain, options) => NbdAttachment.open(options),
     });
-    Object.assign(this.domains, { bootId: `00000000-0000-4000-8000-${`${this.#boots}`.padStart(12, "0")}` });
+    Object.assign(this.domains.vbds, {
+      bootId: `00000000-0000-4000-8000-${`${this.#boots}`.padStart(12, "0")}`,
+    });
     const parts = {
       ...basics,
       domains: this.domains,
@@ -168,7 +170,7 @@ export class Host {
     this.cutLinks();
     await this.protections.stop();
     await this.points.without(ID, async () => undefined);
-    await this.domains.stopAll().catch(() => undefined);
+    await this.domains.vbds.stopAll().catch(() => undefined);
     await this.rested();
     this.machine.isDead = false;
     this.machine.stepsLeft = Number.POSITIVE_INFINITY;
@@ -212,6 +214,9 @@ export class Host {
       suspend: becomes("suspended"),
       shutdown: becomes("shutoff"),
       destroy: becomes("shutoff"),
+      check: () => undefined,
+      newSettings: (config: string) => config,
+      takesQcow2: () => false,
       resizeVbds: async () => undefined,
     } as unknown as Hypervisor;
   }

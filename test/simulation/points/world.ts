@@ -126,7 +126,7 @@ export class World {
       vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })),
     };
     await metadata.journal.commit({ domain: record, vbds });
-    await domains.startGeneration(record, vbds);
+    await domains.vbds.startGeneration(record, vbds);
     await domains.start(ID);
     await this.#noteDisks(this.#owner);
     for (const { name } of this.#hosts.slice(1))
@@ -210,7 +210,7 @@ export class World {
   /** Writes in place of the host's guest, if one runs. Daemons do not die within that. */
   async #write(host: Host): Promise<void> {
     const { machine, domains, guest } = host;
-    const attachment = domains.attachment(ID);
+    const attachment = domains.vbds.attachment(ID);
     if (guest !== "running" || attachment === undefined || machine.isDead) return;
     const random = this.#random;
     const { stepsLeft } = machine;

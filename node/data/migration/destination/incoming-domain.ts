@@ -30,7 +30,6 @@ import { newFileOf } from "../../domains/copies.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/kept-copies.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
-import { filesOf } from "../../domains/left-over.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/qcow2-vbds.ts";
 import { enlarge } from "../../domains/resize-vbd.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
@@ -116,7 +115,7 @@ export class DomainReception {
 
   openCopies(choices: readonly RungChoice[]): Promise<Copies> {
     const { domain } = this.#incoming;
-    return this.#parts.domains.exclusive(filesOf(domain.id), () => this.#openCopies(choices));
+    return this.#parts.domains.locks.files.run(domain.id, () => this.#openCopies(choices));
   }
 
   async #openCopies(choices: readonly RungChoice[]): Promise<Copies> {
@@ -231,7 +230,7 @@ export class DomainReception {
     // A `dirtySince` older than this attempt's label means that an earlier attempt has written to the copy.
     const isMixed = this.#hasWritten || dirtySince < replica.updatedAt;
     await metadata.journal.commit({
-      vbds: await domains.identify(domain),
+      vbds: await domains.vbds.identify(domain),
       replicas: [{ ...label, updatedAt, state: "whole", ...(isMixed && { dirtySince }) }],
     });
   }
@@ -240,15 +239,15 @@ export class DomainReception {
     const { domains } = this.#parts;
     const { domain, generation } = this.#incoming;
     await this.#startGeneration();
-    const spec = domains.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
+    const spec = domains.vbds.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
     // Refuse an image that names another file. Arriving blocks are checked for that, but blocks of the old copy were not.
     for (const { path = "", isQcow2 } of spec.vbds) if (isQcow2) refuseOtherFile(path);
     if (this.#isOff) {
-      await domains.hypervisor(domain.hypervisor).resting?.leaves(spec);
+      await domains.hypervisor(domain.hypervisor).manager?.resting.leaves(spec);
       return NO_MEMORY;
     }
     this.#reserved = spec;
-    domains.reserve(spec, generation + 1);
+    domains.vbds.reserve(spec, generation + 1);
     return domains.hypervisor(domain.hypervisor).migrateIn(spec);
   }
 
@@ -264,7 +263,7 @@ export class DomainReception {
     if (state !== "running") await hypervisor.destroy(domain.id);
     const reserved = this.#reserved;
     this.#reserved = undefined;
-    if (reserved !== undefined) await this.#parts.domains.unreserve(reserved);
+    if (reserved !== undefined) await this.#parts.domains.vbds.unreserve(reserved);
   }
 
   /**
@@ -288,7 +287,7 @@ export class DomainReception {
         const presence = await PresenceLog.create(file, {
           generation: generation + 1,
           migration,
-          bootId: domains.bootId,
+          bootId: domains.vbds.bootId,
           missing: missing[vbd]!,
           unflushed: unflushed[vbd]!,
         });
@@ -321,7 +320,9 @@ export class DomainReception {
    */
   #startGeneration(): Promise<void> {
     const { domains } = this.#parts;
-    this.#generationStarted ??= this.#vbds().then((vbds) => domains.startGeneration(this.#record(), vbds));
+    this.#generationStarted ??= this.#vbds().then((vbds) =>
+      domains.vbds.startGeneration(this.#record(), vbds),
+    );
     return this.#generationStarted;
   }
 
@@ -343,8 +344,8 @@ export class DomainReception {
     if (this.#isOff) return;
     const { domains } = this.#parts;
     const { domain } = this.#incoming;
-    this.#staged = await domains.stage(this.#record(), this.#arrivals(hooks));
-    await domains.hypervisor(domain.hypervisor).makeReady?.(domain.id, loaded);
+    this.#staged = await domains.vbds.stage(this.#record(), this.#arrivals(hooks));
+    await domains.hypervisor(domain.hypervisor).makeReady(domain.id, loaded);
   }
 
   /** Undoes what `stage` has prepared for the domain's start, because the handover did not come. */
@@ -355,7 +356,7 @@ export class DomainReception {
     await this.#closeBegun();
     // Let the hypervisor connect to the disk exports again: the memory stream may go on, or a new process may start.
     if (this.#reserved !== undefined)
-      this.#parts.domains.reserve(this.#reserved, this.#incoming.generation + 1);
+      this.#parts.domains.vbds.reserve(this.#reserved, this.#incoming.generation + 1);
   }
 
   /**
@@ -369,10 +370,10 @@ export class DomainReception {
     if (this.#isOff) {
       // Store the files' identity, so that the next start or migration notices changes by other programs.
       await metadata.journal.commit({
-        vbds: await domains.identify(domain),
+        vbds: await domains.vbds.identify(domain),
       });
-      const spec = domains.spec(this.#record(), await this.#vbds());
-      await domains.hypervisor(domain.hypervisor).resting?.arrives(spec);
+      const spec = domains.vbds.spec(this.#record(), await this.#vbds());
+      await domains.hypervisor(domain.hypervisor).manager?.resting.arrives(spec);
       return new ArrivedCopies(domain.vbds);
     }
     const staged = this.#staged;
@@ -383,8 +384,8 @@ export class DomainReception {
     if (record === undefined) throw new Error(`no record of domain ${domain.id}`);
     const attachment =
       staged === undefined
-        ? await domains.open(record, this.#arrivals(hooks))
-        : domains.takeOver(record, staged);
+        ? await domains.vbds.open(record, this.#arrivals(hooks))
+        : domains.vbds.takeOver(record, staged);
     this.#reserved = undefined;
     const hypervisor = domains.hypervisor(domain.hypervisor);
     // After a restart of the daemon the domain may already be running: guests outlive the daemon.
@@ -422,11 +423,11 @@ export class DomainReception {
     const { paths, domains } = this.#parts;
     const { domain } = this.#incoming;
     for (const { name } of domain.vbds) await rm(paths.presenceLog(domain.id, name), { force: true });
-    await domains.hypervisor(domain.hypervisor).hasAllBlocks?.(domain);
+    await domains.hypervisor(domain.hypervisor).manager?.hasAllBlocks(domain);
   }
 
   async #vbds(): Promise<VbdRecord[]> {
-    return this.#parts.domains.vbdsOf({
+    return this.#parts.domains.vbds.vbdsOf({
       id: this.#incoming.domain.id,
       vbds: [...this.#incoming.domain.vbds],
     });

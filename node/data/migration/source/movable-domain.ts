@@ -22,7 +22,7 @@ export async function movable(
   const hypervisor = domains.hypervisor(record.hypervisor);
   const { state, isSilent, isRebooting } = await hypervisor.status(id);
   if (isOff(state) && !isSilent && !isRebooting) {
-    for (const { name, path } of await domains.vbdsOf(record))
+    for (const { name, path } of await domains.vbds.vbdsOf(record))
       await refuseOpenElsewhere(path, { vbd: `${record.name}/${name} (${path})` });
     const hasCrashed = state === "crashed" || record.state === "crashed";
     return {

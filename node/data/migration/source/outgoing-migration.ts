@@ -154,7 +154,7 @@ export class OutgoingMigration {
     const attachment = await this.#attachment();
     await this.#records.open();
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();
-    const files = this.#initial.phase === "negotiating" ? await domains.filesOf(this.#domain) : [];
+    const files = this.#initial.phase === "negotiating" ? await domains.vbds.filesOf(this.#domain) : [];
     const hasQcow2 = files.some(({ isQcow2 }) => isQcow2);
     const driver = new SourceDriver(
       this.#initial,
@@ -218,9 +218,9 @@ export class OutgoingMigration {
    */
   async #restingDomain(): Promise<Resting | undefined> {
     const { domains } = this.#parts;
-    const { resting } = domains.hypervisor(this.#domain.hypervisor);
+    const resting = domains.hypervisor(this.#domain.hypervisor).manager?.resting;
     if (resting === undefined) return undefined;
-    const spec = domains.spec(this.#domain, await domains.vbdsOf(this.#domain));
+    const spec = domains.vbds.spec(this.#domain, await domains.vbds.vbdsOf(this.#domain));
     return { leaves: () => resting.leaves(spec), stays: () => resting.stays(spec) };
   }
 
@@ -326,15 +326,15 @@ export class OutgoingMigration {
         this.#resting = await openResting(domains, this.#domain);
         return this.#resting;
       }
-      const own = domains.attachment(this.#domain.id);
+      const own = domains.vbds.attachment(this.#domain.id);
       if (own !== undefined) return own;
-      if (phase === "negotiating") return domains.open(this.#domain);
+      if (phase === "negotiating") return domains.vbds.open(this.#domain);
     }
     // Only in this phase may the destination still need blocks from this host. In the others it only has to be told
     // how the migration ended.
     const isRead = phase === "handing-over";
     return new FencedAttachment(
-      CopyAttachment.open(isRead ? await domains.filesOf(this.#domain) : []),
+      CopyAttachment.open(isRead ? await domains.vbds.filesOf(this.#domain) : []),
       generation,
     );
   }
@@ -351,7 +351,7 @@ export class OutgoingMigration {
       updatedAt: clock.wallMs(),
       state: "whole" as const,
     };
-    const vbds = await domains.identify(this.#domain);
+    const vbds = await domains.vbds.identify(this.#domain);
     this.#hasLeft = true;
     // Without the identity, a migration back to this host compares hashes. Nothing else depends on it, so only log an error.
     await metadata.journal.commit({ vbds, replicas: [replica] }).catch((error: unknown) => {

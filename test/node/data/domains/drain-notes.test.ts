@@ -40,7 +40,7 @@ beforeAll(async () => {
 });
 
 afterAll(async () => {
-  await domains.stopAll();
+  await domains.vbds.stopAll();
   await nbd.stop();
   rmSync(paths.dataDir, { recursive: true, force: true });
 });

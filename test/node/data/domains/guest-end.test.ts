@@ -71,7 +71,7 @@ test("a guest that is still being started is never taken for one that has ended"
     expect(await metadata.domains.get(id)).toMatchObject({ state: "running" });
     await domains.destroy(id);
   } finally {
-    await domains.stopAll();
+    await domains.vbds.stopAll();
     await nbd.stop();
     rmSync(folder, { recursive: true, force: true });
   }

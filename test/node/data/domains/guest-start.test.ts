@@ -8,6 +8,7 @@ import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
 import { type GuestStartParts, noteStart } from "../../../../node/data/domains/guest-start.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
+import type { Manager } from "../../../../node/hypervisors/hypervisor.ts";
 import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
@@ -18,7 +19,7 @@ import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 /** Its domains are also started by others, as libvirt's are. Here the test does that. */
 class SharedHypervisor extends WasmHypervisor {
-  readonly isTheirs = true;
+  override readonly manager = {} as Manager;
 }
 
 let folder: string;
@@ -64,7 +65,7 @@ beforeEach(async () => {
 
 afterEach(async () => {
   await domains.destroy(web.id);
-  await domains.stopAll();
+  await domains.vbds.stopAll();
   await nbd.stop();
   rmSync(folder, { recursive: true, force: true });
 });
@@ -76,14 +77,14 @@ async function stateOf({ id }: DomainRecord): Promise<string | undefined> {
 test("a domain that another program has started is recorded as running, and one that is off is not", async () => {
   await noteStart(web.id, parts);
   expect(await stateOf(web)).toBe("stopped");
-  await hypervisor.start(domains.spec(web, await domains.vbdsOf(web)));
+  await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
   await noteStart(web.id, parts);
   expect(await stateOf(web)).toBe("running");
-  expect(domains.attached).toEqual([web.id]);
+  expect(domains.vbds.attached).toEqual([web.id]);
 });
 
 test("the start of a domain that migrates is recorded only when the migration has ended", async () => {
-  await hypervisor.start(domains.spec(web, await domains.vbdsOf(web)));
+  await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
   const outgoing = { isOff: true } as unknown as ReturnType<Migrations["outgoing"]>;
   await noteStart(web.id, { ...parts, migrations: { outgoing: () => outgoing, incoming: () => undefined } });
   expect(await stateOf(web)).toBe("stopped");

@@ -59,11 +59,11 @@ beforeAll(async () => {
     vbds,
   });
   record = await domains.stop(id);
-  path = (await domains.vbdsOf(record))[0]!.path;
+  path = (await domains.vbds.vbdsOf(record))[0]!.path;
 });
 
 afterAll(async () => {
-  await domains.stopAll();
+  await domains.vbds.stopAll();
   await nbd.stop();
   rmSync(paths.dataDir, { recursive: true, force: true });
 });

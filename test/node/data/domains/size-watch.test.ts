@@ -14,7 +14,7 @@ test.skipIf(!isInstalled("qemu-img"))(
     await hosts.start();
     onTestFinished(() => hosts.stop());
     const { domains, metadata, paths, parts } = hosts.alpha;
-    await domains.close(ID);
+    await domains.vbds.close(ID);
     const path = paths.vbdFile(ID, "root");
     await qemuImg("create", "-f", "qcow2", path, "16M");
     const record = await domains.mine(ID);

@@ -194,7 +194,7 @@ test("a salvaged file makes no whole copy, and a point sends only the damaged pi
 });
 
 test("the export of a domain that is off fails if another program writes to a disk", async () => {
-  await hosts.alpha.domains.close(ID);
+  await hosts.alpha.domains.vbds.close(ID);
   const beforePiece = async (): Promise<void> =>
     writeFileSync(hosts.alpha.paths.vbdFile(ID, "root"), "x", { flag: "r+" });
   await expect(exportDomain({ beforePiece }, false)).rejects.toThrow(/root.raw was written to meanwhile/);

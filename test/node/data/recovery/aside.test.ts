@@ -52,7 +52,7 @@ test("a domain that is given up loses its unfinished migrations in the same comm
     paths: hostPaths(folder),
     clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal: once }) as MemoryMetadata,
-    domains: { hypervisor: () => ({}), vbdsOf: async () => [vbd] } as unknown as HostDomains,
+    domains: { hypervisor: () => ({}), vbds: { vbdsOf: async () => [vbd] } } as unknown as HostDomains,
   };
   const history = { migration: "fenced-3", domain: "d", from: "A", to: "B", generation: 2 };
   await setAside(parts, known, {
@@ -75,7 +75,7 @@ test("after a crash between moving a domain's files and writing its records, the
     paths: hostPaths(folder),
     clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal }) as MemoryMetadata,
-    domains: { hypervisor: () => ({}), vbdsOf: async () => [vbd] } as unknown as HostDomains,
+    domains: { hypervisor: () => ({}), vbds: { vbdsOf: async () => [vbd] } } as unknown as HostDomains,
   });
   const facts = { migration: "fenced-3", domain: "d", from: "A", to: "B", generation: 2, outcome: "fenced" };
   const changes = {

@@ -185,7 +185,7 @@ test("a migration may rely on a copy that went back after a lost link, but not a
 async function setVbds(wanted: readonly string[]): Promise<void> {
   const { domains, metadata, paths } = hosts.alpha;
   const before = (await metadata.domains.get(ID))!;
-  const known = await domains.identify(before);
+  const known = await domains.vbds.identify(before);
   const vbds = [];
   for (const name of wanted) {
     const path = paths.vbdFile(ID, name);
@@ -194,7 +194,7 @@ async function setVbds(wanted: readonly string[]): Promise<void> {
   }
   const domain = { ...before, vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })) };
   await metadata.journal.commit({ domain, vbds });
-  await domains.startGeneration(domain, vbds);
+  await domains.vbds.startGeneration(domain, vbds);
   await hosts.openDisks();
 }
 
@@ -251,12 +251,12 @@ test("a former owner whose file has gone gets all blocks, not only those that ei
   const { alpha, beta, protection } = hosts;
   const point = protection.point!;
   const domain = (await alpha.metadata.domains.get(ID))!;
-  const vbds = await alpha.domains.identify(domain);
+  const vbds = await alpha.domains.vbds.identify(domain);
   const adopted = { ...domain, generation: 4 };
   const origin = { generation: 4, source: "beta", point };
   const terms = { domain: ID, owner: "alpha", generation: 4, schedules: [], origin };
   await alpha.metadata.journal.commit({ domain: adopted, vbds, terms });
-  await alpha.domains.startGeneration(adopted, vbds);
+  await alpha.domains.vbds.startGeneration(adopted, vbds);
   await hosts.openDisks();
   const none = { blockCount: 64, bitmap: Buffer.from(new BlockBitmap(64).encode()).toString("base64") };
   const ownBlocks = { since: point, isTight: true, blocks: [none, none] };

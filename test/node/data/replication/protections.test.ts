@@ -48,7 +48,7 @@ async function protectOff(): Promise<void> {
   const record = (await metadata.domains.get(ID))!;
   await metadata.journal.commit({
     domain: { ...record, state: "stopped" },
-    vbds: await domains.identify(record),
+    vbds: await domains.vbds.identify(record),
   });
   await protect(20);
   await expect.poll(() => look()?.isLast).toBe(true);

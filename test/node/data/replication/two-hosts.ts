@@ -186,12 +186,12 @@ export class TwoHosts {
       vbds: VBDS.map((name) => ({ name, sizeBytes: SIZE_BYTES })),
     };
     await metadata.journal.commit({ domain: record, vbds });
-    await domains.startGeneration(record, vbds);
+    await domains.vbds.startGeneration(record, vbds);
     await this.openDisks();
   }
 
   async stop(): Promise<void> {
-    await this.alpha.domains.stopAll();
+    await this.alpha.domains.vbds.stopAll();
     await this.points.stop();
     rmSync(this.folder, { recursive: true });
   }
@@ -230,9 +230,9 @@ export class TwoHosts {
   async openDisks(): Promise<void> {
     const { domains, metadata } = this.alpha;
     const record = (await metadata.domains.get(ID))!;
-    if (domains.attachment(ID) !== undefined)
-      await metadata.journal.commit({ vbds: await domains.identify(record) });
-    const attachment = await domains.open(record);
+    if (domains.vbds.attachment(ID) !== undefined)
+      await metadata.journal.commit({ vbds: await domains.vbds.identify(record) });
+    const attachment = await domains.vbds.open(record);
     this.copies = new LackingCopies(attachment, attachment.points!);
   }
 
@@ -246,13 +246,13 @@ export class TwoHosts {
     const [{ protection }, number] = [this, this.#number];
     const record = (await metadata.domains.get(ID))!;
     const backup = join(this.folder, "backup");
-    await metadata.journal.commit({ vbds: await domains.identify(record) });
+    await metadata.journal.commit({ vbds: await domains.vbds.identify(record) });
     cpSync(paths.vbds, backup, { recursive: true });
     await this.openDisks();
     return async () => {
-      await domains.close(ID);
+      await domains.vbds.close(ID);
       cpSync(backup, paths.vbds, { recursive: true });
-      await metadata.journal.commit({ vbds: await domains.identify(record) });
+      await metadata.journal.commit({ vbds: await domains.vbds.identify(record) });
       this.protection = protection;
       this.#number = number;
       await this.openDisks();

@@ -105,8 +105,8 @@ beforeEach(async () => {
   mkdirSync(paths.domainFolder(ID), { recursive: true });
   await putDisk(hypervisor.arrivingFile(ID, "vda"));
   await metadata.journal.commit({ domain: record });
-  await domains.startGeneration(record, await domains.vbdsOf(record));
-  spec = domains.spec(record, await domains.vbdsOf(record));
+  await domains.vbds.startGeneration(record, await domains.vbds.vbdsOf(record));
+  spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
   folder = new DomainFolder({ runDir: paths.runDir, id: ID });
   await folder.create(ID, { mode: "boot", spec });
   host.put("answers/asked", "");
@@ -117,7 +117,7 @@ afterEach(async () => {
   leases?.stop();
   if (leases !== undefined) await removeFuse(fuseFolder(paths.dataDir));
   leases = undefined;
-  await domains.stopAll();
+  await domains.vbds.stopAll();
   rmSync(host.root, { recursive: true, maxRetries: 3 });
 });
 
@@ -163,7 +163,7 @@ test("a domain that is off stays off when it is taken over", async () => {
   const { id } = await takeOver();
   expect(await domains.mine(id)).toMatchObject({ state: "stopped" });
   expect(asked("start")).toEqual([]);
-  expect(domains.attached).toEqual([]);
+  expect(domains.vbds.attached).toEqual([]);
 });
 
 test("a start by `virsh` is seen after a start by Sojourn has failed", async () => {
@@ -203,7 +203,7 @@ test("a shutdown waits while libvirt does not answer", async () => {
 });
 
 test("nothing is started, closed or removed while libvirt does not answer", async () => {
-  await domains.open(record);
+  await domains.vbds.open(record);
   fallsSilent();
   for (const refused of [
     () => hypervisor.start(spec),
@@ -214,7 +214,7 @@ test("nothing is started, closed or removed while libvirt does not answer", asyn
   ])
     await expect(refused()).rejects.toThrow("libvirt does not answer");
   await domains.closeLeft(record);
-  expect(domains.attached).toEqual([ID]);
+  expect(domains.vbds.attached).toEqual([ID]);
   expect(asked("start", "destroy")).toEqual([]);
   expect(existsSync(disk)).toBe(true);
 });
@@ -358,7 +358,7 @@ test("libvirt refuses a domain that no host owns from the daemon's start until i
   await domains.openOwned();
   expect(await elsewhere.hasLeft(UUID)).toBe(true);
   // An adoption opens the vbds as their owner.
-  await domains.open(record);
+  await domains.vbds.open(record);
   expect(await elsewhere.hasLeft(UUID)).toBe(false);
 });
 
