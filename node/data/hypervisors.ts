@@ -4,6 +4,7 @@
  * `hypervisor/README.md` says how to add a hypervisor.
  */
 
+import { messageOf } from "../../protocol/errors.ts";
 import type { NodeConfig } from "../config/config.ts";
 import type { HostPaths } from "../config/host-paths.ts";
 import { boundLogs } from "../hypervisors/bounded-logs.ts";
@@ -125,6 +126,12 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
   const sockets = new LibvirtSockets(virsh, serveExports);
   const qmp = new LibvirtConnections(virsh);
   const states = new FirmwareStates(paths.dataDir);
+  try {
+    for (const folder of states.reopenFolders())
+      log.info("a closed folder of libvirt was opened", { folder });
+  } catch (error) {
+    log.warn("the modes of libvirt's folders were not checked", { reason: messageOf(error) });
+  }
   const shared = { virsh, qmp, sockets, elsewhere, states, arriving, endWindow: parts.window.end };
   const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd });
   return {

@@ -5,8 +5,9 @@
  * the memory of all together. Connections that still negotiate hold a few KiB, and the oldest of them are closed
  * first.
  */
-import { chmod, lstat, unlink } from "node:fs/promises";
+import { lstat, unlink } from "node:fs/promises";
 import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
+import { setSocketMode } from "../files/own-files.ts";
 import { BufferPool } from "./buffer-pool.ts";
 import { NbdConnection } from "./connection.ts";
 import { NbdError } from "./errors.ts";
@@ -90,7 +91,7 @@ export class NbdServer {
       else server.listen({ host: address.host, port: address.port });
     });
     server.on("error", (error) => this.#log?.warn("nbd listener failed", { error: error.message }));
-    if ("unixPath" in address) await chmod(address.unixPath, 0o600);
+    if ("unixPath" in address) setSocketMode(address.unixPath, 0o600);
     const bound =
       "unixPath" in address ? address : { host: address.host, port: (server.address() as AddressInfo).port };
     this.#listeners.set(server, bound);

@@ -8,10 +8,11 @@
  */
 
 import { createHash, randomBytes } from "node:crypto";
-import { existsSync } from "node:fs";
+import { constants, existsSync, lstatSync, readdirSync } from "node:fs";
 import { mkdir, readFile, rename, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { gunzipSync, gzipSync } from "node:zlib";
+import { changeFolderMode, makeFolder, setOwnerAndMode } from "../../../storage/files/own-files.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
 import { type FirmwareState, PACKED_MAX } from "./config.ts";
@@ -20,6 +21,8 @@ import { type Firmware, NVRAM_FOLDER } from "./firmware.ts";
 const TPM_FOLDER = "/var/lib/libvirt/swtpm";
 /** The files in which swtpm keeps a TPM that is off, by the TPM's version. */
 const TPM_FILES = { tpm2: "tpm2/tpm2-00.permall", tpm1: "tpm1.2/tpm-00.permall" } as const;
+/** libvirt's mode for these folders. It gives the files to the users of QEMU and swtpm, who must be able to reach them. */
+const PASSABLE = 0o711;
 const FILE_BYTES_MAX = 64 << 20;
 const READS_MAX = 10;
 const QCOW2_MAGIC = "QFI\xfb";
@@ -80,13 +83,22 @@ export class FirmwareStates {
       const packed = state[key];
       if (!isNews && existsSync(path)) continue;
       if (packed === undefined) await rm(path, { force: true });
-      else {
-        // libvirt gives the files to the user who needs them, so other users must be able to traverse these folders.
-        await mkdir(dirname(path), { recursive: true, mode: 0o711 });
-        await replaceFile(path, unpacked(packed));
-      }
+      else await writeState(path, unpacked(packed));
     }
     if (isNews) await this.#keep(uuid, { mark: note.mark, written: digest });
+  }
+
+  /**
+   * Opens libvirt's folders that the first three releases created with mode 0700 under the daemon's umask. swtpm cannot
+   * start below such a folder, not even for a VM that Sojourn does not know. Returns the folders that it has opened.
+   */
+  reopenFolders(): string[] {
+    // Without notes, Sojourn has never written to these folders.
+    if (!existsSync(this.#notes)) return [];
+    const tpms = join(this.#root, TPM_FOLDER);
+    const ofVms = existsSync(tpms) ? readdirSync(tpms).map((uuid) => join(tpms, uuid)) : [];
+    const folders = [join(this.#root, NVRAM_FOLDER), tpms, ...ofVms];
+    return folders.filter((folder) => changeFolderMode(folder, { from: 0o700, to: PASSABLE }));
   }
 
   /**
@@ -155,12 +167,28 @@ function namesOtherFile(bytes: Buffer): boolean {
   return bytes.length < 80 || bytes.readBigUInt64BE(8) !== 0n || (bytes[79]! & 4) !== 0;
 }
 
+/** Replaces the file, and keeps its owner and mode: libvirt does not set them for a VM that has `relabel='no'`. */
+async function writeState(path: string, bytes: Buffer): Promise<void> {
+  makeFolder(dirname(path), PASSABLE);
+  const before = lstatSync(path, { throwIfNoEntry: false });
+  await replaceFile(path, bytes);
+  if (before?.isFile()) setOwnerAndMode(path, before);
+}
+
 /** Reads the file until two reads agree, because the guest may be writing to it. Undefined if there is no file. */
 async function settled(path: string): Promise<Buffer | undefined> {
   if (!existsSync(path)) return undefined;
-  let bytes = await readFile(path);
+  // Follow only an administrator's link. The users of QEMU and swtpm could make one to any file of this host.
+  const facts = lstatSync(path);
+  if (facts.isSymbolicLink() && facts.uid !== process.geteuid?.())
+    throw immovable(
+      `${path} is a link that another user than root has made`,
+      "replace it by the file itself",
+    );
+  const flag = constants.O_RDONLY | (facts.isSymbolicLink() ? 0 : constants.O_NOFOLLOW);
+  let bytes = await readFile(path, { flag });
   for (let reads = 1; reads < READS_MAX; reads++) {
-    const again = await readFile(path);
+    const again = await readFile(path, { flag });
     if (again.equals(bytes)) return bytes;
     bytes = again;
   }

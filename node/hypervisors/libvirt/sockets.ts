@@ -5,13 +5,18 @@
 
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
-import { chmod, readdir } from "node:fs/promises";
+import { readdir } from "node:fs/promises";
 import { join } from "node:path";
+import { setSocketMode } from "../../../storage/files/own-files.ts";
 import { HypervisorError } from "../errors.ts";
 import { type OutgoingStream, serveStream } from "../qemu/outgoing-stream.ts";
 import type { Virsh } from "./virsh.ts";
 
 const FOLDERS = "/var/lib/libvirt/qemu";
+/** Lets QEMU's user open a socket. This mode is safe, because other users cannot enter the folder. */
+const OPEN_TO_QEMU = 0o666;
+/** libvirt puts this many characters of a VM's name into its folder's name; bytes, if its locale is not UTF-8. */
+const SHORT_NAME_MAX = 20;
 
 /** `folder`: where temporary sockets for the domain's QEMU are created. `exports`: the socket of our NBD exports. */
 export type GuestSockets = { folder: string; exports: string };
@@ -45,13 +50,21 @@ export class LibvirtSockets {
   async openStream(uuid: string): Promise<OutgoingStream> {
     const path = join((await this.of(uuid)).folder, `m-${randomBytes(4).toString("hex")}`);
     const stream = await serveStream(path);
-    await chmod(path, 0o666);
+    try {
+      setSocketMode(path, OPEN_TO_QEMU);
+    } catch (error) {
+      stream.refused();
+      throw error;
+    }
     return stream;
   }
 
   async #open(uuid: string): Promise<GuestSockets> {
-    const id = await this.#virsh.run("domid", uuid);
-    const name = (await readdir(this.#folders)).find((each) => each.startsWith(`domain-${id}-`));
+    const [id, vm] = await Promise.all([this.#virsh.run("domid", uuid), this.#virsh.run("domname", uuid)]);
+    // The id alone is not enough: a power cut leaves the folders of other VMs behind, and libvirt counts from 1 again.
+    const names = shortNamesOf(vm).map((short) => `domain-${id}-${short}`);
+    const entries = await readdir(this.#folders, { withFileTypes: true });
+    const name = names.find((each) => entries.some((entry) => entry.name === each && entry.isDirectory()));
     if (name === undefined) {
       const reason = `libvirt has no folder for the domain ${uuid} in ${FOLDERS}`;
       throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
@@ -59,8 +72,11 @@ export class LibvirtSockets {
     const folder = join(this.#folders, name);
     const exports = join(folder, "sojourn");
     await this.#serveExports(exports);
-    // Let QEMU's user open the socket. This mode is safe, because other users cannot enter the folder.
-    await chmod(exports, 0o666);
+    setSocketMode(exports, OPEN_TO_QEMU);
     return { folder, exports };
   }
+}
+
+function shortNamesOf(name: string): string[] {
+  return [[...name].slice(0, SHORT_NAME_MAX).join(""), Buffer.from(name).toString("utf8", 0, SHORT_NAME_MAX)];
 }

@@ -8,11 +8,12 @@
 
 import { once } from "node:events";
 import { createWriteStream } from "node:fs";
-import { mkdir, rm, truncate, writeFile } from "node:fs/promises";
+import { rm, truncate, writeFile } from "node:fs/promises";
 import { connect, createServer } from "node:net";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { messageOf } from "../../../protocol/errors.ts";
+import { makeFolder } from "../../../storage/files/own-files.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
@@ -52,7 +53,8 @@ export class LibvirtTrialGuest implements TrialGuest {
     const { id: uuid, name, vbds } = spec;
     const folder = this.#folder(uuid);
     await folder.create(uuid, { mode: "boot", spec });
-    await mkdir(filesFolder, { recursive: true, mode: 0o711 });
+    // libvirt gives the files to QEMU's user, who must be able to enter their folder.
+    makeFolder(filesFolder, 0o711);
     const files = new Map(vbds.map((vbd) => [vbd.name, join(filesFolder, `${vbd.name}.img`)]));
     for (const [index, vbd] of vbds.entries()) {
       await writeFile(files.get(vbd.name)!, "", { mode: 0o600 });
