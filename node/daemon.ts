@@ -187,7 +187,7 @@ function buildParts(host: Host): DaemonParts {
       onFailure: (error) => stopped.reject(error),
     },
   );
-  placements.measureWith(async (domain, generations) => data.service().lacking(domain, generations));
+  placements.measureWith(async (domain, generations) => data.service().status.lacking(domain, generations));
   const { recovery, guards } = buildOwnership(host, { gossip, data });
   const nameOf = (member: string): string => peers.nameOf(member);
   const commands = new CommandSender({ links: gossip.links, nowMs: clock.nowMs, nameOf });
@@ -340,12 +340,12 @@ function buildAnswers(
       freeBytes: await freeBytes(),
     }),
     hears: () => heardBy(gossip.membership),
-    moves: (peer) => data.service().movesTo(peer),
+    moves: (peer) => data.service().plans.movesTo(peer),
     probe: (peer, { domain, generation, bytesNeeded }) =>
-      data.service().probe({ domain, generation, bytesNeeded, source: peer }),
-    differences: (needy) => data.service().differences(needy),
-    machines: () => data.service().machines(),
-    points: (domain) => data.service().heldPoints(domain),
+      data.service().migrations.probe({ domain, generation, bytesNeeded, source: peer }),
+    differences: (needy) => data.service().migrations.differences(needy),
+    machines: () => data.service().domains.machines(),
+    points: (domain) => data.service().replication.heldPoints(domain),
     dialBack: gossip.dialBack.answer,
   };
 }

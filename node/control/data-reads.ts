@@ -5,11 +5,8 @@
  */
 
 import { NodeError } from "../errors/errors.ts";
-import type { DataSide } from "../ipc/data-side.ts";
+import type { DataSide, StatusSide } from "../ipc/data-side.ts";
 
-/** The methods that only read, and whose callers can do without their answers. */
-const READS = ["lookAtAll", "lacking", "problemOf", "usage"] as const satisfies (keyof DataSide)[];
-type Reads = Pick<DataSide, (typeof READS)[number]>;
 type Read = (...args: readonly unknown[]) => Promise<unknown>;
 
 const WITHIN_MS = 5_000;
@@ -25,13 +22,16 @@ export class DataReads {
     this.#withinMs = withinMs;
   }
 
-  /** Returns the same methods. Those that only read throw DATA_PROCESS_SILENT if they get no answer in time. */
+  /** Returns the same methods. Those of `status` throw DATA_PROCESS_SILENT if they get no answer in time. */
   of(service: DataSide): DataSide {
-    const reads = Object.fromEntries(
-      READS.map((method) => [method, (...args: unknown[]) => this.#ask(service[method] as Read, args)]),
-    ) as unknown as Reads;
+    const status = new Proxy(service.status, {
+      get:
+        (target, name: keyof StatusSide) =>
+        (...args: unknown[]) =>
+          this.#ask(target[name] as Read, args),
+    });
     return new Proxy(service, {
-      get: (target, name) => reads[name as keyof Reads] ?? target[name as keyof DataSide],
+      get: (target, name: keyof DataSide) => (name === "status" ? status : target[name]),
     });
   }
 

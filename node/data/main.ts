@@ -16,6 +16,7 @@ import { listenMultiaddrs } from "../config/listen.ts";
 import { Virsh } from "../hypervisors/libvirt/virsh.ts";
 import { listenForGuests } from "../hypervisors/qmp/guest-sockets.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
+import type { DataSide } from "../ipc/data-side.ts";
 import { type AdmissionSnapshot, ClusterKeys } from "../network/cluster-keys.ts";
 import { DialBackNetwork } from "../network/dial-back.ts";
 import { hostSigner } from "../network/host-signer.ts";
@@ -31,7 +32,6 @@ import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
 import { BackupMarks } from "./backup/backup-marks.ts";
-import { DataService } from "./data-service.ts";
 import { lookForEnds, noteEnd } from "./domains/guest-end.ts";
 import { lookForStarts } from "./domains/guest-start.ts";
 import { refuseGuestsLeftBehind } from "./domains/guests-left-behind.ts";
@@ -51,6 +51,11 @@ import { Readers } from "./readers.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
 import { IncomingPoints } from "./replication/incoming-points.ts";
 import { Protections } from "./replication/protections.ts";
+import { DomainService } from "./services/domain-service.ts";
+import { MigrationService } from "./services/migration-service.ts";
+import { PlanService } from "./services/plan-service.ts";
+import { ReplicationService } from "./services/replication-service.ts";
+import { StatusService } from "./services/status-service.ts";
 import { ReceptionRoom } from "./transfer/reception-room.ts";
 
 /**
@@ -61,7 +66,7 @@ const HARVEST_EVERY_MS = 60_000;
 /** With `wan` timings a handshake may take this long: on a full line, each of its round trips waits behind disk data. */
 const FAR_DIAL_MS = 45_000;
 
-const served: { service?: DataService; leases?: Leases } = {};
+const served: { service?: DataSide; leases?: Leases } = {};
 /** Parts of this process that are told when a domain's record has changed. */
 const watchers: ((domain: string) => void)[] = [];
 const rpc = new Rpc(parentPort(), served);
@@ -108,7 +113,7 @@ async function main(): Promise<void> {
   const parts = buildDomains(config, host);
   const { exported } = parts;
   served.leases = parts.leases;
-  served.service = Object.assign(buildService(config, { ...host, ...parts }), parts.readers.served);
+  served.service = buildService(config, { ...host, ...parts });
   await exported.listen({ unixPath: host.paths.nbdSocket });
   await listenForGuests(exported, host.paths);
   await startDomains({ ...host, ...parts });
@@ -266,17 +271,25 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
  * Builds the service that the control process calls. Until its `stop`, regular checks find guests that have ended or started, and
  * vbds that have grown.
  */
-function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataService {
+function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataSide {
   const { domains, migrations, protections, points, network, exported, keptMemory } = parts;
   const stopMakingRoom = keptMemory.watch(HARVEST_EVERY_MS);
   const stopLooking = [lookForEnds(parts), lookForStarts(parts)];
   const stopMeasuring = watchSizes(parts, HARVEST_EVERY_MS);
-  return new DataService({
-    ...parts,
-    qemuExecutable: config.qemu.executable,
+  return {
+    domains: new DomainService({ ...parts, qemuExecutable: config.qemu.executable }),
+    migrations: new MigrationService({
+      ...parts,
+      progress: (domain, progress) => rpc.notify("progress", { domain, progress }),
+    }),
+    plans: new PlanService(parts),
+    replication: new ReplicationService(parts),
     recovery: new DomainRecovery(parts),
-    progress: (domain, progress) => rpc.notify("progress", { domain, progress }),
-    ended: (domain) => void noteEnd(domain, parts),
+    status: new StatusService({ ...parts, ended: (domain) => void noteEnd(domain, parts) }),
+    courier: parts.courier,
+    ...parts.readers.served,
+    dialBack: (address, nonce) => network.dialBack(address, nonce),
+    armFault: (spec) => parts.faults.arm(spec),
     stop: async () => {
       for (const stop of stopLooking) stop();
       stopMeasuring();
@@ -292,7 +305,7 @@ function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataS
       await network.stop();
       process.disconnect?.();
     },
-  });
+  };
 }
 
 /**

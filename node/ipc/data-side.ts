@@ -23,6 +23,7 @@ import type {
   VerifyReport,
 } from "../contract/api.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
+import type { CourierSide } from "./courier-side.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { BackupSide, TrialSide } from "./reader-side.ts";
 
@@ -43,8 +44,6 @@ export type PlannedProbe = Probe & { exact?: { host: string; point: PointName } 
 
 /** A possible destination of a migration, with what would be sent of each virtual disk. */
 export type Way = { host: string; roundTripMs?: number; vbds: readonly PlanVbd[] };
-
-import type { CourierSide } from "./courier-side.ts";
 
 export type Foretold = Pick<PlanRow, "memoryBytes" | "forecast" | "accuracy">;
 
@@ -213,11 +212,8 @@ export type AdoptionWord = {
  */
 export type Deed = { did: string } | { isStale: true };
 
-/** The methods of the data process; `data/data-service.ts` implements them. */
-export type DataSide = {
-  readonly courier: CourierSide;
-  backups: BackupSide;
-  trials: TrialSide;
+/** Creates, starts, stops, changes and removes this host's domains. */
+export type DomainSide = {
   /** Creates a domain. `notes` are texts for the user: in what way the new domain differs from the request. */
   create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }>;
   /**
@@ -263,6 +259,11 @@ export type DataSide = {
   change(wish: SetParams): Promise<ChangedDomain>;
   /** Returns the domain's record with the present sizes of its virtual disks, and its present settings. Throws VBD_RESIZED. */
   fitting(query: string): Promise<DomainRecord>;
+  verify(query: string): Promise<VerifyReport>;
+};
+
+/** Migrates this host's domains, and tells other hosts whether theirs could run here. */
+export type MigrationSide = {
   migrate(
     query: string,
     to: { host: string; name: string },
@@ -278,34 +279,6 @@ export type DataSide = {
    * waiting migration.
    */
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined>;
-  /** Starts to keep a fresh copy of the domain on another host. Throws PROTECTION_REFUSED, USAGE. */
-  protect(query: string, wish: ProtectionWish): Promise<DomainRecord>;
-  /** Returns both rates if the domain writes faster than its points could be sent; undefined if not, or if unknown. */
-  outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined>;
-  /** Stops sending points of the domain to one host, or to all. Returns the hosts that no longer get any. */
-  unprotect(query: string, host?: string): Promise<readonly string[]>;
-  /** Says which points this host has of another host's domain. */
-  heldPoints(id: string): Promise<HeldPoints>;
-  verify(query: string): Promise<VerifyReport>;
-  /**
-   * Returns the reason why a migration of the domain makes no progress; undefined if there is none. Also works for a
-   * domain that has never run here.
-   */
-  problemOf(id: string): Promise<string | undefined>;
-  /**
-   * Returns the present states of domains in one answer, in the given order; undefined where one cannot be told.
-   * `lacking` has the answer of the method `lacking` for the given generations.
-   */
-  lookAtAll(asked: readonly LookedAt[]): Promise<(WholeLook | undefined)[]>;
-  /**
-   * Finds a domain by id or name. Also finds a domain that has never run here, if a migration has brought some of its
-   * data.
-   */
-  findAny(query: string): Promise<{ id: string; name: string; description: DomainDescription } | undefined>;
-  testify(id: string): Promise<Testimony>;
-  carryOut(id: string, heard: Heard): Promise<Deed>;
-  carryOutAlone(id: string): Promise<Deed>;
-  adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;
   /** Returns the memory that a further domain of this hypervisor can get here; undefined if this host sets no limit. */
   freeMemory(hypervisor: string): Promise<number | undefined>;
   /** Answers another host that asks whether its domain could move here. */
@@ -317,6 +290,10 @@ export type DataSide = {
   needs(id: string): Promise<string | undefined>;
   /** Returns what this host lacks to run a domain of another host. */
   differences(needy: Needy): Promise<readonly HostDifference[]>;
+};
+
+/** Predicts what a migration would send, and how long it would take. */
+export type PlanSide = {
   /** Returns what a migration of the domain would send to each host that has answered a probe. */
   plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]>;
   /**
@@ -339,23 +316,75 @@ export type DataSide = {
    */
   measureLink(host: string): Promise<string | undefined>;
   /**
+   * Returns a map of a virtual disk: in which generation (one stay of the domain on a host) each part was last
+   * written. Throws DOMAIN_FROZEN, VBD_UNKNOWN.
+   */
+  vbdMap(query: string, part: VbdPart): Promise<VbdLanes>;
+};
+
+/** Sets up and ends the replication of this host's domains. */
+export type ReplicationSide = {
+  /** Starts to keep a fresh copy of the domain on another host. Throws PROTECTION_REFUSED, USAGE. */
+  protect(query: string, wish: ProtectionWish): Promise<DomainRecord>;
+  /** Returns both rates if the domain writes faster than its points could be sent; undefined if not, or if unknown. */
+  outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined>;
+  /** Stops sending points of the domain to one host, or to all. Returns the hosts that no longer get any. */
+  unprotect(query: string, host?: string): Promise<readonly string[]>;
+  /** Says which points this host has of another host's domain. */
+  heldPoints(id: string): Promise<HeldPoints>;
+};
+
+/** The steps of `sojourn recover` and of a failover. */
+export type RecoverySide = {
+  /**
+   * Finds a domain by id or name. Also finds a domain that has never run here, if a migration has brought some of its
+   * data.
+   */
+  find(query: string): Promise<{ id: string; name: string; description: DomainDescription } | undefined>;
+  testify(id: string): Promise<Testimony>;
+  carryOut(id: string, heard: Heard): Promise<Deed>;
+  carryOutAlone(id: string): Promise<Deed>;
+  adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;
+};
+
+/** Reports the state of domains. These methods only read, and have a time limit: see `control/data-reads.ts`. */
+export type StatusSide = {
+  /**
+   * Returns the reason why a migration of the domain makes no progress; undefined if there is none. Also works for a
+   * domain that has never run here.
+   */
+  problemOf(id: string): Promise<string | undefined>;
+  /**
+   * Returns the present states of domains in one answer, in the given order; undefined where one cannot be told.
+   * `lacking` has the answer of the method `lacking` for the given generations.
+   */
+  lookAtAll(asked: readonly LookedAt[]): Promise<(WholeLook | undefined)[]>;
+  /**
    * Returns how many blocks the copies on other hosts lack. A copy's generation is the last stay of the domain that
    * the copy contains completely. All copies of one generation are equal, so there is one number for each of the
    * given generations. Only the domain's host knows this.
    */
   lacking(id: string, generations: readonly number[]): Promise<(number | undefined)[]>;
-  /**
-   * Returns a map of a virtual disk: in which generation (one stay of the domain on a host) each part was last
-   * written. Throws DOMAIN_FROZEN, VBD_UNKNOWN.
-   */
-  vbdMap(query: string, part: VbdPart): Promise<VbdLanes>;
+  /** Returns how much memory and CPU time the data process uses. */
+  usage(): Promise<ProcessUsage>;
+};
+
+/** The methods of the data process, by feature. `data/services/` implements them. */
+export type DataSide = {
+  domains: DomainSide;
+  migrations: MigrationSide;
+  plans: PlanSide;
+  replication: ReplicationSide;
+  recovery: RecoverySide;
+  status: StatusSide;
+  readonly courier: CourierSide;
+  backups: BackupSide;
+  trials: TrialSide;
   /**
    * Dials another host at its request, because that host cannot dial this one. The nonce is a random text from the
    * request. It tells the other host which of its requests the connection answers.
    */
   dialBack(address: string, nonce: string): Promise<void>;
-  /** Returns how much memory and CPU time the data process uses. */
-  usage(): Promise<ProcessUsage>;
   armFault(spec: string): void;
   stop(): Promise<void>;
 };

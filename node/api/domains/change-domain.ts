@@ -5,7 +5,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { domainHere } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 
-/** Throws DOMAIN_UNKNOWN, DOMAIN_ELSEWHERE, DOMAIN_EXISTS, KERNELS_UNGUARDED, and the errors of `DataSide.change`. */
+/** Throws DOMAIN_UNKNOWN, DOMAIN_ELSEWHERE, DOMAIN_EXISTS, KERNELS_UNGUARDED, and the errors of `DomainSide.change`. */
 export async function changeDomain(
   parts: ApiParts,
   { domain: query, ...wish }: Api["set"]["params"],
@@ -15,7 +15,7 @@ export async function changeDomain(
   if (wish.name !== undefined && wish.name !== record?.name) await refuseNamesake(parts, domain, wish.name);
   if (record !== undefined && wish.config !== undefined)
     await parts.checkKernels({ hypervisor: record.hypervisor, config: wish.config });
-  const { record: changed, notes } = await parts.data().change({ domain, ...wish });
+  const { record: changed, notes } = await parts.data().domains.change({ domain, ...wish });
   return { domain, name: changed.name, notes };
 }
 

@@ -34,7 +34,7 @@ async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
     const advice = `it is on ${placement.hostName}, as ${placement.seenBy} says; ask there for more`;
     const stateDetail = await parts
       .data()
-      .problemOf(placement.id)
+      .status.problemOf(placement.id)
       .catch(() => undefined);
     return {
       ...placement,

@@ -82,7 +82,7 @@ async function lookAtAll(
   asked: readonly LookedAt[],
 ): Promise<(WholeLook | undefined)[]> {
   try {
-    return await data().lookAtAll(asked);
+    return await data().status.lookAtAll(asked);
   } catch (error) {
     const { code } = nodeErrorOf(error);
     if (code !== "DATA_PROCESS_DOWN" && code !== "DATA_PROCESS_SILENT") return [];

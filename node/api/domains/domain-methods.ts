@@ -41,7 +41,7 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     create: async (params) => {
       await parts.checkKernels(params);
       const config = await settingsOfNew(parts, params);
-      const { record, notes: told } = await parts.data().create({ ...params, config });
+      const { record, notes: told } = await parts.data().domains.create({ ...params, config });
       const isOff = record.state === "stopped";
       const off = isOff ? [`it stays off: ${toType`sojourn start ${record.name}`} boots it`] : [];
       const notes = [...told, ...off, ...(await protectNew(parts, record))];
@@ -53,14 +53,20 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
       const notes = await replacedDisks(parts, id);
       await parts.guards.beforeStart(id);
       // Look the domain up again: it may have moved to another host meanwhile.
-      const started = done(await parts.data().start(await domainHere(parts, domain, generation)), "running");
+      const started = done(
+        await parts.data().domains.start(await domainHere(parts, domain, generation)),
+        "running",
+      );
       await parts.guards.told(id);
       return { ...started, ...(unheard.length > 0 && { unheard }), ...(notes.length > 0 && { notes }) };
     },
     stop: async ({ domain, drain = false, generation }) =>
-      ended(parts, await parts.data().halt(await domainHere(parts, domain, generation), { isDrain: drain })),
+      ended(
+        parts,
+        await parts.data().domains.halt(await domainHere(parts, domain, generation), { isDrain: drain }),
+      ),
     destroy: async ({ domain, generation }) =>
-      ended(parts, await parts.data().destroy(await domainHere(parts, domain, generation))),
+      ended(parts, await parts.data().domains.destroy(await domainHere(parts, domain, generation))),
     resize: (params) => resize(parts, params),
     set: (params) => changeDomain(parts, params),
     purge: (params) => purge(parts, params),
@@ -70,7 +76,7 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     list: async () => (await domainRows(parts)).map((row) => withRevocation(parts, row)),
     show: ({ domain }) => showDomain(parts, domain),
     replicas: ({ domain }) => replicaRows(parts, domain),
-    verify: async ({ domain }) => parts.data().verify(await domainHere(parts, domain)),
+    verify: async ({ domain }) => parts.data().domains.verify(await domainHere(parts, domain)),
     map: (params) => vbdMap(parts, params),
   };
 }
@@ -88,7 +94,7 @@ async function resize(
   { domain: query, ...wish }: Api["resize"]["params"],
 ): Promise<Api["resize"]["result"]> {
   const domain = await domainHere(parts, query);
-  const { name: vbd, sizeBytes } = await parts.data().resize(domain, wish);
+  const { name: vbd, sizeBytes } = await parts.data().domains.resize(domain, wish);
   const record = await parts.metadata.domains.get(domain);
   return { domain, name: record?.name ?? query, vbd, sizeBytes };
 }

@@ -15,7 +15,7 @@ type Parts = Names & Pick<ApiParts, "metadata" | "placements" | "data">;
 export async function leftOver(parts: Parts, query?: string): Promise<LeftOver[]> {
   const { metadata, placements, data } = parts;
   const rows: LeftOver[] = [];
-  for (const file of await data().leftOver()) {
+  for (const file of await data().domains.leftOver()) {
     const name = (await metadata.domains.get(file.domain))?.name ?? placements.view(file.domain)?.claim.name;
     rows.push(withHostNames({ ...file, name: name ?? file.domain }, (host) => hostNameOf(parts, host)));
   }
@@ -38,6 +38,6 @@ export async function removeLeftOver(
   const files = await leftOver(parts, query);
   const [first] = files;
   if (first === undefined) return { removed: [], left: [] };
-  const left = await parts.data().removeLeftOver(first.domain);
+  const left = await parts.data().domains.removeLeftOver(first.domain);
   return { removed: files.filter(({ path }) => !left.includes(path)), left };
 }

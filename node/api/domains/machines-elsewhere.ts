@@ -14,9 +14,9 @@ export async function settingsOfNew(
   { hypervisor, config }: Pick<CreateParams, "hypervisor" | "config">,
 ): Promise<string> {
   if (hypervisor !== "qemu") return config;
-  const here = await parts.data().machines(config);
+  const here = await parts.data().domains.machines(config);
   if (here.length === 0) return config;
-  return parts.data().withMachine(config, { here, elsewhere: await machinesElsewhere(parts) });
+  return parts.data().domains.withMachine(config, { here, elsewhere: await machinesElsewhere(parts) });
 }
 
 /**

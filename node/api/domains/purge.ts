@@ -26,7 +26,7 @@ export type PurgeParts = {
   placements: Pick<HostPlacements, "view">;
   recovery: Pick<Recovery, "unfenced">;
   guards: Pick<Guards, "end" | "look">;
-  data(): Pick<DataSide, "purge" | "release">;
+  data(): Pick<DataSide, "domains">;
 };
 
 /**
@@ -50,7 +50,7 @@ export async function purge(
   const replicas = await replicasOf(parts, record);
   // Turn automatic restarts off only if the domain is off: the purge of a running domain is refused below.
   if (record.owner === self && isOffState(record.state)) await parts.guards.end(id);
-  const left = await parts.data().purge(id);
+  const left = await parts.data().domains.purge(id);
   return { domain: id, name, left, replicas };
 }
 
@@ -71,7 +71,7 @@ export async function release(parts: PurgeParts, id: string): Promise<Released> 
   }
   await refuseStray(parts, record);
   const replicas = await replicasOf(parts, record);
-  return { domain: id, name: record.name, ...(await parts.data().release(id)), replicas };
+  return { domain: id, name: record.name, ...(await parts.data().domains.release(id)), replicas };
 }
 
 /**

@@ -76,7 +76,7 @@ async function isLeaving({ metadata, data }: ApiParts, { id }: DomainElsewhere):
   const record = await metadata.domains.get(id);
   if (record === undefined) return false;
   const [seen] = await data()
-    .lookAtAll([{ record, generations: [] }])
+    .status.lookAtAll([{ record, generations: [] }])
     .catch(() => []);
   return seen?.outgoing !== undefined;
 }

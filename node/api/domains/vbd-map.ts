@@ -15,7 +15,7 @@ export async function vbdMap(
   { domain: query, cells = CELLS_DEFAULT, ...part }: Api["map"]["params"],
 ): Promise<Api["map"]["result"]> {
   const domain = await domainHere(parts, query);
-  const { lanes, missing, ...map } = await parts.data().vbdMap(domain, { ...part, cells });
+  const { lanes, missing, ...map } = await parts.data().plans.vbdMap(domain, { ...part, cells });
   const record = (await parts.metadata.domains.get(domain))!;
   const nameOf = (host: string): string => hostNameOf(parts, host);
   const stays = await historyRows({ metadata: parts.metadata, nameOf }, await parts.recovery.custody(domain));

@@ -62,7 +62,7 @@ async function guard(
     await guards.begin(record.id, { voters, patience: patience ?? present?.patience ?? 1 });
   } catch (error) {
     if (scheduled.length === 0 && guards.look(record.id) === undefined)
-      await parts.data().unprotect(record.id, copy);
+      await parts.data().replication.unprotect(record.id, copy);
     throw error;
   }
   return restartingOf(parts, record);
@@ -86,7 +86,8 @@ async function copyHost(
   const accepts = async (host: string): Promise<boolean> => {
     const name = hostNameOf(parts, host);
     try {
-      if (scheduled.length === 0) await parts.data().protect(record.id, { host, name, everyMs: EVERY_MS });
+      if (scheduled.length === 0)
+        await parts.data().replication.protect(record.id, { host, name, everyMs: EVERY_MS });
       return true;
     } catch (error) {
       reasons.push(nodeErrorOf(error).message);

@@ -80,7 +80,7 @@ export class Metrics {
     const usages: Record<string, ProcessUsage | undefined> = {
       control: processUsage(),
       data: await data()
-        .usage()
+        .status.usage()
         .catch(() => undefined),
     };
     const each = (value: (usage: ProcessUsage) => number | undefined) =>

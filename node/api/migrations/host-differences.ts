@@ -20,7 +20,7 @@ export async function differencesOf(
   id: string,
 ): Promise<(host: string, asked?: Promise<HostAsker>) => Promise<readonly HostDifference[]>> {
   const needs = await data()
-    .needs(id)
+    .migrations.needs(id)
     .catch(() => undefined);
   const record = await metadata.domains.get(id);
   if (needs === undefined || record === undefined) return async () => [];

@@ -49,7 +49,7 @@ async function migrate(
     await refuseUnfit(parts, id, host);
     await refuseLeaseless(parts, id, host);
     const to = { host: host.host, name: host.hostName };
-    const report = await parts.data().migrate(id, to, { ...options, first });
+    const report = await parts.data().migrations.migrate(id, to, { ...options, first });
     parts.migrations.completed(report);
     return report;
   } catch (error) {
@@ -115,7 +115,7 @@ async function limitBandwidth(
   params: Api["bandwidth"]["params"],
 ): Promise<Api["bandwidth"]["result"]> {
   const { id, name } = await domainOfMigration(parts, params);
-  const migration = await parts.data().limitBandwidth(id, params.bandwidth);
+  const migration = await parts.data().migrations.limitBandwidth(id, params.bandwidth);
   if (migration !== undefined) return { domain: id, name, migration };
   await domainHere(parts, id);
   throw new NodeError("MIGRATION_UNKNOWN", { migration: `of ${name}` });
@@ -123,7 +123,7 @@ async function limitBandwidth(
 
 async function cancel(parts: ApiParts, params: Api["cancel"]["params"]): Promise<Api["cancel"]["result"]> {
   const { id, name } = await domainOfMigration(parts, params);
-  const migration = await parts.data().cancel(id);
+  const migration = await parts.data().migrations.cancel(id);
   if (migration !== undefined) return { domain: id, name, migration, hostName: parts.hostName };
   await domainHere(parts, id);
   throw new NodeError("MIGRATION_UNKNOWN", { migration: `of ${name}` });

@@ -52,7 +52,9 @@ export async function plan(
   { measure = false, nearest }: PlanOptions = {},
 ): Promise<PlanRow[]> {
   const { metadata, membership } = parts;
-  const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await parts.data().fitting(id);
+  const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await parts
+    .data()
+    .domains.fitting(id);
   const files = filesOf({ vbds }, await metadata.vbds.list(id));
   const candidate = {
     domain: { id, name, hypervisor, memoryBytes, config: withoutSecrets({ hypervisor, config }), vbds },
@@ -69,12 +71,12 @@ export async function plan(
     ]);
     return { ...(await withPoints(answer, { asked, protections })), differences };
   });
-  const plans = await parts.data().plan(
+  const plans = await parts.data().plans.plan(
     id,
     answers.map(({ probe }) => probe),
   );
   const unmeasured = measure ? await measureLinks(parts, answers) : new Map<string, string>();
-  const foretold = await parts.data().forecast(
+  const foretold = await parts.data().plans.forecast(
     id,
     answers.map(({ host }, index) => {
       const roundTripMs = membership.view(host)?.rttMs;
@@ -190,7 +192,7 @@ async function probeOf(
  */
 export async function learnMoves({ data }: Pick<ApiParts, "data">, asker: HostAsker): Promise<void> {
   try {
-    await data().learnMoves(asker.host, await asker.moves(AbortSignal.timeout(ASKED_FOR_MS)));
+    await data().plans.learnMoves(asker.host, await asker.moves(AbortSignal.timeout(ASKED_FOR_MS)));
   } catch {
     // The host does not answer, or runs an earlier version. The forecast is then made without its answer.
   }
@@ -203,7 +205,7 @@ export async function learnMoves({ data }: Pick<ApiParts, "data">, asker: HostAs
 async function measureLinks(parts: ApiParts, answers: readonly Answer[]): Promise<Map<string, string>> {
   const failures = new Map<string, string>();
   for (const { host, probe } of answers) {
-    const failure = "copies" in probe ? await parts.data().measureLink(host) : undefined;
+    const failure = "copies" in probe ? await parts.data().plans.measureLink(host) : undefined;
     if (failure !== undefined) failures.set(host, failure);
   }
   return failures;

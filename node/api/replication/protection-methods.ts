@@ -24,7 +24,7 @@ export function protectionHandlers(parts: ApiParts): Pick<ApiHandlers, "protect"
       const one = host === undefined ? undefined : await keeperCalled(parts, domain, host);
       // If no host gets points any more, turn automatic restarts off: a lost lease would only stop the domain.
       if (one === undefined) await parts.guards.end(domain);
-      const ended = await parts.data().unprotect(domain, one?.host);
+      const ended = await parts.data().replication.unprotect(domain, one?.host);
       if (one !== undefined && ended.length === 0)
         throw new NodeError("USAGE", { reason: `${one.hostName} gets no points of ${name}` });
       return { domain, name, protection: await protectionOf(parts, domain) };
@@ -60,8 +60,8 @@ async function protect(
   const domain = await domainHere(parts, query);
   const { host, hostName } = hostCalled(parts, wanted);
   const wish = { host, name: hostName, ...schedule, ...(quiesce && { quiesce }) };
-  const { name } = await parts.data().protect(domain, wish);
-  const outrun = await parts.data().outrun(domain, wish);
+  const { name } = await parts.data().replication.protect(domain, wish);
+  const outrun = await parts.data().replication.outrun(domain, wish);
   const notes = [
     ...(outrun === undefined
       ? []
@@ -84,7 +84,7 @@ export async function protectNew(parts: ApiParts, { id, name }: DomainRecord): P
       const { host, hostName } = hostCalled(parts, wanted);
       // Skip this host, so that all hosts can share one list. A host that is down gets its copy when it is back.
       if (host !== parts.self)
-        await parts.data().protect(id, { host, name: hostName, ...schedule, isUnasked: true });
+        await parts.data().replication.protect(id, { host, name: hostName, ...schedule, isUnasked: true });
     } catch (error) {
       const remedy = `correct protect.on in config.json; ${toType`sojourn protect ${name} --on HOST`} protects it now`;
       notes.push(`${name} is not protected on ${wanted}: ${messageOf(error)}; ${remedy}`);
@@ -131,7 +131,7 @@ async function heldBy(
   host: string,
   domain: string,
 ): Promise<readonly HeldPoint[] | undefined> {
-  if (host === parts.self) return (await parts.data().heldPoints(domain)).points;
+  if (host === parts.self) return (await parts.data().replication.heldPoints(domain)).points;
   if (parts.membership.view(host)?.status === "dead") return undefined;
   const signal = AbortSignal.timeout(ASKED_MS);
   const asked = parts.peers.ask(host).then((asker) => asker.points(domain, signal));
@@ -158,6 +158,6 @@ function keptOf({
 export async function protectionOf(parts: ApiParts, domain: string): Promise<readonly Protection[]> {
   const record = await parts.metadata.domains.get(domain);
   if (record === undefined) return [];
-  const [look] = await parts.data().lookAtAll([{ record, generations: [] }]);
+  const [look] = await parts.data().status.lookAtAll([{ record, generations: [] }]);
   return protections(parts, look?.protection);
 }

@@ -20,7 +20,7 @@ export type GuardParts = {
   nowMs(): number;
   /** This host takes over no domain until it has been up for so long. */
   afterBootMs: number;
-  data(): Pick<DataSide, "adopt" | "findAny" | "freeMemory" | "start" | "testify">;
+  data(): Pick<DataSide, "domains" | "migrations" | "recovery">;
   leases(): LeaseSide;
   nameOf(host: string): string;
   /** The other members that are alive. */

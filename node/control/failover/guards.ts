@@ -263,7 +263,7 @@ export class Guards {
       const isMarked = feed.look(id) !== undefined && this.#domains.get(id)?.isHolder === true;
       if (wasHeld && isMarked)
         await data()
-          .start(id)
+          .domains.start(id)
           .catch(() => undefined);
       throw error;
     }

@@ -142,7 +142,7 @@ export class LeaseFeed {
   async #mark(domain: GuardedDomain): Promise<void> {
     const { data, leases, nowMs, self } = this.#parts;
     const { id, state, read } = domain;
-    const found = await data().findAny(id);
+    const found = await data().recovery.find(id);
     if (found === undefined || !isGuarded(state) || !(domain.isHolder || domain.isHeir)) return;
     // An owner that has no lease yet passes an expired one, so its guest is suspended until the first lease.
     const none: Lease = { suspendAtMs: nowMs(), endAtMs: nowMs() + timesIn(state).renewMs };

@@ -54,7 +54,7 @@ export class OwnCopies {
     if (restarts.look(domain.id).isUnable) return { obstacle: "it has lately failed to boot the domain" };
     const obstacle = await leases().obstacle(domain);
     if (obstacle !== undefined) return { obstacle };
-    const freeMemoryBytes = await data().freeMemory(domain.hypervisor);
+    const freeMemoryBytes = await data().migrations.freeMemory(domain.hypervisor);
     return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };
   }
 
@@ -75,7 +75,7 @@ export class OwnCopies {
     const { data, nowMs, afterBootMs, nameOf } = this.#parts;
     const adopter = adopterOf(this.#parts, domain, claim);
     if (adopter !== undefined) return { obstacle: `${nameOf(adopter.host)} has the domain` };
-    const [found, mine] = [await data().findAny(domain), await data().testify(domain)];
+    const [found, mine] = [await data().recovery.find(domain), await data().recovery.testify(domain)];
     const adoption = adoptionOf({ mine, theirs: "unreachable", heard: 0 })?.adoption;
     if (found === undefined || adoption === undefined || "refused" in adoption)
       return { obstacle: "it has no whole copy" };

@@ -114,7 +114,7 @@ export class Restarts {
     const reason = `the lease of ${nameOf(election.from)} was over; ${voters} voted`;
     attempts.isOwed = true;
     const word = { reason, user: "the voters", heard: election.generation - 1, rival: undefined, election };
-    const { did } = await data().adopt(id, word);
+    const { did } = await data().recovery.adopt(id, word);
     attempts.isOwed = false;
     log.warn("a guarded domain was restarted here", { domain: id, did, reason });
   }
@@ -124,7 +124,7 @@ export class Restarts {
     await mayRun(id);
     attempts.bootsAtMs = [...attempts.bootsAtMs, nowMs()].slice(-BOOTS_MAX);
     try {
-      await data().start(id);
+      await data().domains.start(id);
     } catch (error) {
       attempts.failedAtMs = [...attempts.failedAtMs, nowMs()].slice(-BOOTS_MAX);
       throw error;

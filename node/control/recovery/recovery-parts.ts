@@ -1,7 +1,7 @@
 /** Connects `Recovery` with the parts of a running daemon, over which it asks other hosts. */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { DataSide } from "../../ipc/data-side.ts";
+import type { RecoverySide, StatusSide } from "../../ipc/data-side.ts";
 import { hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
 import type { Log } from "../../system/log.ts";
@@ -20,7 +20,7 @@ export type RecoveryParts = AdoptionParts & {
   asker: RecoveryAsker;
   custody: CustodyKeeper;
   log: Log;
-  data(): Pick<DataSide, "findAny" | "testify" | "lookAtAll" | "carryOut" | "carryOutAlone" | "adopt">;
+  data(): { recovery: RecoverySide; status: Pick<StatusSide, "lookAtAll"> };
   /** The guards of domains that restart by themselves. Absent if no domain can do that here. */
   guards?(): Pick<Guards, "beforeAdoption" | "adopting">;
   isMember(host: string): boolean;

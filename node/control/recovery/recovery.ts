@@ -88,9 +88,11 @@ export class Recovery {
     this.#parts = parts;
     this.#rivals = new Rivals({
       ...parts,
-      testify: (domain) => parts.data().testify(domain),
+      testify: (domain) => parts.data().recovery.testify(domain),
       idle: async (records) => {
-        const looks = await parts.data().lookAtAll(records.map((record) => ({ record, generations: [] })));
+        const looks = await parts
+          .data()
+          .status.lookAtAll(records.map((record) => ({ record, generations: [] })));
         const isIdle = (index: number): boolean => {
           const look = looks[index];
           return look !== undefined && look.hypervisorState !== "running";
@@ -151,7 +153,7 @@ export class Recovery {
       chain: (domain) => this.#parts.custody.chain(domain),
       signed: (peer, certificates) => this.#parts.custody.signed(peer, certificates),
       recover: async (domain) => {
-        const found = await this.#parts.data().findAny(domain);
+        const found = await this.#parts.data().recovery.find(domain);
         // Another host has asked this one, but there is no copy of the domain here either. Refuse: a request is
         // forwarded only once.
         if (found === undefined) return recoverLost(this.#parts, domain);
@@ -220,7 +222,7 @@ export class Recovery {
   async recover(query: string, { adopt }: RecoverWish): Promise<RecoverReport> {
     const { data, nameOf } = this.#parts;
     try {
-      const found = await data().findAny(query);
+      const found = await data().recovery.find(query);
       const report = found ? this.#recoverHere(found, { adopt }) : this.#elsewhere(query, { adopt });
       return withHostNames(await report, nameOf);
     } catch (error) {
@@ -232,7 +234,7 @@ export class Recovery {
     { id, name }: { id: string; name: string },
     { adopt }: { adopt?: RecoverWish["adopt"] | undefined },
   ): Promise<RecoverReport> {
-    const first = await this.#parts.data().testify(id);
+    const first = await this.#parts.data().recovery.testify(id);
     const peer = this.#peerOf(id, first);
     const turns = await this.#turns(id, { peer, mayAsk: true, adopt });
     const { found, did, decision, mine } = turns;
@@ -300,7 +302,9 @@ export class Recovery {
     const { metadata, claimants, heardOf } = this.#parts;
     // The data process also knows domains of unfinished migrations. Ask it last: it may wait for a disk.
     const found =
-      (await metadata.domains.find(query)) ?? (await this.#parts.data().findAny(query)) ?? heardOf(query);
+      (await metadata.domains.find(query)) ??
+      (await this.#parts.data().recovery.find(query)) ??
+      heardOf(query);
     if (found === undefined) return undefined;
     const { id, name } = found;
     const record = await metadata.domains.get(id);
@@ -311,8 +315,8 @@ export class Recovery {
 
   async #custody(domain: string): Promise<Custody> {
     const data = this.#parts.data();
-    const found = await data.findAny(domain);
-    return { testimony: await data.testify(domain), description: found?.description };
+    const found = await data.recovery.find(domain);
+    return { testimony: await data.recovery.testify(domain), description: found?.description };
   }
 
   /**
@@ -320,7 +324,7 @@ export class Recovery {
    * journal has, adds that.
    */
   async #testify(id: string): Promise<Testimony> {
-    const mine = await this.#parts.data().testify(id);
+    const mine = await this.#parts.data().recovery.testify(id);
     const later = this.#parts.laterStay(id, mine.claim?.generation ?? 0);
     return later ? { ...mine, had: later.generation } : mine;
   }
@@ -410,7 +414,7 @@ export class Recovery {
       await refuseAlive(this.#parts, peer);
     if (althoughOlder !== true) await refuseOlder(this.#parts, id, mine);
     const known = Math.max(heard, mine.had ?? 0);
-    const adopt = () => this.#parts.data().adopt(id, { ...word, heard: known, rival });
+    const adopt = () => this.#parts.data().recovery.adopt(id, { ...word, heard: known, rival });
     const { did } = await (guards?.adopting(id, adopt) ?? adopt());
     return `${hostName} ${did}`;
   }
@@ -419,7 +423,8 @@ export class Recovery {
     const data = this.#parts.data();
     if (decision.do === "resume" || decision.do === "boot") await this.mayRun(id);
     const heard = { asked: mine, theirs: theirs?.testimony ?? mine, description: theirs?.description };
-    const deed = theirs === undefined ? await data.carryOutAlone(id) : await data.carryOut(id, heard);
+    const deed =
+      theirs === undefined ? await data.recovery.carryOutAlone(id) : await data.recovery.carryOut(id, heard);
     return "did" in deed ? [`${this.#parts.hostName} ${deed.did}`] : [];
   }
 

@@ -31,7 +31,7 @@ const LANES_MAX = 6;
 const EXTENTS_WINDOW_BYTES = 4 * 2 ** 30;
 const EXTENTS_TIME_MAX_MS = 3_000;
 
-type Parts = {
+export type VbdMapsParts = {
   metadata: Metadata;
   domains: Pick<HostDomains, "mine" | "writesOf" | "vbds">;
   migrations: Pick<Migrations, "summary" | "incoming" | "outgoing">;
@@ -44,11 +44,11 @@ type Parts = {
 type Layer = { first: Generation; last: Generation; open?: true; chunks: Iterable<PlacedChunks> };
 
 export class VbdMaps {
-  readonly #parts: Parts;
+  readonly #parts: VbdMapsParts;
   readonly #turns = new Turns();
   readonly #kept = new Map<string, { map: Promise<VbdLanes>; untilMs: number }>();
 
-  constructor(parts: Parts) {
+  constructor(parts: VbdMapsParts) {
     this.#parts = parts;
   }
 

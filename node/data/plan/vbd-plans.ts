@@ -13,10 +13,14 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Protections } from "../replication/protections.ts";
 
-type Parts = { domains: HostDomains; metadata: Metadata; protections: Pick<Protections, "since"> };
+export type VbdPlansParts = {
+  domains: HostDomains;
+  metadata: Metadata;
+  protections: Pick<Protections, "since">;
+};
 
 export async function planVbds(
-  { domains, metadata, protections }: Parts,
+  { domains, metadata, protections }: VbdPlansParts,
   query: string,
   probes: readonly PlannedProbe[],
 ): Promise<(readonly PlanVbd[])[]> {

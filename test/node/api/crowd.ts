@@ -94,7 +94,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     httpTaken: () => undefined,
     clock: new ClusterClock(systemClock),
     narrowPaths: () => [],
-    data: () => ({ problemOf: async () => undefined }),
+    data: () => ({ status: { problemOf: async () => undefined } }),
   };
   return apiHandlers({ ...parts, guards: { look: () => undefined } } as unknown as ApiParts);
 }

@@ -41,8 +41,10 @@ async function stage() {
     },
     membership: { statusOf: () => "alive", isMember: () => true, heardAtMs: () => 0, isTwice: () => false },
     data: () => ({
-      lookAtAll: async (asked: readonly unknown[]) =>
-        asked.map(() => ({ hypervisorState: "shutoff", lacking: [] })),
+      status: {
+        lookAtAll: async (asked: readonly unknown[]) =>
+          asked.map(() => ({ hypervisorState: "shutoff", lacking: [] })),
+      },
     }),
     guards: { look: () => undefined },
   } as unknown as ApiParts;

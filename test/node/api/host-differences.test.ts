@@ -50,12 +50,14 @@ async function partsOf({
     },
   };
   const data = {
-    needs: async () => needs,
-    learnMoves: async () => undefined,
-    migrate: async () => {
-      migrated += 1;
-      return hopReport;
+    migrations: {
+      needs: async () => needs,
+      migrate: async () => {
+        migrated += 1;
+        return hopReport;
+      },
     },
+    plans: { learnMoves: async () => undefined },
   };
   return {
     self: "self",
@@ -101,7 +103,10 @@ test("a domain migrates despite minor differences, and to an older host that can
 
 test("no host is asked for differences if the domain needs nothing special, for example while it is off", async () => {
   const parts = await partsOf({ answer: [NO_BRIDGE] });
-  const off = { ...parts, data: () => ({ needs: async () => undefined }) } as unknown as ApiParts;
+  const off = {
+    ...parts,
+    data: () => ({ migrations: { needs: async () => undefined } }),
+  } as unknown as ApiParts;
   expect(await (await differencesOf(off, "d"))("beta")).toEqual([]);
   expect(asked).toEqual([]);
 });

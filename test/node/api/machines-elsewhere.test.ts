@@ -23,8 +23,10 @@ function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiParts
     return { machines };
   };
   const data = {
-    machines: async (config = "") => (isMachineOpen(config) ? NEW : []),
-    withMachine: async (...given: Parameters<typeof withMachine>) => withMachine(...given),
+    domains: {
+      machines: async (config = "") => (isMachineOpen(config) ? NEW : []),
+      withMachine: async (...given: Parameters<typeof withMachine>) => withMachine(...given),
+    },
   };
   const views = Object.keys(others).map((host) => ({ host, status: host === "gone" ? "dead" : "alive" }));
   return { peers: { ask }, membership: { views: () => views }, data: () => data } as unknown as ApiParts;

@@ -35,9 +35,11 @@ async function stage(record: DomainRecord, parts: Partial<PurgeParts>) {
     recovery: { unfenced: async () => undefined },
     guards: { end: async () => undefined },
     data: () => ({
-      purge: async (id: string) => {
-        purged.push(id);
-        return [];
+      domains: {
+        purge: async (id: string) => {
+          purged.push(id);
+          return [];
+        },
       },
     }),
     ...parts,

@@ -30,8 +30,8 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
     placements: { view: () => undefined, laterStay: () => undefined },
     membership: { active: () => hosts, view: (host: string) => ({ freeBytes: 100 - hosts.indexOf(host) }) },
     data: () => ({
-      protect: async (_: string, { host }: { host: string }) => void copies.push(host),
-      lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }],
+      replication: { protect: async (_: string, { host }: { host: string }) => void copies.push(host) },
+      status: { lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }] },
     }),
     guards: {
       fitness: async (host: string) => fitness.get(host) ?? {},

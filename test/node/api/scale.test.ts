@@ -72,8 +72,10 @@ test.each(["own", "away"])(
         await metadata.protections.put({ domain: id, host: "delta", point }, { sync: false });
       }
       const data = {
-        lookAtAll: async (all: readonly LookedAt[]) =>
-          all.map(({ generations }) => ({ hypervisorState: "running", lacking: generations.map(() => 7) })),
+        status: {
+          lookAtAll: async (all: readonly LookedAt[]) =>
+            all.map(({ generations }) => ({ hypervisorState: "running", lacking: generations.map(() => 7) })),
+        },
       };
       const parts = {
         self: "alpha",
@@ -120,7 +122,7 @@ test.each(["web", "db"])(
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
         guards: { look: () => undefined },
         recovery: { cameFrom: async () => undefined },
-        data: () => ({ lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }] }),
+        data: () => ({ status: { lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }] } }),
       } as unknown as ApiParts;
       const show: ApiHandlers["show"] = ({ domain }) => showDomain(parts, domain);
       const handlers = withTypedNames(parts, { show } as ApiHandlers);
@@ -173,18 +175,22 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
         },
       },
       data: () => ({
-        fitting: async () => ({
-          name: "web",
-          hypervisor: "wasm",
-          memoryBytes: 1,
-          config: "{}",
-          vbds: [],
-          generation: 6,
-        }),
-        needs: async () => "needs",
-        learnMoves: async () => undefined,
-        plan: async (_: string, probes: readonly object[]) => probes.map(() => []),
-        forecast: async (_: string, ways: readonly object[]) => ways.map(() => ({})),
+        domains: {
+          fitting: async () => ({
+            name: "web",
+            hypervisor: "wasm",
+            memoryBytes: 1,
+            config: "{}",
+            vbds: [],
+            generation: 6,
+          }),
+        },
+        migrations: { needs: async () => "needs" },
+        plans: {
+          learnMoves: async () => undefined,
+          plan: async (_: string, probes: readonly object[]) => probes.map(() => []),
+          forecast: async (_: string, ways: readonly object[]) => ways.map(() => ({})),
+        },
       }),
       guards: { look: () => undefined },
     } as unknown as ApiParts;

@@ -186,7 +186,7 @@ export class CommandHost {
         views: () => ["alpha", "beta", "gamma"].map((host) => ({ host, hostName: host, address: "" })),
       },
       placements: { views: () => claims.filter(({ claim }) => claim.host !== self) },
-      data: () => ({ lookAtAll: async () => [{ outgoing: {} }] }),
+      data: () => ({ status: { lookAtAll: async () => [{ outgoing: {} }] } }),
     } as unknown as ApiParts;
   }
 }

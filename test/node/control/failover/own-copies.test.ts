@@ -61,9 +61,11 @@ function copyWith({
     restarts: { look: () => ({ isUnable }) },
     leases: () => ({ obstacle: async () => leaseObstacle }),
     data: () => ({
-      findAny: async () => ({ description: { id: "web", memoryBytes: 2 * GIB } }),
-      testify: async () => testimony,
-      freeMemory: async () => freeBytes,
+      recovery: {
+        find: async () => ({ description: { id: "web", memoryBytes: 2 * GIB } }),
+        testify: async () => testimony,
+      },
+      migrations: { freeMemory: async () => freeBytes },
     }),
   };
   return new OwnCopies(parts as unknown as ConstructorParameters<typeof OwnCopies>[0]).now("web", CLAIM);

@@ -78,12 +78,14 @@ async function startWith(count: number, { rival }: { rival?: string } = {}): Pro
   const { links, membership, placements, clock } = alpha;
   const peers = new Peers({ links, clock: systemClock, log: NO_LOG });
   const data = {
-    lookAtAll: async (asked) => {
-      costs.looks += 1;
-      return asked.map(() => ({ hypervisorState: "shutoff", lacking: [] }));
+    status: {
+      lookAtAll: async (asked: readonly unknown[]) => {
+        costs.looks += 1;
+        return asked.map(() => ({ hypervisorState: "shutoff", lacking: [] }));
+      },
     },
-    testify: async () => ({ host: alpha.id, guest: "none" }),
-  } satisfies Partial<Record<keyof DataSide, (asked: readonly unknown[]) => unknown>> as unknown as DataSide;
+    recovery: { testify: async () => ({ host: alpha.id, guest: "none" }) },
+  } as unknown as DataSide;
   recovery = Recovery.over({ links, membership, placements, peers } as Parameters<typeof Recovery.over>[0], {
     hostName: "alpha",
     metadata,

@@ -44,20 +44,22 @@ beforeEach(async () => {
   // The present time. Each time the clock is read, it advances.
   let nowMs = 0;
   const data = {
-    findAny: async () => ({ id: "d", name: "web", description: { id: "d", name: "web", ...vbds } }),
-    testify: async () => mine,
-    adopt: async (_: string, { heard }: AdoptionWord) => {
-      did.push(`adopted above ${heard}`);
-      mine = { ...mine, claim: { owner: "A", generation: heard + 1 }, guest: "running" };
-      return { did: "adopted" };
+    recovery: {
+      find: async () => ({ id: "d", name: "web", description: { id: "d", name: "web", ...vbds } }),
+      testify: async () => mine,
+      adopt: async (_: string, { heard }: AdoptionWord) => {
+        did.push(`adopted above ${heard}`);
+        mine = { ...mine, claim: { owner: "A", generation: heard + 1 }, guest: "running" };
+        return { did: "adopted" };
+      },
+      carryOut: async () => ({ isStale: true }) as const,
+      carryOutAlone: async () => {
+        did.push("booted");
+        mine = { ...mine, guest: "running" };
+        return { did: "booted it" };
+      },
     },
-    carryOut: async () => ({ isStale: true }) as const,
-    lookAtAll: async () => [],
-    carryOutAlone: async () => {
-      did.push("booted");
-      mine = { ...mine, guest: "running" };
-      return { did: "booted it" };
-    },
+    status: { lookAtAll: async () => [] },
   };
   const custody = async (host: string) => {
     if (host === "C") {

@@ -1,0 +1,218 @@
+import { isOffState } from "../../../protocol/travelling-state.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
+import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "../../ipc/data-side.ts";
+import { untilAborted } from "../../system/turns.ts";
+import { changeDomain } from "../domains/change-domain.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { leftOverOf, removeLeftOver } from "../domains/left-over.ts";
+import type { PurgeParts } from "../domains/purge.ts";
+import { releaseDomain } from "../domains/release.ts";
+import { resizeVbd } from "../domains/resize-vbd.ts";
+import type { Couriers } from "../export/couriers.ts";
+import type { Migrations } from "../migration/migrations.ts";
+import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { Protections } from "../replication/protections.ts";
+
+export type DomainServiceParts = PurgeParts & {
+  self: string;
+  metadata: Metadata;
+  domains: HostDomains;
+  migrations: Migrations;
+  protections: Protections;
+  points: IncomingPoints;
+  courier: Couriers;
+  qemuExecutable: string;
+};
+
+/** How long `drain` waits for the last recovery points of a domain that it has shut down. */
+const LAST_POINTS_MS = 15_000;
+
+export class DomainService implements DomainSide {
+  readonly #parts: DomainServiceParts;
+
+  constructor(parts: DomainServiceParts) {
+    this.#parts = parts;
+  }
+
+  /** Creates and starts a domain; one of libvirt stays off if it is. `notes` tell the user what differs from the request. */
+  async create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }> {
+    const notes: string[] = [];
+    const record = await this.#parts.domains.create(params, (text) => void notes.push(text));
+    return { record, notes };
+  }
+
+  async machines(config = ""): Promise<readonly string[]> {
+    if (!isMachineOpen(config)) return [];
+    return machinesOf(this.#parts.qemuExecutable);
+  }
+
+  async withMachine(config: string, machines: Parameters<typeof withMachine>[1]): Promise<string> {
+    return withMachine(config, machines);
+  }
+
+  async start(query: string): Promise<DomainRecord> {
+    const { id, state } = await this.#idle(query);
+    const start = (): Promise<DomainRecord> => this.#parts.domains.start(query);
+    // A domain that is off may still be sending its last point to another host. Abort that before the start.
+    return isOffState(state) ? this.#withoutPoints(id, start) : start();
+  }
+
+  async halt(query: string, options: { isDrain?: boolean } = {}): Promise<DomainRecord> {
+    await this.#idle(query);
+    const { id } = await this.#there(query);
+    const record = await this.#withoutPoints(id, () => this.#parts.domains.stop(query, options));
+    await this.#parts.migrations.recheck(record.id);
+    // This host may shut down next, so give the domain's copies some time to get their last point.
+    const last = options.isDrain ? this.#parts.protections.catchUp(id) : Promise.resolve();
+    await untilAborted(last, AbortSignal.timeout(LAST_POINTS_MS)).catch(() => undefined);
+    return record;
+  }
+
+  async destroy(query: string): Promise<DomainRecord> {
+    const { id } = await this.#idle(query);
+    const record = await this.#withoutPoints(id, () => this.#parts.domains.destroy(query));
+    await this.#parts.migrations.recheck(record.id);
+    return record;
+  }
+
+  /**
+   * Removes what this host has of a domain. Returns the files that it did not delete, because Sojourn did not create
+   * them. Throws MIGRATION_BUSY, DOMAIN_STATE.
+   */
+  async purge(id: string): Promise<readonly string[]> {
+    const { domains, metadata, points } = this.#parts;
+    const record = await metadata.domains.get(id);
+    if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
+    const purge = async (): Promise<readonly string[]> => domains.purge(await this.#settled(id));
+    return this.#withoutPoints(id, () =>
+      points.without(id, () => this.#parts.protections.removing(id, () => domains.promptly(record, purge))),
+    );
+  }
+
+  async release(id: string): Promise<ReleasedHere> {
+    const { domains } = this.#parts;
+    const record = await domains.mine(id);
+    const release = async (): Promise<ReleasedHere> => {
+      await domains.mine(id);
+      return releaseDomain(this.#parts, await this.#settled(id));
+    };
+    return this.#withoutPoints(id, () =>
+      this.#parts.protections.removing(id, () => domains.promptly(record, release)),
+    );
+  }
+
+  /**
+   * Returns the domain's record. Throws DOMAIN_UNKNOWN, or MIGRATION_BUSY while a migration still needs the domain.
+   */
+  async #settled(id: string): Promise<DomainRecord> {
+    const { migrations, metadata } = this.#parts;
+    const record = await metadata.domains.get(id);
+    if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
+    migrations.refuseBusy(record);
+    for (const { domain, role, record: entry } of await metadata.journal.list()) {
+      if (domain !== id || (role === "destination" && entry.phase === "aborted")) continue;
+      // The domain's migration is over, but this host still has to tell the other host how it ended.
+      throw new NodeError("MIGRATION_BUSY", { domain: record.name, migration: entry.migration });
+    }
+    return record;
+  }
+
+  async leftOver(): Promise<readonly LeftOver[]> {
+    return [...(await leftOverOf(this.#parts)), ...(await this.#parts.points.leftOver())];
+  }
+
+  /**
+   * Deletes files of the domain that this host keeps but does not use, and returns those that it did not delete,
+   * because Sojourn did not create them. Throws MIGRATION_BUSY.
+   */
+  removeLeftOver(id: string): Promise<readonly string[]> {
+    const { domains, migrations, metadata } = this.#parts;
+    return domains.exclusive(id, async () => {
+      const record = await metadata.domains.get(id);
+      if (record !== undefined) migrations.refuseBusy(record);
+      await this.#parts.points.removeLeftOver(id);
+      return domains.locks.files.run(id, () => removeLeftOver(this.#parts, id));
+    });
+  }
+
+  /** Enlarges a vbd and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED. */
+  async resize(query: string, wish: Resize): Promise<VbdRecord> {
+    const { domains, migrations, metadata } = this.#parts;
+    const known = await domains.mine(query);
+    const resize = async (): Promise<VbdRecord> => {
+      const record = await domains.mine(known.id);
+      migrations.refuseBusy(record);
+      return resizeVbd({ domains, metadata }, record, wish);
+    };
+    return this.#withoutPoints(known.id, () => domains.promptly(known, resize));
+  }
+
+  async change(wish: SetParams): Promise<ChangedDomain> {
+    const { domains } = this.#parts;
+    const known = await domains.mine(wish.domain);
+    const change = async (): Promise<ChangedDomain> => {
+      await domains.mine(known.id);
+      return changeDomain(this.#parts, await this.#settled(known.id), wish);
+    };
+    return this.#withoutPoints(known.id, () => domains.promptly(known, change));
+  }
+
+  /** The domain's record with the present sizes of its vbds. Throws VBD_RESIZED. */
+  async fitting(query: string): Promise<DomainRecord> {
+    const { domains } = this.#parts;
+    const known = await domains.mine(query);
+    return domains.survey(
+      await domains.promptly(known, async () => domains.fit(await domains.mine(known.id))),
+    );
+  }
+
+  async verify(query: string): Promise<VerifyReport> {
+    const record = await this.#there(query);
+    const hypervisor = this.#parts.domains.hypervisor(record.hypervisor);
+    if (hypervisor.selfCheck === undefined) {
+      throw new NodeError("USAGE", { reason: `a ${record.hypervisor} domain has no self-check` });
+    }
+    const startedAt = performance.now();
+    const { ok, errors, blocksChecked, pagesChecked, ...detail } = await hypervisor.selfCheck.verify(
+      record.id,
+    );
+    return {
+      domain: record.id,
+      name: record.name,
+      ok,
+      errors: errors.length,
+      blocksChecked,
+      pagesChecked,
+      durationMs: performance.now() - startedAt,
+      detail: { ...detail, errors },
+    };
+  }
+
+  /**
+   * Returns the record of a domain that has a guest. Throws DOMAIN_STATE if it has none: the hypervisor's own error
+   * would name an id that the user has not typed.
+   */
+  async #there(query: string): Promise<DomainRecord> {
+    const { domains } = this.#parts;
+    const record = await domains.mine(query);
+    const { state } = await domains.hypervisor(record.hypervisor).status(record.id);
+    if (state !== "shutoff") return record;
+    throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
+  }
+
+  /** Stops the point or export of the domain that is in progress, and starts no new one until `work` has ended. */
+  #withoutPoints<T>(id: string, work: () => Promise<T>): Promise<T> {
+    return this.#parts.courier.without(id, () => this.#parts.protections.without(id, work));
+  }
+
+  /** Returns the domain's record. Throws MIGRATION_BUSY if a migration of the domain has begun. */
+  async #idle(query: string): Promise<DomainRecord> {
+    const record = await this.#parts.domains.mine(query);
+    this.#parts.migrations.refuseBusy(record);
+    return record;
+  }
+}

@@ -1,0 +1,83 @@
+/** Migrates this host's domains, and tells other hosts whether theirs could run here. The control process calls it. */
+
+import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
+import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
+import { refusalOf } from "../../errors/peer-words.ts";
+import type { Candidate, HostDifference, MigrationSide, Needy, Probe } from "../../ipc/data-side.ts";
+import { type CopiesParts, examineCopies } from "../domains/copies.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import type { Migrations } from "../migration/migrations.ts";
+import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+
+export type MigrationServiceParts = CopiesParts & {
+  domains: HostDomains;
+  migrations: Migrations;
+  points: IncomingPoints;
+  room: Pick<ReceptionRoom, "freeMemoryBytes">;
+  progress(domain: string, progress: MigrationSummary): void;
+};
+
+export class MigrationService implements MigrationSide {
+  readonly #parts: MigrationServiceParts;
+
+  constructor(parts: MigrationServiceParts) {
+    this.#parts = parts;
+  }
+
+  async migrate(
+    query: string,
+    to: { host: string; name: string },
+    options: MigrateOptions & { first?: boolean },
+  ): Promise<HopReport> {
+    const { domains, migrations, progress } = this.#parts;
+    const record = await domains.mine(query);
+    const onProgress = (): void => {
+      const summary = migrations.summary(record.id);
+      if (summary !== undefined) progress(record.id, summary);
+    };
+    return migrations.migrate(record, to, { ...options, onProgress });
+  }
+
+  /**
+   * Cancels the domain's migration. Returns its id once it is certain that the domain stays here; undefined if the
+   * domain had no migration.
+   */
+  cancel(id: string): Promise<string | undefined> {
+    return this.#parts.migrations.cancel(id, "cancelled by the operator");
+  }
+
+  limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
+    return this.#parts.migrations.limitBandwidth(id, rules);
+  }
+
+  async freeMemory(hypervisor: string): Promise<number | undefined> {
+    return this.#parts.room.freeMemoryBytes(this.#parts.domains.hypervisor(hypervisor));
+  }
+
+  /** Answers another host that asks whether its domain could migrate here. */
+  async probe(candidate: Candidate & { source: string }): Promise<Probe> {
+    try {
+      const { domain, state } = unpacked(candidate.domain);
+      const hypervisor = this.#parts.domains.hypervisorFor(domain);
+      const wish = { ...candidate, domain, isOff: isOffState(state), hypervisor };
+      await this.#parts.points.refuseToLose(domain);
+      const { copies } = await examineCopies(this.#parts, wish);
+      return { copies };
+    } catch (error) {
+      return { refusal: refusalOf(error).reason };
+    }
+  }
+
+  async needs(id: string): Promise<string | undefined> {
+    const record = await this.#parts.domains.mine(id);
+    const hypervisor = this.#parts.domains.hypervisor(record.hypervisor);
+    const { state } = await hypervisor.status(record.id);
+    return state === "running" ? hypervisor.compatibility?.needs(record.id) : undefined;
+  }
+
+  async differences({ domain, needs }: Needy): Promise<readonly HostDifference[]> {
+    const hypervisor = this.#parts.domains.hypervisorFor(domain);
+    return (await hypervisor.compatibility?.differences(domain, needs)) ?? [];
+  }
+}

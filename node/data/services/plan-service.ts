@@ -1,0 +1,56 @@
+/** Predicts what a migration would send, and how long it would take. The control process calls it. */
+
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import type { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
+import type { PlanVbd } from "../../contract/api.ts";
+import type { Foretold, PlannedProbe, PlanSide, VbdLanes, VbdPart, Way } from "../../ipc/data-side.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import type { Forecasts } from "../forecast/forecasts.ts";
+import { VbdMaps, type VbdMapsParts } from "../plan/vbd-maps.ts";
+import { planVbds, type VbdPlansParts } from "../plan/vbd-plans.ts";
+
+export type PlanServiceParts = VbdMapsParts & VbdPlansParts & { domains: HostDomains; forecasts: Forecasts };
+
+export class PlanService implements PlanSide {
+  readonly #parts: PlanServiceParts;
+  readonly #maps: VbdMaps;
+
+  constructor(parts: PlanServiceParts) {
+    this.#parts = parts;
+    this.#maps = new VbdMaps(parts);
+  }
+
+  plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]> {
+    return planVbds(this.#parts, query, probes);
+  }
+
+  async forecast(query: string, ways: readonly Way[]): Promise<Foretold[]> {
+    const { domains, forecasts } = this.#parts;
+    const record = await domains.mine(query);
+    void forecasts.watch(record, () =>
+      domains.exclusive(record.id, async () => {
+        const attachment = domains.vbds.attachment(record.id);
+        if (attachment === undefined) throw new Error("the domain is off");
+        await attachment.harvest();
+        return attachment.written().reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
+      }),
+    );
+    return forecasts.ofWays(record, ways);
+  }
+
+  movesTo(host: string): Promise<readonly ToldMove[]> {
+    return this.#parts.forecasts.movesTo(host);
+  }
+
+  learnMoves(host: string, moves: readonly ToldMove[]): Promise<void> {
+    return this.#parts.forecasts.learnMoves(host, moves);
+  }
+
+  measureLink(host: string): Promise<string | undefined> {
+    return this.#parts.forecasts.measureLink(host);
+  }
+
+  vbdMap(query: string, part: VbdPart): Promise<VbdLanes> {
+    return this.#maps.map(query, part);
+  }
+}

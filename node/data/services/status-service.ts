@@ -1,0 +1,106 @@
+/** Reports the state of domains. These methods only read, and have a time limit: see `control/data-reads.ts`. */
+
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { DomainLook, LookedAt, StatusSide, WholeLook } from "../../ipc/data-side.ts";
+import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
+import { fullDisksOf, fullPathsOf } from "../domains/full-disks.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { LackingBlocks } from "../domains/lacking-blocks.ts";
+import type { Migrations } from "../migration/migrations.ts";
+import type { Protections } from "../replication/protections.ts";
+
+export type StatusServiceParts = {
+  metadata: Metadata;
+  domains: HostDomains;
+  migrations: Migrations;
+  protections: Protections;
+  /** Called when a guest has ended and its record does not say so yet. */
+  ended(domain: string): void;
+};
+
+export class StatusService implements StatusSide {
+  readonly #parts: StatusServiceParts;
+  readonly #lacking: LackingBlocks;
+
+  constructor(parts: StatusServiceParts) {
+    this.#parts = parts;
+    this.#lacking = new LackingBlocks(parts);
+  }
+
+  /**
+   * Returns why a domain that was handed over does not run or lacks blocks. Also works if this host has only a
+   * migration's record of the domain.
+   */
+  async problemOf(id: string): Promise<string | undefined> {
+    return this.#parts.migrations.problemOf(id);
+  }
+
+  async lookAtAll(asked: readonly LookedAt[]): Promise<(WholeLook | undefined)[]> {
+    // Ask for all at once: Xen then lists its domains only once.
+    const looking = asked.map(({ record, guest = false }) =>
+      this.#lookAt(record, { guest }).catch(() => undefined),
+    );
+    const looks: (WholeLook | undefined)[] = [];
+    for (const [index, look] of (await Promise.all(looking)).entries()) {
+      const { record, generations } = asked[index]!;
+      // Count the lacking blocks of one domain at a time, because a domain's log of writes may take many megabytes.
+      const lacking = look && (await this.#lacking.of(record, generations).catch(() => []));
+      looks.push(lacking && { ...look, lacking });
+    }
+    return looks;
+  }
+
+  /** Returns what this process knows of a domain: the state of its guest, full disks, migrations and exports. */
+  async #lookAt(record: DomainRecord, options: { guest: boolean }): Promise<DomainLook> {
+    const { domains, migrations, protections } = this.#parts;
+    const { id } = record;
+    const protection = protections.look(id);
+    const hypervisor = domains.hypervisor(record.hypervisor);
+    const status = await hypervisor.status(id);
+    const fullDisks = await fullDisksOf(record, { domains, status });
+    const { endsAtReboot } = status;
+    const wasOn = record.state === "running" || record.state === "suspended";
+    // Some guests end without an event. Record the end now, so that other hosts do not show the domain as running.
+    if (isOff(status.state) && wasOn) this.#parts.ended(id);
+    // A guest that reboots counts as running, also while its hypervisor's process is replaced for that.
+    const state = status.isRebooting && wasOn ? "running" : status.state;
+    const isFull = fullDisks.length > 0;
+    const detail = isFull
+      ? `waits for space on ${fullPathsOf(fullDisks)}`
+      : (status.detail ?? migrations.problemOf(id));
+    const outgoing = migrations.summary(id);
+    const incoming = migrations.incoming(id)?.phase;
+    const attachment = domains.vbds.attachment(id);
+    const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
+    const isAsked = options.guest && state !== "shutoff";
+    const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;
+    return {
+      hypervisorState: state,
+      ...(detail === undefined ? {} : { detail }),
+      ...(isFull && { fullDisks }),
+      ...(guest === undefined ? {} : { guest }),
+      ...(outgoing === undefined ? {} : { outgoing }),
+      ...(incoming === undefined ? {} : { incoming }),
+      ...(protection.length > 0 && { protection }),
+      ...(untrusted === undefined ? {} : { untrusted }),
+      ...(endsAtReboot && { endsAtReboot }),
+      ...(attachment === undefined
+        ? {}
+        : { attachment: attachment.way, uris: await domains.vbds.readersUris(record) }),
+    };
+  }
+
+  /**
+   * Returns how many blocks a replica of each of these generations lacks; undefined if that is not known. Only the
+   * host that owns the domain can tell.
+   */
+  async lacking(id: string, generations: readonly number[]): Promise<(number | undefined)[]> {
+    return this.#lacking.of(await this.#parts.domains.mine(id), generations);
+  }
+
+  async usage(): Promise<ProcessUsage> {
+    return processUsage();
+  }
+}
