@@ -58,7 +58,7 @@ export const CLI_MAY_IMPORT = [
   "node/system/own-user.ts",
   "node/system/printable.ts",
   "node/system/sizes.ts",
-  "node/system/turns.ts",
+  "storage/turns.ts",
   "node/version.ts",
   "node/config/data-folder.ts",
   "node/config/drained-file.ts",

@@ -7,6 +7,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
+import { Lanes } from "../../storage/turns.ts";
 import type { DomainRow } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { namedHost } from "../contract/named-host.ts";
@@ -14,7 +15,6 @@ import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst } from "../contract/nearest-
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
-import { Lanes } from "../system/turns.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
 import {
   attempt,

@@ -1,13 +1,13 @@
 /** Finds the host for `drain` and `undrain`, its domains, and the notes about those that `drain` has shut down. */
 
 import { join } from "node:path";
+import { Turns } from "../../storage/turns.ts";
 import { changeDrainNotes, type DrainNote, readDrainNotes } from "../config/drained-file.ts";
 import type { DomainRow, HostRow } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { namedHost } from "../contract/named-host.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
-import { Turns } from "../system/turns.ts";
 import { type ApiOptions, printResult } from "./command.ts";
 import { printable } from "./output.ts";
 

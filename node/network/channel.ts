@@ -13,7 +13,7 @@
 import type { Stream, StreamCloseEvent } from "@libp2p/interface";
 import { assert, toError } from "../../protocol/errors.ts";
 import { FRAME_BODY_SIZE_MAX } from "../../protocol/limits.ts";
-import { Turns, untilAborted } from "../system/turns.ts";
+import { Turns, untilAborted } from "../../storage/turns.ts";
 import { drained } from "./drained.ts";
 import { NetworkError } from "./errors.ts";
 import { encodeFrame, FRAME_HEADER_SIZE, FrameDecoder, sizeOf } from "./framing.ts";

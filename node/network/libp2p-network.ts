@@ -13,7 +13,7 @@ import { type Ping, ping } from "@libp2p/ping";
 import { CODE_P2P, type Multiaddr, multiaddr } from "@multiformats/multiaddr";
 import { createLibp2p, type Libp2p } from "libp2p";
 import { assert, messageOf, toError } from "../../protocol/errors.ts";
-import { Turns } from "../system/turns.ts";
+import { Turns } from "../../storage/turns.ts";
 import { AddressWatch } from "./address-watch.ts";
 import { Admission, type AdmissionOptions } from "./admission.ts";
 import { boundedYamux, type YamuxBounds } from "./bounded-yamux.ts";

@@ -3,7 +3,7 @@
  * are unread.
  */
 
-import { untilAborted } from "../system/turns.ts";
+import { untilAborted } from "../../storage/turns.ts";
 import { FRAME_HEADER_SIZE } from "./framing.ts";
 
 export class MemoryLane {

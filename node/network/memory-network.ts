@@ -9,7 +9,7 @@
  */
 
 import { assert, toError } from "../../protocol/errors.ts";
-import { Turns, untilAborted } from "../system/turns.ts";
+import { Turns, untilAborted } from "../../storage/turns.ts";
 import { NetworkError } from "./errors.ts";
 import { MemoryLane } from "./memory-lane.ts";
 import type { Channel, ChannelHandler, Connection, FrameSource, HostId, Network } from "./network.ts";

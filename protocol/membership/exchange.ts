@@ -10,6 +10,7 @@
  * it.
  */
 
+import { backOffMs } from "../back-off.ts";
 import { believe, reap } from "./beliefs.ts";
 import { armExchange, compareWith, stateDigest } from "./claims.ts";
 import { STATE_PART_SIZE_MAX } from "./limits.ts";
@@ -32,7 +33,7 @@ export function joinTimer(turn: Turn): void {
   const { state, context } = turn;
   if (state.seeds.length === 0 || state.table.active.length > 0) return;
   for (const seed of state.seeds) sendState(turn, seed, { wantsAnswer: true });
-  state.joinRetryMs = Math.min(2 * state.joinRetryMs, context.config.joinRetryMaxMs);
+  state.joinRetryMs = backOffMs(1, { firstMs: state.joinRetryMs, maxMs: context.config.joinRetryMaxMs });
   setTimer(turn, "join", state.joinRetryMs);
 }
 

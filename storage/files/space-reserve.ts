@@ -2,9 +2,11 @@
  * Keeps space for the journal in case its file system becomes full: a file that is deleted when a write fails, and
  * created again when there is space.
  */
+
 import { randomFillSync } from "node:crypto";
 import { open, rename, rm, stat, statfs } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
+import { Turns } from "../turns.ts";
 import { linuxCalls } from "./linux.ts";
 
 const RESERVE_BYTES_MAX = 8 << 20;
@@ -30,8 +32,8 @@ export const NO_RESERVE: Reserve = {
 export class SpaceReserve implements Reserve {
   readonly #folder: string;
   readonly #file: string;
-  /** Completes when the last requested operation has ended. Operations run one at a time. */
-  #last: Promise<void> = Promise.resolve();
+  /** Operations run one at a time. */
+  readonly #turns = new Turns();
   #timer: NodeJS.Timeout | undefined;
 
   /**
@@ -50,22 +52,16 @@ export class SpaceReserve implements Reserve {
   }
 
   free(): Promise<void> {
-    return this.#next(async () => rm(await this.#path(), { force: true }));
+    return this.#turns.run(async () => rm(await this.#path(), { force: true }));
   }
 
   renew(): Promise<void> {
-    return this.#next(() => this.#renew()).catch(() => undefined);
+    return this.#turns.run(() => this.#renew()).catch(() => undefined);
   }
 
   async close(): Promise<void> {
     clearInterval(this.#timer);
-    await this.#last;
-  }
-
-  #next(work: () => Promise<void>): Promise<void> {
-    const done = this.#last.then(work);
-    this.#last = done.catch(() => undefined);
-    return done;
+    await this.#turns.idle();
   }
 
   /**

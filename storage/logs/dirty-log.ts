@@ -36,11 +36,31 @@ import type { ByteFile } from "../files/byte-file.ts";
 import { SharedSync } from "../files/shared-sync.ts";
 import { ActiveRegions, addRegions } from "./active-regions.ts";
 import { ACTIVITY_AREA_BYTES, ActivityArea } from "./activity-area.ts";
-import type { DirtyLogOptions } from "./dirty-log-options.ts";
 import { clearingOf } from "./dirty-map.ts";
 import { encodeLogHeader, LOG_HEADER_BYTES, type LogHeader, readLogHeader } from "./log-header.ts";
 import { isFull, LogMap } from "./log-map.ts";
 import { WaitingCovers } from "./waiting-covers.ts";
+
+export type DirtyLogOptions = {
+  blockCount: number;
+  generation: Generation;
+  /** The id of the kernel's current boot. If the log has another one, its unsynced writes may be lost. */
+  bootId: string;
+  /**
+   * The trackers that still exist. A tracker records a guest's writes outside this process (for example in QEMU), and
+   * its record is added to the log later. The log's header names the tracker that it belongs to, if any. If that
+   * tracker no longer exists, the log lacks writes, and is not trusted. "any": trust the log for now, and ask its
+   * tracker later.
+   */
+  owners?: readonly string[] | "any";
+  /**
+   * Opens the log so that no write has to wait for it, as after `coverAll`: all regions of the vbd are marked as
+   * active from the start. This needs no extra disk flush.
+   */
+  coversAll?: boolean;
+  regionBlocks?: number;
+  activeRegionsMax?: number;
+};
 
 const MAGIC = "SJdirty1";
 const ACTIVITY_OFFSET = 4096;

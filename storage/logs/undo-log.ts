@@ -21,6 +21,7 @@ import type { BlockStore } from "../blocks/block-store.ts";
 import { type KnownRun, knownZeroes, zeroParts } from "../blocks/zero-parts.ts";
 import { StorageError } from "../errors.ts";
 import { type ByteFile, FdByteFile, syncDirectoryOf } from "../files/byte-file.ts";
+import { Turns } from "../turns.ts";
 import { UndoIndex } from "./undo-index.ts";
 import {
   encodeUndoHeader,
@@ -71,8 +72,8 @@ export class UndoLog implements OldContents, UndoSegment {
   #index = new UndoIndex();
   /** The batch to which blocks can still be added. */
   #open: Batch | undefined;
-  /** The tail of the queue of operations on the file, which run one at a time. */
-  #idle: Promise<void> = Promise.resolve();
+  /** Operations on the file run one at a time. */
+  readonly #turns = new Turns();
 
   private constructor(file: UndoFile, blockCount: number) {
     this.#file = file;
@@ -125,7 +126,7 @@ export class UndoLog implements OldContents, UndoSegment {
   /** Checks every record. Throws `STORAGE_CORRUPT` if one is damaged, or if the log has fewer than `blocksMin` blocks. */
   async verify(blocksMin: number): Promise<void> {
     if (this.savedBlocks < blocksMin) throw corrupt(this.#starts.length);
-    await this.#next(async () => {
+    await this.#turns.run(async () => {
       for (const start of this.#starts) await this.#recordAt(start);
     });
   }
@@ -188,7 +189,7 @@ export class UndoLog implements OldContents, UndoSegment {
    */
   async rollBack(store: BlockStore, onForget?: () => void): Promise<void> {
     this.#checkNoWrites();
-    await this.#next(async () => {
+    await this.#turns.run(async () => {
       const restored = new BlockBitmap(this.#saved.blockCount);
       for (let index = this.#starts.length - 1; index >= 0; index--) {
         const start = this.#starts[index]!;
@@ -217,7 +218,7 @@ export class UndoLog implements OldContents, UndoSegment {
    */
   async clear(): Promise<void> {
     this.#checkNoWrites();
-    await this.#next(async () => {
+    await this.#turns.run(async () => {
       this.#saved.clear();
       this.#starts.length = 0;
       this.#index = new UndoIndex();
@@ -229,7 +230,7 @@ export class UndoLog implements OldContents, UndoSegment {
 
   /** Closes the file and keeps it. */
   async close(): Promise<void> {
-    await this.#idle;
+    await this.#turns.idle();
     await this.#file.close();
   }
 
@@ -250,7 +251,7 @@ export class UndoLog implements OldContents, UndoSegment {
 
   #newBatch(store: OldSource): Batch {
     const runs: KnownRun[] = [];
-    const saved = this.#next(() => {
+    const saved = this.#turns.run(() => {
       if (this.#open === batch) this.#open = undefined;
       return this.#append(store, runs);
     });
@@ -360,12 +361,6 @@ export class UndoLog implements OldContents, UndoSegment {
       this.#file.forgetFailure?.();
       throw error;
     }
-  }
-
-  #next(work: () => Promise<void>): Promise<void> {
-    const done = this.#idle.then(work);
-    this.#idle = done.catch(() => {});
-    return done;
   }
 
   #checkNoWrites(): void {

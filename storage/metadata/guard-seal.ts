@@ -6,11 +6,13 @@
  * file before. So after a crash the journal names a file that exists. A restored journal names a file that is gone, or one that
  * the restore has made anew: no program can set a birth time.
  */
+
 import { createHash, randomUUID } from "node:crypto";
 import { open, readdir, rm, stat } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { z } from "zod";
-import { type KeyValueStore, type StoredEntry, Turnstile, type WriteOperation } from "./key-value-store.ts";
+import { Turns } from "../turns.ts";
+import type { KeyValueStore, StoredEntry, WriteOperation } from "./key-value-store.ts";
 import { prefixOf } from "./keyspaces.ts";
 import { invalidRecordOf, RecordSpace } from "./record-space.ts";
 
@@ -33,7 +35,7 @@ export class GuardSeal {
   readonly #folder: string;
   readonly #prefix: string;
   #waiting: { operations: WriteOperation[]; written: Promise<void> } | undefined;
-  readonly #turns = new Turnstile();
+  readonly #turns = new Turns();
 
   constructor(store: KeyValueStore, journalFolder: string) {
     this.#store = store;

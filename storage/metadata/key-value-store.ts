@@ -41,19 +41,3 @@ export interface KeyValueStore {
   /** Waits for operations in flight, then closes the store. May be called again. */
   close(): Promise<void>;
 }
-
-/** Runs work one at a time, in the order of the calls. If one fails, the next runs all the same. */
-export class Turnstile {
-  #last: Promise<unknown> = Promise.resolve();
-
-  run<T>(work: () => Promise<T>): Promise<T> {
-    const turn = this.#last.then(work);
-    this.#last = turn.catch(() => {});
-    return turn;
-  }
-
-  /** Resolves when all work requested so far has ended. */
-  async idle(): Promise<void> {
-    await this.#last;
-  }
-}

@@ -5,16 +5,11 @@
  * after a failure this store closes LevelDB, cuts off what the failed write left behind, and opens LevelDB again
  * before it writes anything else. A write that failed here therefore never takes effect.
  */
+
 import { setTimeout as wait } from "node:timers/promises";
 import { hasSpace, NO_RESERVE, type Reserve } from "../files/space-reserve.ts";
-import {
-  type Durability,
-  type KeyValueStore,
-  type Scan,
-  type StoredEntry,
-  Turnstile,
-  type WriteOperation,
-} from "./key-value-store.ts";
+import { Turns } from "../turns.ts";
+import type { Durability, KeyValueStore, Scan, StoredEntry, WriteOperation } from "./key-value-store.ts";
 import {
   bytesDroppedAtOpen,
   type Database,
@@ -51,7 +46,7 @@ export class LevelStore implements KeyValueStore {
   readonly #folder: string;
   readonly #reserve: Reserve;
   #database: Database;
-  readonly #turnstile = new Turnstile();
+  readonly #turns = new Turns();
   readonly #waiting: Waiting[] = [];
   #writing: Promise<void> | undefined;
   /**
@@ -134,11 +129,11 @@ export class LevelStore implements KeyValueStore {
   }
 
   exclusive<T>(work: () => Promise<T>): Promise<T> {
-    return this.#turnstile.run(work);
+    return this.#turns.run(work);
   }
 
   async close(): Promise<void> {
-    await this.#turnstile.idle();
+    await this.#turns.idle();
     this.#isClosed = true;
     // Invalidate the cache of `RecordSpace.listAll`, so that it throws METADATA_CLOSED too.
     this.writes += 1;

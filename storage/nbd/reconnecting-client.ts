@@ -10,6 +10,7 @@
  * Sending a write twice is safe: until a write is answered, its caller cannot expect any order relative to other
  * writes to the same block.
  */
+import { backOffMs } from "../../protocol/back-off.ts";
 import { NbdClient, type NbdClientOptions } from "./client.ts";
 import { type NbdAnswer, NbdCommands, type NbdRequest } from "./client-commands.ts";
 import type { NbdExportInfo } from "./client-handshake.ts";
@@ -210,10 +211,10 @@ export class ReconnectingNbdClient extends NbdCommands {
   }
 
   #retry(error: NbdError): void {
-    const { backOffMs = 50, backOffMsMax = 2000 } = this.#options;
+    const { backOffMs: firstMs = 50, backOffMsMax: maxMs = 2000 } = this.#options;
     this.#becomes("connecting", error);
     if (this.#state !== "connecting") return;
-    const delayMs = Math.min(backOffMsMax, backOffMs * 2 ** Math.min(this.#failures, 16));
+    const delayMs = backOffMs(this.#failures, { firstMs, maxMs });
     this.#failures++;
     this.#timer = setTimeout(() => void this.#connect(), delayMs);
   }

@@ -8,7 +8,7 @@ import { copyFile, mkdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import { buildProgram } from "../../node/cli/main.ts";
-import { Lanes } from "../../node/system/turns.ts";
+import { Lanes } from "../../storage/turns.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { type Outcome, runSojourn } from "../node/cli/run-sojourn.ts";

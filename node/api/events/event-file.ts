@@ -2,11 +2,11 @@
 
 import { appendFile, readFile } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { Happening } from "../../contract/api.ts";
 import { Happening as EventSchema } from "../../contract/schemas/records.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { Turns } from "../../system/turns.ts";
 import type { Happenings } from "./happenings.ts";
 
 /**

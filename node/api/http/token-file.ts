@@ -5,10 +5,10 @@
 
 import { readFile } from "node:fs/promises";
 import { z } from "zod";
+import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { Turns } from "../../system/turns.ts";
 
 const TokenRecord = z.strictObject({
   name: z.string(),

@@ -3,11 +3,11 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HeldPoint } from "../../ipc/held-points.ts";
-import { untilAborted } from "../../system/turns.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { pointOf, protections, ratesText } from "./protection-rows.ts";

@@ -6,9 +6,9 @@
 import { readFile } from "node:fs/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { Turns } from "../../system/turns.ts";
 
 const Kept = z.strictObject({ format: z.literal("sojourn-put-away-v1"), domains: z.array(z.string()) });
 

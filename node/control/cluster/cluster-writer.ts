@@ -3,11 +3,11 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import type { MemberList } from "../../../protocol/members/member-list.ts";
 import type { OperatorList } from "../../../protocol/members/operator.ts";
+import type { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { SecretSet } from "../../network/cluster-secrets.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
-import type { Turns } from "../../system/turns.ts";
 import type { ClusterChange } from "./cluster-change.ts";
 import { writeClusterFile } from "./cluster-file.ts";
 import type { ClusterNotes } from "./cluster-notes.ts";

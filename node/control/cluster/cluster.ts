@@ -19,6 +19,7 @@ import {
   type Statement,
 } from "../../../protocol/members/statement.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
+import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { AdmissionSnapshot } from "../../network/cluster-keys.ts";
 import { type ClusterSecret, decodeSecret, SECRET_SIZE, SecretSet } from "../../network/cluster-secrets.ts";
@@ -26,7 +27,6 @@ import type { Identity } from "../../network/identity.ts";
 import { signStatement, statementCrypto } from "../../network/signing.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
-import { Turns } from "../../system/turns.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import { recordMember } from "../audit/member-changes.ts";
 import type { ClusterChange, HeardBy, Learned } from "./cluster-change.ts";

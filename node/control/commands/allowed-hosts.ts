@@ -9,10 +9,10 @@
 import { readFile } from "node:fs/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { HostCommand } from "../../contract/api.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { Turns } from "../../system/turns.ts";
 import type { Cluster } from "../cluster/cluster.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
 

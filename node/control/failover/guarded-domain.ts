@@ -14,7 +14,7 @@ import {
   timesIn,
 } from "../../../protocol/guard/state.ts";
 import type { Invitation } from "../../../storage/metadata/guard-repository.ts";
-import { Turns } from "../../system/turns.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { GuardLink } from "./guard-link.ts";
 import type { GuardParts } from "./guard-parts.ts";
 import { type JournalFacts, readFacts } from "./journal-facts.ts";

@@ -12,9 +12,9 @@ import { type GuardRecord, timesIn } from "../../../protocol/guard/state.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { GuardName } from "../../../storage/metadata/guard-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../network/network.ts";
-import { Turns } from "../../system/turns.ts";
 import { givesWayTo } from "./giving-way.ts";
 import {
   beginGuard,

@@ -6,8 +6,8 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { isGuarded, isOver, type Lease, leaseOf } from "../../../protocol/guard/guard.ts";
 import { timesIn } from "../../../protocol/guard/state.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { LeaseLook } from "../../ipc/lease-side.ts";
-import { Turns } from "../../system/turns.ts";
 import type { GuardParts } from "./guard-parts.ts";
 import type { GuardedDomain } from "./guarded-domain.ts";
 

@@ -3,7 +3,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { electionDue, isGuarded } from "../../../protocol/guard/guard.ts";
 import type { Election } from "../../../protocol/guard/state.ts";
-import { Turns } from "../../system/turns.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { GuardParts } from "./guard-parts.ts";
 import type { GuardedDomain } from "./guarded-domain.ts";
 import type { LeaseFeed } from "./lease-feed.ts";

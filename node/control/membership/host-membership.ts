@@ -26,6 +26,7 @@ import {
 import type { HostDescription, MemberStatus } from "../../../protocol/membership/messages.ts";
 import { areTwins } from "../../../protocol/membership/twins.ts";
 import { decodeMessage, encodeMessage } from "../../../protocol/membership/wire.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
 import type { Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
@@ -108,7 +109,7 @@ export class HostMembership {
   #described: HostDescription | undefined;
   #intervals: NodeJS.Timeout[] = [];
   #seeking: NodeJS.Timeout | undefined;
-  #writing: Promise<void> = Promise.resolve();
+  readonly #turns = new Turns();
   #saidTwinAtMs = Number.NEGATIVE_INFINITY;
   #isStopped = false;
 
@@ -280,7 +281,7 @@ export class HostMembership {
     for (const timer of this.#timers.values()) clearTimeout(timer);
     this.#timers.clear();
     this.#channels.stop();
-    await this.#writing;
+    await this.#turns.idle();
   }
 
   #receive(host: string, frame: Uint8Array): void {
@@ -338,8 +339,8 @@ export class HostMembership {
       case "refuted": {
         const { incarnation, by } = effect;
         log.info("this host was doubted, and has answered", { by });
-        this.#writing = this.#writing
-          .then(() => writeIncarnation(this.#options.incarnationFile, incarnation))
+        this.#turns
+          .run(() => writeIncarnation(this.#options.incarnationFile, incarnation))
           .catch((error: unknown) => log.warn("the incarnation was not written", { error }));
         return;
       }

@@ -7,12 +7,13 @@
  * summoned: a member that has a connection with it asks it to dial this host.
  */
 
+import { backOffMs } from "../../../protocol/back-off.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import { AddressMemory } from "../../network/address-memory.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
 import type { Connection } from "../../network/network.ts";
 import { ipOf } from "../../network/own-addresses.ts";
 import type { Clock } from "../../system/clock.ts";
-import { untilAborted } from "../../system/turns.ts";
 
 export type LinkOptions = {
   /** How long one address may take to answer. */
@@ -199,7 +200,7 @@ export class Links {
       return connection;
     } catch (error) {
       link.failures += 1;
-      const delayMs = Math.min(RETRY_MAX_MS, RETRY_MIN_MS * 2 ** Math.min(link.failures - 1, 10));
+      const delayMs = backOffMs(link.failures - 1, { firstMs: RETRY_MIN_MS, maxMs: RETRY_MAX_MS });
       // Add a random part to the wait, so that not all hosts dial at the same moment after a power cut.
       link.retryAtMs = this.#clock.nowMs() + delayMs * (0.5 + Math.random());
       throw error;

@@ -22,6 +22,7 @@ import {
 } from "../../../protocol/placement-messages.ts";
 import { FUTURE_MAX_MS, PlacementTable, type Verdict } from "../../../protocol/placement-table.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
 import type { Log } from "../../system/log.ts";
@@ -85,7 +86,7 @@ export class HostPlacements {
   #answered: (host: string) => void = () => {};
   #exchange: NodeJS.Timeout | undefined;
   #lastSeq = 0;
-  #updating: Promise<void> = Promise.resolve();
+  readonly #turns = new Turns();
   #isStopped = false;
   #measure: MeasureReplicas = async () => [];
 
@@ -101,7 +102,7 @@ export class HostPlacements {
     this.#disputes = new Disputes({
       ...parts,
       claims: (domain) => this.#table.claims(domain),
-      afterUpdates: (work) => this.#afterUpdates(work),
+      afterUpdates: (work) => this.#turns.run(work),
       renew: (domain) => this.#update(domain, { isRenewed: true }),
     });
     this.#offences = new OffenceLog(log, "placement");
@@ -151,7 +152,7 @@ export class HostPlacements {
     this.#news.stop();
     clearTimeout(this.#exchange);
     this.#disputes.stop();
-    await this.#updating;
+    await this.#turns.idle();
     this.#channels.stop();
     await this.#stored.idle();
   }
@@ -220,7 +221,7 @@ export class HostPlacements {
     const mine = known.filter(({ host }) => host === this.#parts.self).map(({ domain }) => domain);
     // `lostPlacement` may have published these as crashed before the restart, so do not publish them as gone now.
     for (const { domain, state } of known) if (state === "crashed") this.#returned.add(domain);
-    await this.#afterUpdates(async () => {
+    await this.#turns.run(async () => {
       const own = await allOwnRecords(this.#parts.metadata);
       for (const domain of new Set([...mine, ...own.ids]))
         await this.#update(domain, { read: own.of(domain) });
@@ -246,13 +247,7 @@ export class HostPlacements {
    * one at a time, because each record needs its own number.
    */
   update(domain: string): Promise<void> {
-    return this.#afterUpdates(() => this.#update(domain));
-  }
-
-  #afterUpdates(work: () => Promise<void>): Promise<void> {
-    const updated = this.#updating.then(work);
-    this.#updating = updated.catch(() => undefined);
-    return updated;
+    return this.#turns.run(() => this.#update(domain));
   }
 
   /** Compares this host's records with those of `host`. If they differ, the two hosts exchange what is missing. */

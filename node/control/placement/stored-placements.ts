@@ -2,11 +2,12 @@
 
 import type { Placement, SignedPlacement } from "../../../protocol/placement.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { Log } from "../../system/log.ts";
 
 export class StoredPlacements {
   readonly #parts: { metadata: Pick<Metadata, "placements" | "domains">; log: Log };
-  #writing: Promise<unknown> = Promise.resolve();
+  readonly #turns = new Turns();
 
   constructor(parts: { metadata: Pick<Metadata, "placements" | "domains">; log: Log }) {
     this.#parts = parts;
@@ -48,12 +49,12 @@ export class StoredPlacements {
 
   /** Writes in the order of the calls. A record that could not be written comes back by gossip. */
   write(work: () => Promise<void>): void {
-    this.#writing = this.#writing
-      .then(work)
+    this.#turns
+      .run(work)
       .catch((error: unknown) => this.#parts.log.warn("a placement was not written", { error }));
   }
 
   async idle(): Promise<void> {
-    await this.#writing;
+    await this.#turns.idle();
   }
 }

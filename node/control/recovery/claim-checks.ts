@@ -4,9 +4,9 @@
  */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { Lanes } from "../../../storage/turns.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
-import { Lanes } from "../../system/turns.ts";
 
 export type ClaimChecksParts = {
   metadata: Pick<Metadata, "domains">;

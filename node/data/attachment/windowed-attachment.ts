@@ -19,14 +19,28 @@ import { assert, messageOf } from "../../../protocol/errors.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { Turns } from "../../system/turns.ts";
+import { Turns } from "../../../storage/turns.ts";
+import type { Log } from "../../system/log.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
 import { type PointAccess, pointsInWindow } from "./domain-cut.ts";
 import { addHarvest, growNative, NativeVbds, ownersOf, refuseResized, sizesOf } from "./native-vbds.ts";
 import { NbdAttachment, type NbdAttachmentOptions } from "./nbd-attachment.ts";
 import type { VbdHolder } from "./vbd-holder.ts";
 import { atTheEnd, VbdSpace } from "./vbd-space.ts";
-import type { WindowedOptions } from "./windowed-options.ts";
+
+export type WindowedOptions = NbdAttachmentOptions & {
+  log: Log;
+  /**
+   * How often the blocks that the guest wrote directly to its disk, not through our export, are added to our logs.
+   * Undefined: never.
+   */
+  harvestEveryMs?: number;
+  /**
+   * True if a write to a full disk fails while the guest uses the files directly. Each file then gets all of its
+   * disk space first (vbd-space.ts).
+   */
+  allocatesFiles?: boolean;
+};
 
 export type Mode = { kind: "window"; window: NbdAttachment } | { kind: "native"; native: NativeVbds };
 

@@ -15,11 +15,11 @@ import { nameOfPoint, type Point } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { unionOf } from "../../../storage/logs/point-view.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { Turns } from "../../system/turns.ts";
 import type { WholeState } from "../replication/copy-state.ts";
 
 /** At most this many backups of a domain are remembered. */

@@ -5,9 +5,9 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { Turns } from "../../../storage/turns.ts";
 import { changeDrainNotes, type DrainNote } from "../../config/drained-file.ts";
 import type { Log } from "../../system/log.ts";
-import { Turns } from "../../system/turns.ts";
 
 export class DrainNotes {
   readonly #path: string;

@@ -1,6 +1,6 @@
 /** The locks of the data process. None is reentrant: work that waits for a lock which it holds never ends. */
 
-import { KeyedLock, Turns } from "../../system/turns.ts";
+import { KeyedLock, Turns } from "../../../storage/turns.ts";
 
 /** Each keyed lock has the domain's id as its key. Work that needs several locks takes `domain` first. */
 export class HostLocks {

@@ -4,9 +4,9 @@ import { randomBytes } from "node:crypto";
 import { chmod } from "node:fs/promises";
 import { createServer, type Socket } from "node:net";
 import { join } from "node:path";
+import { untilAborted } from "../../../storage/turns.ts";
 import { listening } from "../../system/listening.ts";
 import { Rpc } from "../../system/rpc.ts";
-import { untilAborted } from "../../system/turns.ts";
 import { portOf } from "./file-link.ts";
 
 const CONNECT_MS = 60_000;

@@ -4,6 +4,7 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
+import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { readSaved, type Wick } from "../../fencing/orders.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
@@ -53,7 +54,7 @@ export class Leases implements LeaseSide {
   readonly #starting = new Set<string>();
   #isStarted = false;
   #timer: NodeJS.Timeout | undefined;
-  #changes: Promise<unknown> = Promise.resolve();
+  readonly #turns = new Turns();
 
   /** Restores the leases that an earlier data process gave to the fuse. */
   constructor(parts: LeasesParts) {
@@ -94,7 +95,7 @@ export class Leases implements LeaseSide {
   }
 
   guard(domain: Guardable, lease: Lease): Promise<void> {
-    return this.#inTurn(async () => {
+    return this.#turns.run(async () => {
       const known = this.#guarded.get(domain.id);
       if (known?.mark.hypervisor === domain.hypervisor) return this.#arm(domain, known.guest, lease);
       const reason = await this.obstacle(domain);
@@ -127,11 +128,11 @@ export class Leases implements LeaseSide {
   }
 
   unguard(id: string, { staysSuspended = false } = {}): Promise<void> {
-    return this.#inTurn(() => this.#unguard(id, { staysSuspended }));
+    return this.#turns.run(() => this.#unguard(id, { staysSuspended }));
   }
 
   forget(id: string): Promise<boolean> {
-    return this.#inTurn(async () => {
+    return this.#turns.run(async () => {
       const { hypervisors, ownGeneration, isMoving } = this.#parts;
       const known = this.#guarded.get(id);
       if (known === undefined) return true;
@@ -247,12 +248,6 @@ export class Leases implements LeaseSide {
       }
       known.isEndTold = wasEnded;
     }
-  }
-
-  #inTurn<T>(work: () => Promise<T>): Promise<T> {
-    const turn = this.#changes.then(work);
-    this.#changes = turn.catch(() => undefined);
-    return turn;
   }
 }
 

@@ -12,9 +12,9 @@ import { decodeChunks, type PlacedChunks } from "../../../protocol/block-bitmap-
 import { BLOCK_SIZE_BYTES, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { VbdCells, VbdLanes, VbdPart } from "../../ipc/data-side.ts";
-import { Turns } from "../../system/turns.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";

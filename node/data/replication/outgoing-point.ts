@@ -23,12 +23,12 @@ import { allocatedNonZeroBlocks, digestsOf } from "../../../storage/blocks/diges
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ProtectionRecord } from "../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Connection, Network } from "../../network/network.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { FaultPoints } from "../../system/fault-points.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
-import { untilAborted } from "../../system/turns.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";

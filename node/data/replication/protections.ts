@@ -3,6 +3,7 @@
  * point at a time. A point never runs beside a migration of its domain. A domain that is off gets one last point.
  */
 
+import { backOffMs } from "../../../protocol/back-off.ts";
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
@@ -365,7 +366,8 @@ export class Protections {
     }
     const { everyMs } = schedule.record;
     schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
-    const retryAtMs = clock.nowMs() + Math.min(everyMs, RETRY_MS, 500 * 2 ** schedule.failures);
+    const retryAtMs =
+      clock.nowMs() + backOffMs(schedule.failures, { firstMs: 500, maxMs: Math.min(everyMs, RETRY_MS) });
     // If a point took longer than the interval, the next one begins at once.
     schedule.dueAtMs = schedule.failures > 0 ? retryAtMs : Math.min(schedule.dueAtMs, beganMs + everyMs);
     this.#free(domain);

@@ -5,9 +5,9 @@ import { isSamePoint } from "../../../protocol/points/kept.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { Clock } from "../../system/clock.ts";
-import { untilAborted } from "../../system/turns.ts";
 import type { Schedule } from "./schedule.ts";
 
 export type CheckParts = {

@@ -1,11 +1,11 @@
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
 import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "../../ipc/data-side.ts";
-import { untilAborted } from "../../system/turns.ts";
 import { changeDomain } from "../domains/change-domain.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { leftOverOf, removeLeftOver } from "../domains/left-over.ts";

@@ -6,8 +6,8 @@
 import { closeSync, existsSync, mkdirSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import { sysfsOf } from "../../../storage/files/device-number.ts";
+import { Turns } from "../../../storage/turns.ts";
 import { systemCalls } from "../../system/libc.ts";
-import { Turns } from "../../system/turns.ts";
 import { command } from "./commands.ts";
 import { MARKED_LOOPS_FOLDER } from "./udev-rules.ts";
 

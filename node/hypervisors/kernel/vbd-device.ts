@@ -13,8 +13,9 @@
 import { randomBytes } from "node:crypto";
 import { readFileSync, statSync, writeFileSync } from "node:fs";
 import { setTimeout as pause } from "node:timers/promises";
+import { backOffMs } from "../../../protocol/back-off.ts";
 import { sysfsOf } from "../../../storage/files/device-number.ts";
-import { Turns } from "../../system/turns.ts";
+import { Turns } from "../../../storage/turns.ts";
 import { DeviceError } from "./errors.ts";
 import {
   connectDevice,
@@ -185,9 +186,10 @@ export class VbdDevice {
       // Avoids an unhandled rejection: `Promise.race` below handles the error.
       flushed.catch(() => undefined);
       const deadline = performance.now() + RECONNECT_MS.timeout;
-      for (let waitMs: number = RECONNECT_MS.first; performance.now() < deadline; waitMs *= 2) {
+      for (let failures = 0; performance.now() < deadline; failures++) {
         reconnectDevice({ index, fd: socket.fd, identifier: this.#identifier });
-        if (await Promise.race([flushed, pause(Math.min(waitMs, RECONNECT_MS.max), false)])) return;
+        const waitMs = backOffMs(failures, { firstMs: RECONNECT_MS.first, maxMs: RECONNECT_MS.max });
+        if (await Promise.race([flushed, pause(waitMs, false)])) return;
       }
       throw new DeviceError(`${devicePath(index)} does not take another connection for ${place.exportName}`);
     } finally {

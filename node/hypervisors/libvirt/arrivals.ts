@@ -5,7 +5,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { Turns } from "../../system/turns.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";

@@ -7,9 +7,9 @@ import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import type { Log } from "../../system/log.ts";
 import { fileState, MARK, writeMarked } from "../../system/marked-file.ts";
 import type { DomainSpec } from "../hypervisor.ts";
-import type { Log } from "./adapter-options.ts";
 
 type Place = { folder: string; spec: Pick<DomainSpec, "id" | "name"> };
 
@@ -27,7 +27,7 @@ export function placeConfig({ folder, spec }: Place, text: string): boolean {
 export async function showConfig(
   place: Place,
   textOf: () => Promise<string>,
-  log: Log | undefined,
+  log: Pick<Log, "info" | "warn"> | undefined,
 ): Promise<void> {
   const about = { domain: place.spec.id, folder: place.folder, name: place.spec.name };
   try {

@@ -1,8 +1,8 @@
 /** Ends a domain in Xen, and waits until it is gone. */
 
 import { setTimeout as pause } from "node:timers/promises";
+import type { Log } from "../../system/log.ts";
 import { HypervisorError } from "../errors.ts";
-import type { Log } from "./adapter-options.ts";
 import type { Xl } from "./xl.ts";
 
 const TIMEOUT_MS = 60_000;
@@ -10,7 +10,7 @@ const POLL_MS = 500;
 
 export type RemovalParts = {
   xl: Pick<Xl, "list" | "find" | "destroy">;
-  log: Log | undefined;
+  log: Pick<Log, "info" | "warn"> | undefined;
   /** Fails the domain's disk requests that wait for our exports. Missing if its devices are to be kept. */
   refuse?: (() => Promise<void>) | undefined;
 };

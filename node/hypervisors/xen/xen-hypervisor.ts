@@ -7,7 +7,9 @@ import { existsSync } from "node:fs";
 import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { Turns } from "../../../storage/turns.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
+import type { Log as HostLog } from "../../system/log.ts";
 import { type DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import {
@@ -21,7 +23,7 @@ import {
   type Release,
 } from "../hypervisor.ts";
 import { KnownEnds } from "../known-ends.ts";
-import type { Log, XenHypervisorOptions } from "./adapter-options.ts";
+import type { QmpConnections } from "../qmp/qmp-connections.ts";
 import { Arrivals } from "./arrivals.ts";
 import { preferBackEnds } from "./back-end-threads.ts";
 import { installBlockScript } from "./block-script.ts";
@@ -44,6 +46,30 @@ import { checkXenSpec, xlConfig } from "./xl-config.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { afterShutdown, endedAmong, REBOOTS, SHUTDOWN, statusOf, type XenDomain } from "./xl-list.ts";
 import { XlMigrate } from "./xl-migrate.ts";
+
+type Log = Pick<HostLog, "info" | "warn">;
+
+export type XenHypervisorOptions = {
+  /** The folder that holds one folder per domain. */
+  runDir: string;
+  host: XenHostOptions;
+  /** Shared with all other users of the domains' QEMUs. */
+  qmp: QmpConnections;
+  /**
+   * `begin` moves a domain whose QEMU uses the vbds directly to our exports, because that QEMU's record of the
+   * guest's writes is lost when it ends. After `end` the domain may leave our exports again while it runs. Neither
+   * rejects.
+   */
+  window?: { begin(domain: string): Promise<unknown>; end(domain: string): Promise<void> };
+  /**
+   * True if a received domain may join a network that its settings do not name, such as `bridge:br0`. If this function is
+   * absent, no such network is allowed.
+   */
+  mayJoin?(network: string): boolean;
+  log?: Log;
+  /** Called when a guest has ended or reboots. The domain's status tells which of the two. */
+  onEnd?(domain: string): void;
+};
 
 const SHUTDOWN_TIMEOUT_MS = 120_000;
 const SHUTDOWN_POLL_MS = 500;
@@ -86,7 +112,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly #stopping = new Set<string>();
   readonly #shutdowns = new ShutdownWatch(() => this.#onShutdown());
   readonly #endPreference = preferBackEnds(() => this.#domids());
-  #looking: Promise<void> = Promise.resolve();
+  readonly #turns = new Turns();
 
   constructor({ runDir, host, qmp, window, mayJoin, log, onEnd }: XenHypervisorOptions) {
     this.#runDir = runDir;
@@ -421,15 +447,14 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   #shutDown(): Promise<void> {
-    this.#looking = this.#looking.then(async () => {
+    const handled = this.#turns.run(async () => {
       const domains = await this.#xl.list();
       for (const domain of domains) await this.#endWithoutXl(domain);
       endedAmong(this.#connected, domains).forEach(this.#onEnd);
     });
-    this.#looking = this.#looking.catch((error: unknown) => {
+    return handled.catch((error: unknown) => {
       this.#log?.warn("a domain's shutdown could not be handled", { error });
     });
-    return this.#looking;
   }
 
   /**

@@ -1,14 +1,15 @@
 /** A host's metadata in memory, for tests and the simulation. Passes the same tests as the metadata in LevelDB. */
-import {
-  type Durability,
-  type KeyValueStore,
-  type Scan,
-  type StoredEntry,
-  Turnstile,
-  type WriteOperation,
+
+import type {
+  Durability,
+  KeyValueStore,
+  Scan,
+  StoredEntry,
+  WriteOperation,
 } from "../../../storage/metadata/key-value-store.ts";
 import { StoredMetadata } from "../../../storage/metadata/metadata.ts";
 import { MetadataError } from "../../../storage/metadata/metadata-errors.ts";
+import { Turns } from "../../../storage/turns.ts";
 
 type Contents = ReadonlyMap<string, Uint8Array>;
 
@@ -22,7 +23,7 @@ export class MemoryStore implements KeyValueStore {
   #closed = false;
   writes = 0;
   readonly isWriting = false;
-  readonly #turnstile = new Turnstile();
+  readonly #turns = new Turns();
 
   constructor(contents: Contents = new Map()) {
     this.#entries = new Map(contents);
@@ -65,11 +66,11 @@ export class MemoryStore implements KeyValueStore {
   }
 
   exclusive<T>(work: () => Promise<T>): Promise<T> {
-    return this.#turnstile.run(work);
+    return this.#turns.run(work);
   }
 
   async close(): Promise<void> {
-    await this.#turnstile.idle();
+    await this.#turns.idle();
     // Closing in an orderly way writes everything to disk, as LevelDB does.
     if (!this.#closed) this.#durable = this.#entries;
     this.#closed = true;

@@ -9,8 +9,8 @@ import { WriteTracker } from "../../../hypervisors/kernel/write-tracker.ts";
 import { NativeVbds, refuseResized } from "../native-vbds.ts";
 import { NbdAttachment } from "../nbd-attachment.ts";
 import type { VbdHolder } from "../vbd-holder.ts";
+import type { WindowedOptions } from "../windowed-attachment.ts";
 import { type Mode, WindowedAttachment } from "../windowed-attachment.ts";
-import type { WindowedOptions } from "../windowed-options.ts";
 import { DmHolder } from "./dm-holder.ts";
 
 export type DmAttachmentOptions = WindowedOptions & {

@@ -12,8 +12,8 @@ import type { QmpConnections, QmpLease } from "../../../hypervisors/qmp/qmp-conn
 import { refuseResized } from "../native-vbds.ts";
 import { NbdAttachment } from "../nbd-attachment.ts";
 import type { VbdHolder } from "../vbd-holder.ts";
+import type { WindowedOptions } from "../windowed-attachment.ts";
 import { WindowedAttachment } from "../windowed-attachment.ts";
-import type { WindowedOptions } from "../windowed-options.ts";
 import { trackersOf } from "./dirty-tracker.ts";
 import { lookAtNodes, QmpHolder } from "./qmp-holder.ts";
 

@@ -3,7 +3,7 @@
 import { rm, stat, statfs } from "node:fs/promises";
 import { isDeepStrictEqual } from "node:util";
 import { errnoOf } from "../../../../storage/errors.ts";
-import { Turns } from "../../../system/turns.ts";
+import { Turns } from "../../../../storage/turns.ts";
 import type { ExportTarget, Reserve } from "../file-link.ts";
 import { badFile, toldOfFile } from "./file-errors.ts";
 import {

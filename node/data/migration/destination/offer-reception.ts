@@ -8,6 +8,7 @@ import { ProtocolError, toError } from "../../../../protocol/errors.ts";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { DestinationMessage, SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../../protocol/units.ts";
+import { Turns } from "../../../../storage/turns.ts";
 import { blocksIn, runsOf } from "../../transfer/block-runs.ts";
 import { KnownBlocks } from "./known-blocks.ts";
 
@@ -45,7 +46,7 @@ export class OfferReception {
   readonly #open = new Map<number, Open>();
   #foundBytes = 0;
   #known: Promise<{ blocks: KnownBlocks; own: readonly OwnDisk[] }> | undefined;
-  #last: Promise<unknown> = Promise.resolve();
+  readonly #turns = new Turns();
   /** The number of offers whose blocks are being looked for now. */
   #coming = 0;
   /** The number of the present session (connection with the source). An offer from an earlier session is dropped. */
@@ -66,7 +67,7 @@ export class OfferReception {
       throw wrong("too many, or twice");
     const session = this.#session;
     this.#coming += 1;
-    const answer = this.#last.then(async () => {
+    return this.#turns.run(async () => {
       const isOver = (): boolean => session !== this.#session;
       // Skip the search if the session is over: after `close`, it would open the disks again.
       const found = isOver() ? [] : await this.#find(offer).catch(toError);
@@ -79,8 +80,6 @@ export class OfferReception {
       this.#foundBytes += bytesOf(found);
       return { type: "lacking", ticket: offer.ticket, places: runsOf(places) } as const;
     });
-    this.#last = answer.catch(() => undefined);
-    return answer;
   }
 
   /**

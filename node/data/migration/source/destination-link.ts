@@ -4,6 +4,7 @@
  * connection pauses a migration and does not end it (architecture.md rule 9).
  */
 
+import { backOffMs } from "../../../../protocol/back-off.ts";
 import { messageOf, toError } from "../../../../protocol/errors.ts";
 import { MIGRATION_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { Ability, DestinationMessage } from "../../../../protocol/messages.ts";
@@ -110,7 +111,7 @@ export class DestinationLink {
     let delayMs = min;
     while (!stopping.aborted && !hasEnded(machine.state)) {
       const lived = await this.#oneSession();
-      delayMs = lived ? min : Math.min(max, delayMs * 2);
+      delayMs = lived ? min : backOffMs(1, { firstMs: delayMs, maxMs: max });
       if (stopping.aborted || hasEnded(machine.state)) return;
       await wait(delayMs, stopping);
     }

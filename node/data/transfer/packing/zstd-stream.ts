@@ -9,6 +9,7 @@ import * as zlib from "node:zlib";
 import { toError } from "../../../../protocol/errors.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { badField } from "../../../../protocol/octets.ts";
+import { Turns } from "../../../../storage/turns.ts";
 import { HAS_ZSTD, onThread } from "./zstd.ts";
 
 /**
@@ -36,7 +37,7 @@ export class PackingStream {
   /** How much was compressed since the level was chosen. */
   #levelBytes = 0;
   #isFirstChoice = true;
-  #last: Promise<unknown> = Promise.resolve();
+  readonly #turns = new Turns();
   #isClosed = false;
 
   /** Compresses the next frame on another thread. `tookMs`: how long that took. */
@@ -44,9 +45,7 @@ export class PackingStream {
     octets: Buffer,
     { level, isLong = false }: PackingSettings,
   ): Promise<{ packed: PackedNext; level: number; tookMs: number }> {
-    const packed = this.#last.then(() => onThread(() => this.#pack(octets, { level, isLong })));
-    this.#last = packed.catch(() => undefined);
-    return packed;
+    return this.#turns.run(() => onThread(() => this.#pack(octets, { level, isLong })));
   }
 
   close(): void {
