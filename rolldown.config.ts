@@ -11,7 +11,7 @@ import { pageBuild } from "./node/page/build.ts";
 const COMMON =
   /\/(protocol\/(errors|units)|storage\/errors|node\/(errors|contract\/client|config\/socket-path|system\/(sizes|lines|rpc|escaped-json)))\b/;
 const COMMANDS =
-  /\/node\/cli\/(main|commands?|output|early-options|other-words|fitting-table|format|progress)\.ts$|\/node_modules\/commander\//;
+  /\/node\/cli\/(main|commands?|output|early-options|other-words|overview|fitting-table|format|progress)\.ts$|\/node_modules\/commander\//;
 
 /** The tests build into a folder of their own. */
 const DIST = process.env.SOJOURN_DIST ?? "dist";

@@ -5,6 +5,9 @@
 
 import type { Command } from "commander";
 
+/** Runs a command line in this process. */
+type Run = (words: readonly string[]) => Promise<void>;
+
 type Definition = {
   /**
    * The command's name and its aliases. Empty for a command that needs the definitions of all others: it is loaded
@@ -12,10 +15,10 @@ type Definition = {
    */
   names: readonly string[];
   /** Returns the function that adds the command to the program. */
-  load(args: readonly string[]): Promise<(program: Command) => void>;
+  load(args: readonly string[]): Promise<(program: Command, run: Run) => void>;
 };
 
-/** The commands, in the order in which the help shows them. */
+/** The commands, in the order of the reference. Each also has a line in `overview.ts`. */
 const COMMANDS: readonly Definition[] = [
   { names: ["init"], load: async () => (await import("./init.ts")).addInit },
   { names: ["up"], load: up },
@@ -64,6 +67,7 @@ const COMMANDS: readonly Definition[] = [
   { names: ["setup"], load: async () => (await import("./setup.ts")).addSetup },
   { names: ["drain"], load: async () => (await import("./drain.ts")).addDrain },
   { names: ["undrain"], load: async () => (await import("./undrain.ts")).addUndrain },
+  { names: ["end"], load: async () => (await import("./end.ts")).addEnd },
   { names: ["repair"], load: async () => (await import("./repair.ts")).addRepair },
   { names: ["nbd-serve"], load: async () => (await import("./nbd-serve.ts")).addNbdServe },
   { names: [], load: async () => (await import("./completion.ts")).addCompletion },
@@ -83,10 +87,10 @@ async function up(args: readonly string[]): Promise<(program: Command) => void> 
  * Adds the command whose name `args` begins with. If there is no such command, adds all of them, so that the program
  * can print the help or suggest a similar name.
  */
-export async function addCommands(program: Command, args: readonly string[]): Promise<void> {
+export async function addCommands(program: Command, args: readonly string[], run: Run): Promise<void> {
   const [name = ""] = args;
   if (name === "--version") return;
   const named = COMMANDS.filter(({ names }) => names.includes(name));
   const definitions = named.length > 0 ? named : COMMANDS;
-  for (const add of await Promise.all(definitions.map(({ load }) => load(args)))) add(program);
+  for (const add of await Promise.all(definitions.map(({ load }) => load(args)))) add(program, run);
 }

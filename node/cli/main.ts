@@ -11,7 +11,8 @@ import type { ApiErrorBody } from "../contract/api.ts";
 import { VERSION } from "../version.ts";
 import { addCommands } from "./commands.ts";
 import { arrange } from "./early-options.ts";
-import { aboutOne, otherWord, withoutRiskySuggestion } from "./other-words.ts";
+import { aboutOne, otherWord, withoutWrongSuggestion } from "./other-words.ts";
+import { DESCRIPTION, overview } from "./overview.ts";
 import { describeFailure, printFailure } from "./output.ts";
 
 /** Runs the command line `args`, which does not include the program's name. Sets `process.exitCode`; never throws. */
@@ -57,15 +58,15 @@ function outputFailed(cause: NodeJS.ErrnoException): void {
 /** Defines the command whose name `args` begins with. If there is none, defines all commands. */
 export async function buildProgram(args: readonly string[] = []): Promise<Command> {
   const program = new Command("sojourn")
-    .description(
-      "Moves running domains, local disks and all, between hosts that share nothing but a network.",
-    )
+    .description(DESCRIPTION)
     .version(VERSION, "--version", "print the version")
     .helpCommand("help [command]", "show the help of a command")
     .exitOverride()
     // Keep commander from printing errors. `runCli` prints each error once, and all in the same form.
     .configureOutput({ outputError: () => {} });
-  await addCommands(program, args);
+  await addCommands(program, args, runCli);
+  // Set this last: commands inherit the settings that the program has when they are added.
+  program.configureHelp({ formatHelp: overview });
   return program;
 }
 
@@ -84,9 +85,9 @@ function failureOf(cause: unknown, program: Command): ApiErrorBody | undefined {
     return { code: "USAGE", message: "there is no such command", remedy: hint, exitCode: 2 };
   }
   const isUnknown = cause.code === "commander.unknownCommand";
-  const told = isUnknown ? withoutRiskySuggestion(cause.message) : cause.message;
-  const message = told.replace(/^error: /, "").replace(/\n\((.*)\)$/, "; $1");
   const [typed = ""] = program.args;
+  const told = isUnknown ? withoutWrongSuggestion(cause.message, typed) : cause.message;
+  const message = told.replace(/^error: /, "").replace(/\n\((.*)\)$/, "; $1");
   const isTooMuch = cause.code === "commander.excessArguments";
   const remedy = (isUnknown ? otherWord(typed) : isTooMuch ? aboutOne(typed) : undefined) ?? hint;
   return { code: "USAGE", message, remedy, exitCode: 2 };

@@ -30,7 +30,14 @@ const INSTEAD: Readonly<Record<string, string>> = {
   maintenance: HOST_OFF,
   evacuate: HOST_OFF,
   "force-leave": "`sojourn revoke HOST` shuts a host out for ever; a dead host needs no command",
-  snapshot: "Sojourn makes no snapshots: use those of LVM, the file system or the hypervisor",
+  snapshot:
+    "`sojourn backup DOMAIN --to FOLDER` saves a snapshot of the disks; `sojourn protect DOMAIN --on HOST --keep 24` keeps recovery points",
+  rename: "`sojourn set DOMAIN --name NAME` renames a VM",
+  move: "`sojourn migrate DOMAIN HOST` moves a VM with its disks",
+  replicate: "`sojourn protect DOMAIN --on HOST` replicates a VM to another host",
+  failover:
+    "`sojourn protect DOMAIN --restart` sets up automatic failover; `sojourn recover DOMAIN --adopt`, on a host with a replica, fails over now",
+  unprotect: "`sojourn end replication DOMAIN` ends it, and keeps the replicas",
 };
 
 /**
@@ -58,11 +65,14 @@ export function otherWord(command: string): string | undefined {
  */
 const TAKE_AWAY: readonly string[] = ["revoke", "destroy", "leave", "repair", "rotate-secret"];
 
-/** Removes a suggestion such as "Did you mean revoke?" from commander's message, if the command is dangerous. */
-export function withoutRiskySuggestion(message: string): string {
+/**
+ * Removes a suggestion such as "Did you mean revoke?" from commander's message, if that command is dangerous, or if
+ * `otherWord` knows what the user means.
+ */
+export function withoutWrongSuggestion(message: string, typed: string): string {
   return message.replace(/\n?\(Did you mean (?:one of )?([^?]*)\?\)/, (all, names: string) => {
     const safe = names.split(", ").filter((name) => !TAKE_AWAY.includes(name));
-    if (safe.length === 0) return "";
+    if (safe.length === 0 || otherWord(typed) !== undefined) return "";
     return safe.length === names.split(", ").length ? all : `\n(Did you mean ${safe.join(", ")}?)`;
   });
 }

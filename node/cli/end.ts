@@ -1,0 +1,66 @@
+/** `sojourn end`: one way to end anything that another command began. It runs the command that does so. */
+
+import type { Command } from "commander";
+import { type ApiOptions, addApiCommand } from "./command.ts";
+import { UsageError } from "./output.ts";
+
+type Ending = {
+  /** The thing's name, then other names for it, such as the command that begins it. */
+  names: readonly string[];
+  /** The arguments. Those in brackets may be left out. */
+  usage: readonly string[];
+  /** Returns the command line that ends it. */
+  words(...given: string[]): string[];
+};
+
+const ENDINGS: readonly Ending[] = [
+  { names: ["migration", "migrate"], usage: ["DOMAIN"], words: (domain) => ["cancel", "--", domain] },
+  { names: ["bandwidth"], usage: ["DOMAIN"], words: (domain) => ["bandwidth", "--", domain, "unlimited"] },
+  {
+    names: ["replication", "protect"],
+    usage: ["DOMAIN", "[HOST]"],
+    words: (domain, host = "all") => ["protect", `--off=${host}`, "--", domain],
+  },
+  { names: ["failover"], usage: ["DOMAIN"], words: (domain) => ["protect", "--no-restart", "--", domain] },
+  {
+    names: ["test-boots", "try"],
+    usage: ["DOMAIN", "[HOST]"],
+    words: (domain, host?) => ["try", "--off", ...(host === undefined ? [] : [`--on=${host}`]), "--", domain],
+  },
+  { names: ["drain"], usage: ["[HOST]"], words: (...host) => ["undrain", "--", ...host] },
+  { names: ["allow"], usage: ["HOST"], words: (host) => ["allow", "--withdraw", "--", host] },
+  { names: ["invitation", "invite"], usage: ["ID"], words: (id) => ["invite", `--withdraw=${id}`] },
+  { names: ["token"], usage: ["NAME"], words: (name) => ["token", "--", "remove", name] },
+  { names: ["session", "ui"], usage: ["ID"], words: (id) => ["token", "--", "end", id] },
+  { names: ["setup"], usage: [], words: () => ["setup", "--undo"] },
+];
+
+/** `run` runs another command line in this process. */
+export function addEnd(program: Command, run: (words: readonly string[]) => Promise<void>): void {
+  addApiCommand(program, "end", {
+    summary: "end what another command began, such as replication; no copy is deleted",
+    example: "sojourn end replication web beta",
+  })
+    .argument("<what>", ENDINGS.map(usageOf).join(", "))
+    .argument("[names...]", "as listed above; without HOST, replication ends to all hosts")
+    .action((what: string, names: string[], options: ApiOptions) => run(endingWords(what, names, options)));
+}
+
+/** Returns the command line that `sojourn end` stands for. Throws UsageError. */
+export function endingWords(what: string, given: readonly string[], { address, json }: ApiOptions): string[] {
+  const ending = ENDINGS.find(({ names }) => names.includes(what));
+  if (ending === undefined) {
+    const known = ENDINGS.map(({ names }) => names[0]).join(", ");
+    throw new UsageError(`${what} cannot be ended; these can: ${known}. \`sojourn stop DOMAIN\` shuts a VM down`);
+  }
+  const needed = ending.usage.filter((word) => !word.startsWith("[")).length;
+  if (given.length < needed || given.length > ending.usage.length)
+    throw new UsageError(`the arguments are: ${usageOf(ending)}`);
+  const [command, ...rest] = ending.words(...given);
+  const options = [...(address === undefined ? [] : [`--address=${address}`]), ...(json ? ["--json"] : [])];
+  return [command!, ...options, ...rest];
+}
+
+function usageOf({ names, usage }: Ending): string {
+  return [names[0], ...usage].join(" ");
+}
