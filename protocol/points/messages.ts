@@ -4,13 +4,19 @@
  */
 
 import type { BlockBitmap } from "../block-bitmap.ts";
-import type { DestinationMessage, Point, SourceMessage } from "../messages.ts";
+import type { DestinationMessage, Point, SourceMessage, VbdIndex } from "../messages.ts";
+import type { BlockRun } from "../units.ts";
 
 export type { Point };
+
+/** The longest run in a `hole` message: 1 GiB. */
+export const HOLE_BLOCKS_MAX = 1 << 18;
 
 export type PointSenderMessage =
   /** Messages shared with migrations. In `begin`, the field `migration` is only the id of this session. */
   | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" }>
+  /** These blocks are all zero. Like `blocks`, but for a long run; only for a host with the ability `holes`. */
+  | { type: "hole"; ticket: number; vbd: VbdIndex; run: BlockRun }
   /** Says that the guest's file systems were frozen when the point was taken. Sent before the message `point`. */
   | { type: "frozen" }
   /** All blocks of the point were sent, and are acknowledged. The copy becomes this point. */

@@ -5,7 +5,9 @@ import type { MessageBodies } from "../wire/message-body.ts";
 import { SOURCE_BODIES } from "../wire/source-bodies.ts";
 import { type Crc32, Decoder, encodeMessage, type Frame } from "../wire.ts";
 import { readPoint, writePoint } from "./fields.ts";
-import type { PointKeeperMessage, PointSenderMessage } from "./messages.ts";
+import { HOLE_BLOCKS_MAX, type PointKeeperMessage, type PointSenderMessage } from "./messages.ts";
+
+const HOLE_LIMITS = { runsMax: 1, blocksMax: HOLE_BLOCKS_MAX };
 
 const SENDER_BODIES: MessageBodies<PointSenderMessage> = {
   begin: SOURCE_BODIES.begin,
@@ -15,6 +17,22 @@ const SENDER_BODIES: MessageBodies<PointSenderMessage> = {
   schedules: SOURCE_BODIES.schedules,
   point: { number: 0x0201, write: writePoint, read: (from) => ({ type: "point", ...readPoint(from) }) },
   frozen: { number: 0x8202, write: () => undefined, read: () => ({ type: "frozen" }) },
+  hole: {
+    number: 0x0203,
+    write({ ticket, vbd, run }, to) {
+      to.integer(ticket);
+      to.integer(vbd);
+      to.runs([run], HOLE_LIMITS);
+      return undefined;
+    },
+    read(from) {
+      const ticket = from.integer("ticket");
+      const { index: vbd, shape } = from.vbd();
+      const [run] = from.runs("run", shape, HOLE_LIMITS);
+      if (run === undefined) throw from.wrong("run", "no blocks");
+      return { type: "hole", ticket, vbd, run };
+    },
+  },
 };
 
 const KEEPER_BODIES: MessageBodies<PointKeeperMessage> = {

@@ -5,18 +5,17 @@
  *                                                         ──no───────────────────────────────▶ the store below
  *
  * A guest's write never fails because of a cut. If the aside file cannot take a block, the cut breaks and the write goes
- * on. Without a cut, all operations go straight to the store below.
+ * on. Each of several cuts has its own aside file. Without a cut, all operations go straight to the store below.
  */
 
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
-import { assert } from "../../protocol/errors.ts";
 import { isDiskFull } from "../errors.ts";
 import { type BlockStore, blocksTouched, type Completion, checkRange, type Writer } from "./block-store.ts";
 import { type Aside, Cut } from "./cut.ts";
 
 export class CutStore implements BlockStore {
   readonly #store: BlockStore;
-  #cut: Cut | undefined;
+  readonly #cuts = new Set<Cut>();
   /**
    * Guest writes that wait until the cut has saved the old contents of their blocks, or has freed its file on a full
    * disk.
@@ -33,13 +32,12 @@ export class CutStore implements BlockStore {
   }
 
   /**
-   * Takes a snapshot (a cut) of `blocks`. Only one cut may exist at a time. No write may be in flight. No block may be
+   * Takes a snapshot (a cut) of `blocks`. No write may be in flight. No block may be
    * missing in post-copy either, because saving its old contents would have to wait for the migration's source.
    */
   cut(blocks: BlockBitmap, aside: Aside): Cut {
-    assert(this.#cut === undefined, "the last cut has not ended");
-    const cut = new Cut({ store: this.#store, blocks, aside, onEnd: () => (this.#cut = undefined) });
-    this.#cut = cut;
+    const cut: Cut = new Cut({ store: this.#store, blocks, aside, onEnd: () => this.#cuts.delete(cut) });
+    this.#cuts.add(cut);
     return cut;
   }
 
@@ -52,19 +50,19 @@ export class CutStore implements BlockStore {
   }
 
   write(offset: number, data: Uint8Array, writer?: Writer): Completion {
-    if (this.#cut === undefined) return this.#store.write(offset, data, writer);
-    return this.#perform(this.#cut, offset, data.length, () => this.#store.write(offset, data, writer));
+    if (this.#cuts.size === 0) return this.#store.write(offset, data, writer);
+    return this.#perform(offset, data.length, () => this.#store.write(offset, data, writer));
   }
 
   writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }, writer?: Writer): Completion {
-    if (this.#cut === undefined) return this.#store.writeZeroes(offset, length, options, writer);
+    if (this.#cuts.size === 0) return this.#store.writeZeroes(offset, length, options, writer);
     const issue = (): Completion => this.#store.writeZeroes(offset, length, options, writer);
-    return this.#perform(this.#cut, offset, length, issue);
+    return this.#perform(offset, length, issue);
   }
 
   trim(offset: number, length: number, writer?: Writer): Completion {
-    if (this.#cut === undefined) return this.#store.trim(offset, length, writer);
-    return this.#perform(this.#cut, offset, length, () => this.#store.trim(offset, length, writer));
+    if (this.#cuts.size === 0) return this.#store.trim(offset, length, writer);
+    return this.#perform(offset, length, () => this.#store.trim(offset, length, writer));
   }
 
   flush(): Completion {
@@ -81,23 +79,30 @@ export class CutStore implements BlockStore {
   }
 
   async close(): Promise<void> {
-    await this.#cut?.end();
+    await Promise.all([...this.#cuts].map((cut) => cut.end()));
     await Promise.allSettled(this.#waiting);
     await this.#store.close();
   }
 
-  #perform(cut: Cut, offset: number, length: number, issue: () => Completion): Completion {
+  #perform(offset: number, length: number, issue: () => Completion): Completion {
     checkRange(offset, length, this.sizeBytes);
-    const copied = cut.copyAside(blocksTouched(offset, length));
-    if (copied !== undefined) return this.#track(copied.then(() => this.#issue(cut, issue)));
-    return this.#issue(cut, issue);
+    const run = blocksTouched(offset, length);
+    let copying: Promise<void>[] | undefined;
+    for (const cut of this.#cuts) {
+      const copied = cut.copyAside(run);
+      if (copied !== undefined) (copying ??= []).push(copied);
+    }
+    if (copying !== undefined) return this.#track(Promise.all(copying).then(() => this.#issue(issue)));
+    return this.#issue(issue);
   }
 
-  /** Performs a write with `issue`. If the disk is full, frees the aside file and tries again. */
-  #issue(cut: Cut, issue: () => Completion): Completion {
+  /** Performs a write with `issue`. While the disk is full, frees an aside file, the largest first, and tries again. */
+  #issue(issue: () => Completion): Completion {
     const tryAgain = async (error: unknown): Promise<void> => {
-      if (!isDiskFull(error) || !(await cut.makeRoom(error))) throw error;
-      await issue();
+      if (!isDiskFull(error)) throw error;
+      const [largest] = [...this.#cuts].sort((a, b) => b.savedBytes - a.savedBytes);
+      if (largest === undefined || !(await largest.makeRoom(error))) throw error;
+      await this.#issue(issue);
     };
     try {
       return issue()?.catch(tryAgain);

@@ -25,8 +25,11 @@ import { knownZeroes, zeroParts } from "./zero-parts.ts";
 /** Blocks are copied in pieces of this size: 1 MiB. In a longer run, holes are looked up first, and are not read. */
 const PIECE_BLOCKS = 256;
 
-/** Where a cut saves old contents of blocks. `file` is overwritten, and may hold at most `maxBytes` at a time. */
-export type Aside = { file: string; maxBytes: number };
+/**
+ * Where a cut saves old contents of blocks. `file` is overwritten; several cuts may name the same one. `mayAdd` is asked
+ * before the file takes more space.
+ */
+export type Aside = { file: string; mayAdd(bytes: number): boolean };
 
 export class Cut {
   readonly #store: BlockStore;
@@ -61,6 +64,11 @@ export class Cut {
     return this.#broken;
   }
 
+  /** How much disk space the aside file takes. */
+  get savedBytes(): number {
+    return this.#file === undefined ? 0 : this.#taking.population * BLOCK_SIZE_BYTES;
+  }
+
   /**
    * Reads the range as it was when the cut was taken. All its blocks must be in the cut, and not dropped. Throws the
    * error in `broken`, if there is one.
@@ -78,8 +86,8 @@ export class Cut {
   }
 
   /**
-   * Returns which parts of the range may have had data when the cut was taken. Only for a cut of all blocks of the vbd,
-   * from which none was dropped.
+   * Returns which parts of the range may have had data when the cut was taken. The answer only holds for blocks that
+   * are in the cut, and not dropped.
    */
   async extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
     const extents = await this.#store.extents(offset, length);
@@ -203,10 +211,8 @@ export class Cut {
 
   #write(start: number, bytes: Uint8Array): void {
     const count = Math.ceil(bytes.length / BLOCK_SIZE_BYTES);
-    const { maxBytes } = this.#aside;
-    if ((this.#taking.population + count) * BLOCK_SIZE_BYTES > maxBytes) {
-      throw new StorageError({ code: "STORAGE_CUT_FULL", maxBytes });
-    }
+    if (!this.#aside.mayAdd(count * BLOCK_SIZE_BYTES))
+      throw new StorageError({ code: "STORAGE_CUT_FULL", maxBytes: this.savedBytes });
     this.#file ??= openNameless(this.#aside.file, this.#sizeBytes);
     void this.#file.write(start * BLOCK_SIZE_BYTES, bytes);
     this.#taking.addRange(start, count);

@@ -25,7 +25,10 @@ export function zeroParts(bytes: Uint8Array): ZeroPart[] {
 }
 
 /** Splits a long run of blocks into those that the store knows to be zero, and others. Reads no contents. */
-export async function* knownZeroes(store: BlockStore, run: BlockRun): AsyncGenerator<KnownRun> {
+export async function* knownZeroes(
+  store: Pick<BlockStore, "sizeBytes" | "extents">,
+  run: BlockRun,
+): AsyncGenerator<KnownRun> {
   const end = run.start + run.count;
   let windowBlocks = WINDOW_BLOCKS_MIN;
   for (let start = run.start; start < end; ) {

@@ -188,7 +188,7 @@ export function attachmentContract(
         for (let taken = 1; taken <= 5; taken++) {
           const before = number;
           while (number < before + 10) await new Promise((resolve) => setImmediate(resolve));
-          const asideOf = (vbd: number) => ({ file: `${fixture.paths[vbd]}.cut`, maxBytes: 1 << 20 });
+          const asideOf = (vbd: number) => ({ file: `${fixture.paths[vbd]}.cut`, mayAdd: () => true });
           const cut = await points.cut(() => all, asideOf);
           const read = async (): Promise<number[][]> => {
             const found = [0, 1].map(async (vbd) => {

@@ -8,11 +8,11 @@
 
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { CopyAttachment } from "../../node/data/attachment/copy-attachment.ts";
-import { FlushBehind } from "../../node/data/migration/destination/flush-behind.ts";
 import { Session } from "../../node/data/migration/session.ts";
 import { PushWindow } from "../../node/data/migration/source/push-window.ts";
 import { readBlocks } from "../../node/data/transfer/block-reader.ts";
 import { codec } from "../../node/data/transfer/codec.ts";
+import { FlushBehind } from "../../node/data/transfer/flush-behind.ts";
 import { Libp2pNetwork } from "../../node/network/libp2p-network.ts";
 import type { Channel, Connection } from "../../node/network/network.ts";
 import { systemClock } from "../../node/system/clock.ts";

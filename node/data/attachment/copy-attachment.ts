@@ -14,6 +14,7 @@ import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { UnflushedBlocks } from "../../../storage/blocks/unflushed-blocks.ts";
+import { writeBlocks } from "../transfer/copy.ts";
 import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
 
@@ -56,22 +57,13 @@ export class CopyAttachment implements Copies {
     return this.#stores[vbd]!;
   }
 
-  async arrive(vbd: VbdIndex, { runs, zeroes, data }: ArrivedBlocks): Promise<void> {
-    await this.#arriving?.(data.length);
+  async arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {
+    await this.#arriving?.(blocks.data.length);
     const store = this.#stores[vbd]!;
-    let from = 0;
-    for (const run of runs) {
-      const { offset, length } = byteRangeOf(run, store.sizeBytes);
-      await store.write(offset, data.subarray(from, from + length));
+    await writeBlocks(store, blocks, (run, hasData) => {
       this.#unflushed[vbd]!.add(run);
-      this.#bulk[vbd]!.add({ offset, length });
-      from += length;
-    }
-    for (const run of zeroes) {
-      const { offset, length } = byteRangeOf(run, store.sizeBytes);
-      await store.writeZeroes(offset, length, { mayUnmap: true });
-      this.#unflushed[vbd]!.add(run);
-    }
+      if (hasData) this.#bulk[vbd]!.add(byteRangeOf(run, store.sizeBytes));
+    });
   }
 
   async flush(): Promise<void> {

@@ -7,15 +7,16 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import type { BlockRun } from "../../../protocol/units.ts";
 import type { Completion } from "../../../storage/blocks/block-store.ts";
-import type { Cut } from "../../../storage/blocks/cut.ts";
+import type { Aside, Cut } from "../../../storage/blocks/cut.ts";
 import type { CutStore } from "../../../storage/blocks/cut-store.ts";
 import type { WritesSince } from "./writes-since.ts";
 
-export type AsideFile = { file: string; maxBytes: number };
-
 /** The part of an attachment that takes points: snapshots of all its vbds at one instant. */
 export type PointAccess = {
-  /** Moves all I/O of the guest to our exports, until `end`. Call it before `writtenSince` and `cut`. */
+  /**
+   * Moves all I/O of the guest to our exports, until each `begin` has had its `end`. Call it before `writtenSince` and
+   * `cut`.
+   */
   begin(): Promise<void>;
   end(): Promise<void>;
   /**
@@ -30,14 +31,14 @@ export type PointAccess = {
   uncollected(): readonly BlockBitmap[] | undefined;
   /**
    * Waits until no write is in flight, holds new writes back, and takes the cut. `blocks` is called at this instant,
-   * and returns the blocks that will be read, per vbd.
+   * and returns the blocks that will be read, per vbd. Calls must not overlap, but their cuts may.
    */
-  cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => AsideFile): Promise<DomainCut>;
+  cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DomainCut>;
 };
 
 /**
- * Returns the `PointAccess` of an attachment whose guest normally uses its disks directly. `need` sets whether the guest
- * must stay on our exports, and `open` moves it there. `relax` starts to move it back, unless another caller needs the
+ * Returns the `PointAccess` of an attachment whose guest normally uses its disks directly. `need` counts the readers that
+ * keep the guest on our exports, and `open` moves it there. `relax` starts to move it back, unless another caller needs the
  * exports; `idle` waits for that. If moving back fails, the error is only logged: the guest is just as safe on our exports.
  */
 export function pointsInWindow({
@@ -48,7 +49,7 @@ export function pointsInWindow({
   window,
   since,
 }: {
-  need(isNeeded: boolean): void;
+  need(change: 1 | -1): void;
   open(): Promise<void>;
   relax(): void;
   idle(): Promise<void>;
@@ -56,13 +57,13 @@ export function pointsInWindow({
   since: WritesSince | undefined;
 }): PointAccess {
   const end = (): Promise<void> => {
-    need(false);
+    need(-1);
     relax();
     return idle();
   };
   return {
     begin: async () => {
-      need(true);
+      need(1);
       try {
         await open();
         window();
@@ -89,7 +90,7 @@ export class DomainCut {
   static of(
     stores: readonly Pick<CutStore, "cut">[],
     blocks: readonly BlockBitmap[],
-    asideOf: (vbd: VbdIndex) => AsideFile,
+    asideOf: (vbd: VbdIndex) => Aside,
   ): DomainCut {
     const cuts: Cut[] = [];
     try {
@@ -106,10 +107,7 @@ export class DomainCut {
     return this.#cuts[vbd]!.read(offset, target);
   }
 
-  /**
-   * Returns which parts of the range may have held data when the cut was taken. Call this only on a cut of all blocks,
-   * before any `drop`.
-   */
+  /** Returns which parts of the range may have held data when the cut was taken. Holds only for blocks in the cut. */
   extents(vbd: VbdIndex, offset: number, length: number): ReturnType<Cut["extents"]> {
     return this.#cuts[vbd]!.extents(offset, length);
   }

@@ -15,6 +15,7 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { Aside } from "../../../storage/blocks/cut.ts";
 import { CutStore } from "../../../storage/blocks/cut-store.ts";
 import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
 import { SpaceWaitingStore } from "../../../storage/blocks/space-waiting-store.ts";
@@ -30,7 +31,7 @@ import type { MetadataContext } from "../../../storage/nbd/metadata-contexts.ts"
 import { type Clock, systemClock } from "../../system/clock.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
 import { openCopy } from "./copy-attachment.ts";
-import { type AsideFile, DomainCut, type PointAccess } from "./domain-cut.ts";
+import { DomainCut, type PointAccess } from "./domain-cut.ts";
 import { growWritesSince } from "./grown-log.ts";
 import { SupersedingStore } from "./superseding-store.ts";
 import { ThrottledStore, WriteThrottle } from "./write-throttle.ts";
@@ -201,10 +202,7 @@ export class NbdAttachment implements Attachment {
     };
   }
 
-  async #cut(
-    blocks: () => readonly BlockBitmap[],
-    asideOf: (vbd: VbdIndex) => AsideFile,
-  ): Promise<DomainCut> {
+  async #cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DomainCut> {
     try {
       await Promise.all(this.#stacks.map(({ tracked }) => tracked.still()));
       // Nothing may be awaited from here until `goOn`: this is the instant at which the point is taken.

@@ -54,8 +54,8 @@ export abstract class WindowedAttachment implements Attachment {
    * True while a caller needs the guest's I/O on our exports: from `beginWindow` until `endWindow` or `stopRounds`.
    */
   #isHeld = false;
-  /** True while a point is taken and sent, which needs the guest's I/O on our exports, too. */
-  #isRead = false;
+  /** How many readers of snapshots need the guest's I/O on our exports. */
+  #readers = 0;
   #isFenced: boolean;
   /** The last attempt to end the window has failed, for example while libvirt restarted. */
   #isEndOwed = false;
@@ -126,7 +126,7 @@ export abstract class WindowedAttachment implements Attachment {
 
   get points(): PointAccess {
     return pointsInWindow({
-      need: (isNeeded) => (this.#isRead = isNeeded),
+      need: (change) => (this.#readers += change),
       open: () => this.exclusive(() => this.openWindow()),
       relax: () => this.relax(),
       idle: () => this.#turns.idle(),
@@ -200,7 +200,7 @@ export abstract class WindowedAttachment implements Attachment {
   async #endWindow(): Promise<void> {
     if (this.#mode.kind === "native" || this.#isNeeded(this.#mode.window)) return;
     if (this.#closing !== undefined) return;
-    const mayGoOn = (): boolean => !this.#isHeld && !this.#isRead && this.#closing === undefined;
+    const mayGoOn = (): boolean => !this.#isHeld && this.#readers === 0 && this.#closing === undefined;
     this.#isEndOwed = true;
     await this.#endWindowOf(this.#mode.window, mayGoOn);
     this.#isEndOwed = false;
@@ -240,7 +240,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   #isNeeded(window: NbdAttachment): boolean {
-    if (this.#isHeld || this.#isRead || this.#isFenced || this.#options.vbds.length === 0) return true;
+    if (this.#isHeld || this.#readers > 0 || this.#isFenced || this.#options.vbds.length === 0) return true;
     return window.missing().some(({ population }) => population > 0);
   }
 

@@ -2,6 +2,7 @@
 
 import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
+import { StorageError } from "../../../storage/errors.ts";
 import { UndoLog } from "../../../storage/logs/undo-log.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 
@@ -16,6 +17,11 @@ export async function removeUndoLogs(
     const end = /\.undo-([0-9a-f-]+)$/.exec(name)?.[1];
     if (end !== undefined && !except.includes(end)) await rm(join(folder, name), { force: true });
   }
+}
+
+/** Rethrows all errors but that of a damaged undo log. */
+export function unlessDamaged(error: unknown): undefined {
+  if (!(error instanceof StorageError) || error.code !== "STORAGE_CORRUPT") throw error;
 }
 
 /** An undo log that is open until all its users have released it. */

@@ -15,6 +15,7 @@ import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
 import type { Protections } from "../replication/protections.ts";
+import { runningDisks, type StoppedParts, stoppedDisks } from "../snapshot/disks.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ExportParts, ExportRun } from "./export-run.ts";
 import { Contents, Ending } from "./file/format.ts";
@@ -26,7 +27,8 @@ export type CouriersParts = ExportParts & {
   self: string;
   hostName: string;
   metadata: Metadata;
-  domains: Pick<HostDomains, "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "survey">;
+  domains: StoppedParts &
+    Pick<HostDomains, "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "survey">;
   points: Pick<IncomingPoints, "receiveFromFile">;
   protections: Pick<Protections, "nextNumber">;
   freezer: Pick<Freezer, "refuseWithout">;
@@ -123,10 +125,20 @@ export class Couriers implements CourierSide {
       const file = await link.file<ExportTarget>();
       await file.begin(contents, await this.#parts.room.reserves(await metadata.vbds.list()));
       const run = new ExportRun(this.#parts, { domain, file, signal: link.signal });
-      const { atMs, notFrozen, ...instant } = await (isRunning
-        ? run.ofRunning(attachment!, { quiesce })
-        : run.ofResting());
-      const number = await this.#parts.protections.nextNumber(id);
+      let number = 0;
+      // The number is taken with the snapshot, so that recovery points that are taken later have higher ones.
+      const before = async (): Promise<void> => {
+        number = await this.#parts.protections.nextNumber(id);
+      };
+      const disks = isRunning ? runningDisks(attachment!) : await stoppedDisks(domains, domain);
+      const { atMs, notFrozen, ...instant } = await run
+        .write(disks, { quiesce, before })
+        .catch((error: unknown) => {
+          throw isRunning && domains.vbds.attachment(id) !== attachment
+            ? new Error("its guest ended")
+            : error;
+        })
+        .finally(() => disks.close());
       // Record the export before the file is complete: any host may then import it and adopt the domain.
       await metadata.exports.put({ domain: id, generation, number }, { sync: true });
       await file.finish(contents, { number, atMs, ...instant });

@@ -214,7 +214,10 @@ export class IncomingPoints {
       const accepted = await reception.open().catch((error: unknown) => refuse(channel, error));
       if (accepted === undefined) return;
       decoder.setVbds(domain.vbds.map(({ sizeBytes }) => sizeBytes));
-      await say(channel, { type: "abilities", names: ["kept-points", ...(HAS_ZSTD ? ["zstd"] : [])] });
+      await say(channel, {
+        type: "abilities",
+        names: ["kept-points", "holes", ...(HAS_ZSTD ? ["zstd"] : [])],
+      });
       if (reception.ownBlocks !== undefined) await say(channel, reception.ownBlocks);
       await say(channel, { type: "accept", version: PROTOCOL_VERSION, ...accepted, memoryTaken: 0 });
       for await (const message of messages) await reception.received(message);

@@ -1,105 +1,76 @@
 /**
- * Tracks which blocks of one running domain each copy on another host lacks. This is kept in memory, while the domain's
- * vbds stay open. The guest's writes are collected once, and added to the set of every copy.
+ * Tracks which blocks of one VM each of its replicas lacks. This is kept in memory, while the VM's disks stay open, and
+ * after the guest has ended as long as its files are unchanged.
  */
 
-import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
 import type { Attachment } from "../attachment/attachment.ts";
-import type { DomainCut, PointAccess } from "../attachment/domain-cut.ts";
+import { type Disks, runningDisks } from "../snapshot/disks.ts";
+import type { Lacking } from "../snapshot/take.ts";
+import type { WriteTracker } from "../snapshot/write-tracking.ts";
 
-/** `state` names the state of the copy, as its host has told it. `blocks`: what the copy lacks, per vbd. */
-export type LackingCopy = { state: string; blocks: readonly BlockBitmap[] };
+/** `state` names the state of the replica, as its host has told it. */
+export type LackingCopy = Lacking & { state: string };
 
-/** The access to the disks that sending a point needs. For a domain that is off, `cut` just reads the disks. */
-export type PointSource = Omit<PointAccess, "cut"> & {
-  cut(...taken: Parameters<PointAccess["cut"]>): Promise<Pick<DomainCut, "read" | "drop" | "end">>;
-};
+/** What the VM has written in its present generation. */
+export type GenerationWrites = Pick<Attachment, "written" | "untrusted">;
 
-type SincePoint = { point: Point; blocks: readonly BlockBitmap[] };
+type SincePoint = { point: Point; writes: WriteTracker };
 
 export class LackingCopies {
-  readonly attachment: Attachment;
-  readonly points: PointSource;
+  readonly disks: Disks;
+  readonly generation: GenerationWrites;
   readonly #copies: Map<string, LackingCopy>;
   /**
-   * Per host: the blocks written since its last whole point (`whole`), and since the cut of the point being sent (`cut`).
-   * A copy that is exactly at one of these points lacks just those blocks.
+   * Per host: the writes since its last complete recovery point (`whole`), and since the snapshot that is being sent
+   * (`sent`). A replica that is exactly at one of these points lacks just those blocks.
    */
-  readonly #since: Map<string, { whole?: SincePoint; cut?: SincePoint }>;
+  readonly #since: Map<string, { whole?: SincePoint; sent?: SincePoint }>;
 
-  /** `before`: the instance from when these disks were last open, to continue from. They must be unchanged since. */
-  constructor(attachment: Attachment, points: PointSource, before?: LackingCopies) {
-    this.attachment = attachment;
-    this.points = points;
+  /** `before`: the instance from when the VM last ran, to continue from. `disks` must have its tracking. */
+  constructor(disks: Disks, generation: GenerationWrites, before?: LackingCopies) {
+    this.disks = disks;
+    this.generation = generation;
     this.#copies = before === undefined ? new Map() : before.#copies;
     this.#since = before === undefined ? new Map() : before.#since;
-    if (before !== undefined) this.#add(before.points.uncollected());
   }
 
-  /** Returns what the host's copy lacks; undefined if that is not known of a copy in this state. */
+  static ofRunning(attachment: Attachment): LackingCopies {
+    return new LackingCopies(runningDisks(attachment), attachment);
+  }
+
+  /** Returns what the host's replica lacks; undefined if that is not known of a replica in this state. */
   of(host: string, state: string): LackingCopy | undefined {
     const copy = this.#copies.get(host);
-    return copy?.state === state ? copy : undefined;
+    return copy?.state === state && copy.writes.peek() !== undefined ? copy : undefined;
   }
 
-  /** Notes what the host's copy lacks, besides the writes since the last `collect`. */
   note(host: string, copy: LackingCopy): void {
+    const before = this.#copies.get(host)?.writes;
+    if (before !== copy.writes) before?.stop();
     this.#copies.set(host, copy);
   }
 
-  /** Call this at the instant of a cut for the host, after `collect`. */
-  noteCut(host: string, point: Point, blockCounts: readonly number[]): void {
-    const cut = { point, blocks: blockCounts.map((count) => new BlockBitmap(count)) };
-    this.#since.set(host, { ...this.#since.get(host), cut });
+  /** Call this at the instant of a snapshot for the host. */
+  noteSnapshot(host: string, point: Point): void {
+    const known = this.#since.get(host);
+    known?.sent?.writes.stop();
+    this.#since.set(host, { ...known, sent: { point, writes: this.disks.writes.track() } });
   }
 
-  /** Call this when the host has confirmed the point that `noteCut` recorded last. */
+  /** Call this when the host has confirmed the point that `noteSnapshot` recorded last. */
   noteWhole(host: string): void {
-    const whole = this.#since.get(host)?.cut;
-    this.#since.set(host, whole === undefined ? {} : { whole });
+    const { whole, sent } = this.#since.get(host) ?? {};
+    whole?.writes.stop();
+    this.#since.set(host, sent === undefined ? {} : { whole: sent });
   }
 
-  /**
-   * Returns the blocks that were written since the host's point; undefined if that is not known. Writes that bypassed our
-   * exports are included only after a harvest, or once the guest's I/O goes through our exports again.
-   */
+  /** Returns the blocks that were written since the host's point; undefined if that is not known. See `WriteTracker.peek`. */
   since(host: string, point: Point | undefined): BlockBitmap[] | undefined {
-    const { whole, cut } = this.#since.get(host) ?? {};
-    const found = [whole, cut].find((each) => isSamePoint(each?.point, point));
-    const uncollected = this.points.uncollected();
-    if (found === undefined || uncollected === undefined) return undefined;
-    return found.blocks.map((bitmap, vbd) => {
-      const blocks = bitmap.clone();
-      addTo(blocks, uncollected[vbd]!);
-      return blocks;
-    });
+    const { whole, sent } = this.#since.get(host) ?? {};
+    const written = [whole, sent].find((each) => isSamePoint(each?.point, point))?.writes.peek();
+    return written && [...written];
   }
-
-  /**
-   * Adds the guest's new writes to what each copy lacks. If these writes are not known, forgets all copies and returns
-   * false. The guest's I/O must go through our exports.
-   */
-  collect(): boolean {
-    return this.#add(this.points.writtenSince());
-  }
-
-  #add(written: readonly BlockBitmap[] | undefined): boolean {
-    if (written === undefined) {
-      this.#copies.clear();
-      this.#since.clear();
-      return false;
-    }
-    const since = [...this.#since.values()].flatMap((each) => Object.values(each));
-    for (const { blocks } of [...this.#copies.values(), ...since])
-      for (const [vbd, bitmap] of blocks.entries()) addTo(bitmap, written[vbd]!);
-    return true;
-  }
-}
-
-/** Adds `written` to `blocks`. If a qcow2 image's vbd has grown, `written` is longer, so `blocks` is extended first. */
-function addTo(blocks: BlockBitmap, written: BlockBitmap): void {
-  if (written.blockCount > blocks.blockCount) blocks.grow(written.blockCount, { isSet: false });
-  blocks.union(written);
 }

@@ -1,55 +1,51 @@
 /**
- * Brings another host's copy of a running domain to a new point:
+ * Sends one recovery point to a replica on another host:
  *
- *    find what the copy lacks ──▶ while that is much: send it as it is ──▶ take the cut ──▶ send from the cut ──▶ whole
- *                                 the guest writes on, and this repeats    one instant of all vbds
+ *    connect ──▶ find what the replica lacks ──▶ copy a snapshot (`snapshot/take.ts`) ──▶ `point` ──▶ `whole`
  *
- * Only the cut is consistent, and the other host keeps its last whole point until the new one is complete. The guest never
- * waits for the link.
+ * The other host keeps its last complete point until the new one is durable (`point-reception.ts`).
  */
 
 import { randomUUID } from "node:crypto";
-import { statfs } from "node:fs/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { HashDescent, type HashQuestion } from "../../../protocol/hash-descent.ts";
 import { chooseRung } from "../../../protocol/ladder.ts";
 import { BLOCKS_PER_MESSAGE_MAX, POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import type { CopyAtDestination, Schedule, VbdIndex } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
-import { type Point, stateAt } from "../../../protocol/points/messages.ts";
-import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../protocol/units.ts";
-import type { BlockStore, Completion } from "../../../storage/blocks/block-store.ts";
+import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/messages.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks, digestsOf } from "../../../storage/blocks/digests.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ProtectionRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
 import type { Connection, Network } from "../../network/network.ts";
-import type { Clock } from "../../system/clock.ts";
 import type { FaultPoints } from "../../system/fault-points.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
-import { differingDigests, readBlocks } from "../transfer/block-reader.ts";
+import { copySnapshot, type SnapshotParts } from "../snapshot/take.ts";
+import { differingDigests } from "../transfer/block-reader.ts";
+import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
+import type { CopyTarget } from "../transfer/copy.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import { Several } from "../transfer/several.ts";
 import { watchForStall } from "../transfer/stall-watch.ts";
-import type { LackingCopies, LackingCopy, PointSource } from "./lacking-copies.ts";
+import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { PointTalk } from "./point-talk.ts";
 
-export type OutgoingPointParts = {
+export type OutgoingPointParts = SnapshotParts & {
   network: Pick<Network, "dial">;
   domains: Pick<HostDomains, "describe" | "vbds">;
   metadata: Metadata;
-  paths: HostPaths;
-  clock: Clock;
   cores: SpareCores;
   faults: FaultPoints;
-  freezer: Pick<Freezer, "around" | "refuseWithout">;
+  freezer: Pick<Freezer, "refuseWithout">;
   link: { stallTimeoutMs: number };
   /** The address of the host's data listener. Throws if the host is unknown. */
   addressOf(host: string): Promise<string>;
@@ -62,30 +58,22 @@ export type PointWish = {
   limiter: RateLimiter;
   /** All schedules of the domain, for the other host to know. */
   schedules?: readonly Schedule[];
-  /** Freeze the guest's file systems for the cut. */
+  /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean;
 };
 
-/** Reads a vbd: as it is now, or as it was at the instant of the cut. */
-type ReadVbd = (vbd: VbdIndex, offset: number, target: Uint8Array) => Completion;
+type Accepted = { session: string; copies: readonly CopyAtDestination[] };
 
-/**
- * If the copy lacks more than this, blocks are sent before the cut. Else the guest could overwrite so much meanwhile that the
- * file for old contents gets full.
- */
-const CUT_BYTES_MAX = 2 * 2 ** 30;
-/** After this many passes the cut is taken, however much is left to send. */
-const PASSES_MAX = 30;
+/** If the replica lacks more than this, blocks are sent before the snapshot, so that the guest's old blocks stay few. */
+const SNAPSHOT_BYTES_MAX = 2 * 2 ** 30;
 const SHIPMENTS_MAX = 16;
 const QUESTIONS_MAX = 4;
-/** This much disk space stays free, but at most a twentieth of the file system. */
-const FREE_BYTES_MIN = 1 << 30;
 
 /** `bytesPerSecond` is undefined until this many bytes were sent. */
 const MEASURED_BYTES_MIN = 256 << 10;
 
 export class OutgoingPoint {
-  /** Why the guest's file systems were not frozen for the cut, although that was wanted. */
+  /** Why the guest's file systems were not frozen for the snapshot, although that was wanted. */
   notFrozen: string | undefined;
   readonly #parts: OutgoingPointParts;
   readonly #wish: PointWish;
@@ -102,7 +90,7 @@ export class OutgoingPoint {
 
   /** How much the copy lacks; undefined as long as that is not known. */
   get leftBytes(): number | undefined {
-    return this.#lacking && sizeOf(this.#lacking);
+    return this.#lacking && bytesOf(this.#lacking.blocks);
   }
 
   /** How fast the other host gets the blocks; undefined if too little was sent to tell. */
@@ -127,95 +115,51 @@ export class OutgoingPoint {
 
   /**
    * Sends the point. Resolves with the point and the copy's state when the other host has it durably. `nextNumber` is
-   * called just before the cut, so that attempts which do not reach the other host use no numbers.
+   * called just before the snapshot, so that attempts which do not reach the other host use no numbers.
    * Throws PointRefused, NetworkError, and errors of the disks.
    */
   async send(
     copies: LackingCopies,
     nextNumber: () => Promise<number>,
   ): Promise<{ point: Point; state: string }> {
-    const { host } = this.#wish.protection;
+    const { domain, protection, schedules, quiesce } = this.#wish;
+    const { host } = protection;
+    const { generation } = domain;
     return this.#connected(async (talk, accepted) => {
-      const { attachment, points } = copies;
-      const { domain, schedules } = this.#wish;
-      if (schedules)
-        await talk.tell({ type: "schedules", domain: domain.id, generation: domain.generation, schedules });
-      await points.begin();
-      try {
+      if (schedules) await talk.tell({ type: "schedules", domain: domain.id, generation, schedules });
+      return copies.disks.hold(async () => {
         this.#ended.signal.throwIfAborted();
-        await this.#findLacking(talk, copies, accepted);
-        const lacking = copies.of(host, accepted.session)!;
+        const lacking =
+          copies.of(host, accepted.session) ?? (await this.#findLacking(talk, copies, accepted));
         this.#lacking = lacking;
-        const readNow: ReadVbd = (vbd, offset, target) => attachment.store(vbd).read(offset, target, "bulk");
-        for (let pass = 0; pass < PASSES_MAX && sizeOf(lacking) > CUT_BYTES_MAX; pass++) {
-          await this.#sendBlocks(talk, lacking.blocks.map(cloned), readNow, (vbd, run) => {
-            lacking.blocks[vbd]!.deleteRange(run.start, run.count);
-          });
-          collect(copies, lacking, domain);
-        }
-        const point = await this.#sendCut(talk, copies, { lacking, number: await nextNumber() });
+        const point = { generation, number: 0, atMs: 0 };
+        const { isFrozen, notFrozen } = await copySnapshot(this.#parts, copies.disks, {
+          domain,
+          quiesce,
+          lacking,
+          target: this.#targetOf(talk),
+          snapshotBytesMax: SNAPSHOT_BYTES_MAX,
+          before: async () => {
+            point.number = await nextNumber();
+          },
+          atInstant: (atMs) => {
+            point.atMs = atMs;
+            copies.noteSnapshot(host, point);
+            return undefined;
+          },
+        });
+        this.notFrozen = notFrozen;
+        if (isFrozen) await talk.tell({ type: "frozen" });
+        await talk.point({ type: "point", ...point });
         const state = stateAt(accepted.session, point);
-        copies.note(host, { state, blocks: lacking.blocks });
+        copies.note(host, { ...lacking, state });
         copies.noteWhole(host);
         return { point, state };
-      } finally {
-        await points.end();
-      }
+      });
     });
   }
 
-  async #sendCut(
-    talk: PointTalk,
-    copies: LackingCopies,
-    { lacking, number }: { lacking: LackingCopy; number: number },
-  ): Promise<Point> {
-    const { paths, clock, freezer } = this.#parts;
-    const { domain, protection, quiesce } = this.#wish;
-    const { id, vbds, generation } = domain;
-    const maxBytes = Math.floor((await asideBytesMax(paths)) / vbds.length);
-    let blocks: readonly BlockBitmap[] = [];
-    const point = { generation, number, atMs: 0 };
-    const atTheInstant = (): readonly BlockBitmap[] => {
-      collect(copies, lacking, domain);
-      blocks = lacking.blocks.map(cloned);
-      point.atMs = Math.round(clock.wallMs());
-      copies.noteCut(
-        protection.host,
-        point,
-        blocks.map(({ blockCount }) => blockCount),
-      );
-      return blocks;
-    };
-    const take = (): ReturnType<PointSource["cut"]> =>
-      copies.points.cut(atTheInstant, (vbd) => ({ file: paths.asideFile(id, vbds[vbd]!.name), maxBytes }));
-    const { result: cut, notFrozen } = quiesce
-      ? await freezer.around(domain, take)
-      : { result: await take() };
-    this.notFrozen = notFrozen;
-    try {
-      await this.#sendBlocks(
-        talk,
-        blocks,
-        (...read) => cut.read(...read),
-        (vbd, run) => {
-          cut.drop(vbd, run);
-          lacking.blocks[vbd]!.deleteRange(run.start, run.count);
-        },
-      );
-    } finally {
-      await cut.end();
-    }
-    if (quiesce && notFrozen === undefined) await talk.tell({ type: "frozen" });
-    await talk.point({ type: "point", ...point });
-    return point;
-  }
-
-  async #connected<T>(
-    work: (
-      talk: PointTalk,
-      accepted: { session: string; copies: readonly CopyAtDestination[] },
-    ) => Promise<T>,
-  ): Promise<T> {
+  async #connected<T>(work: (talk: PointTalk, accepted: Accepted) => Promise<T>): Promise<T> {
     const { network, domains, addressOf, clock, cores, link } = this.#parts;
     const { domain, protection, limiter } = this.#wish;
     const { signal } = this.#ended;
@@ -251,25 +195,39 @@ export class OutgoingPoint {
     }
   }
 
-  /** Finds out what the copy lacks, unless that is known from the last point. */
-  async #findLacking(
+  /** Finds out what the replica lacks, if that is not known from the last point. */
+  async #findLacking(talk: PointTalk, copies: LackingCopies, accepted: Accepted): Promise<LackingCopy> {
+    const writes = copies.disks.writes.track();
+    try {
+      const lacking = {
+        state: accepted.session,
+        writes,
+        blocks: await this.#differences(talk, copies, accepted),
+      };
+      copies.note(this.#wish.protection.host, lacking);
+      return lacking;
+    } catch (error) {
+      writes.stop();
+      throw error;
+    }
+  }
+
+  /** Returns the blocks in which the replica may differ from the disks, apart from writes after this call began. */
+  async #differences(
     talk: PointTalk,
-    copies: LackingCopies,
-    { session: state, copies: found }: { session: string; copies: readonly CopyAtDestination[] },
-  ): Promise<void> {
+    { disks, generation: writes }: LackingCopies,
+    { session: state, copies: found }: Accepted,
+  ): Promise<BlockBitmap[]> {
     const { domain, protection } = this.#wish;
-    const { host, point } = protection;
-    if (copies.collect() && copies.of(host, state) !== undefined) return;
-    // `collect` tracks the writes from here on. `written` has all earlier ones.
-    const { attachment } = copies;
-    const written = attachment.written();
-    const untrusted = attachment.untrusted();
+    const { point } = protection;
+    const written = writes.written();
+    const untrusted = writes.untrusted();
     const log = await readGenerationLog(this.#parts.metadata, domain);
     const isOfThisStay = protection.state === state && point?.generation === domain.generation;
     const own = await this.#ownBlocksOf(talk);
     const blocks: BlockBitmap[] = [];
     for (const [vbd, copy] of found.entries()) {
-      const store = attachment.store(vbd);
+      const store = disks.store(vbd);
       // Ignore `own` if the copy's file is gone: hosts of earlier versions report their own writes even then.
       if (own !== undefined && copy.kind !== "none" && untrusted[vbd] === undefined) {
         const either = own.blocks[vbd]!;
@@ -293,7 +251,7 @@ export class OutgoingPoint {
         blocks.push(allocated ?? BlockBitmap.full(blockCountOf(store.sizeBytes)));
       }
     }
-    copies.note(host, { state, blocks });
+    return blocks;
   }
 
   /**
@@ -342,75 +300,31 @@ export class OutgoingPoint {
     return differingDigests(ours, theirs, question.start);
   }
 
-  /** Sends the blocks. `stored` is called for those that the other host has written. */
-  async #sendBlocks(
-    talk: PointTalk,
-    blocks: readonly BlockBitmap[],
-    read: ReadVbd,
-    stored: (vbd: VbdIndex, run: BlockRun) => void,
-  ): Promise<void> {
-    const { limiter, domain } = this.#wish;
-    const { clock } = this.#parts;
-    const meter = (this.#sent ??= { bytes: 0, fromMs: clock.nowMs(), untilMs: 0 });
-    const sending = new Several();
-    for (const [vbd, bitmap] of blocks.entries()) {
-      const { sizeBytes } = domain.vbds[vbd]!;
-      const store = { sizeBytes, read: (offset: number, target: Uint8Array) => read(vbd, offset, target) };
-      for (const runs of shipmentsOf(bitmap, () => limiter.pieceBytesMax / BLOCK_SIZE_BYTES)) {
-        await this.#parts.faults.point("source-point-sending");
-        const request = { ticket: ++this.#ticket, purpose: "precopy", vbd, runs } as const;
-        const message = await readBlocks(store, request);
-        // `end` must interrupt this wait, which can be long with a low rate limit.
-        await untilAborted(Promise.resolve(limiter.take(message.data.length)), this.#ended.signal);
-        const sent = talk.blocks(message).then(() => {
-          for (const run of runs) stored(vbd, run);
-          meter.bytes += message.data.length;
-          meter.untilMs = clock.nowMs();
-        });
-        sending.add(sent);
-        await sending.below(SHIPMENTS_MAX);
-      }
-    }
-    await sending.below(1);
+  /** Returns the other host as the target of a copy. */
+  #targetOf(talk: PointTalk): CopyTarget {
+    const { limiter } = this.#wish;
+    const { clock, faults } = this.#parts;
+    const meter = { bytes: 0, fromMs: Infinity, untilMs: 0 };
+    this.#sent = meter;
+    return {
+      piecesAtOnce: SHIPMENTS_MAX,
+      blocksMax: () => limiter.pieceBytesMax / BLOCK_SIZE_BYTES,
+      ...(talk.abilities.includes("holes") && { holeBlocksMax: HOLE_BLOCKS_MAX }),
+      beforeRead: () => {
+        meter.fromMs = Math.min(meter.fromMs, clock.nowMs());
+        return faults.point("source-point-sending");
+      },
+      // `end` must interrupt this wait, which can be long with a low rate limit.
+      beforeWrite: (bytes) => untilAborted(Promise.resolve(limiter.take(bytes)), this.#ended.signal),
+      write: async (vbd, piece) => {
+        const ticket = ++this.#ticket;
+        const [run] = piece.zeroes;
+        if (run !== undefined && run.count > BLOCKS_PER_MESSAGE_MAX)
+          return talk.blocks({ type: "hole", ticket, vbd, run });
+        await talk.blocks({ type: "blocks", ticket, purpose: "precopy", vbd, ...piece });
+        meter.bytes += piece.data.length;
+        meter.untilMs = clock.nowMs();
+      },
+    };
   }
-}
-
-function cloned(bitmap: BlockBitmap): BlockBitmap {
-  return bitmap.clone();
-}
-
-function sizeOf({ blocks }: LackingCopy): number {
-  return blocks.reduce((sum, { population }) => sum + population, 0) * BLOCK_SIZE_BYTES;
-}
-
-function collect(copies: LackingCopies, lacking: LackingCopy, { vbds }: DomainRecord): void {
-  if (!copies.collect()) throw new Error("the guest's last writes are not known, so the copies are compared");
-  // A vbd may have grown since the point began. The point is still whole if the copy lacks none of the new blocks.
-  for (const [vbd, { name, sizeBytes }] of vbds.entries()) {
-    if (lacking.blocks[vbd]!.next(blockCountOf(sizeBytes)) !== undefined)
-      throw new Error(`${name} has grown while the point was sent, so the point begins again`);
-  }
-}
-
-/** Splits a set of blocks into lists of runs, one for each message. */
-function* shipmentsOf(bitmap: BlockBitmap, blocksMax: () => number): Generator<BlockRun[]> {
-  let from = 0;
-  while (from < bitmap.blockCount) {
-    const runs: BlockRun[] = [];
-    let left = Math.max(1, Math.min(BLOCKS_PER_MESSAGE_MAX, Math.floor(blocksMax())));
-    while (left > 0 && from < bitmap.blockCount) {
-      const run = bitmap.nextRun(from, left);
-      from = run === undefined ? bitmap.blockCount : run.start + run.count;
-      left -= run?.count ?? 0;
-      if (run !== undefined) runs.push(run);
-    }
-    if (runs.length > 0) yield runs;
-  }
-}
-
-/** How much old data a cut may keep, without taking the disk space that this host's guests need. */
-async function asideBytesMax({ vbds }: HostPaths): Promise<number> {
-  const { bavail, blocks, bsize } = await statfs(vbds);
-  const keptBytes = Math.min(FREE_BYTES_MIN, Math.floor((blocks * bsize) / 20));
-  return Math.max(0, Math.min(CUT_BYTES_MAX, bavail * bsize - keptBytes));
 }

@@ -1,6 +1,8 @@
 /**
- * Receives one point of another host's domain into this host's copy. Before a block is overwritten, its old contents go to
- * an undo log, so that the copy can always go back to its last whole state (`copy-state.ts`).
+ * Receives one recovery point into this host's replica of another host's VM. Before a block is overwritten, its old
+ * contents go to an undo log, so that the replica can always go back to its last complete state (`copy-state.ts`).
+ *
+ * A point becomes durable in `#complete`: the disks are synced, and then `KeptPoints.advance` writes one synced batch.
  */
 
 import { randomUUID } from "node:crypto";
@@ -14,11 +16,7 @@ import {
   type PointSenderMessage,
   stateAt,
 } from "../../../protocol/points/messages.ts";
-import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { digestsOf } from "../../../storage/blocks/digests.ts";
-import { StorageError } from "../../../storage/errors.ts";
-import type { UndoStore } from "../../../storage/logs/undo-store.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -27,11 +25,10 @@ import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
 import type { FaultPoints } from "../../system/fault-points.ts";
-import { openCopy } from "../attachment/copy-attachment.ts";
 import { type CopiesParts, examineCopies } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
-import type { SharedLog } from "../domains/undo-files.ts";
+import { unlessDamaged } from "../domains/undo-files.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
@@ -45,6 +42,7 @@ import {
 } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
 import { say } from "./point-link.ts";
+import { ReplicaWriter } from "./replica-writer.ts";
 import { keepTerms } from "./terms.ts";
 
 export type ReceptionParts = CopiesParts &
@@ -66,17 +64,11 @@ export type ReceptionParts = CopiesParts &
   };
 
 type Begin = Extract<PointSenderMessage, { type: "begin" }>;
-type Blocks = Extract<PointSenderMessage, { type: "blocks" }>;
 
 type OwnBlocks = Extract<PointKeeperMessage, { type: "own-blocks" }>;
 
-type OpenVbd = { file: BlockStore; undo: (SharedLog & { store: UndoStore }) | undefined };
-
 /** Phases in a migration's journal after which the domain's owner does not change any more. */
 const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchronised"]);
-
-/** At most this many bytes may have arrived and not be written yet. Beyond that, no more messages are read. */
-const UNWRITTEN_BYTES_MAX = 32 << 20;
 
 export class PointReception {
   /** Set by `open`: the blocks that this host wrote as the domain's former owner, if they are known. */
@@ -86,16 +78,13 @@ export class PointReception {
   readonly #channel: Channel;
   readonly #begin: Begin;
   readonly #isFromFile: boolean;
-  #vbds: OpenVbd[] = [];
+  readonly #writer: ReplicaWriter;
   /** The copy's record while the point arrives. */
   #arriving: PointRecord | undefined;
   #state = "";
   /** How many points the source wants kept; undefined if it has not said that. */
   #keep: number | undefined;
   #isFrozen = false;
-  readonly #writing = new Set<Promise<void>>();
-  #unwrittenBytes = 0;
-  #failure: unknown;
 
   constructor(
     parts: ReceptionParts,
@@ -105,6 +94,10 @@ export class PointReception {
     this.#parts = parts;
     this.#channel = channel;
     this.#begin = begin;
+    this.#writer = new ReplicaWriter(parts, {
+      session: begin.migration,
+      onFailure: (error) => this.#failed(error),
+    });
   }
 
   /** Opens the copy. Returns its state, and what it contains of each vbd. Throws the reason if the point is refused. */
@@ -116,7 +109,7 @@ export class PointReception {
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
     const isExpected = isOwn && isDescribed(known!, domain);
-    // The copy's files exist, so reserve nothing. Registering still makes `room` check the free space as they grow.
+    // The copy's files exist, so reserve nothing. `ReplicaWriter` checks the free space as they grow.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
     const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#parts.self));
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
@@ -133,10 +126,10 @@ export class PointReception {
     const { vbds, created } = await prepareFiles(this.#parts, domain, () =>
       this.#markGrowing(whole, undo, held),
     );
-    for (const vbd of withFormats(domain, vbds)) this.#vbds.push({ file: openCopy(vbd), undo: undefined });
+    this.#writer.open(withFormats(domain, vbds));
     const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
     // With a damaged log the copy cannot go back any more, so it is like a first copy.
-    if (whole !== undefined && !(await this.#openLogs(logs))) whole = undefined;
+    if (whole !== undefined && !(await this.#writer.openLogs(kept.logs, logs))) whole = undefined;
     const isAsLeft = record !== undefined && !isTouched && created.length === 0;
     if (isAsLeft && haveSameVbds(known!, domain)) this.ownBlocks = ownBlocksOf(held);
     await this.#markReceiving({
@@ -150,31 +143,20 @@ export class PointReception {
     return { session: this.#state, copies };
   }
 
-  /** Opens the undo logs in these files, or creates them. Returns false if one is damaged. */
-  async #openLogs(files: readonly string[]): Promise<boolean> {
-    for (const [index, vbd] of this.#vbds.entries()) {
-      const { file } = vbd;
-      const shared = await this.#parts.kept.logs.open(files[index]!, file.sizeBytes).catch(unlessDamaged);
-      if (shared === undefined) break;
-      vbd.undo = { ...shared, store: shared.log.over(file) };
-    }
-    if (this.#vbds.every(({ undo }) => undo !== undefined)) return true;
-    for (const vbd of this.#vbds) {
-      await vbd.undo?.release();
-      vbd.undo = undefined;
-    }
-    return false;
-  }
-
   async received(message: PointSenderMessage): Promise<void> {
-    if (this.#failure !== undefined) throw this.#failure;
+    this.#writer.refuseFailed();
     switch (message.type) {
       case "blocks":
-        return this.#store(message);
+      case "hole": {
+        const { ticket, vbd } = message;
+        const stored = (): Promise<void> => say(this.#channel, { type: "stored", ticket });
+        if (message.type === "blocks") return this.#writer.write(vbd, message, stored);
+        return this.#writer.punch(vbd, message.run, stored);
+      }
       case "ask-hashes": {
-        await this.#written();
+        await this.#writer.idle();
         const { vbd, level, start, count } = message;
-        const digests = await digestsOf(this.#vbds[vbd]!.file, { level, start, count });
+        const digests = await digestsOf(this.#writer.store(vbd), { level, start, count });
         return say(this.#channel, { type: "hashes", vbd, level, start, digests });
       }
       case "schedules": {
@@ -199,8 +181,7 @@ export class PointReception {
   }
 
   async close(): Promise<void> {
-    await Promise.allSettled(this.#writing);
-    await this.#closeFiles();
+    await this.#writer.close();
     await this.#noteLeft();
     this.#parts.room.leave(this.#begin.migration);
   }
@@ -357,53 +338,10 @@ export class PointReception {
     this.#arriving = marks.point;
   }
 
-  async #store(message: Blocks): Promise<void> {
-    const { data, zeroes, runs } = message;
-    const bytes = data.length + blocksIn(zeroes) * BLOCK_SIZE_BYTES;
-    this.#unwrittenBytes += bytes;
-    const writing: Promise<void> = this.#write(message)
-      .catch((error: unknown) => this.#failed(error))
-      .finally(() => {
-        this.#unwrittenBytes -= bytes;
-        this.#writing.delete(writing);
-      });
-    this.#writing.add(writing);
-    while (this.#unwrittenBytes > UNWRITTEN_BYTES_MAX) await Promise.race(this.#writing);
-    if (runs.length + zeroes.length === 0) throw new Error("a message without blocks");
-  }
-
-  async #write({ ticket, vbd, runs, zeroes, data }: Blocks): Promise<void> {
-    const { faults, room } = this.#parts;
-    const { file, undo } = this.#vbds[vbd]!;
-    await faults.point("destination-point-arriving");
-    await room.arrived(this.#begin.migration, data.length);
-    // One sync of the undo log is enough for the whole message.
-    await undo?.store.save([...runs, ...zeroes]);
-    const store = undo?.store ?? file;
-    let from = 0;
-    for (const run of runs) {
-      const { offset, length } = byteRangeOf(run, store.sizeBytes);
-      await store.write(offset, data.subarray(from, from + length));
-      from += length;
-    }
-    for (const run of zeroes) {
-      const { offset, length } = byteRangeOf(run, store.sizeBytes);
-      await store.writeZeroes(offset, length, { mayUnmap: true });
-    }
-    await say(this.#channel, { type: "stored", ticket });
-  }
-
   /** Tells the source why the point cannot go on. What has arrived stays, and the next attempt continues from there. */
   async #failed(error: unknown): Promise<void> {
-    if (this.#failure !== undefined) return;
-    this.#failure = error;
     await say(this.#channel, { type: "failed", ...refusalOf(error) }).catch(() => undefined);
     this.#channel.abort(new Error(messageOf(error)));
-  }
-
-  async #written(): Promise<void> {
-    await Promise.all(this.#writing);
-    if (this.#failure !== undefined) throw this.#failure;
   }
 
   async #complete({ generation, number, atMs }: Point): Promise<void> {
@@ -412,11 +350,10 @@ export class PointReception {
     const { whole: from, arriving } = this.#arriving ?? {};
     if (generation !== this.#begin.generation || arriving === undefined)
       throw new Error("this point was not expected");
-    await this.#written();
-    await Promise.all(this.#vbds.map(({ file }) => file.flush()));
+    await this.#writer.flush();
     await faults.point("destination-point-before-whole");
-    const changed = this.#vbds.flatMap(({ undo }) => (undo === undefined ? [] : [undo.log.blocks]));
-    await this.#closeFiles();
+    const changed = this.#writer.changed;
+    await this.#writer.close();
     const point = { generation, number, atMs };
     if (from !== undefined) await beforeWhole?.(domain.id, { from, to: point, changed });
     const whole = { generation: generation - 1, point };
@@ -439,21 +376,6 @@ export class PointReception {
         log.warn("an older point could not be dropped", { domain: domain.id, error }),
       );
   }
-
-  async #closeFiles(): Promise<void> {
-    const vbds = this.#vbds;
-    this.#vbds = [];
-    for (const { file, undo } of vbds) {
-      await undo?.store.close();
-      await undo?.release();
-      await file.close();
-    }
-  }
-}
-
-/** Rethrows all errors but that of a damaged undo log. */
-function unlessDamaged(error: unknown): undefined {
-  if (!(error instanceof StorageError) || error.code !== "STORAGE_CORRUPT") throw error;
 }
 
 function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined {
@@ -494,8 +416,4 @@ function wholeOf(copies: readonly CopyAtDestination[]): WholeState | undefined {
   const generations = copies.map((copy) => (copy.kind === "replica" ? copy.generation : 0));
   const [generation = 0] = generations;
   return generation > 0 && generations.every((each) => each === generation) ? { generation } : undefined;
-}
-
-function blocksIn(runs: readonly BlockRun[]): number {
-  return runs.reduce((sum, { count }) => sum + count, 0);
 }

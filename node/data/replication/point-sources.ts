@@ -11,23 +11,31 @@ import { blockCountOf } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { openResting } from "../domains/resting-domain.ts";
 import { changeOf } from "../domains/vbd-identity.ts";
-import { LackingCopies, type PointSource } from "./lacking-copies.ts";
+import { stoppedDisks } from "../snapshot/disks.ts";
+import { LackingCopies } from "./lacking-copies.ts";
 import { changeTerms } from "./terms.ts";
 
 export type PointSourcesParts = { self: string; metadata: Metadata; domains: HostDomains };
 
 /** `closedAs`: the vbds' records, with their identities, as they were just after the guest ended. */
-type Known = { copies: LackingCopies; generation: number; closedAs?: Promise<readonly VbdRecord[]> };
+type Known = {
+  attachment: Attachment;
+  copies: LackingCopies;
+  generation: number;
+  closedAs?: Promise<readonly VbdRecord[]>;
+};
 
 type Rest = NonNullable<TermsRecord["rest"]>;
 
 export class PointSources {
   readonly #parts: PointSourcesParts;
   readonly #known = new Map<string, Known>();
+  /** Several hosts may get their last point at the same time, and each adds itself to the list. */
+  readonly #noting = new Turns();
 
   constructor(parts: PointSourcesParts) {
     this.#parts = parts;
@@ -37,10 +45,10 @@ export class PointSources {
   running(id: string): LackingCopies | undefined {
     const attachment = this.#parts.domains.vbds.attachment(id);
     if (attachment?.points === undefined) return undefined;
-    const known = this.#known.get(id)?.copies;
-    if (known?.attachment === attachment) return known;
-    const copies = new LackingCopies(attachment, attachment.points);
-    this.#known.set(id, { copies, generation: attachment.generation });
+    const known = this.#known.get(id);
+    if (known?.attachment === attachment) return known.copies;
+    const copies = LackingCopies.ofRunning(attachment);
+    this.#known.set(id, { attachment, copies, generation: attachment.generation });
     return copies;
   }
 
@@ -49,7 +57,7 @@ export class PointSources {
     const { domains, metadata } = this.#parts;
     const known = this.#known.get(id);
     const attachment = domains.vbds.attachment(id);
-    if (known === undefined || attachment === known.copies.attachment) return;
+    if (known === undefined || attachment === known.attachment) return;
     if (attachment !== undefined) this.#known.delete(id);
     else known.closedAs ??= metadata.vbds.list(id).catch(() => []);
   }
@@ -59,24 +67,23 @@ export class PointSources {
   }
 
   /**
-   * Opens the disks of a domain that is off. The caller holds the domain's lock, and closes the attachment. `rest`: what
+   * Opens the disks of a domain that is off. The caller holds the domain's lock, and closes `copies.disks`. `rest`: what
    * `noteRest` needs afterwards.
    */
   async resting(record: DomainRecord): Promise<{ copies: LackingCopies; rest: Omit<Rest, "points"> }> {
     const { domains } = this.#parts;
     await domains.closeLeft(record);
     this.changed(record.id);
-    const attachment = await openResting(domains, record);
-    try {
-      const before = await this.#closed(record);
-      const source = restingSource(attachment, record);
-      const copies = new LackingCopies(attachment, source, before);
-      const identities = (await domains.vbds.vbdsOf(record)).map(({ identity }) => identity ?? {});
-      return { copies, rest: { identities, described: this.#described(record) } };
-    } catch (error) {
-      await attachment.close();
-      throw error;
-    }
+    const { written, untrusted } = await domains.writesNow(record);
+    const before = await this.#closed(record);
+    before?.disks.writes.finish();
+    const identities = (await domains.vbds.vbdsOf(record)).map(({ identity }) => identity ?? {});
+    const disks = await stoppedDisks(domains, record, { isSinceClosed: true, writes: before?.disks.writes });
+    const generation = { written: () => written.map((blocks) => blocks.clone()), untrusted: () => untrusted };
+    return {
+      copies: new LackingCopies(disks, generation, before),
+      rest: { identities, described: this.#described(record) },
+    };
   }
 
   /** Stores that a host got this point while the domain was off. It needs no further point until the domain changes. */
@@ -85,11 +92,13 @@ export class PointSources {
     rest: Omit<Rest, "points">,
     got: Rest["points"][number],
   ): Promise<void> {
-    const others = (await this.#rest(record))?.points.filter(({ host }) => host !== got.host) ?? [];
-    await changeTerms(this.#parts, record, (terms) => ({
-      ...terms,
-      rest: { ...rest, points: [...others, got] },
-    }));
+    await this.#noting.run(async () => {
+      const others = (await this.#rest(record))?.points.filter(({ host }) => host !== got.host) ?? [];
+      await changeTerms(this.#parts, record, (terms) => ({
+        ...terms,
+        rest: { ...rest, points: [...others, got] },
+      }));
+    });
   }
 
   /** Whether the domain is off, and nothing has changed since the host got this point. */
@@ -111,7 +120,7 @@ export class PointSources {
     const known = this.#known.get(record.id);
     const vbds = await known?.closedAs;
     if (vbds === undefined || known?.generation !== record.generation) return undefined;
-    const sizes = known.copies.points.uncollected()?.map(({ blockCount }) => blockCount);
+    const sizes = known.copies.disks.writes.blockCounts;
     if (`${sizes}` !== `${record.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes))}`) return undefined;
     const identities = record.vbds.map(({ name }) => vbds.find((vbd) => vbd.name === name)?.identity);
     return (await this.#areUnchanged(record, identities)) ? known.copies : undefined;
@@ -143,22 +152,4 @@ export class PointSources {
 
 function noBlocks({ vbds }: DomainRecord): BlockBitmap[] {
   return vbds.map(({ sizeBytes }) => new BlockBitmap(blockCountOf(sizeBytes)));
-}
-
-/** No guest writes, so the cut just reads the disks. The cut's `end` rejects if another program has written to them. */
-function restingSource(attachment: Attachment, record: DomainRecord): PointSource {
-  return {
-    begin: async () => undefined,
-    end: async () => undefined,
-    writtenSince: () => noBlocks(record),
-    uncollected: () => noBlocks(record),
-    cut: async (blocks) => {
-      blocks();
-      return {
-        read: (vbd, offset, target) => attachment.store(vbd).read(offset, target, "bulk"),
-        drop: () => undefined,
-        end: async () => void (await attachment.fence()),
-      };
-    },
-  };
 }

@@ -52,7 +52,7 @@ export class PointTalk {
   }
 
   /** Resolves when the other host has written the blocks. */
-  async blocks(message: Extract<PointSenderMessage, { type: "blocks" }>): Promise<void> {
+  async blocks(message: Extract<PointSenderMessage, { type: "blocks" | "hole" }>): Promise<void> {
     await this.#ask(message, "stored", keyOf({ type: "stored", ticket: message.ticket }));
   }
 

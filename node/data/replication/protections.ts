@@ -1,6 +1,7 @@
 /**
- * Keeps fresh copies of this host's domains on other hosts. Each protection has its own schedule, and each domain sends one
- * point at a time. A point never runs beside a migration of its domain. A domain that is off gets one last point.
+ * Replicates this host's VMs to other hosts. Each replica has its own schedule, and gets its recovery points
+ * independently of the other replicas, of exports and of backups. No point is sent while the VM migrates. A stopped VM
+ * gets one last point.
  */
 
 import { backOffMs } from "../../../protocol/back-off.ts";
@@ -15,6 +16,7 @@ import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { ProtectionLook, ProtectionWish } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import type { Disks } from "../snapshot/disks.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { greet, tellSchedules } from "./keeper-questions.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
@@ -38,8 +40,11 @@ export type ProtectionsParts = OutgoingPointParts &
     changed(domain: string): void;
   };
 
-/** The work that uses the domain's disks now: a point (`schedule` is set), or a caller of `lend` (it is not). */
-type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
+/** Work that reads the VM's disks now: a point for `host`, or a caller of `lend`, which has no `host`. */
+type Running = { host?: string; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
+
+/** While this exists, no point is sent to `host`. Without `host`, nothing may read the VM's disks. */
+type Bar = { host: string | undefined };
 
 /**
  * The wait after a failed attempt doubles from one second, up to this time or the schedule's interval, if that is
@@ -47,14 +52,19 @@ type Running = { schedule?: Schedule; point?: OutgoingPoint; stop: AbortControll
  */
 const RETRY_MS = 15_000;
 
+const DISKS_NEEDED = "the domain's disks are needed for something else";
+
+/** Stands for all hosts with replicas, but not for backups. No host has this id. */
+const EVERY_HOST = "*";
+
 export class Protections {
   readonly #parts: ProtectionsParts;
   readonly #sources: PointSources;
   readonly #schedules = new Map<string, Map<string, Schedule>>();
-  readonly #running = new Map<string, Running>();
+  readonly #running = new Map<string, Set<Running>>();
   readonly #timers = new Map<string, NodeJS.Timeout>();
-  /** The domains of which no point may be taken now, each with the number of `without` calls in progress. */
-  readonly #barred = new Map<string, number>();
+  /** Per VM: one entry for each `without` call in progress. */
+  readonly #bars = new Map<string, Set<Bar>>();
   /** The highest number that a point of the domain has had. */
   readonly #numbers = new Map<string, number>();
   /** Per domain: the generation whose schedules were read. */
@@ -113,7 +123,9 @@ export class Protections {
       );
     if (quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
     if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
-      await this.without(id, async () => greet(this.#parts, await this.#described(id), { host, keep, name }));
+      await this.#without(id, host, async () =>
+        greet(this.#parts, await this.#described(id), { host, keep, name }),
+      );
     const more = { ...(keep > 1 && { keep }), ...(quiesce && { quiesce }) };
     await changeTerms(this.#parts, domain, (terms) => {
       return {
@@ -148,7 +160,7 @@ export class Protections {
     const domain = await domains.mine(query);
     const { id } = domain;
     await this.#load(id);
-    return this.without(id, async () => {
+    return this.#without(id, host ?? EVERY_HOST, async () => {
       const all = (await metadata.protections.list(id)).filter(isScheduled);
       const ended = all.filter((each) => host === undefined || each.host === host);
       for (const { everyMs: _everyMs, ...record } of ended) {
@@ -162,24 +174,23 @@ export class Protections {
 
   /** What is known of the copies that are kept fresh. Empty for a domain without protection. */
   look(domain: string): readonly ProtectionLook[] {
-    const running = this.#running.get(domain);
-    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) =>
-      lookOf(
-        schedule,
-        running?.schedule === schedule ? running.point : undefined,
-        this.#sources.running(domain),
-      ),
-    );
+    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) => {
+      const { host } = schedule.record;
+      const look = lookOf(schedule, this.#sending(domain, host)?.point, this.#sources.running(domain));
+      return this.#isBarred(domain, host) ? { ...look, problem: DISKS_NEEDED } : look;
+    });
   }
 
   /** Tries once to send each point of the domain that is due, and resolves when these attempts have ended. */
   async catchUp(domain: string): Promise<void> {
     await this.#load(domain);
-    for (const schedule of [...(this.#schedules.get(domain)?.values() ?? [])]) {
-      while (this.#running.has(domain)) await this.#running.get(domain)!.ended;
-      if (this.#isStopped || this.#barred.has(domain)) return;
+    const catchUp = async (host: string): Promise<void> => {
+      while (this.#sending(domain, host) !== undefined) await this.#sending(domain, host)!.ended;
+      const schedule = this.#schedules.get(domain)?.get(host);
+      if (schedule === undefined || this.#isStopped || this.#isBarred(domain, host)) return;
       if (schedule.dueAtMs <= this.#parts.clock.nowMs()) await this.#begin(schedule);
-    }
+    };
+    await Promise.all([...(this.#schedules.get(domain)?.keys() ?? [])].map(catchUp));
   }
 
   /** Runs `remove`, which purges or releases the domain. Then tells the hosts with copies that no more points come. */
@@ -211,62 +222,72 @@ export class Protections {
     return ownEndOf(this.#parts, this.#sources, { known, owner });
   }
 
-  /** Ends the domain's point that is being sent, and runs `work` before another one can begin. */
-  async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
-    this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
-    // The domain is barred now, so this only cancels its timer.
-    this.#plan(domain);
-    try {
-      await this.#end(domain, "the domain's disks are needed for something else");
-      return await work();
-    } finally {
-      const left = this.#barred.get(domain)! - 1;
-      if (left > 0) this.#barred.set(domain, left);
-      else this.#barred.delete(domain);
-      this.#plan(domain);
-    }
+  /** Ends the VM's points that are being sent, and its backups. Runs `work` before others can begin. */
+  without<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    return this.#without(domain, undefined, work);
   }
 
   /**
-   * Lets `work` take cuts of a running domain, instead of points. `without` aborts the signal, and waits for `work`. Throws
-   * DOMAIN_STATE if the domain is off, or its disks are needed for something else.
+   * Lets `work` take snapshots of a running VM, beside its points and other readers. `without` aborts the signal, and
+   * waits for `work`. Throws DOMAIN_STATE if the VM is off, or its disks are needed for something else.
    */
   async lend<T>(
     domain: string,
-    work: (loan: { copies: LackingCopies; signal: AbortSignal }) => Promise<T>,
+    work: (loan: { disks: Disks; signal: AbortSignal }) => Promise<T>,
   ): Promise<T> {
     const { domains, isMoving } = this.#parts;
     const { name } = await domains.mine(domain);
     const refused = (state: string): NodeError =>
       new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "running" });
-    const isLent = (): boolean =>
-      this.#running.has(domain) && this.#running.get(domain)!.schedule === undefined;
-    if (isLent()) throw refused("being read already");
-    const { done } = await this.without(domain, async () => {
-      const copies = this.#sources.running(domain);
-      if (copies === undefined) throw refused("off");
-      if (isMoving(domain)) throw refused("migrating");
-      if (isLent() || this.#barred.get(domain)! > 1 || this.#isStopped) throw refused("busy");
-      const stop = new AbortController();
-      const done = work({ copies, signal: stop.signal });
-      const ended = Promise.allSettled([done]).then(() => this.#free(domain));
-      this.#running.set(domain, { stop, ended });
-      return { done };
-    });
-    return done;
+    const copies = this.#sources.running(domain);
+    if (copies === undefined) throw refused("off");
+    if (isMoving(domain)) throw refused("migrating");
+    if (this.#isBarred(domain, undefined) || this.#isStopped) throw refused("busy");
+    return this.#run(domain, {}, ({ stop }) => work({ disks: copies.disks, signal: stop.signal }));
   }
 
-  async #end(domain: string, reason: string): Promise<void> {
-    const running = this.#running.get(domain);
-    if (running === undefined) return;
-    running.stop.abort(new Error(reason));
-    running.point?.end(running.stop.signal.reason as Error);
-    await running.ended;
-  }
-
-  #free(domain: string): void {
-    this.#running.delete(domain);
+  /** Like `without`. With `host`, only that host's points are ended and held back. */
+  async #without<T>(domain: string, host: string | undefined, work: () => Promise<T>): Promise<T> {
+    const bar: Bar = { host };
+    addTo(this.#bars, domain, bar);
     this.#plan(domain);
+    try {
+      await this.#end(domain, DISKS_NEEDED, bar);
+      return await work();
+    } finally {
+      removeFrom(this.#bars, domain, bar);
+      this.#plan(domain);
+    }
+  }
+
+  #isBarred(domain: string, host: string | undefined): boolean {
+    return [...(this.#bars.get(domain) ?? [])].some((bar) => covers(bar, host));
+  }
+
+  #sending(domain: string, host: string): Running | undefined {
+    return [...(this.#running.get(domain) ?? [])].find((running) => running.host === host);
+  }
+
+  /** Runs `work` as a reader of the VM's disks. */
+  #run<T>(domain: string, about: Pick<Running, "host">, work: (running: Running) => Promise<T>): Promise<T> {
+    const ended = Promise.withResolvers<void>();
+    const running: Running = { ...about, stop: new AbortController(), ended: ended.promise };
+    addTo(this.#running, domain, running);
+    this.#plan(domain);
+    return work(running).finally(() => {
+      removeFrom(this.#running, domain, running);
+      this.#plan(domain);
+      ended.resolve();
+    });
+  }
+
+  async #end(domain: string, reason: string, bar: Bar = { host: undefined }): Promise<void> {
+    const ending = [...(this.#running.get(domain) ?? [])].filter(({ host }) => covers(bar, host));
+    for (const { stop, point } of ending) {
+      stop.abort(new Error(reason));
+      point?.end(stop.signal.reason as Error);
+    }
+    await Promise.all(ending.map(({ ended }) => ended));
   }
 
   /** Brings the schedules in memory up to date with where the domain is, and whether it runs. */
@@ -328,14 +349,16 @@ export class Protections {
     return all.get(host)!;
   }
 
-  /** Sets the timer for the domain's next point, unless the domain is busy or barred. */
+  /** Sets the timer for the VM's next point. Leaves out hosts that are getting one, or are barred. */
   #plan(domain: string): void {
     clearTimeout(this.#timers.get(domain));
     this.#timers.delete(domain);
-    if (this.#isStopped || this.#running.has(domain) || this.#barred.has(domain)) return;
-    const [next] = [...(this.#schedules.get(domain)?.values() ?? [])].toSorted(
-      (a, b) => a.dueAtMs - b.dueAtMs,
-    );
+    if (this.#isStopped) return;
+    const [next] = [...(this.#schedules.get(domain)?.values() ?? [])]
+      .filter(
+        ({ record: { host } }) => this.#sending(domain, host) === undefined && !this.#isBarred(domain, host),
+      )
+      .sort((a, b) => a.dueAtMs - b.dueAtMs);
     if (next === undefined) return;
     const inMs = Math.max(0, next.dueAtMs - this.#parts.clock.nowMs());
     // A timer cannot wait for more than 24 days.
@@ -344,11 +367,8 @@ export class Protections {
   }
 
   #begin(schedule: Schedule): Promise<void> {
-    clearTimeout(this.#timers.get(schedule.record.domain));
-    const running: Running = { schedule, stop: new AbortController(), ended: Promise.resolve() };
-    this.#running.set(schedule.record.domain, running);
-    running.ended = this.#attempt(schedule, running);
-    return running.ended;
+    const { domain, host } = schedule.record;
+    return this.#run(domain, { host }, (running) => this.#attempt(schedule, running));
   }
 
   async #attempt(schedule: Schedule, running: Running): Promise<void> {
@@ -370,7 +390,6 @@ export class Protections {
       clock.nowMs() + backOffMs(schedule.failures, { firstMs: 500, maxMs: Math.min(everyMs, RETRY_MS) });
     // If a point took longer than the interval, the next one begins at once.
     schedule.dueAtMs = schedule.failures > 0 ? retryAtMs : Math.min(schedule.dueAtMs, beganMs + everyMs);
-    this.#free(domain);
   }
 
   /** Sends a point. Returns why there is none to send; undefined when the other host has it. */
@@ -405,7 +424,7 @@ export class Protections {
     if (resting === undefined) return "the domain is starting";
     const { copies, rest } = resting;
     const last = await this.#sendFrom(copies, { schedule, running, domain }).finally(() =>
-      copies.attachment.close(),
+      copies.disks.close(),
     );
     await this.#sources.noteRest(domain, rest, { host, point: last });
     schedule.isLast = true;
@@ -433,14 +452,17 @@ export class Protections {
     const { metadata, changed } = this.#parts;
     const { record: protection, limiter, more } = schedule;
     const schedules = await schedulesOf(this.#parts, domain.id);
-    const quiesce = more.quiesce === true && !isOffState(domain.state);
+    const quiesce = more.quiesce === true;
     const point = new OutgoingPoint(this.#parts, { domain, protection, limiter, schedules, quiesce });
     running.point = point;
     running.stop.signal.throwIfAborted();
     const sent = await point.send(copies, async () => {
       const number = await this.nextNumber(domain.id);
       // Store the number before it is used: the other host takes a repeated number as a sign of a restored backup.
-      await changeTerms(this.#parts, domain, (terms) => ({ ...terms, number }));
+      await changeTerms(this.#parts, domain, (terms) => ({
+        ...terms,
+        number: Math.max(number, terms.number ?? 0),
+      }));
       return number;
     });
     const isFirst = schedule.record.point?.generation !== sent.point.generation;
@@ -476,4 +498,19 @@ export class Protections {
     const record = await metadata.domains.get(domain).catch(() => undefined);
     return problemOf(error, { domain: record?.name ?? domain, host: await nameOf(host).catch(() => host) });
   }
+}
+
+/** Whether the bar holds for the points of `host`; for an undefined `host`, whether it holds for backups. */
+function covers(bar: Bar, host: string | undefined): boolean {
+  return bar.host === undefined || (host !== undefined && (bar.host === EVERY_HOST || bar.host === host));
+}
+
+function addTo<T>(sets: Map<string, Set<T>>, domain: string, item: T): void {
+  sets.set(domain, (sets.get(domain) ?? new Set<T>()).add(item));
+}
+
+function removeFrom<T>(sets: Map<string, Set<T>>, domain: string, item: T): void {
+  const set = sets.get(domain);
+  set?.delete(item);
+  if (set?.size === 0) sets.delete(domain);
 }

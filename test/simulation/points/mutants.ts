@@ -14,8 +14,8 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   {
     name: "a point is whole before its blocks are synced",
     file: `${FOLDER}/point-reception.ts`,
-    find: "await Promise.all(this.#vbds.map(({ file }) => file.flush()));",
-    replace: "",
+    find: "await this.#writer.flush();",
+    replace: "await this.#writer.idle();",
   },
   {
     name: "a cut point is not undone",
@@ -73,9 +73,21 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   },
   {
     name: "a migration does not get the writes since the last cut",
-    file: `${FOLDER}/lacking-copies.ts`,
-    find: "addTo(blocks, uncollected[vbd]!);",
-    replace: "",
+    file: "node/data/snapshot/write-tracking.ts",
+    find: "addTo(blocks, uncollected);",
+    replace: "blocks;",
+  },
+  {
+    name: "one reader takes the guest's writes away from the others",
+    file: "node/data/snapshot/write-tracking.ts",
+    find: "track(): WriteTracker {\n    this.#add(this.#source.writtenSince());",
+    replace: "track(): WriteTracker {\n    this.#source.writtenSince();",
+  },
+  {
+    name: "only one of several snapshots keeps what the guest overwrites",
+    file: "storage/blocks/cut-store.ts",
+    find: "for (const cut of this.#cuts) {",
+    replace: "for (const cut of [...this.#cuts].slice(0, 1)) {",
   },
   {
     name: "a domain that is off counts as unchanged although it ran again",

@@ -8,9 +8,11 @@
 
 import { statSync } from "node:fs";
 import { makeDomainFolder } from "../../../node/config/host-paths.ts";
+import type { Attachment } from "../../../node/data/attachment/attachment.ts";
 import { resizeVbd } from "../../../node/data/domains/resize-vbd.ts";
 import { identified } from "../../../node/data/domains/vbd-identity.ts";
 import type { PinnedPoint } from "../../../node/data/replication/point-pins.ts";
+import { runningDisks } from "../../../node/data/snapshot/disks.ts";
 import type { HeldPoint } from "../../../node/ipc/held-points.ts";
 import { MemoryHub } from "../../../node/network/memory-network.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
@@ -212,6 +214,13 @@ export class World {
     const { machine, domains, guest } = host;
     const attachment = domains.vbds.attachment(ID);
     if (guest !== "running" || attachment === undefined || machine.isDead) return;
+    // A point for another host must not be taken between the write and its entry in `#truth`.
+    await runningDisks(attachment).turns.run(() => this.#writeTo(host, attachment));
+  }
+
+  async #writeTo(host: Host, attachment: Attachment): Promise<void> {
+    const { machine } = host;
+    if (machine.isDead) return;
     const random = this.#random;
     const { stepsLeft } = machine;
     machine.stepsLeft = Number.POSITIVE_INFINITY;

@@ -6,6 +6,7 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { CutStore } from "../../../storage/blocks/cut-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { SpaceMeter } from "../../../storage/files/free-space.ts";
 import {
   blockStoreContract,
   bytesOf,
@@ -23,7 +24,10 @@ afterAll(() => rmSync(directory, { recursive: true }));
 let count = 0;
 const newPath = () => join(directory, `file-${count++}`);
 const at = (index: number) => index * BLOCK_SIZE_BYTES;
-const aside = (blocks = 1000) => ({ file: newPath(), maxBytes: at(blocks) });
+const aside = (blocks = 1000) => {
+  const meter = new SpaceMeter(() => at(blocks));
+  return { file: newPath(), mayAdd: (bytes: number) => meter.take(bytes) };
+};
 const all = (sizeBytes = SIZE_BYTES) => BlockBitmap.full(blockCountOf(sizeBytes));
 const newFile = (options: { sizeBytes: number }) => FileBlockStore.create(newPath(), options);
 
@@ -99,7 +103,7 @@ describe("cut: a vbd's contents at one instant, while the guest writes on", () =
   it("a full aside file, or one that cannot be written, breaks the cut and not the guest's write", async () => {
     for (const [place, code] of [
       [aside(3), "STORAGE_CUT_FULL"],
-      [{ file: "/dev/null/x", maxBytes: at(100) }, "STORAGE_IO"],
+      [{ file: "/dev/null/x", mayAdd: () => true }, "STORAGE_IO"],
     ] as const) {
       const { store } = await filled(new MemoryBlockStore({ sizeBytes: SIZE_BYTES }));
       const cut = store.cut(all(), place);
@@ -139,6 +143,22 @@ describe("cut: a vbd's contents at one instant, while the guest writes on", () =
     await store.close();
   });
 
+  it("several cuts each keep their own instant, also with one file name, and one that breaks spares the others", async () => {
+    const { store, before } = await filled(new MemoryBlockStore({ sizeBytes: SIZE_BYTES }));
+    const place = aside();
+    const first = store.cut(all(), place);
+    await store.write(0, pattern(at(2), 2));
+    const between = await bytesOf(store);
+    const [second, small] = [store.cut(all(), place), store.cut(all(), aside(1))];
+    await store.write(at(1), pattern(at(3), 3));
+    expect(small.broken).toMatchObject({ code: "STORAGE_CUT_FULL" });
+    expectSameBytes(await contentsOf(first), before);
+    await first.end();
+    await store.write(at(9), pattern(at(1), 4));
+    expectSameBytes(await contentsOf(second), between);
+    await store.close();
+  });
+
   it("a cut leaves no file behind, replaces one that a killed daemon left, and can be ended twice, also late", async () => {
     const { store, before } = await filled(new MemoryBlockStore({ sizeBytes: SIZE_BYTES }));
     const place = aside();
@@ -147,7 +167,6 @@ describe("cut: a vbd's contents at one instant, while the guest writes on", () =
     await store.write(0, pattern(at(1), 2));
     expect(readdirSync(directory)).not.toContain(place.file.split("/").at(-1));
     expectSameBytes(await contentsOf(cut), before);
-    expect(() => store.cut(all(), aside())).toThrow("has not ended");
     await store.close();
     await Promise.all([cut.end(), cut.end()]);
     expect(() => cut.read(0, new Uint8Array(1))).toThrow("STORAGE_CLOSED");

@@ -112,7 +112,7 @@ describe("a view of a point", () => {
 
 it("a cut counts blocks as data that the guest has discarded since", async () => {
   const store = new CutStore((await filledCopy()).copy);
-  const cut = store.cut(BlockBitmap.full(21), { file: newPath(), maxBytes: SIZE_BYTES });
+  const cut = store.cut(BlockBitmap.full(21), { file: newPath(), mayAdd: () => true });
   await store.trim(2 * B, 3 * B);
   expect(await holesOf(store)).toEqual([
     [2, 5],

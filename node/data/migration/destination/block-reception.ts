@@ -11,8 +11,8 @@ import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import { digestsOf } from "../../../../storage/blocks/digests.ts";
 import type { Copies } from "../../attachment/attachment.ts";
+import { FlushBehind } from "../../transfer/flush-behind.ts";
 import type { DestinationRun } from "./destination-parts.ts";
-import { FlushBehind } from "./flush-behind.ts";
 
 /**
  * At most this many bytes of blocks may have arrived and not be stored yet. Beyond that, no more messages are read

@@ -14,7 +14,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { NbdAttachment, readersNameOf } from "../../../../node/data/attachment/nbd-attachment.ts";
-import { LackingCopies } from "../../../../node/data/replication/lacking-copies.ts";
+import { runningDisks } from "../../../../node/data/snapshot/disks.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
@@ -59,16 +59,13 @@ test("what a copy lacks stays known when the vbd of a qcow2 image grows", async 
   const count = blockCountOf(VBD_BYTES);
   const write = (vbd: number, block: number) =>
     attachment.store(vbd).write(block * BLOCK_SIZE_BYTES, Buffer.alloc(BLOCK_SIZE_BYTES, 1));
-  const copies = new LackingCopies(attachment, attachment.points);
-  copies.collect();
-  copies.note("beta", { state: "1", blocks: folder.vbds.map(() => new BlockBitmap(count)) });
+  const writes = runningDisks(attachment).writes.track();
   await write(0, 7);
   // The second file has become longer than its vbd.
   truncateSync(folder.vbds[1]!.path, VBD_BYTES + BLOCK_SIZE_BYTES);
   await attachment.grow([2 * VBD_BYTES, 2 * VBD_BYTES]);
   await write(0, count + 5);
-  expect(copies.collect()).toBe(true);
-  expect(copies.of("beta", "1")?.blocks.map((blocks) => [...blocks])).toEqual([[7, count + 5], [count]]);
+  expect(writes.take()?.map((blocks) => [...blocks])).toEqual([[7, count + 5], [count]]);
 });
 
 describe("if an attachment is opened before its domain has arrived", () => {

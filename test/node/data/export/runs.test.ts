@@ -9,6 +9,7 @@ import { FileWriter } from "../../../../node/data/export/file/file-writer.ts";
 import type { ImportSource } from "../../../../node/data/export/file-link.ts";
 import { importFile } from "../../../../node/data/export/import-run.ts";
 import { KeptPoints } from "../../../../node/data/replication/kept-points.ts";
+import { stoppedDisks } from "../../../../node/data/snapshot/disks.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
 let hosts: TwoHosts;
@@ -55,7 +56,6 @@ async function exportDomain(
     // Each step seems to take a minute.
     clock: { nowMs: () => (nowMs += 60_000), wallMs: Date.now },
     faults: { point: () => beforePiece?.() },
-    protections: { without: (_domain, work) => work() },
     freezer: {
       async around(_domain, cut) {
         await beforeCut?.();
@@ -68,7 +68,8 @@ async function exportDomain(
   try {
     await writer.begin(contents);
     const run = new ExportRun(parts, { domain, file: writer, signal: new AbortController().signal });
-    const instant = await (isRunning ? run.ofRunning(copies.attachment, { quiesce: true }) : run.ofResting());
+    const disks = isRunning ? copies.disks : await stoppedDisks(alpha.domains, domain);
+    const instant = await run.write(disks, { quiesce: true }).finally(() => disks.close());
     await writer.finish(contents, { number: 1, ...instant });
     return blocks;
   } finally {

@@ -197,3 +197,56 @@ test("a disk that grows while the domain runs grows at the copy, too", async () 
   expect(await hosts.send()).toBe(1);
   expectEqual();
 });
+
+test.each(["comparing", "sending"])(
+  "a write is not lost if another reader collects it while a point is %s",
+  async (phase) => {
+    await hosts.send();
+    await hosts.write(0, 1, 50);
+    if (phase === "comparing") await hosts.openDisks();
+    const other = hosts.copies.disks.writes.track();
+    let writing: Promise<unknown> | undefined;
+    const interfere = (): void => {
+      writing ??= hosts.write(0, phase === "sending" ? 1 : 2, 51).then(() => other.take());
+    };
+    const { generation } = hosts.copies;
+    const untrusted = generation.untrusted.bind(generation);
+    // A comparison asks this just after it has read which blocks were written.
+    generation.untrusted = () => {
+      interfere();
+      return untrusted();
+    };
+    hosts.alpha.steps.on = (step) => void (step === "source-point-sending" && interfere());
+    await hosts.send();
+    expect(await writing).toHaveLength(2);
+    await hosts.send();
+    expectEqual();
+  },
+);
+
+test("a snapshot takes only spare space: without any, the point fails with its reason, and the guest writes on", async () => {
+  await hosts.send();
+  for (const vbd of [0, 1]) await hosts.write(vbd, 1, 50);
+  hosts.alpha.limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
+  let byte = 50;
+  const writes: Promise<void>[] = [];
+  hosts.alpha.steps.on = () => void writes.push(hosts.write(1, 1, ++byte));
+  await expect(hosts.send()).rejects.toThrow("alpha has no spare disk space");
+  await Promise.all(writes);
+  hosts.alpha.steps.on = () => undefined;
+  await hosts.send();
+  expect(hosts.beta.disks()[1]![4096]).toBe(byte);
+  expectEqual();
+});
+
+test("even a small point leaves the reserve of the replica's host free", async () => {
+  await hosts.send();
+  const before = hosts.beta.disks();
+  await hosts.write(0, 9, 90);
+  hosts.beta.limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
+  await expect(hosts.send()).rejects.toMatchObject({ code: "DESTINATION_FULL" });
+  expect(hosts.beta.disks()).toEqual(before);
+  hosts.beta.limits.freeBytesMin = 1;
+  await hosts.send();
+  expectEqual();
+});

@@ -1,7 +1,8 @@
 /** Tests when a host sends points of its domains, and what `protect` refuses. */
 
 import { rmSync, writeFileSync } from "node:fs";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { afterEach, beforeEach, expect, onTestFinished, test } from "vitest";
+import { cutInstant } from "../../../../node/data/backup/own-instant.ts";
 import { Protections } from "../../../../node/data/replication/protections.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { ID, TwoHosts } from "./two-hosts.ts";
@@ -189,3 +190,45 @@ test.each(["--off", "a release"])(
     expect(await hosts.points.list(ID)).toHaveLength(1);
   },
 );
+
+test("a replica behind a slow link holds up neither another replica's points nor its last one", async () => {
+  const { points } = await hosts.startGamma();
+  onTestFinished(() => points.stop());
+  await hosts.write(0, 1, 1);
+  const bandwidth = [{ bytesPerSecond: 1 }];
+  await protections.protect("web", { host: "gamma", name: "gamma", everyMs: 3_600_000, bandwidth });
+  await expect.poll(() => look()?.leftBytes).toBe(4096);
+  await protect(20);
+  await expect.poll(() => protections.look(ID)[1]?.point?.number).toBeGreaterThan(3);
+  await protections.unprotect("web", "beta");
+  // Neither `protect` nor `--off` for beta has interrupted gamma's first copy.
+  expect(look()).toEqual({ host: "gamma", everyMs: 3_600_000, leftBytes: 4096 });
+});
+
+test("points go on during backups, each backup keeps its instant, and all end when the disks are needed", async () => {
+  const domain = (await hosts.alpha.metadata.domains.get(ID))!;
+  const ends: string[] = [];
+  const backUp = async (since?: string) => {
+    const onEnd = async (reason: string): Promise<void> => {
+      ends.push(reason);
+      await instant.close();
+    };
+    const instant = await cutInstant({ ...hosts.alpha.parts, protections }, domain, { since, onEnd });
+    return instant;
+  };
+  await hosts.write(0, 1, 1);
+  const first = await backUp();
+  await hosts.write(0, 1, 2);
+  await protect(20);
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(2);
+  const second = await backUp(first.name);
+  expect(second.changed?.map((blocks) => [...blocks])).toEqual([[1], []]);
+  await hosts.write(0, 1, 3);
+  await expect.poll(() => hosts.beta.disks()[0]![4096]).toBe(3);
+  await protections.unprotect("web", undefined);
+  const bytes = Buffer.alloc(2);
+  for (const [at, { vbds }] of [first, second].entries())
+    await vbds[0]!.store.read(4096, bytes.subarray(at, at + 1));
+  expect([...bytes, ...ends]).toEqual([1, 2]);
+  await protections.without(ID, async () => expect(ends).toHaveLength(2));
+});

@@ -91,6 +91,8 @@ export class PointHost {
   readonly metadata: MemoryMetadata;
   readonly domains: HostDomains;
   readonly steps = new Steps();
+  /** Tests change these, to make the disk seem full. */
+  readonly limits = { freeBytesMin: 1, checkMemory: false };
   network!: MemoryNetwork;
 
   constructor(name: string, { dataDir, contents }: { dataDir: string; contents?: Snapshot["contents"] }) {
@@ -117,9 +119,8 @@ export class PointHost {
   }
 
   get parts() {
-    const { name, paths, metadata, domains, network } = this;
+    const { name, paths, metadata, domains, network, limits } = this;
     const faults = new WatchedFaults(this.steps);
-    const limits = { freeBytesMin: 1, checkMemory: false };
     return {
       self: name,
       hostName: name,
@@ -160,18 +161,19 @@ export class TwoHosts {
   points!: IncomingPoints;
   copies!: LackingCopies;
   protection: ProtectionRecord = { domain: ID, host: "beta", everyMs: 60_000 };
+  #hub!: MemoryHub;
   #snapshots = 0;
   #number = 0;
 
-  async start(): Promise<void> {
+  async start({ sizeBytes = SIZE_BYTES } = {}): Promise<void> {
     await this.startBeta();
     const { domains, metadata, paths } = this.alpha;
     makeDomainFolder(paths, ID);
     const vbds = [];
     for (const name of VBDS) {
       const path = paths.vbdFile(ID, name);
-      await FileBlockStore.create(path, { sizeBytes: SIZE_BYTES }).close();
-      vbds.push(await identified({ domain: ID, name, path, sizeBytes: SIZE_BYTES, exportToken: name }));
+      await FileBlockStore.create(path, { sizeBytes }).close();
+      vbds.push(await identified({ domain: ID, name, path, sizeBytes, exportToken: name }));
     }
     const record: DomainRecord = {
       id: ID,
@@ -183,7 +185,7 @@ export class TwoHosts {
       owner: "alpha",
       state: "running",
       createdAt: 0,
-      vbds: VBDS.map((name) => ({ name, sizeBytes: SIZE_BYTES })),
+      vbds: VBDS.map((name) => ({ name, sizeBytes })),
     };
     await metadata.journal.commit({ domain: record, vbds });
     await domains.vbds.startGeneration(record, vbds);
@@ -222,8 +224,18 @@ export class TwoHosts {
   }
 
   #connect(): void {
-    const hub = new MemoryHub();
-    for (const host of [this.alpha, this.beta]) host.network = hub.join(host.name);
+    this.#hub = new MemoryHub();
+    for (const host of [this.alpha, this.beta]) host.network = this.#hub.join(host.name);
+  }
+
+  /** Starts a third host that keeps replicas. The caller stops its `points`. */
+  async startGamma(): Promise<{ gamma: PointHost; points: IncomingPoints }> {
+    const gamma = new PointHost("gamma", { dataDir: join(this.folder, "gamma") });
+    gamma.network = this.#hub.join("gamma");
+    const points = new IncomingPoints(gamma.parts);
+    await points.serve(gamma.network);
+    await gamma.network.start();
+    return { gamma, points };
   }
 
   /** Opens the domain's disks on alpha, as a daemon does when it starts: its memory has no writes from before. */
@@ -233,7 +245,7 @@ export class TwoHosts {
     if (domains.vbds.attachment(ID) !== undefined)
       await metadata.journal.commit({ vbds: await domains.vbds.identify(record) });
     const attachment = await domains.vbds.open(record);
-    this.copies = new LackingCopies(attachment, attachment.points!);
+    this.copies = LackingCopies.ofRunning(attachment);
   }
 
   cutLink(): void {
@@ -262,7 +274,7 @@ export class TwoHosts {
   /** Writes to a disk on alpha in place of the guest. */
   async write(vbd: number, block: number, byte: number): Promise<void> {
     const data = Buffer.alloc(BLOCK_SIZE_BYTES, byte);
-    await this.copies.attachment.store(vbd).write(block * BLOCK_SIZE_BYTES, data);
+    await this.copies.disks.store(vbd).write(block * BLOCK_SIZE_BYTES, data);
   }
 
   /** Sends a point to beta. Returns how many blocks that took. */

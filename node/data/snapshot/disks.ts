@@ -1,0 +1,132 @@
+/** Opens the disks of one of this host's VMs for snapshots, whether the VM runs or is stopped. */
+
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import type { VbdIndex } from "../../../protocol/messages.ts";
+import { type BlockRun, blockCountOf } from "../../../protocol/units.ts";
+import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
+import type { Aside } from "../../../storage/blocks/cut.ts";
+import { lastChangeOf } from "../../../storage/files/file-identity.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { Turns } from "../../../storage/turns.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { Attachment } from "../attachment/attachment.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { changeOf, identified } from "../domains/vbd-identity.ts";
+import { WriteTracking } from "./write-tracking.ts";
+
+/** All disks as they were at one instant. See `DomainCut`. */
+export type DisksView = {
+  read(vbd: VbdIndex, offset: number, target: Uint8Array): Completion;
+  extents(vbd: VbdIndex, offset: number, length: number): Promise<readonly Extent[] | undefined>;
+  drop(vbd: VbdIndex, run: BlockRun): void;
+  end(): Promise<void>;
+};
+
+export type Disks = {
+  readonly isRunning: boolean;
+  readonly writes: WriteTracking;
+  /** Snapshots are taken one after the other, but any number of them may be read at a time. */
+  readonly turns: Turns;
+  /** The disk as it is now. Readers must not write to it. */
+  store(vbd: VbdIndex): BlockStore;
+  /** Runs `work` while all I/O of the guest goes through this process. Several readers may hold the disks at once. */
+  hold<T>(work: () => Promise<T>): Promise<T>;
+  /** See `PointAccess.cut`. Only `takeSnapshot` calls this. */
+  view(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DisksView>;
+  /** Rejects if a stopped VM was started, or its files were written to, since they were opened. */
+  refuseChanged(): Promise<void>;
+  close(): Promise<void>;
+};
+
+export type StoppedParts = Pick<HostDomains, "vbds" | "hypervisor">;
+
+export type StoppedOptions = {
+  /** Fail each read after a change, not only `refuseChanged`. For readers that hand blocks on at once. */
+  checksEachRead?: boolean;
+  /** Count changes since the daemon last closed the files, instead of since now. */
+  isSinceClosed?: boolean;
+  /** The tracking from when the VM last ran, if its files are unchanged since. */
+  writes?: WriteTracking | undefined;
+};
+
+const running = new WeakMap<Attachment, Disks>();
+
+/** Returns the disks of a running VM. All readers get the same object. `attachment.points` must be set. */
+export function runningDisks(attachment: Attachment): Disks {
+  const known = running.get(attachment);
+  if (known !== undefined) return known;
+  const points = attachment.points!;
+  const disks: Disks = {
+    isRunning: true,
+    writes: new WriteTracking(points),
+    turns: new Turns(),
+    store: (vbd) => attachment.store(vbd),
+    hold: async (work) => {
+      await points.begin();
+      try {
+        return await work();
+      } finally {
+        await points.end();
+      }
+    },
+    view: (blocks, asideOf) => points.cut(blocks, asideOf),
+    refuseChanged: async () => undefined,
+    close: async () => undefined,
+  };
+  running.set(attachment, disks);
+  return disks;
+}
+
+/** Opens the files of a stopped VM read-only. No guest writes, so the files are their own snapshot. */
+export async function stoppedDisks(
+  domains: StoppedParts,
+  domain: DomainRecord,
+  { checksEachRead = false, isSinceClosed = false, writes }: StoppedOptions = {},
+): Promise<Disks> {
+  const files = await domains.vbds.filesOf(domain);
+  const asOpened = await Promise.all(
+    files.map((file) => (isSinceClosed && file.identity !== undefined ? file : identified(file))),
+  );
+  const lastChanges = checksEachRead ? await Promise.all(files.map(({ path }) => lastChangeOf(path))) : [];
+  const stores: BlockStore[] = [];
+  const close = async (): Promise<void> => void (await Promise.all(stores.map((store) => store.close())));
+  try {
+    for (const file of files) stores.push(openCopy(file, { readOnly: true }));
+  } catch (error) {
+    await close();
+    throw error;
+  }
+  const checked = async <T>(vbd: VbdIndex, asked: T | Promise<T>): Promise<T> => {
+    const answer = await asked;
+    const { path } = files[vbd]!;
+    if (!checksEachRead || (await lastChangeOf(path)) === lastChanges[vbd]) return answer;
+    throw new Error(`the VM was started, or another program has written to ${path}`);
+  };
+  const view: DisksView = {
+    read: (vbd, offset, target) => checked(vbd, stores[vbd]!.read(offset, target, "bulk")),
+    extents: (vbd, offset, length) => checked(vbd, stores[vbd]!.extents(offset, length)),
+    drop: () => undefined,
+    end: async () => undefined,
+  };
+  return {
+    isRunning: false,
+    writes: writes ?? WriteTracking.ofStopped(files.map(({ sizeBytes }) => blockCountOf(sizeBytes))),
+    turns: new Turns(),
+    store: (vbd) => stores[vbd]!,
+    hold: (work) => work(),
+    view: async (blocks) => {
+      blocks();
+      return view;
+    },
+    refuseChanged: async () => {
+      const { state } = await domains.hypervisor(domain.hypervisor).status(domain.id);
+      if (!isOff(state)) throw new Error("the VM was started while its disks were read");
+      for (const file of asOpened) {
+        const change = await changeOf(file);
+        if (change !== undefined) throw new Error(`${file.path} was written to meanwhile: ${change}`);
+      }
+    },
+    close,
+  };
+}
