@@ -60,8 +60,8 @@ test("a migration can be started over HTTP, and its progress, result and figures
   );
 });
 
-test("every metric of the released version is there, with its labels", async () => {
-  const recorded = readFileSync(new URL("../released/de56945.txt", import.meta.url), "utf8").split("\n");
+test.each(["de56945", "5344a258"])("every metric of %s is there, with its labels", async (version) => {
+  const recorded = readFileSync(new URL(`../released/${version}.txt`, import.meta.url), "utf8").split("\n");
   const families = await Promise.all(cluster.hosts.map((host) => host.call("metrics", {})));
   const released = recorded.filter((line) => line.startsWith("metric "));
   expect(released.length).toBeGreaterThan(50);

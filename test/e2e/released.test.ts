@@ -29,12 +29,14 @@ import { type ReleasedVersion, releasedProgram, whyMissing } from "./released-pr
 const VM_BYTES = 4 << 20;
 const NO_QEMU = QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER;
 
-const VERSIONS: readonly ReleasedVersion[] = ["e57dcd9", "de56945"];
+const VERSIONS: readonly ReleasedVersion[] = ["e57dcd9", "de56945", "5344a258"];
 
 describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
   "when %s is upgraded",
   (version) => {
     const isFirst = version === "e57dcd9";
+    /** True for the versions that take only domains that run, with raw disks. */
+    const isEarly = version !== "5344a258";
     let released: Build;
     let cluster: Cluster;
     let alpha: ClusterHost;
@@ -124,18 +126,21 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       await expectUnharmed(alpha, "home");
     });
 
-    test("a domain that is off is not sent to a released host: the refusal names the cause, and nothing is copied", async () => {
-      const { id } = await createDomain(alpha, "resting");
-      await alpha.call("stop", { domain: "resting" });
-      const why = "it runs an earlier version of Sojourn, which takes only domains that run";
-      expect(await alpha.call("plan", { domain: "resting" })).toMatchObject([{ refusal: why }]);
-      const { message } = await refusal(alpha, ["migrate", "resting", "beta"], "MIGRATION_REFUSED");
-      expect(message).toContain(`beta refuses resting: ${why}`);
-      expect(existsSync(join(beta.dataDir, "vbds", id))).toBe(false);
-      await alpha.call("purge", { domain: "resting", onlyCopy: true });
-    });
+    test.runIf(isEarly)(
+      "a domain that is off is not sent to a released host: the refusal names the cause, and nothing is copied",
+      async () => {
+        const { id } = await createDomain(alpha, "resting");
+        await alpha.call("stop", { domain: "resting" });
+        const why = "it runs an earlier version of Sojourn, which takes only domains that run";
+        expect(await alpha.call("plan", { domain: "resting" })).toMatchObject([{ refusal: why }]);
+        const { message } = await refusal(alpha, ["migrate", "resting", "beta"], "MIGRATION_REFUSED");
+        expect(message).toContain(`beta refuses resting: ${why}`);
+        expect(existsSync(join(beta.dataDir, "vbds", id))).toBe(false);
+        await alpha.call("purge", { domain: "resting", onlyCopy: true });
+      },
+    );
 
-    test.skipIf(NO_QEMU || !isInstalled("qemu-img"))(
+    test.runIf(isEarly && !NO_QEMU && isInstalled("qemu-img"))(
       "a qcow2 image is not sent to a released host: the refusal names the cause, and nothing is copied",
       async () => {
         const path = join(folder, "vm.qcow2");

@@ -1,4 +1,4 @@
-/** Compares all that scripts, programs and people can use with what the released version `de56945` had. */
+/** Compares all that scripts, programs and people can use with what the released versions had. */
 
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -8,17 +8,20 @@ import { brokenLines, interfaceLines } from "./interface-lines.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
 
-test("what ran against the released version runs on: commands, settings, errors, questions, answers, HTTP", async () => {
-  const released = readFileSync(join(import.meta.dirname, "de56945.txt"), "utf8")
-    .trim()
-    .split("\n");
-  await using http = await startTestHttp({});
-  const { json } = await http.ask("/openapi.json", { role: "none" });
-  const today = await interfaceLines(ROOT, json);
-  const compared = released.filter((line) => !line.startsWith("metric "));
-  expect(compared.length).toBeGreaterThan(1000);
-  expect(brokenLines(compared, today)).toEqual([]);
-});
+test.each(["de56945", "5344a258"])(
+  "what ran against %s runs on: commands, settings, errors, RPC methods, HTTP",
+  async (version) => {
+    const released = readFileSync(join(import.meta.dirname, `${version}.txt`), "utf8")
+      .trim()
+      .split("\n");
+    await using http = await startTestHttp({});
+    const { json } = await http.ask("/openapi.json", { role: "none" });
+    const today = await interfaceLines(ROOT, json);
+    const compared = released.filter((line) => !line.startsWith("metric "));
+    expect(compared.length).toBeGreaterThan(1000);
+    expect(brokenLines(compared, today)).toEqual([]);
+  },
+);
 
 test("a lost field, value or option counts as broken, and so does a parameter that is newly needed", () => {
   const released = ["param move object", "param move.to needed", "param move.way = 1", "command move --to="];
