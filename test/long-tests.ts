@@ -11,7 +11,7 @@ export const LONG_TESTS = [
   "test/testnet/**/*.test.ts",
   "test/node/data/attachment/qmp/*.test.ts",
   "test/node/hypervisors/qemu/*.test.ts",
-  "test/node/hypervisors/libvirt/contract.test.ts",
+  "test/node/hypervisors/libvirt/{contract,real-libvirt}.test.ts",
   "test/node/data/leases/leases.test.ts",
   "test/node/fencing/fuse.test.ts",
   "test/node/hypervisors/recorded-streams.test.ts",

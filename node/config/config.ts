@@ -296,9 +296,14 @@ const Xen = z.strictObject({
 
 const Libvirt = z.strictObject({
   virsh: option(Path.default("virsh"), {
-    description: "the command of libvirt",
-    reason: "what Debian's package installs",
+    description: "has no effect: Sojourn connects to libvirt's socket",
+    reason: "existing configuration files may have it",
     placeholder: "path",
+  }),
+  socketFolder: option(Path.default("/run/libvirt"), {
+    description: "folder with libvirt's socket, `virtqemud-sock` or `libvirt-sock`",
+    reason: "the default of libvirt's `unix_sock_dir`",
+    placeholder: "folder",
   }),
   imageFolder: option(Path.default("/var/lib/libvirt/images"), {
     description: "folder in which the disks of libvirt's domains are created when they arrive",

@@ -80,19 +80,20 @@ export function findSocketPath({
 } = {}): string {
   const dataDir = defaultDataDir(env);
   const named = address || env.SOJOURN_ADDR;
-  return (named && pathMeant(named)) || configuredSocketPath(dataDir) || join(dataDir, "api.sock");
+  return (
+    (named && pathMeant(named)) || configuredPath(dataDir, "api", "socketPath") || join(dataDir, "api.sock")
+  );
 }
 
 /**
- * Reads only the socket's path from the configuration, and does not check the rest. Commands must start fast, and
+ * Reads only one path from the configuration, and does not check the rest. Commands must start fast, and
  * must reach a running daemon even if a mistake has been made in its configuration since.
  */
-function configuredSocketPath(dataDir: string): string | undefined {
+export function configuredPath(dataDir: string, section: string, key: string): string | undefined {
   try {
     const config: unknown = parseHandedJson(readHandedText(configFile(dataDir)));
-    const socketPath = (config as { api?: { socketPath?: unknown } } | null)?.api?.socketPath;
-    if (typeof socketPath !== "string" || socketPath === "") return undefined;
-    return pathMeant(socketPath);
+    const path = (config as Record<string, Record<string, unknown> | undefined> | null)?.[section]?.[key];
+    return typeof path === "string" && path !== "" ? pathMeant(path) : undefined;
   } catch {
     return undefined;
   }

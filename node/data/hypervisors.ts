@@ -16,9 +16,9 @@ import { LibvirtConnections } from "../hypervisors/libvirt/connections.ts";
 import { formatOptionsIn } from "../hypervisors/libvirt/disks.ts";
 import { Elsewhere, hasLibvirt } from "../hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../hypervisors/libvirt/firmware-state.ts";
+import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../hypervisors/libvirt/sockets.ts";
-import { Virsh } from "../hypervisors/libvirt/virsh.ts";
 import { theirNodes } from "../hypervisors/qemu/config.ts";
 import { QemuHypervisor } from "../hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpError } from "../hypervisors/qmp/errors.ts";
@@ -120,11 +120,11 @@ function qemuEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntr
 function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
   const { config, paths, log, onEnd, serveExports } = parts;
   const host = config.libvirt;
-  const virsh = new Virsh(host.virsh);
+  const libvirt = new Libvirt(host.socketFolder);
   const arriving = new Map<string, Promise<unknown>>();
   const elsewhere = new Elsewhere(paths.dataDir);
-  const sockets = new LibvirtSockets(virsh, serveExports);
-  const qmp = new LibvirtConnections(virsh);
+  const sockets = new LibvirtSockets(libvirt, serveExports);
+  const qmp = new LibvirtConnections(libvirt);
   const states = new FirmwareStates(paths.dataDir);
   try {
     for (const folder of states.reopenFolders())
@@ -132,7 +132,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
   } catch (error) {
     log.warn("the modes of libvirt's folders were not checked", { reason: messageOf(error) });
   }
-  const shared = { virsh, qmp, sockets, elsewhere, states, arriving, endWindow: parts.window.end };
+  const shared = { libvirt, qmp, sockets, elsewhere, states, arriving, endWindow: parts.window.end };
   const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd });
   return {
     isAvailable: () => hasLibvirt(),
@@ -156,7 +156,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
           vbds,
           generation,
           sockets: () => sockets.of(uuid),
-          formats: async () => formatOptionsIn(await virsh.run("dumpxml", uuid)),
+          formats: async () => formatOptionsIn(await libvirt.xml(uuid)),
         }),
       });
     },

@@ -13,7 +13,7 @@ import { keyFile } from "../config/data-folder.ts";
 import { hooksFolder } from "../config/hooks-folder.ts";
 import { type HostPaths, hostPaths } from "../config/host-paths.ts";
 import { listenMultiaddrs } from "../config/listen.ts";
-import { Virsh } from "../hypervisors/libvirt/virsh.ts";
+import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
 import { listenForGuests } from "../hypervisors/qmp/guest-sockets.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
 import type { DataSide } from "../ipc/data-side.ts";
@@ -228,7 +228,11 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     nameOf: async (peer: string) => control.peers.nameOf(peer),
     pointsOf: (peer: string, domain: string) => control.peers.pointsOf(peer, domain),
   };
-  const freezer = new Freezer({ ...host, runDir: paths.runDir, virsh: new Virsh(config.libvirt.virsh) });
+  const freezer = new Freezer({
+    ...host,
+    runDir: paths.runDir,
+    libvirt: new Libvirt(config.libvirt.socketFolder),
+  });
   void freezer.thawLeft();
   const shared = { ...host, ...peers, freezer, domains, isMoving, link: config.migration };
   const marks = new BackupMarks(host);

@@ -3,13 +3,11 @@
  * guests have run at once, and the guest finds its disks and memory as it wrote them.
  */
 
-import { readFileSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { FAULT_POINTS, type FaultPoint } from "../../node/system/fault-points.ts";
 import { messageOf } from "../../protocol/errors.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { FaultLog } from "../faults/stage.ts";
-import { childrenOf } from "../processes.ts";
 import { pause } from "../waiting.ts";
 import { IMAGES } from "./install.ts";
 import type { Say } from "./journeys.ts";
@@ -65,12 +63,6 @@ const FAULTS = {
       await pause(OUTAGE_MS);
       await stage.libvirt.startLibvirt(host.name);
       stage.watch.listen(host.name);
-      return undefined;
-    },
-  },
-  virsh: {
-    async happen({ host }) {
-      for (const pid of childrenOf(host.pids()[1]!)) killIfVirsh(pid);
       return undefined;
     },
   },
@@ -158,12 +150,4 @@ async function typed({ stage, host }: Moment, command: string, ...more: readonly
     () => "libvirt has done it",
     ({ stderr }: { stderr: string }) => stderr.trim().split("\n").at(-1)!.slice(0, 100),
   );
-}
-
-function killIfVirsh(pid: number): void {
-  try {
-    if (readFileSync(`/proc/${pid}/comm`, "utf8") === "virsh\n") process.kill(pid, "SIGKILL");
-  } catch {
-    // Ignore the error: it has just ended.
-  }
 }

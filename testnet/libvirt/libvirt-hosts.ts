@@ -6,7 +6,7 @@
 import { type ChildProcess, execFile, spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, existsSync, mkdtempSync, openSync, readFileSync, realpathSync, rmSync } from "node:fs";
-import { mkdir } from "node:fs/promises";
+import { appendFile, mkdir } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
@@ -37,10 +37,17 @@ export class LibvirtHosts {
     process.on("exit", this.#end);
   }
 
-  static async start(names: readonly string[], release: Release = "12"): Promise<LibvirtHosts> {
+  /** With `locksDisks`, libvirt locks the disks of running guests with virtlockd. */
+  static async start(
+    names: readonly string[],
+    release: Release = "12",
+    { locksDisks = false } = {},
+  ): Promise<LibvirtHosts> {
     const hosts = new LibvirtHosts();
     try {
-      await Promise.all(names.map((name, index) => hosts.#start(name, { number: index + 1, release })));
+      await Promise.all(
+        names.map((name, index) => hosts.#start(name, { number: index + 1, release, locksDisks })),
+      );
       return hosts;
     } catch (error) {
       await hosts.stop();
@@ -58,9 +65,14 @@ export class LibvirtHosts {
     return join(`/proc/${this.#hosts.get(name)!.holder.pid}/root`, this.#folder, name, "root", path);
   }
 
+  /** The folder in which this machine finds the socket of the host's libvirt. */
+  socketFolder(name: string): string {
+    return join(this.#folder, name, "run");
+  }
+
   /** The address by which another host's `virsh migrate` reaches this host's libvirt. */
   uri(name: string): string {
-    return `qemu+unix:///system?socket=${join(this.#folder, name, "run", "libvirt-sock")}`;
+    return `qemu+unix:///system?socket=${join(this.socketFolder(name), "libvirt-sock")}`;
   }
 
   /** The mount namespace of all the host's processes. */
@@ -75,10 +87,10 @@ export class LibvirtHosts {
     return (await run(command, args, { env })).stdout.trim();
   }
 
-  /** Runs a command in the network of the host's guests. */
-  async runInNetwork(name: string, ...words: readonly string[]): Promise<void> {
+  /** Runs a command in the network of the host's guests, and returns its output. */
+  async runInNetwork(name: string, ...words: readonly string[]): Promise<string> {
     const [command = "", ...args] = [...this.#within(name, "--net"), ...words];
-    await run(command, args);
+    return (await run(command, args)).stdout;
   }
 
   virsh(name: string, ...words: readonly string[]): Promise<string> {
@@ -122,7 +134,10 @@ export class LibvirtHosts {
     rmSync(this.#folder, { recursive: true, force: true, maxRetries: 5 });
   }
 
-  async #start(name: string, { number, release }: { number: number; release: Release }): Promise<void> {
+  async #start(
+    name: string,
+    { number, release, locksDisks }: { number: number; release: Release; locksDisks: boolean },
+  ): Promise<void> {
     const folder = join(this.#folder, name);
     await mkdir(folder);
     const uuid = `${String(number).repeat(8)}-1111-4111-8111-111111111111`;
@@ -134,7 +149,13 @@ export class LibvirtHosts {
       return existsSync(join(folder, "ready")) ? true : undefined;
     });
     host.namespace = mountNamespaceOf(host.holder.pid!);
+    if (locksDisks) await this.#startLockDaemon(name);
     await this.startLibvirt(name);
+  }
+
+  async #startLockDaemon(name: string): Promise<void> {
+    await appendFile(this.path(name, "/etc/libvirt/qemu.conf"), 'lock_manager = "lockd"\n');
+    await this.run(name, "virtlockd", "--daemon");
   }
 
   #within(name: string, ...more: readonly string[]): string[] {

@@ -47,7 +47,7 @@ export async function examineHost(
   const [hypervisors, dom0, storage, clock, control, data, mdns, far] = await Promise.all([
     Promise.all([
       examineHypervisors(config, { run, paths: SYSTEM_PATHS }),
-      examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir) }, { run }),
+      examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir) }),
     ]).then((findings) => findings.flat()),
     examineDom0({ xl: config.xen.xl, ...unit }, { run, root: "/" }),
     examineStorage({ dataDir, metadataFolder: paths.metadata }).then(async (found) => {

@@ -2,49 +2,63 @@
 
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import type { LibvirtHostOptions } from "../../hypervisors/libvirt/config.ts";
 import { refuseChains } from "../../hypervisors/libvirt/disks.ts";
 import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
 import { HOOK_PATH, hasHook, hasLibvirt, hookText } from "../../hypervisors/libvirt/elsewhere.ts";
+import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
+import { LibvirtError, unlessRefused } from "../../hypervisors/libvirt/libvirt-error.ts";
 import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { MARK } from "../../system/marked-file.ts";
-import type { Finding, Run } from "./finding.ts";
+import type { Finding } from "./finding.ts";
 
-const CONNECTION = ["--connect", "qemu:///system"];
-/** At most this many domains are checked, because each check runs `virsh` once. */
+/** At most this many domains are checked, to keep the output short. */
 const DOMAINS_MAX = 100;
+/** A libvirt that hangs must not hold up the other checks for longer than this. */
+const TIMEOUT_MS = 30_000;
 const SETUP = "sojourn setup --libvirt --yes";
-
-type Ask = (...words: string[]) => Promise<string | undefined>;
 
 /**
  * Checks libvirt and its domains. Returns no findings on a host without libvirt. `root`: the folder with the host's files.
  */
 export async function examineLibvirt(
-  { virsh, imageFolder, dataDir }: LibvirtHostOptions & { dataDir: string },
-  { run, root = "/" }: { run: Run; root?: string },
+  options: LibvirtHostOptions & { dataDir: string },
+  root = "/",
 ): Promise<Finding[]> {
   if (!hasLibvirt(root)) return [];
-  const what = "libvirt";
-  const costs = "domains of libvirt cannot move";
-  const ask: Ask = (...words) => run(virsh, ["--quiet", ...CONNECTION, ...words]);
-  const version = await ask("version");
-  if (version === undefined) {
-    const found = `${toType`${virsh} --connect qemu:///system version`} fails`;
-    return [{ what, state: "missing", found, costs, remedy: "start libvirt, and run the daemon as root" }];
+  const libvirt = new Libvirt(options.socketFolder);
+  const timeout = AbortSignal.timeout(TIMEOUT_MS);
+  try {
+    return await untilAborted(examine(libvirt, options, root), timeout);
+  } catch (error) {
+    if (!(error instanceof LibvirtError) && !timeout.aborted) throw error;
+    const found =
+      error instanceof LibvirtError ? error.text : `libvirt has not answered for ${TIMEOUT_MS / 1000} s`;
+    const remedy = "start libvirt, and run the daemon as root";
+    return [{ what: "libvirt", state: "missing", found, costs: "domains of libvirt cannot move", remedy }];
+  } finally {
+    libvirt.close();
   }
-  const found = /library: (libvirt \S+)/.exec(version)?.[1] ?? "libvirt";
+}
+
+async function examine(
+  libvirt: Libvirt,
+  { imageFolder, dataDir }: { imageFolder: string; dataDir: string },
+  root: string,
+): Promise<Finding[]> {
+  const what = "libvirt";
+  const { major, minor, micro } = await libvirt.version();
+  const found = `libvirt ${major}.${minor}.${micro}`;
   const lack = lackOfHook(root, dataDir);
   const hook: Finding =
     lack === undefined
       ? { what, state: "ok", found: `${found}, with Sojourn's hook` }
       : { what, ...lack, found: `${found}, ${lack.found}`, remedy: SETUP };
-  const [, major, minor] = /hypervisor: QEMU (\d+)\.(\d+)/.exec(version) ?? [];
-  const qemu = major === undefined ? undefined : { major: Number(major), minor: Number(minor) };
-  return [hook, ...examineImageFolder(root, imageFolder), ...(await examineDomains(ask, qemu))];
+  const qemu = await unlessRefused(libvirt.qemuVersion());
+  return [hook, ...examineImageFolder(root, imageFolder), ...(await examineDomains(libvirt, qemu))];
 }
 
 function lackOfHook(root: string, dataDir: string): Pick<Finding, "state" | "found" | "costs"> | undefined {
@@ -72,12 +86,12 @@ function examineImageFolder(root: string, imageFolder: string): Finding[] {
 }
 
 /** Names each domain that Sojourn could not take over, with the line of its XML and the remedy. */
-async function examineDomains(ask: Ask, qemu: Version | undefined): Promise<Finding[]> {
-  const all = (await ask("list", "--all", "--name"))?.split("\n").filter((name) => name !== "") ?? [];
-  const names = all.slice(0, DOMAINS_MAX);
+async function examineDomains(libvirt: Libvirt, qemu: Version | undefined): Promise<Finding[]> {
+  const all = await libvirt.domains();
+  const checked = all.toSorted((a, b) => a.name.localeCompare(b.name)).slice(0, DOMAINS_MAX);
   const findings: Finding[] = [];
-  for (const name of names) {
-    const xml = await ask("dumpxml", `--domain=${name}`, "--migratable");
+  for (const { name, uuid } of checked) {
+    const xml = await unlessRefused(libvirt.xml(uuid, { isMigratable: true }));
     const obstacle = xml === undefined ? undefined : obstacleOf(xml, qemu);
     if (obstacle === undefined) continue;
     const [what, costs] = ["libvirt's domains", `${name} cannot move`];
@@ -89,10 +103,14 @@ async function examineDomains(ask: Ask, qemu: Version | undefined): Promise<Find
       remedy: obstacle.remedy,
     });
   }
-  if (names.length === findings.length) return findings;
-  const of = all.length > names.length ? `the first ${names.length}` : names.length;
+  if (checked.length === findings.length) return findings;
+  const of = all.length > checked.length ? `the first ${checked.length}` : checked.length;
   return [
-    { what: "libvirt's domains", state: "ok", found: `${names.length - findings.length} of ${of} can move` },
+    {
+      what: "libvirt's domains",
+      state: "ok",
+      found: `${checked.length - findings.length} of ${of} can move`,
+    },
     ...findings,
   ];
 }

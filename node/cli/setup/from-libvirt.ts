@@ -1,9 +1,12 @@
 /** Reads a domain of libvirt that Sojourn is to take over. libvirt goes on managing it. */
 
+import { configuredPath, defaultDataDir } from "../../config/socket-path.ts";
 import type { CreateParams } from "../../contract/api.ts";
 import { qcow2Of, refuseChains } from "../../hypervisors/libvirt/disks.ts";
 import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
-import { isNoDomain, Virsh, VirshError } from "../../hypervisors/libvirt/virsh.ts";
+import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
+import { isRefusal, LibvirtError } from "../../hypervisors/libvirt/libvirt-error.ts";
+import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { UsageError } from "../output.ts";
 
@@ -11,11 +14,12 @@ import { UsageError } from "../output.ts";
 export async function readLibvirtDomain(
   domain: string,
   name?: string,
-  virsh = new Virsh(),
+  libvirt = new Libvirt(configuredPath(defaultDataDir(), "libvirt", "socketFolder")),
 ): Promise<CreateParams> {
-  const xml = await definitionOf(virsh, domain);
-  const { uuid, name: called, memoryBytes, disks } = readDomain(xml);
-  if (disks.some(({ isQcow2 }) => isQcow2)) refuseChains(await virsh.run("dumpxml", domain));
+  const { uuid } = await findDomain(libvirt, domain);
+  const xml = await libvirt.xml(uuid, { isInactive: true, withSecrets: true });
+  const { name: called, memoryBytes, disks } = readDomain(xml);
+  if (disks.some(({ isQcow2 }) => isQcow2)) refuseChains(await libvirt.xml(uuid));
   return {
     name: name ?? called,
     hypervisor: "libvirt",
@@ -25,18 +29,21 @@ export async function readLibvirtDomain(
   };
 }
 
-/** Throws a UsageError if this host has no libvirt, or if libvirt has no such domain. */
-async function definitionOf(virsh: Virsh, domain: string): Promise<string> {
-  try {
-    return await virsh.run("dumpxml", domain, "--inactive", "--security-info");
-  } catch (error) {
-    if (!(error instanceof VirshError)) throw error;
-    if ((error.cause as NodeJS.ErrnoException | undefined)?.code === "ENOENT")
-      throw new UsageError("this host has no `virsh`; type this on the host where libvirt runs the domain");
-    if (!isNoDomain(error.text)) throw error;
-    const names = (await virsh.run("list", "--all", "--name")).split("\n").filter((name) => name !== "");
-    const nearest = nearestName(domain, names);
-    const hint = nearest === undefined ? "" : `; did you mean "${nearest}"?`;
-    throw new UsageError(`libvirt has no domain "${domain}" on this host${hint}`);
-  }
+/** Finds a domain by its ID, UUID or name, as `virsh` does. Throws a UsageError if there is no libvirt, or no such domain. */
+async function findDomain(libvirt: Libvirt, text: string): Promise<DomainRef> {
+  const domains = await libvirt.domains().catch((error: unknown) => {
+    if (!(error instanceof LibvirtError) || isRefusal(error)) throw error;
+    throw new UsageError(`${error.text}; type this on the host where libvirt runs the domain`);
+  });
+  const found =
+    domains.find(({ id }) => id >= 0 && `${id}` === text) ??
+    domains.find(({ uuid }) => uuid === text.toLowerCase()) ??
+    domains.find(({ name }) => name === text);
+  if (found !== undefined) return found;
+  const nearest = nearestName(
+    text,
+    domains.map(({ name }) => name),
+  );
+  const hint = nearest === undefined ? "" : `; did you mean "${nearest}"?`;
+  throw new UsageError(`libvirt has no domain "${text}" on this host${hint}`);
 }

@@ -33,7 +33,8 @@ export class AgentError extends Error {
 type Answer = { return?: unknown; error?: { desc?: unknown } };
 
 const LINE_SIZE_MAX = 64 << 10;
-const WORDS_LENGTH_MAX = 200;
+/** Longest text of the agent that is shown in a message. */
+export const WORDS_LENGTH_MAX = 200;
 /** No JSON has this octet. It resets the agent's parser, and the agent sends it before the handshake's answer. */
 const DELIMITER = 0xff;
 

@@ -4,18 +4,20 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { DomainFolder } from "../../hypervisors/domain-folder.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
-import { isNoDomain, type Virsh, VirshError } from "../../hypervisors/libvirt/virsh.ts";
+import { SHUTOFF_REASON, STATE } from "../../hypervisors/libvirt/domain-state.ts";
+import type { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
+import { isNoDomain, isRefusal, LibvirtError } from "../../hypervisors/libvirt/libvirt-error.ts";
 import { agentSocketOf } from "../../hypervisors/qemu/agent-channel.ts";
 import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
-import { AgentError, AgentSocket, type GuestAgent } from "./agent-socket.ts";
+import { AgentError, AgentSocket, type GuestAgent, WORDS_LENGTH_MAX } from "./agent-socket.ts";
 
-export type AgentParts = { runDir: string; virsh: Virsh };
+export type AgentParts = { runDir: string; libvirt: Libvirt };
 export type AgentDomain = Pick<DomainRecord, "id" | "name" | "hypervisor" | "config">;
 
 /** Returns a client for the domain's agent; nothing is sent yet. Throws AgentError if the machine has no agent channel. */
-export function agentOf(domain: AgentDomain, { runDir, virsh }: AgentParts): GuestAgent {
+export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentParts): GuestAgent {
   const { id, name, hypervisor, config } = domain;
-  if (hypervisor === "libvirt") return libvirtAgent(virsh, parseLibvirtConfig(config).uuid);
+  if (hypervisor === "libvirt") return libvirtAgent(libvirt, parseLibvirtConfig(config).uuid);
   if (hypervisor !== "qemu")
     throw new AgentError(`only domains of qemu and libvirt have a guest agent, and it is of ${hypervisor}`, {
       remedy: "leave out --quiesce: each point is then like the disks after a loss of power",
@@ -29,25 +31,41 @@ export function agentOf(domain: AgentDomain, { runDir, virsh }: AgentParts): Gue
   return new AgentSocket(agentSocketOf(new DomainFolder({ runDir, id })));
 }
 
-function libvirtAgent(virsh: Virsh, uuid: string): GuestAgent {
+function libvirtAgent(libvirt: Libvirt, uuid: string): GuestAgent {
   return {
     async ask(command, timeoutMs) {
-      const seconds = `${Math.ceil(timeoutMs / 1000)}`;
-      const words = ["qemu-agent-command", uuid, "--timeout", seconds, JSON.stringify({ execute: command })];
       try {
-        return (JSON.parse(await virsh.run(...words)) as { return?: unknown }).return;
+        const answer = await libvirt.agentCommand(uuid, JSON.stringify({ execute: command }), timeoutMs);
+        return (JSON.parse(answer) as { return?: unknown }).return;
       } catch (error) {
-        if (!(error instanceof VirshError)) throw error;
-        const channel =
-          "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
-        throw new AgentError(`libvirt says: ${error.text}`, {
-          isOff: isNoDomain(error.text),
-          ...(/agent is not configured/i.test(error.text) && {
-            remedy: `install qemu-guest-agent in the guest, add ${channel} with ${toType`virsh edit ${uuid}`}, and boot it anew`,
-          }),
-        });
+        if (!(error instanceof LibvirtError)) throw error;
+        throw await agentErrorOf(error, libvirt, uuid);
       }
     },
     close: () => undefined,
   };
+}
+
+/** Decides by libvirt's error number alone, because the text may be the guest's own. */
+async function agentErrorOf(error: LibvirtError, libvirt: Libvirt, uuid: string): Promise<AgentError> {
+  const reason = `${isRefusal(error) ? "libvirt says: " : ""}${error.text.slice(0, WORDS_LENGTH_MAX)}`;
+  if (isRefusal(error, "argumentUnsupported")) {
+    const channel = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
+    const remedy = `install qemu-guest-agent in the guest, add ${channel} with ${toType`virsh edit ${uuid}`}, and boot it anew`;
+    return new AgentError(reason, { remedy });
+  }
+  if (!isRefusal(error, "operationInvalid")) return new AgentError(reason, { isOff: isNoDomain(error) });
+  // libvirt also says "not running" of a guest that is paused or saved. Such a guest keeps its frozen file systems.
+  try {
+    const { state, reason: why } = await libvirt.state(uuid);
+    const isSaved =
+      state === STATE.shutoff && (why === SHUTOFF_REASON.saved || (await libvirt.hasManagedSave(uuid)));
+    if (!isSaved && (state === STATE.shutoff || state === STATE.crashed))
+      return new AgentError("it does not run", { isOff: true });
+    return new AgentError(`its guest is ${isSaved ? "saved to a file" : "paused"}`, {
+      remedy: `let it run with ${isSaved ? toType`virsh start ${uuid}` : toType`virsh resume ${uuid}`}, or leave out --quiesce`,
+    });
+  } catch (cause) {
+    return new AgentError(reason, { isOff: isNoDomain(cause) });
+  }
 }

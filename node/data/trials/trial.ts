@@ -20,8 +20,8 @@ import { NodeError } from "../../errors/errors.ts";
 import { DomainFolder } from "../../hypervisors/domain-folder.ts";
 import { isOff, type TrialGuest, type VbdAttachment } from "../../hypervisors/hypervisor.ts";
 import type { LibvirtHostOptions } from "../../hypervisors/libvirt/config.ts";
+import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { LibvirtTrialGuest } from "../../hypervisors/libvirt/trial-guest.ts";
-import { Virsh } from "../../hypervisors/libvirt/virsh.ts";
 import { XenTrialGuest, xenTrialName } from "../../hypervisors/xen/trial-guest.ts";
 import type { BegunTrial, TrialOutcome, TrialWish } from "../../ipc/reader-side.ts";
 import type { Clock } from "../../system/clock.ts";
@@ -110,7 +110,7 @@ export class Trial extends Reading<TrialOutcome> {
     const server = new NbdServer({ exports });
     this.defer(() => server.stop());
     return new LibvirtTrialGuest({
-      virsh: new Virsh(libvirt.virsh),
+      libvirt: new Libvirt(libvirt.socketFolder),
       runDir: paths.runDir,
       bridge: this.#wish.bridge,
       diskBytes,

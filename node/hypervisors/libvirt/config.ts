@@ -52,7 +52,8 @@ export function parseLibvirtConfig(text: string): LibvirtConfig {
 
 /** Options from the host's own configuration. */
 export type LibvirtHostOptions = {
-  virsh: string;
+  /** The folder with libvirt's sockets. */
+  socketFolder: string;
   /** Where the disks of arriving domains are created. libvirt's guests must be able to open files there. */
   imageFolder: string;
 };

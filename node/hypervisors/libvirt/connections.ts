@@ -1,25 +1,25 @@
-/** Connects to the QEMUs of libvirt's domains, by the domains' UUIDs: see virsh-monitor.ts. */
+/** Connects to the QEMUs of libvirt's domains, by the domains' UUIDs: see libvirt-monitor.ts. */
 
 import { QmpError } from "../qmp/errors.ts";
 import { QmpConnections, type QmpLease } from "../qmp/qmp-connections.ts";
-import type { Virsh } from "./virsh.ts";
-import { VirshMonitor } from "./virsh-monitor.ts";
+import type { Libvirt } from "./libvirt.ts";
+import { LibvirtMonitor } from "./libvirt-monitor.ts";
 
 const GREETING_MS = 60_000;
 
 export class LibvirtConnections {
-  readonly #virsh: Virsh;
-  readonly #expected = new Map<string, VirshMonitor>();
+  readonly #libvirt: Libvirt;
+  readonly #expected = new Map<string, LibvirtMonitor>();
   readonly #qmp: QmpConnections;
 
-  constructor(virsh: Virsh) {
-    this.#virsh = virsh;
+  constructor(libvirt: Libvirt) {
+    this.#libvirt = libvirt;
     this.#qmp = new QmpConnections({
       greetingTimeoutMs: GREETING_MS,
       open: (uuid) => {
         const monitor = this.#expected.get(uuid);
         this.#expected.delete(uuid);
-        return monitor === undefined || monitor.destroyed ? new VirshMonitor(uuid, { virsh }) : monitor;
+        return monitor === undefined || monitor.destroyed ? new LibvirtMonitor(uuid, { libvirt }) : monitor;
       },
     });
   }
@@ -27,7 +27,7 @@ export class LibvirtConnections {
   /** Prepares a connection in advance. The domain's QEMU accepts commands once `ready` resolves. */
   expect(uuid: string, ready: Promise<unknown>): void {
     this.#expected.get(uuid)?.destroy();
-    const monitor = new VirshMonitor(uuid, { virsh: this.#virsh, ready });
+    const monitor = new LibvirtMonitor(uuid, { libvirt: this.#libvirt, ready });
     // Ignore the error: `acquire` opens a new connection if this one has failed.
     monitor.once("error", () => undefined);
     this.#expected.set(uuid, monitor);
@@ -40,7 +40,7 @@ export class LibvirtConnections {
     } catch (error) {
       const isAbsent = error instanceof QmpError && "isAbsent" in error.detail && error.detail.isAbsent;
       if (isAbsent) throw error;
-      await this.#virsh.run("version").catch(() => Promise.reject(error));
+      await this.#libvirt.version().catch(() => Promise.reject(error));
       return this.#qmp.acquire(uuid);
     }
   }

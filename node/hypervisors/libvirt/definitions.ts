@@ -1,36 +1,31 @@
 /** Defines and undefines domains in libvirt, so that only the host that has a domain has its definition. */
 
-import { rm, writeFile } from "node:fs/promises";
-import { dirname, join } from "node:path";
+import { messageOf } from "../../../protocol/errors.ts";
 import type { Log } from "../../system/log.ts";
-import type { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { withPaths } from "./domain-xml.ts";
 import { firmwareOf, withNvram } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
+import type { Libvirt } from "./libvirt.ts";
+import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import { refreshPools } from "./pools.ts";
 import { giveSnapshots } from "./snapshots.ts";
-import type { Virsh } from "./virsh.ts";
 import { parseXml } from "./xml.ts";
 
-/** Options of `virsh undefine`: keep the UEFI variables; drop saved memory and the records of snapshots and checkpoints. */
-const KEPT = ["--managed-save", "--keep-nvram", "--snapshots-metadata", "--checkpoints-metadata"];
-
 export class Definitions {
-  readonly #virsh: Virsh;
+  readonly #libvirt: Libvirt;
   readonly #states: FirmwareStates;
   readonly #log: Pick<Log, "warn"> | undefined;
-  readonly #folderOf: (id: string) => DomainFolder;
 
-  constructor(
-    { virsh, states, log }: { virsh: Virsh; states: FirmwareStates; log?: Pick<Log, "warn"> },
-    folderOf: (id: string) => DomainFolder,
-  ) {
-    this.#virsh = virsh;
+  constructor({
+    libvirt,
+    states,
+    log,
+  }: { libvirt: Libvirt; states: FirmwareStates; log?: Pick<Log, "warn"> }) {
+    this.#libvirt = libvirt;
     this.#states = states;
     this.#log = log;
-    this.#folderOf = folderOf;
   }
 
   /**
@@ -54,33 +49,30 @@ export class Definitions {
    */
   async give(spec: DomainSpec, { isNew }: { isNew: boolean }): Promise<void> {
     const { uuid, autostart } = parseLibvirtConfig(spec.config);
-    const isDefined = await this.#virsh.run("dominfo", uuid).then(
-      (info) => /^Persistent:\s+yes/m.test(info),
-      () => false,
-    );
-    if (isDefined && !isNew) return;
-    const path = join(this.#folderOf(spec.id).path, "definition.xml");
-    await writeFile(path, await this.settle(spec, "definition"), { mode: 0o600 });
-    await this.#virsh.run("define", path);
-    await rm(path, { force: true });
-    await this.#virsh.run("autostart", uuid, ...(autostart ? [] : ["--disable"]));
-    await refreshPools(this.#virsh, spec);
+    if (!isNew && (await unlessRefused(this.#libvirt.isPersistent(uuid), "noDomain"))) return;
+    await this.#libvirt.define(await this.settle(spec, "definition"));
+    await this.#libvirt.setAutostart(uuid, autostart);
+    await refreshPools(this.#libvirt, spec);
     const here = (machine: string): string => this.#here(spec, machine);
-    for (const reason of await giveSnapshots(this.#virsh, spec.config, { here, folder: dirname(path) }))
+    for (const reason of await giveSnapshots(this.#libvirt, spec.config, here))
       this.#log?.warn("libvirt refuses its record of a snapshot", { domain: spec.id, reason });
   }
 
-  /** Makes libvirt forget a domain that has left this host. */
+  /** Makes libvirt forget a domain that has left this host. Throws if libvirt does not answer. */
   async take(uuid: string): Promise<void> {
-    const virsh = this.#virsh;
-    const definition = await virsh.run("dumpxml", uuid, "--inactive").catch(() => undefined);
+    const definition = await unlessRefused(this.#libvirt.xml(uuid, { isInactive: true }));
     if (definition === undefined) return;
     await this.#states.putAway(uuid, firmwareOf(parseXml(definition)));
-    await virsh
-      .run("undefine", uuid, ...KEPT, "--keep-tpm")
-      // libvirt before 8.9 does not know `--keep-tpm`, so try again without it.
-      .catch(() => virsh.run("undefine", uuid, ...KEPT))
-      // Ignore the error: libvirt has no definition of the domain.
-      .catch(() => undefined);
+    try {
+      // libvirt refuses with "operationInvalid" if the domain runs without a definition.
+      await unlessRefused(this.#libvirt.undefine(uuid), "noDomain", "operationInvalid");
+    } catch (error) {
+      if (!isRefusal(error)) throw error;
+      // Do not throw: the caller must still end the guest, and the hook keeps the domain from starting.
+      this.#log?.warn("libvirt keeps the definition of a domain that has left", {
+        uuid,
+        reason: messageOf(error),
+      });
+    }
   }
 }

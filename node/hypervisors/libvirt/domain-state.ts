@@ -1,19 +1,27 @@
-/** Asks libvirt whether a domain runs, and ends one that does. */
+/** Asks libvirt whether a domain runs. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainStatus } from "../hypervisor.ts";
-import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
+import type { Libvirt } from "./libvirt.ts";
+import { isNoDomain } from "./libvirt-error.ts";
+
+/** From libvirt's `virDomainState`. */
+export const STATE = { running: 1, paused: 3, shutoff: 5, crashed: 6 } as const;
+/** From libvirt's `virDomainShutoffReason`. */
+export const SHUTOFF_REASON = { crashed: 3, saved: 5 } as const;
+/** From libvirt's `virDomainCrashedReason`. */
+const PANICKED = 1;
 
 /**
  * Asks libvirt for the domain's status. Never rejects: if libvirt does not answer, the status has `isSilent`, and the guest
  * may be running.
  */
-export async function askStatus(virsh: Virsh, uuid: string): Promise<DomainStatus> {
+export async function askStatus(libvirt: Libvirt, uuid: string): Promise<DomainStatus> {
   try {
-    return statusOf(await virsh.run("domstate", uuid, "--reason"));
+    return statusOf(await libvirt.state(uuid));
   } catch (error) {
-    if (error instanceof VirshError && isNoDomain(error.text)) return { state: "shutoff" };
+    if (isNoDomain(error)) return { state: "shutoff" };
     return { state: "crashed", isSilent: true, detail: messageOf(error) };
   }
 }
@@ -25,22 +33,16 @@ export function answered(status: DomainStatus): DomainStatus {
   throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: status.detail });
 }
 
-/** Ends the domain's guest at once, if it has one. */
-export async function endGuest(virsh: Virsh, uuid: string): Promise<void> {
-  try {
-    await virsh.run("destroy", uuid);
-  } catch (error) {
-    if (!(error instanceof VirshError) || !isNoDomain(error.text)) throw error;
-  }
-}
-
-/** Translates `virsh domstate --reason`, such as "shut off (crashed)". */
-export function statusOf(text: string): DomainStatus {
-  const [, state = "", reason = ""] = /^(.*?)(?: \((.*)\))?$/.exec(text.trim()) ?? [];
-  if (state === "paused") return { state: "suspended" };
-  if (state === "crashed" || (state === "shut off" && reason === "crashed"))
-    return { state: "crashed", detail: `libvirt says: ${text.trim()}` };
-  if (state === "shut off") return { state: "shutoff" };
+/** `detail` has the words of `virsh domstate --reason`. */
+function statusOf({ state, reason }: { state: number; reason: number }): DomainStatus {
+  if (state === STATE.paused) return { state: "suspended" };
+  if (state === STATE.crashed)
+    return {
+      state: "crashed",
+      detail: `libvirt says: crashed (${reason === PANICKED ? "panicked" : "unknown"})`,
+    };
+  if (state === STATE.shutoff && reason === SHUTOFF_REASON.crashed)
+    return { state: "crashed", detail: "libvirt says: shut off (crashed)" };
   // Any other state belongs to a living guest.
-  return { state: "running" };
+  return { state: state === STATE.shutoff ? "shutoff" : "running" };
 }

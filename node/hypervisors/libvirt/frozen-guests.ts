@@ -6,10 +6,10 @@
 
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
 import type { Elsewhere } from "./elsewhere.ts";
-import type { Virsh } from "./virsh.ts";
+import type { Libvirt } from "./libvirt.ts";
 
 export type FrozenParts = {
-  virsh: Pick<Virsh, "run">;
+  libvirt: Libvirt;
   qmp: Pick<QmpConnections, "acquire">;
   elsewhere: Pick<Elsewhere, "mayBeElsewhere" | "all">;
   log?: { warn(message: string, fields?: Record<string, unknown>): void };
@@ -28,11 +28,11 @@ export class FrozenGuests {
 
   /** Watches the guests that were frozen when this process started. Never rejects. */
   async watchLeft(): Promise<void> {
-    const { virsh, elsewhere } = this.#parts;
+    const { libvirt, elsewhere } = this.#parts;
     this.#left = new Set(elsewhere.all());
     if (this.#left.size === 0) return;
-    const paused = await virsh.run("list", "--state-paused", "--uuid").catch(() => "");
-    const unwatched = [...this.#left].filter((uuid) => paused.includes(uuid));
+    const paused = await libvirt.domains({ onlyPaused: true }).catch(() => []);
+    const unwatched = [...this.#left].filter((uuid) => paused.some((domain) => domain.uuid === uuid));
     await Promise.all(unwatched.map((uuid) => this.watch(uuid)));
   }
 
@@ -50,16 +50,17 @@ export class FrozenGuests {
 
   /** Listens for the guest's RESUME event. `isAgain`: the last connection was lost, so the event may have been missed. */
   async #listen(uuid: string, watch: { signal: AbortSignal; end(): void; isAgain: boolean }): Promise<void> {
-    const { virsh, qmp, elsewhere, log } = this.#parts;
+    const { libvirt, qmp, elsewhere, log } = this.#parts;
     const { signal, end, isAgain } = watch;
     const lease = await qmp.acquire(uuid).catch(end);
     if (lease === undefined || signal.aborted) return lease?.release();
     const { client } = lease;
     const runs = (): void => {
       if (signal.aborted || !elsewhere.mayBeElsewhere(uuid)) return;
-      log?.warn("somebody has resumed a guest that another host may run: it is ended", { uuid });
-      // Ignore the error: the guest has ended already.
-      virsh.run("destroy", uuid).catch(() => undefined);
+      log?.warn("a guest that another host may run was resumed: it is ended", { uuid });
+      libvirt
+        .destroy(uuid)
+        .catch((error: unknown) => log?.warn("libvirt has not ended that guest", { uuid, error }));
       end();
     };
     const stops = [

@@ -1,8 +1,6 @@
 /** Checks, before anything is copied, what this host lacks to run an arriving domain of libvirt. */
 
 import { existsSync, statSync } from "node:fs";
-import { mkdtemp, rm, writeFile } from "node:fs/promises";
-import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { z } from "zod";
 import { toType } from "../../../protocol/command-text.ts";
@@ -12,12 +10,13 @@ import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
 import { checkState } from "./firmware-state.ts";
+import type { Libvirt, MachineKind } from "./libvirt.ts";
+import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts";
 import { snapshotLacks } from "./snapshots.ts";
-import { type Virsh, VirshError } from "./virsh.ts";
 import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
 
 /** `root`: the folder under which the host's paths are looked up; `/` except in tests. */
-export type CheckedHost = { virsh: Pick<Virsh, "run">; imageFolder: string; root?: string };
+export type CheckedHost = { libvirt: Libvirt; imageFolder: string; root?: string };
 
 /**
  * A running domain needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
@@ -38,10 +37,8 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   if (config.xml === "") throw badSpec("config", "its source has not read its machine from libvirt");
   if (config.state !== undefined) checkState(config.state);
   const machines = [...new Set([config.xml, config.definition])].filter((xml) => xml !== "").map(readDomain);
-  await refuseNamesake(host.virsh, machines[0]!);
-  // The running XML and the definition mostly need the same things, so cache libvirt's answers.
-  const asking = { ...host, virsh: remembering(host.virsh) };
-  const lacks = await Promise.all(machines.map((machine) => lacksFor(asking, machine, config)));
+  await refuseNamesake(host.libvirt, machines[0]!);
+  const lacks = await Promise.all(machines.map((machine) => lacksFor(host, machine, config)));
   const all = new Set([...lacks.flat(), ...(await snapshotLacks(text, host.root))]);
   if (!existsSync(join(host.root ?? "/", host.imageFolder)))
     all.add(
@@ -50,9 +47,8 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   if (all.size > 0) throw badSpec("config", `this host lacks ${[...all].join("; ")}`);
 }
 
-async function refuseNamesake(virsh: CheckedHost["virsh"], { name, uuid }: LibvirtDomain): Promise<void> {
-  const domains = (await virsh.run("list", "--all", "--uuid", "--name")).split("\n");
-  for (const [, its, called] of domains.map((line) => /^(\S+) +(.*?) *$/.exec(line) ?? [])) {
+async function refuseNamesake(libvirt: Libvirt, { name, uuid }: LibvirtDomain): Promise<void> {
+  for (const { uuid: its, name: called } of await libvirt.domains()) {
     if (called === name && its !== uuid)
       throw badSpec("name", `libvirt has another domain ${name} on this host, ${its}`);
     if (called !== name && its === uuid)
@@ -65,21 +61,19 @@ async function lacksFor(
   domain: LibvirtDomain,
   { media }: LibvirtConfig,
 ): Promise<string[]> {
-  const { virsh, root = "/" } = host;
-  const answer = (...words: string[]): Promise<string> => virsh.run(...words).catch(() => "");
+  const { libvirt, root = "/" } = host;
   const lacks = await machineLacks(host, domain);
   for (const [kind, name = ""] of domain.networks.map((network) => network.split(/:(.*)/))) {
-    if (kind === "network" && !/^Active:\s+yes/m.test(await answer("net-info", "--network", name)))
+    if (kind === "network" && !(await libvirt.isNetworkActive(name)))
       lacks.push(`libvirt's network ${name} (${toType`virsh net-start ${name}`}, if it is defined)`);
     if (kind === "bridge" && !existsSync(join(root, "sys/class/net", name))) lacks.push(`the bridge ${name}`);
   }
   for (const { attributes } of elementsAt(domain.element, "devices", "interface", "filterref")) {
     const { filter = "" } = attributes;
-    if ((await answer("nwfilter-dumpxml", "--nwfilter", filter)) === "")
-      lacks.push(`the network filter ${filter}`);
+    if (!(await libvirt.hasNetworkFilter(filter))) lacks.push(`the network filter ${filter}`);
   }
   const secret = domain.firmware.tpm?.secret ?? "";
-  if (secret !== "" && (await answer("secret-dumpxml", "--secret", secret)) === "")
+  if (secret !== "" && !(await libvirt.hasSecret(secret)))
     lacks.push(`libvirt's secret ${secret}, which encrypts its TPM`);
   for (const { drive, path } of domain.media) {
     const found = await fingerprintOf(join(root, path));
@@ -90,14 +84,13 @@ async function lacksFor(
 }
 
 /** Compares the domain with what libvirt says that this host's QEMU can build. */
-async function machineLacks({ virsh, root = "/" }: CheckedHost, domain: LibvirtDomain): Promise<string[]> {
+async function machineLacks({ libvirt, root = "/" }: CheckedHost, domain: LibvirtDomain): Promise<string[]> {
   let offered: XmlElement;
   try {
-    offered = parseXml(await virsh.run("domcapabilities", ...machineWords(domain)));
+    offered = parseXml(await libvirt.domainCapabilities(domain));
   } catch (error) {
-    if (!(error instanceof VirshError)) throw error;
-    const what = /accel|KVM/.test(error.text) ? "KVM" : `the machine type ${domain.machine}`;
-    return [`${what} (libvirt says: ${error.text.split("\n").at(-1)})`];
+    if (!isRefusal(error)) throw error;
+    return [`${await whatIsMissing(libvirt, domain)} (libvirt says: ${(error as LibvirtError).text})`];
   }
   const lacks: string[] = [];
   const { loader, template, isChosen, tpm } = domain.firmware;
@@ -120,9 +113,22 @@ async function machineLacks({ virsh, root = "/" }: CheckedHost, domain: LibvirtD
   return lacks;
 }
 
+/** libvirt refuses an unknown machine type and a missing KVM with the same number, so ask again without the machine type. */
+async function whatIsMissing(
+  libvirt: Libvirt,
+  { type, emulator, machine }: Needs["machine"],
+): Promise<string> {
+  if (await canBuild(libvirt, { type, emulator })) return `the machine type ${machine}`;
+  return type === "kvm" ? "KVM" : `a working ${emulator}`;
+}
+
+async function canBuild(libvirt: Libvirt, kind: MachineKind): Promise<boolean> {
+  return (await unlessRefused(libvirt.domainCapabilities(kind))) !== undefined;
+}
+
 /** See `Compatibility.needs`. */
-export async function needsOf({ virsh, root = "/" }: CheckedHost, uuid: string): Promise<string> {
-  const xml = await virsh.run("dumpxml", uuid, "--migratable");
+export async function needsOf({ libvirt, root = "/" }: CheckedHost, uuid: string): Promise<string> {
+  const xml = await libvirt.xml(uuid, { isMigratable: true });
   const domain = readDomain(xml);
   const { type, emulator, machine, element, firmware } = domain;
   const isHostsCpu = ["host-passthrough", "maximum"].includes(attributeAt(element, "mode", "cpu"));
@@ -130,7 +136,7 @@ export async function needsOf({ virsh, root = "/" }: CheckedHost, uuid: string):
   const sizeBytes = statSync(join(root, firmware.loader), { throwIfNoEntry: false })?.size;
   return JSON.stringify({
     machine: { type, emulator, machine },
-    cpu: isHostsCpu ? await hostsCpu(virsh, domain) : xml.slice(cpu?.start ?? 0, cpu?.end ?? 0),
+    cpu: isHostsCpu ? await hostsCpu(libvirt, domain) : xml.slice(cpu?.start ?? 0, cpu?.end ?? 0),
     isHostsCpu,
     ...(firmware.loader !== "" &&
       sizeBytes !== undefined && { loader: { path: firmware.loader, sizeBytes } }),
@@ -139,8 +145,8 @@ export async function needsOf({ virsh, root = "/" }: CheckedHost, uuid: string):
 }
 
 /** Describes this host's processor with all features that a guest can have. */
-async function hostsCpu(virsh: CheckedHost["virsh"], domain: LibvirtDomain): Promise<string> {
-  const xml = await virsh.run("domcapabilities", ...machineWords(domain));
+async function hostsCpu(libvirt: Libvirt, domain: LibvirtDomain): Promise<string> {
+  const xml = await libvirt.domainCapabilities(domain);
   const model = elementsAt(parseXml(xml), "cpu", "mode").find((it) => it.attributes.name === "host-model");
   const parts = (model?.children ?? []).filter(({ name }) => ["model", "vendor", "feature"].includes(name));
   return `<cpu mode='custom' match='exact'>${parts.map(({ start, end }) => xml.slice(start, end)).join("")}</cpu>`;
@@ -156,7 +162,7 @@ export async function differencesHere(
   const { emulator, firmware } = readDomain(parseLibvirtConfig(config).xml);
   const differences: HostDifference[] = [];
   // libvirt runs whatever program is named as the emulator, so accept only the one that has passed `checkHere`.
-  if (needs.machine.emulator === emulator && !(await hasCpu(host.virsh, needs))) {
+  if (needs.machine.emulator === emulator && !(await hasCpu(host.libvirt, needs))) {
     const text = needs.isHostsCpu
       ? "its processor lacks features of the one that the guest uses now; with a named CPU model that both hosts have (`virsh edit`) the guest can move after its next start"
       : "its processor lacks features of the domain's CPU model, and libvirt will refuse a guest that has them";
@@ -175,24 +181,19 @@ export async function differencesHere(
   return differences;
 }
 
-/** False only if libvirt says that this host's processor cannot be the guest's. */
-async function hasCpu(virsh: CheckedHost["virsh"], { cpu, machine }: Needs): Promise<boolean> {
+/** False if libvirt says that this host's processor cannot be the guest's. Throws if libvirt does not answer. */
+async function hasCpu(libvirt: Libvirt, { cpu, machine }: Needs): Promise<boolean> {
   if (!cpu.includes("<model")) return true;
-  const folder = await mkdtemp(join(tmpdir(), "sojourn-cpu-"));
   try {
-    await writeFile(join(folder, "cpu.xml"), cpu);
-    const words = machineWords(machine, "--emulator");
-    await virsh.run("hypervisor-cpu-compare", join(folder, "cpu.xml"), ...words, "--error");
-    return true;
+    return await libvirt.canRunCpu(cpu, machine);
   } catch (error) {
-    return !(error instanceof VirshError && /incompatible|unknown CPU/i.test(error.text));
-  } finally {
-    await rm(folder, { recursive: true, force: true });
+    if (!isRefusal(error)) throw error;
+    // This libvirt or its QEMU cannot compare processors at all.
+    if (isRefusal(error, "noSupport", "operationUnsupported")) return true;
+    // libvirt has several numbers for a CPU model or feature that it does not know. So blame the processor for any
+    // refusal, unless the machine itself is the cause, which `tryHere` reports.
+    return !(await canBuild(libvirt, machine));
   }
-}
-
-function machineWords({ type, emulator, machine }: Needs["machine"], option = "--emulatorbin"): string[] {
-  return ["--virttype", type, option, emulator, "--machine", machine];
 }
 
 /** Returns the values that `virsh domcapabilities` offers for a setting. */
@@ -200,15 +201,4 @@ function valuesOf(offered: XmlElement, setting: string, ...names: readonly strin
   return elementsAt(offered, ...names, "enum")
     .filter(({ attributes }) => attributes.name === setting)
     .flatMap((each) => elementsAt(each, "value").map(({ text }) => text));
-}
-
-function remembering(virsh: CheckedHost["virsh"]): CheckedHost["virsh"] {
-  const answers = new Map<string, Promise<string>>();
-  return {
-    run(...words) {
-      const key = JSON.stringify(words);
-      if (!answers.has(key)) answers.set(key, virsh.run(...words));
-      return answers.get(key)!;
-    },
-  };
 }

@@ -1,6 +1,6 @@
 /**
  * The `libvirt` hypervisor: domains that libvirt starts, and goes on managing. Sojourn moves them while they run. Before and
- * after that they are ordinary domains of libvirt. libvirt passes our commands on to QEMU (virsh-monitor.ts).
+ * after that they are ordinary domains of libvirt. libvirt passes our commands on to QEMU (libvirt-monitor.ts).
  */
 
 import { rm } from "node:fs/promises";
@@ -37,30 +37,30 @@ import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
 import type { LibvirtConnections } from "./connections.ts";
 import { Definitions } from "./definitions.ts";
 import { formatOptionsIn } from "./disks.ts";
-import { answered, askStatus, endGuest } from "./domain-state.ts";
+import { answered, askStatus } from "./domain-state.ts";
 import { readDomain } from "./domain-xml.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { FrozenGuests } from "./frozen-guests.ts";
 import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
 import { LibvirtTaker } from "./incoming-memory.ts";
+import type { Libvirt } from "./libvirt.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
 import type { LibvirtSockets } from "./sockets.ts";
 import { checkHere, surveyed } from "./survey.ts";
-import type { Virsh } from "./virsh.ts";
 
 export type LibvirtHypervisorOptions = {
   runDir: string;
   host: LibvirtHostOptions;
-  virsh: Virsh;
+  libvirt: Libvirt;
   qmp: LibvirtConnections;
   sockets: LibvirtSockets;
   elsewhere: Elsewhere;
   states: FirmwareStates;
   /**
-   * The `virsh restore` of each arriving domain, by UUID. libvirt takes no commands for the domain until that has ended.
+   * The restore of each arriving domain, by UUID. libvirt takes no commands for the domain until that has ended.
    */
   arriving: Map<string, Promise<unknown>>;
   /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
@@ -108,8 +108,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   constructor(parts: LibvirtHypervisorOptions) {
     this.#parts = parts;
     const folderOf = (id: string): DomainFolder => this.#folder(id);
-    this.#definitions = new Definitions(parts, folderOf);
-    this.#host = { virsh: parts.virsh, imageFolder: parts.host.imageFolder };
+    this.#definitions = new Definitions(parts);
+    this.#host = { libvirt: parts.libvirt, imageFolder: parts.host.imageFolder };
     this.#frozen = new FrozenGuests(parts);
     void this.#frozen.watchLeft();
     const { elsewhere } = parts;
@@ -185,7 +185,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     try {
       await this.#arrivals.starting(spec, async () => {
         await this.#definitions.give(spec, { isNew: false });
-        await this.#parts.virsh.run("start", uuid, "--paused");
+        await this.#parts.libvirt.startPaused(uuid);
         isStarted = true;
       });
       await this.#letRun(spec, uuid);
@@ -239,7 +239,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   #ask(uuid: string): Promise<DomainStatus> {
-    return askStatus(this.#parts.virsh, uuid);
+    return askStatus(this.#parts.libvirt, uuid);
   }
 
   async suspend(id: string): Promise<void> {
@@ -309,7 +309,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     if (state === "shutoff") return;
     if (state !== "running") throw badState("shutdown", state);
     const uuid = await this.#uuidOf(id);
-    await this.#parts.virsh.run("shutdown", uuid!);
+    await this.#parts.libvirt.shutdown(uuid!);
     const deadline = performance.now() + SHUTDOWN_TIMEOUT_MS;
     for (let status = await this.status(id); !hasEnded(status); status = await this.status(id)) {
       if (performance.now() > deadline) {
@@ -354,18 +354,18 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       if (path === this.arrivingFile(id, name) && !twin?.files.includes(path))
         await rm(path, { force: true });
     }
-    const { virsh, elsewhere, states } = this.#parts;
+    const { libvirt, elsewhere, states } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
     if (twin === undefined) {
       if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
       await elsewhere.isHere(uuid);
     }
-    await refreshPools(virsh, spec);
+    await refreshPools(libvirt, spec);
     await folder.remove();
   }
 
   #end(uuid: string): Promise<void> {
-    return endGuest(this.#parts.virsh, uuid);
+    return this.#parts.libvirt.destroy(uuid);
   }
 
   async migrateOut(id: string): Promise<OutgoingMemory> {
@@ -384,7 +384,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       const openStream = (): ReturnType<LibvirtSockets["openStream"]> => sockets.openStream(uuid);
       const options = { isRunning, openStream, unaskedStopMs: UNASKED_STOP_MS };
       const memory = await QemuOutgoingMemory.begin(client, options);
-      return new LibvirtOutgoingMemory(memory, { uuid, leaves, stays, frozen: this.#frozen });
+      return new LibvirtOutgoingMemory(memory, { uuid, client, leaves, stays, frozen: this.#frozen });
     } catch (error) {
       await stays();
       throw error;
@@ -392,8 +392,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   async migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
-    const { virsh, elsewhere, arriving } = this.#parts;
-    const { uuid, xml } = parseLibvirtConfig(spec.config);
+    const { libvirt, elsewhere, arriving } = this.#parts;
+    const { uuid } = parseLibvirtConfig(spec.config);
     const folder = this.#folder(spec.id);
     await this.#makeRoom(spec.id, uuid);
     this.#arrivals.forget(spec.id);
@@ -401,9 +401,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const machine = await this.#definitions.settle(spec, "xml");
     await elsewhere.arrives(uuid, pathsOf(spec));
     const began = LibvirtTaker.begin({
-      virsh,
+      libvirt,
       uuid,
-      name: readDomain(xml).name,
       pipePath: join(folder.path, "memory"),
       xml: machine,
       frozen: this.#frozen,
@@ -413,8 +412,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
         this.#ready.delete(spec.id);
         this.#release(spec.id);
         this.#parts.qmp.expect(uuid, restored);
+        void this.#openSockets(uuid, restored);
       },
-      started: (restored) => this.#openSockets(uuid, restored),
       discarded: () => this.#staysAway(spec),
     });
     began.catch(() => this.#staysAway(spec));
@@ -445,7 +444,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   #xmlOf(uuid: string): Promise<string> {
-    return this.#parts.virsh.run("dumpxml", uuid, "--migratable");
+    return this.#parts.libvirt.xml(uuid, { isMigratable: true });
   }
 
   async #specOf(id: string): Promise<DomainSpec> {

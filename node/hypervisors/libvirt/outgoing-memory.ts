@@ -5,10 +5,12 @@
 
 import type { OutgoingMemory } from "../hypervisor.ts";
 import type { QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
+import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
 
 export type LeavingParts = {
   uuid: string;
+  client: QmpClient;
   /** Records on disk that the domain may be on another host. */
   leaves(): Promise<void>;
   /** Called when the domain stays here. */
@@ -22,10 +24,20 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   #isFrozen = false;
   /** The disk write (`leaves`) with which `freeze` begins. `thaw` and `cancel` wait for it. */
   #recording: Promise<void> | undefined;
+  /** True if QEMU itself has resumed the guest, as it does when a migration that had stopped the guest is given up. */
+  #wasResumedByQemu = false;
+  readonly #stopListening: () => void;
 
   constructor(memory: QemuOutgoingMemory, parts: LeavingParts) {
     this.#memory = memory;
     this.#parts = parts;
+    let hasStopped = false;
+    this.#stopListening = parts.client.onEvent(({ event, data: { status } }) => {
+      if (event === "STOP") hasStopped = true;
+      if (event !== "MIGRATION" || !["completed", "cancelled", "failed"].includes(String(status))) return;
+      if (hasStopped) this.#wasResumedByQemu = status !== "completed";
+      hasStopped = false;
+    });
   }
 
   get stream(): AsyncIterable<Uint8Array> {
@@ -76,8 +88,20 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     this.#parts.frozen.release(this.#parts.uuid);
     try {
       await this.#memory.cancel(options);
+      // Ignore the error: QEMU has ended, and the domain's state says so.
+      if (stays && this.#wasResumedByQemu) await this.#lockDisks().catch(() => undefined);
     } finally {
+      this.#stopListening();
       if (stays) await this.#parts.stays();
     }
+  }
+
+  /** libvirt releases its locks on the disks whenever the guest stops, and takes them again only in its own resume. */
+  async #lockDisks(): Promise<void> {
+    const { client } = this.#parts;
+    this.#wasResumedByQemu = false;
+    if ((await client.execute("query-status")).status !== "running") return;
+    await client.execute("stop");
+    await client.execute("cont");
   }
 }

@@ -2,19 +2,19 @@
 
 import { dirname, resolve } from "node:path";
 import type { DomainSpec } from "../hypervisor.ts";
-import type { Virsh } from "./virsh.ts";
+import type { Libvirt, PoolRef } from "./libvirt.ts";
 import { parseXml, textAt } from "./xml.ts";
 
 /**
  * Refreshes the storage pools that hold the vbds' files. Never rejects: a busy pool only shows the files later, and the
  * domain runs without that.
  */
-export async function refreshPools(virsh: Virsh, { vbds }: Pick<DomainSpec, "vbds">): Promise<void> {
+export async function refreshPools(libvirt: Libvirt, { vbds }: Pick<DomainSpec, "vbds">): Promise<void> {
   const folders = new Set(vbds.map(({ path = "" }) => dirname(path)));
-  const refresh = async (pool: string): Promise<void> => {
-    const folder = textAt(parseXml(await virsh.run("pool-dumpxml", pool)), "target", "path");
-    if (folders.has(resolve("/", folder))) await virsh.run("pool-refresh", pool);
+  const refresh = async (pool: PoolRef): Promise<void> => {
+    const folder = textAt(parseXml(await libvirt.poolXml(pool)), "target", "path");
+    if (folders.has(resolve("/", folder))) await libvirt.refreshPool(pool);
   };
-  const pools = await virsh.run("pool-list", "--uuid").catch(() => "");
-  await Promise.allSettled((pools.match(/\S+/g) ?? []).map(refresh));
+  const pools = await libvirt.activePools().catch(() => []);
+  await Promise.allSettled(pools.map(refresh));
 }

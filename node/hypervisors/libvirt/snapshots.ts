@@ -4,7 +4,6 @@
  * is checked like the domain's own XML.
  */
 
-import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -14,7 +13,8 @@ import { type LibvirtConfig, parseLibvirtConfig, SNAPSHOTS_BYTES_MAX } from "./c
 import type { XmlDisk } from "./disks.ts";
 import { readDomain } from "./domain-xml.ts";
 import { fingerprintOf } from "./drives.ts";
-import type { Virsh } from "./virsh.ts";
+import type { Libvirt } from "./libvirt.ts";
+import { isRefusal } from "./libvirt-error.ts";
 import { elementsAt, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
 
 const MACHINES = ["domain", "inactiveDomain"];
@@ -35,23 +35,22 @@ const KNOWN = [
  * HYPERVISOR_IMMOVABLE if one cannot move.
  */
 export async function surveySnapshots(
-  virsh: Virsh,
+  libvirt: Libvirt,
   spec: DomainSpec,
   name: string,
 ): Promise<Pick<LibvirtConfig, "snapshots">> {
   const { uuid } = parseLibvirtConfig(spec.config);
-  const [checkpoint] = linesOf(await virsh.run("checkpoint-list", uuid, "--name"));
+  const [checkpoint] = await libvirt.checkpoints(uuid);
   if (checkpoint !== undefined) {
     const remedy = `${toType`virsh checkpoint-delete ${name} ${checkpoint}`} removes one; the next backup is then a full one`;
     throw immovable("its checkpoints for incremental backups do not move", remedy);
   }
-  const names = linesOf(await virsh.run("snapshot-list", uuid, "--name", "--topological"));
+  const names = await libvirt.snapshots(uuid);
   if (names.length === 0) return {};
-  // The command fails if no snapshot is the current one.
-  const current = await virsh.run("snapshot-current", uuid, "--name").catch(() => undefined);
+  const current = await libvirt.currentSnapshot(uuid);
   const snapshots = [];
   for (const snapshot of names) {
-    const xml = await virsh.run("snapshot-dumpxml", uuid, `--snapshotname=${snapshot}`, "--security-info");
+    const xml = await libvirt.snapshotXml(uuid, snapshot);
     const why = await whyImmovable(xml, spec);
     if (why !== undefined)
       throw immovable(`its snapshot ${snapshot} cannot move: ${why}`, forgetting(xml, name));
@@ -105,31 +104,27 @@ export async function snapshotLacks(config: string, root = "/"): Promise<string[
 }
 
 /**
- * Defines the snapshots of an arrived domain in libvirt. `here` puts this host's paths into a machine's XML. `folder` is
- * for a temporary file. Returns libvirt's reason for each snapshot that it refuses. A refusal does not throw: the domain
+ * Defines the snapshots of an arrived domain in libvirt. `here` puts this host's paths into a machine's XML.
+ * Returns libvirt's reason for each snapshot that it refuses. A refusal does not throw: the domain
  * must still run, and the snapshot stays in the images.
  */
 export async function giveSnapshots(
-  virsh: Virsh,
+  libvirt: Libvirt,
   config: string,
-  { here, folder }: { here(machine: string): string; folder: string },
+  here: (machine: string) => string,
 ): Promise<string[]> {
   const { uuid, snapshots = [] } = parseLibvirtConfig(config);
-  const file = join(folder, "snapshot.xml");
   const refusals: string[] = [];
   for (const { xml, isCurrent } of snapshots) {
     const changes = machineElements(xml).map((element) => {
       return { element, by: here(xml.slice(element.start, element.end)) };
     });
-    await writeFile(file, replaced(xml, changes), { mode: 0o600 });
     try {
-      await virsh.run("snapshot-create", uuid, file, "--redefine", ...(isCurrent ? ["--current"] : []));
+      await libvirt.redefineSnapshot(uuid, replaced(xml, changes), { isCurrent });
     } catch (error) {
-      // If libvirt is down, this command rejects, and the caller tries again. Otherwise libvirt has refused.
-      await virsh.run("dominfo", uuid);
+      // If libvirt does not answer, the caller tries again.
+      if (!isRefusal(error)) throw error;
       refusals.push(`${textAt(parseXml(xml), "name")}: ${messageOf(error)}`);
-    } finally {
-      await rm(file, { force: true });
     }
   }
   return refusals;
@@ -157,10 +152,6 @@ function machineElements(xml: string): XmlElement[] {
     ["internal", "no"].includes(kind) && file === undefined && children.length === 0;
   if (!parts.every(isInside)) throw immovable("it is an external one, in files of its own", forgetting(xml));
   return snapshot.children.filter(({ name }) => MACHINES.includes(name));
-}
-
-function linesOf(text: string): string[] {
-  return text.split("\n").filter((line) => line !== "");
 }
 
 function immovable(reason: string, remedy: string): HypervisorError {

@@ -10,7 +10,7 @@ import { join } from "node:path";
 import { setSocketMode } from "../../../storage/files/own-files.ts";
 import { HypervisorError } from "../errors.ts";
 import { type OutgoingStream, serveStream } from "../qemu/outgoing-stream.ts";
-import type { Virsh } from "./virsh.ts";
+import type { Libvirt } from "./libvirt.ts";
 
 const FOLDERS = "/var/lib/libvirt/qemu";
 /** Lets QEMU's user open a socket. This mode is safe, because other users cannot enter the folder. */
@@ -22,15 +22,15 @@ const SHORT_NAME_MAX = 20;
 export type GuestSockets = { folder: string; exports: string };
 
 export class LibvirtSockets {
-  readonly #virsh: Virsh;
+  readonly #libvirt: Libvirt;
   readonly #serveExports: (unixPath: string) => Promise<unknown>;
   readonly #folders: string;
   readonly #known = new Map<string, Promise<GuestSockets>>();
 
   /** `serveExports` serves our NBD exports on a socket with the given path. `root` is `/` except in tests. */
-  constructor(virsh: Virsh, serveExports: (unixPath: string) => Promise<unknown>, root = "/") {
+  constructor(libvirt: Libvirt, serveExports: (unixPath: string) => Promise<unknown>, root = "/") {
     this.#folders = join(root, FOLDERS);
-    this.#virsh = virsh;
+    this.#libvirt = libvirt;
     this.#serveExports = serveExports;
   }
 
@@ -60,7 +60,7 @@ export class LibvirtSockets {
   }
 
   async #open(uuid: string): Promise<GuestSockets> {
-    const [id, vm] = await Promise.all([this.#virsh.run("domid", uuid), this.#virsh.run("domname", uuid)]);
+    const { id, name: vm } = await this.#libvirt.domain(uuid);
     // The id alone is not enough: a power cut leaves the folders of other VMs behind, and libvirt counts from 1 again.
     const names = shortNamesOf(vm).map((short) => `domain-${id}-${short}`);
     const entries = await readdir(this.#folders, { withFileTypes: true });

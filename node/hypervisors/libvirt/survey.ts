@@ -10,10 +10,11 @@ import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
 import { hasHook } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
+import type { Libvirt } from "./libvirt.ts";
+import { isNoDomain, LibvirtError } from "./libvirt-error.ts";
 import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
-import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
 
-type SurveyParts = { virsh: Virsh; states: FirmwareStates };
+type SurveyParts = { libvirt: Libvirt; states: FirmwareStates };
 
 const SETUP = "`sojourn setup --libvirt` installs it";
 const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
@@ -50,33 +51,31 @@ export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: Dom
   try {
     return JSON.stringify(await settingsOf(parts, spec, status));
   } catch (error) {
-    if (!(error instanceof VirshError)) throw error;
+    if (!(error instanceof LibvirtError)) throw error;
     // Do not fall back to the stored settings: their definition and TPM state may be out of date.
-    if (!isNoDomain(error.text))
-      throw immovable(`libvirt does not describe it: ${error.text}`, "start libvirt");
+    if (!isNoDomain(error)) throw immovable(`libvirt does not describe it: ${error.text}`, "start libvirt");
     const remedy = `${toType`sojourn start ${spec.name}`} defines it again; ${toType`sojourn release ${spec.name}`} forgets it`;
     throw immovable("libvirt has no such domain on this host any more", remedy);
   }
 }
 
 async function settingsOf(
-  { virsh, states }: SurveyParts,
+  { libvirt, states }: SurveyParts,
   spec: DomainSpec,
   { state }: DomainStatus,
 ): Promise<LibvirtConfig> {
   const { uuid } = parseLibvirtConfig(spec.config);
-  const definition = await virsh.run("dumpxml", uuid, "--inactive", "--security-info");
-  const xml = isOff(state) ? definition : await virsh.run("dumpxml", uuid, "--migratable", "--security-info");
-  const info = await virsh.run("dominfo", uuid);
+  const definition = await libvirt.xml(uuid, { isInactive: true, withSecrets: true });
+  const xml = isOff(state) ? definition : await libvirt.xml(uuid, { isMigratable: true, withSecrets: true });
   const domain = readDomain(xml);
   const machines = [domain, readDomain(definition)];
   for (const each of machines) refuseOtherDisks(spec, each);
-  if (/^Managed save:\s+yes/m.test(info)) {
+  if (await libvirt.hasManagedSave(uuid)) {
     const remedy = `${toType`virsh start ${domain.name}`} goes on with it, ${toType`virsh managedsave-remove ${domain.name}`} drops it`;
     throw immovable("libvirt has saved its memory to a file, which does not move", remedy);
   }
-  const images = { ...qcow2Of(domain.disks), ...(await surveySnapshots(virsh, spec, domain.name)) };
-  const autostart = /^Autostart:\s+enable/m.test(info);
+  const images = { ...qcow2Of(domain.disks), ...(await surveySnapshots(libvirt, spec, domain.name)) };
+  const autostart = await libvirt.hasAutostart(uuid);
   const firmware = await states.read(
     uuid,
     machines.map((machine) => machine.firmware),

@@ -1,6 +1,6 @@
 /**
  * Has libvirt run one throw-away guest, as a transient domain under a name and UUID of its own. libvirt ends that domain when
- * the `virsh` that has created it ends, and that `virsh` ends with this process.
+ * the connection that has created it closes, at the latest with this process.
  *
  * libvirt's QEMU can only open sockets in a folder that exists once it runs. So the domain is created paused, with empty files
  * as its disks, and gets our exports before it runs.
@@ -11,22 +11,20 @@ import { createWriteStream } from "node:fs";
 import { rm, truncate, writeFile } from "node:fs/promises";
 import { connect, createServer } from "node:net";
 import { join } from "node:path";
-import { createInterface } from "node:readline";
-import { messageOf } from "../../../protocol/errors.ts";
 import { makeFolder } from "../../../storage/files/own-files.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
 import { exportOptions } from "../qmp/vbd-nodes.ts";
 import { parseLibvirtConfig } from "./config.ts";
-import { statusOf } from "./domain-state.ts";
+import { askStatus } from "./domain-state.ts";
 import { unpacked } from "./firmware-state.ts";
+import type { Libvirt } from "./libvirt.ts";
 import { LibvirtSockets } from "./sockets.ts";
 import { trialXml } from "./trial-xml.ts";
-import { isNoDomain, type Virsh, VirshError } from "./virsh.ts";
 
 export type LibvirtTrialParts = {
-  virsh: Virsh;
+  libvirt: Libvirt;
   runDir: string;
   /** A temporary folder for the empty disk files. libvirt's guests must be able to open files in it. */
   filesFolder: string;
@@ -49,7 +47,7 @@ export class LibvirtTrialGuest implements TrialGuest {
   }
 
   async start(spec: DomainSpec): Promise<void> {
-    const { virsh, filesFolder, bridge, diskBytes, serveExports } = this.#parts;
+    const { libvirt, filesFolder, bridge, diskBytes, serveExports } = this.#parts;
     const { id: uuid, name, vbds } = spec;
     const folder = this.#folder(uuid);
     await folder.create(uuid, { mode: "boot", spec });
@@ -63,11 +61,11 @@ export class LibvirtTrialGuest implements TrialGuest {
     const { definition, xml, state } = parseLibvirtConfig(spec.config);
     const nvram = join(filesFolder, "VARS.fd");
     if (state?.nvram !== undefined) await writeFile(nvram, unpacked(state.nvram), { mode: 0o600 });
-    const [xmlPath, serialPath] = [join(folder.path, "domain.xml"), folder.streamPath("serial")];
+    const serialPath = folder.streamPath("serial");
     const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, nvram, serialPath, bridge };
-    await writeFile(xmlPath, trialXml(definition || xml, machine));
-    await this.#create(xmlPath);
-    const { exports: socketPath } = await new LibvirtSockets(virsh, serveExports).of(uuid);
+    const transient = await libvirt.createTransient(trialXml(definition || xml, machine));
+    this.#ends.push(() => transient.close());
+    const { exports: socketPath } = await new LibvirtSockets(libvirt, serveExports).of(uuid);
     const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];
     for (const [index, { name: vbd, exportName, isQcow2 }] of vbds.entries()) {
       const device = devices.find(({ inserted }) => inserted?.image.filename === files.get(vbd))?.qdev;
@@ -84,16 +82,11 @@ export class LibvirtTrialGuest implements TrialGuest {
       });
     }
     await this.#relayConsole(serialPath, folder);
-    await virsh.run("resume", uuid);
+    await libvirt.resume(uuid);
   }
 
-  async status(id: string): Promise<DomainStatus> {
-    try {
-      return statusOf(await this.#parts.virsh.run("domstate", id, "--reason"));
-    } catch (error) {
-      if (error instanceof VirshError && isNoDomain(error.text)) return { state: "shutoff" };
-      return { state: "crashed", isSilent: true, detail: messageOf(error) };
-    }
+  status(id: string): Promise<DomainStatus> {
+    return askStatus(this.#parts.libvirt, id);
   }
 
   async inspect(id: string): Promise<Record<string, unknown>> {
@@ -101,31 +94,16 @@ export class LibvirtTrialGuest implements TrialGuest {
   }
 
   async destroy(id: string): Promise<void> {
-    // Ignore the error: the guest has ended, or it ends with the `virsh` that has created it.
-    await this.#parts.virsh.run("destroy", id).catch(() => undefined);
+    // Ignore the error: the guest has ended, or it ends with the connection that has created it.
+    await this.#parts.libvirt.destroy(id).catch(() => undefined);
     for (const end of this.#ends.splice(0)) end();
     await rm(this.#parts.filesFolder, { recursive: true, force: true });
     await this.#folder(id).remove();
   }
 
-  async #create(xmlPath: string): Promise<void> {
-    const { input, output, end } = this.#parts.virsh.open();
-    this.#ends.push(end);
-    // `virsh` reads quotes as a shell does. `pwd` prints "/", which marks the end of the answer.
-    input.write(`create '${xmlPath.replaceAll("'", "'\\''")}' --paused --autodestroy\npwd\n`);
-    const errors: string[] = [];
-    for await (const printed of createInterface({ input: output })) {
-      const line = printed.replace(/^(?:virsh # )+/, "");
-      if (line === "/") break;
-      if (line.startsWith("error: ")) errors.push(line.slice("error: ".length));
-    }
-    output.resume();
-    if (errors.length > 0) throw new VirshError("create", errors.join("; "));
-  }
-
   async #execute(uuid: string, execute: string, args: object): Promise<unknown> {
     const command = JSON.stringify({ execute, arguments: args });
-    const answer = JSON.parse(await this.#parts.virsh.run("qemu-monitor-command", uuid, command));
+    const answer = JSON.parse(await this.#parts.libvirt.monitorCommand(uuid, command));
     if (answer.error === undefined) return answer.return;
     throw new HypervisorError({
       code: "HYPERVISOR_PROCESS_FAILED",

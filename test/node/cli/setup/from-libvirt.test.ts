@@ -1,29 +1,33 @@
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, expect, test } from "vitest";
 import { readLibvirtDomain } from "../../../../node/cli/setup/from-libvirt.ts";
-import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
+import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
+import { RecordedHost } from "../../hypervisors/libvirt/recorded-host.ts";
 
-const folder = mkdtempSync(join(tmpdir(), "sojourn-virsh-"));
+const folder = mkdtempSync(join(tmpdir(), "sojourn-libvirt-"));
+const host = new RecordedHost(folder, "9.0", "/images");
 afterAll(() => rmSync(folder, { recursive: true }));
 
 test("a mistyped domain of libvirt is refused, and the right name is suggested", async () => {
-  const virsh = join(folder, "virsh");
-  const script = `#!/bin/sh
-case "$*" in
-  *list*) printf 'web\\nshop\\n' ;;
-  *) echo "error: failed to get domain 'wbe'" >&2; exit 1 ;;
-esac
-`;
-  writeFileSync(virsh, script, { mode: 0o755 });
-  await expect(readLibvirtDomain("wbe", undefined, new Virsh(virsh))).rejects.toThrow(
+  await expect(readLibvirtDomain("wbe", undefined, host.libvirt)).rejects.toThrow(
     'libvirt has no domain "wbe" on this host; did you mean "web"?',
   );
 });
 
+test("a domain is found by its name or its UUID", async () => {
+  const uuid = host.answer("list").slice(0, 36);
+  host.put("answers/dumpxml", host.answer("dumpxml--migratable"));
+  for (const text of ["web", uuid.toUpperCase()])
+    expect(await readLibvirtDomain(text, undefined, host.libvirt)).toMatchObject({
+      name: "web",
+      config: expect.stringContaining(uuid),
+    });
+});
+
 test("on a host without libvirt, the message says where to type the command", async () => {
-  await expect(readLibvirtDomain("web", undefined, new Virsh(join(folder, "none")))).rejects.toThrow(
-    "this host has no `virsh`",
+  await expect(readLibvirtDomain("web", undefined, new Libvirt(join(folder, "none")))).rejects.toThrow(
+    /^libvirt does not run on this host.*type this on the host where libvirt runs the domain/,
   );
 });

@@ -4,11 +4,15 @@ import { existsSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:
 import { createServer, type Server, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { Freezer, type FreezeTimes } from "../../../../node/data/quiesce/freezer.ts";
-import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
+import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
+import { LibvirtError } from "../../../../node/hypervisors/libvirt/libvirt-error.ts";
+import { readDomainRef } from "../../../../node/hypervisors/libvirt/rpc-protocol.ts";
+import * as xdr from "../../../../node/hypervisors/libvirt/xdr.ts";
 import { FaultPoints } from "../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { StandInLibvirt } from "../../hypervisors/libvirt/stand-in-libvirt.ts";
 
 const web = { id: "d1", name: "web", hypervisor: "qemu", config: '{"agent":true}' };
 
@@ -56,7 +60,7 @@ const isNoted = (): boolean => existsSync(join(runDir, "d1", "frozen"));
 function freezer(times: Partial<FreezeTimes> = {}): Freezer {
   const metadata = { domains: { get: async () => web } };
   const faults = new FaultPoints({ enabled: false });
-  const parts = { runDir, metadata, faults, log: NO_LOG, virsh: new Virsh(join(runDir, "virsh")) };
+  const parts = { runDir, metadata, faults, log: NO_LOG, libvirt: new Libvirt(runDir) };
   return new Freezer(parts, { frozenMs: 60_000, answerMs: 60_000, retryMs: 1, ...times });
 }
 
@@ -175,20 +179,87 @@ test("without an agent that can freeze, the refusal has the cause and the remedy
   expect(await refusal(web, 20)).toMatch(/does not answer; install and start qemu-guest-agent/);
 });
 
-test("a domain of libvirt is frozen through virsh", async () => {
-  const script = `#!/bin/sh
-for last; do :; done
-[ -e "$0.none" ] && { echo "error: argument unsupported: QEMU guest agent is not configured" >&2; exit 1; }
-case "$last" in *status*) echo '{"return":"thawed"}';; *freeze-freeze*) touch "$0.frozen"; echo '{"return":1}';;
-*thaw*) rm "$0.frozen"; echo '{"return":1}';; esac`;
-  writeFileSync(join(runDir, "virsh"), script, { mode: 0o755 });
-  const config = JSON.stringify({ uuid: "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11" });
-  const domain = { ...web, hypervisor: "libvirt", config };
-  const isFrozen = async (): Promise<boolean> => existsSync(join(runDir, "virsh.frozen"));
-  expect(await freezer().around(domain, isFrozen)).toEqual({ result: true, notFrozen: undefined });
-  expect(await isFrozen()).toBe(false);
-  writeFileSync(join(runDir, "virsh.none"), "");
-  await expect(freezer().refuseWithout(domain)).rejects.toMatchObject({
-    detail: { remedy: expect.stringContaining("org.qemu.guest_agent.0") },
+describe("a domain of libvirt", () => {
+  const domain = {
+    ...web,
+    hypervisor: "libvirt",
+    config: JSON.stringify({ uuid: "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11" }),
+  };
+  const notRunning = new LibvirtError("Angeforderte Operation ist nicht gültig: Domain läuft nicht", 55);
+  let libvirt: StandInLibvirt;
+  let refusal: LibvirtError | undefined;
+  let isFrozen: boolean;
+
+  function hasState(state: number, reason: number): void {
+    libvirt.handlers.DOMAIN_GET_STATE = () => [xdr.int(state), xdr.int(reason)];
+  }
+
+  beforeEach(() => {
+    [refusal, isFrozen] = [undefined, false];
+    libvirt = new StandInLibvirt(runDir);
+    libvirt.handlers.DOMAIN_HAS_MANAGED_SAVE_IMAGE = () => [xdr.int(0)];
+    libvirt.handlers.DOMAIN_AGENT_COMMAND = (values) => {
+      if (refusal !== undefined) throw refusal;
+      readDomainRef(values);
+      const { execute } = JSON.parse(values.string());
+      if (execute.endsWith("status")) return [xdr.optionalString('{"return":"thawed"}')];
+      isFrozen = execute.endsWith("-freeze");
+      return [xdr.optionalString('{"return":1}')];
+    };
+  });
+  afterEach(() => libvirt.stop());
+
+  test("is frozen through libvirt", async () => {
+    expect(await freezer().around(domain, async () => isFrozen)).toEqual({
+      result: true,
+      notFrozen: undefined,
+    });
+    expect(isFrozen).toBe(false);
+  });
+
+  test("without a channel is refused with the remedy, in whatever language libvirt says so", async () => {
+    refusal = new LibvirtError("不支持的参数：未配置 QEMU 客户机代理", 74);
+    await expect(freezer().refuseWithout(domain)).rejects.toMatchObject({
+      detail: { remedy: expect.stringContaining("org.qemu.guest_agent.0") },
+    });
+  });
+
+  test.each([
+    ["paused", 3, 1],
+    ["saved to a file", 5, 5],
+  ])("that is %s between freeze and thaw is thawed when it runs again", async (_, state, reason) => {
+    hasState(state, reason);
+    const impatient = freezer({ answerMs: 300 });
+    const { notFrozen } = await impatient.around(domain, async () => void (refusal = notRunning));
+    expect([notFrozen, isFrozen, isNoted()]).toEqual([
+      "its guest agent has not confirmed the thaw",
+      true,
+      true,
+    ]);
+    refusal = undefined;
+    await expect.poll(() => impatient.isThawedSoon(domain.id), { timeout: 60_000 }).toBe(true);
+    expect([isFrozen, isNoted()]).toEqual([false, false]);
+  });
+
+  test("that ends between freeze and thaw is forgotten", async () => {
+    hasState(5, 1);
+    const { notFrozen } = await freezer().around(domain, async () => void (refusal = notRunning));
+    expect([notFrozen, isNoted()]).toEqual(["its guest ended", false]);
+  });
+
+  test("cannot delay its snapshot, or pass for ended, by the words of its agent", async () => {
+    const patient = freezer({ answerMs: 300 });
+    const words = `failed to connect to the hypervisor; domain is not running${"!".repeat(5_000)}`;
+    await patient.around(domain, async () => undefined);
+    refusal = new LibvirtError(words, 1);
+    const before = libvirt.calls.length;
+    const { notFrozen } = await patient.around(domain, async () => undefined);
+    expect(notFrozen).toMatch(/^libvirt says: failed to connect.{0,200}$/);
+    expect(libvirt.calls.slice(before)).toEqual(["DOMAIN_AGENT_COMMAND"]);
+    refusal = undefined;
+    await patient.around(domain, async () => void (refusal = new LibvirtError(words, 1)));
+    expect(isNoted()).toBe(true);
+    refusal = undefined;
+    await expect.poll(() => isFrozen, { timeout: 60_000 }).toBe(false);
   });
 });

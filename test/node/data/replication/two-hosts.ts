@@ -17,7 +17,7 @@ import { LackingCopies } from "../../../../node/data/replication/lacking-copies.
 import { OutgoingPoint } from "../../../../node/data/replication/outgoing-point.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
-import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
+import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import {
   type MemoryConnection,
@@ -140,7 +140,7 @@ export class PointHost {
         log: NO_LOG,
         faults,
         runDir: paths.runDir,
-        virsh: new Virsh("virsh"),
+        libvirt: new Libvirt(paths.runDir),
       }),
       isMoving: () => false,
       addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,

@@ -17,9 +17,9 @@ import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
 import { Elsewhere, HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
+import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
-import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../../../testnet/waiting.ts";
 import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
@@ -49,24 +49,6 @@ let xml: string;
 
 /** A link by which this machine and the host itself both reach the host's files. */
 const rootOf = (side: string): string => `/run/sojourn-${process.pid}-${side}`;
-
-/** The `virsh` of one daemon. The programs that listen for that daemon end with it. */
-class MortalVirsh extends Virsh {
-  readonly #opened: ReturnType<Virsh["open"]>[] = [];
-  #isDead = false;
-
-  override open(...words: string[]): ReturnType<Virsh["open"]> {
-    const opened = super.open(...words);
-    this.#opened.push(opened);
-    if (this.#isDead) opened.end();
-    return opened;
-  }
-
-  die(): void {
-    this.#isDead = true;
-    for (const opened of this.#opened) opened.end();
-  }
-}
 
 /** An adapter whose guest's console is read from before the guest goes on: a terminal without a reader loses its text. */
 class Heard extends LibvirtHypervisor {
@@ -99,14 +81,14 @@ class Heard extends LibvirtHypervisor {
   }
 }
 
-function adapter(side: string, listen: NbdVbds["listen"], virsh: Virsh): Heard {
+function adapter(side: string, listen: NbdVbds["listen"], client: Libvirt): Heard {
   const dataDir = join(folder, side);
   const hypervisor = new Heard({
-    virsh,
+    libvirt: client,
     runDir: join(dataDir, "run"),
-    host: { virsh: "", imageFolder: "" },
-    qmp: new LibvirtConnections(virsh),
-    sockets: new LibvirtSockets(virsh, listen, rootOf(side)),
+    host: { socketFolder: "", imageFolder: "" },
+    qmp: new LibvirtConnections(client),
+    sockets: new LibvirtSockets(client, listen, rootOf(side)),
     elsewhere: new Elsewhere(dataDir),
     states: new FirmwareStates(dataDir, rootOf(side)),
     arriving: new Map(),
@@ -124,8 +106,6 @@ describe.skipIf(LACK !== undefined)(
       for (const side of SIDES) {
         symlinkSync(libvirt.path(side, "/"), rootOf(side));
         symlinkSync("/", libvirt.path(side, rootOf(side)));
-        const virsh = `#!/bin/sh\nexec ${libvirt.place(side).within.join(" ")} virsh "$@"\n`;
-        writeFileSync(join(folder, `virsh-${side}`), virsh, { mode: 0o755 });
         writeFileSync(libvirt.path(side, HOOK_PATH), hookText(join(folder, side), ""), { mode: 0o755 });
         writeFileSync(libvirt.path(side, DISK), Buffer.alloc(DISK_BYTES));
         chmodSync(libvirt.path(side, DISK), 0o666);
@@ -144,7 +124,7 @@ describe.skipIf(LACK !== undefined)(
     describeHypervisor("libvirt", async () => {
       const vbds = await serveVbds([DISK_BYTES]);
       await vbds.stores[0]!.write(0, await bootSector());
-      const opened: { hypervisor: Heard; virsh: MortalVirsh }[] = [];
+      const opened: { hypervisor: Heard; client: Libvirt }[] = [];
       // A daemon's sockets end with it. Here one server outlives all adapters.
       const listen = async (path: string): Promise<unknown> => existsSync(path) || vbds.listen(path);
       const heard = (hypervisor: Hypervisor): Heard => hypervisor as Heard;
@@ -157,9 +137,9 @@ describe.skipIf(LACK !== undefined)(
           vbds: [{ ...vbds.vbds[0]!, name: "vda", path: DISK }],
         },
         open: (side) => {
-          for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.virsh.die();
-          const virsh = new MortalVirsh(join(folder, `virsh-${side}`));
-          opened.push({ virsh, hypervisor: adapter(side, listen, virsh) });
+          for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.client.close();
+          const client = new Libvirt(libvirt.socketFolder(side));
+          opened.push({ client, hypervisor: adapter(side, listen, client) });
           return opened.at(-1)!.hypervisor;
         },
         works: () => vbds.stores[0]!.further(20),
@@ -185,9 +165,9 @@ describe.skipIf(LACK !== undefined)(
             libvirt.virsh(heard(hypervisor).side, "suspend guest; resume guest; domstate guest"),
         },
         close: async () => {
-          for (const { hypervisor, virsh } of opened) {
+          for (const { hypervisor, client } of opened) {
             hypervisor.reader?.kill();
-            virsh.die();
+            client.close();
           }
           for (const side of SIDES) {
             await libvirt.virsh(side, "destroy guest; undefine guest").catch(() => undefined);

@@ -1,10 +1,9 @@
-/** `sojourn doctor` on a host whose `virsh` gives recorded answers. */
+/** `sojourn doctor` on a host whose libvirt gives recorded answers. */
 
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { run } from "../../../../node/cli/doctor/finding.ts";
 import { examineLibvirt } from "../../../../node/cli/doctor/libvirt.ts";
 import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { MARK } from "../../../../node/system/marked-file.ts";
@@ -12,28 +11,31 @@ import { RecordedHost, VERSIONS } from "./recorded-host.ts";
 
 describe.each(VERSIONS)("doctor with libvirt %s", (version) => {
   let host: RecordedHost;
-  const versions = (qemu: string): string =>
-    `Using library: libvirt ${version}.0\nRunning hypervisor: QEMU ${qemu}\n`;
 
   beforeEach(() => {
     host = new RecordedHost(mkdtempSync(join(tmpdir(), "sojourn-doctor-")), version, "/images");
     host.put("etc/libvirt/qemu.conf", "");
     host.put("images/web.img", "");
     host.put(HOOK_PATH, hookText("/data", MARK));
-    host.put("answers/version", versions("10.0.2"));
-    host.put("answers/list", "web\n\n");
   });
 
   afterEach(() => rmSync(host.root, { recursive: true }));
 
   async function troubles(): Promise<string[]> {
-    const options = { virsh: join(host.root, "virsh"), imageFolder: "/images", dataDir: "/data" };
-    const findings = await examineLibvirt(options, { run, root: host.root });
+    const options = { socketFolder: host.socketFolder, imageFolder: "/images", dataDir: "/data" };
+    const findings = await examineLibvirt(options, host.root);
     return findings.filter(({ state }) => state !== "ok").map(({ found, remedy }) => `${found}; ${remedy}`);
   }
 
   it("finds nothing against a domain that virt-install has made", async () => {
     expect(await troubles()).toEqual([]);
+  });
+
+  it("says that libvirt does not run", async () => {
+    host.server.stop();
+    expect(await troubles()).toEqual([
+      expect.stringMatching(/^libvirt does not run on this host.*start libvirt/),
+    ]);
   });
 
   it("names the line that keeps a domain from moving, and the remedy", async () => {
@@ -42,7 +44,7 @@ describe.each(VERSIONS)("doctor with libvirt %s", (version) => {
   });
 
   it("names an emulated domain whose QEMU is too old", async () => {
-    host.put("answers/version", versions("7.2.19"));
+    host.put("answers/qemu-version", "7.2.19");
     expect(await troubles()).toEqual([expect.stringMatching(/^web: without KVM, QEMU 9.0/)]);
   });
 

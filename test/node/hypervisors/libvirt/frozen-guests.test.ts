@@ -1,18 +1,16 @@
 /** Tests that a guest which another host may run ends when somebody types `virsh resume`. */
 
-import { appendFileSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
+import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
 import { Elsewhere } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FrozenGuests } from "../../../../node/hypervisors/libvirt/frozen-guests.ts";
-import { Virsh } from "../../../../node/hypervisors/libvirt/virsh.ts";
-import { VirshMonitor } from "../../../../node/hypervisors/libvirt/virsh-monitor.ts";
-import { QmpConnections, type QmpLease } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
+import type { QmpLease } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { RecordedHost } from "./recorded-host.ts";
-import { standInVirsh } from "./stand-in-virsh.ts";
 
-const VERSION = { return: { qemu: { micro: 2, minor: 0, major: 10 }, package: "" }, id: "libvirt-512" };
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
 
 describe("a frozen guest of libvirt", () => {
   let folder: string;
@@ -24,70 +22,63 @@ describe("a frozen guest of libvirt", () => {
 
   beforeEach(async () => {
     folder = mkdtempSync(join(tmpdir(), "sojourn-frozen-"));
-    const monitor = new Virsh(standInVirsh(folder, { "query-version": VERSION }));
-    const qmp = new QmpConnections({ open: (name) => new VirshMonitor(name, { virsh: monitor }) });
     host = new RecordedHost(join(folder, "host"), "9.0", folder);
-    host.change("list", () => "vm\n");
+    host.change("list", () => `${UUID} vm\n`);
+    host.giveQemu(UUID);
+    const qmp = new LibvirtConnections(host.libvirt);
     elsewhere = new Elsewhere(folder);
-    await elsewhere.leaves("vm", []);
+    await elsewhere.leaves(UUID, []);
     warnings = [];
     frozen = new FrozenGuests({
-      virsh: host.virsh,
+      libvirt: host.libvirt,
       qmp,
       elsewhere,
       log: { warn: (it) => warnings.push(it) },
     });
-    lease = await qmp.acquire("vm");
+    lease = await qmp.acquire(UUID);
   });
 
   afterEach(() => {
-    frozen.release("vm");
+    frozen.release(UUID);
     lease.client.close();
     rmSync(folder, { recursive: true });
   });
 
   function resume(): Promise<unknown> {
     const heard = lease.client.nextEvent("RESUME");
-    appendFileSync(join(folder, "events"), "event RESUME at 1797957344.187197 for domain 'vm': <null>\n");
+    host.server.emit({ name: "vm", uuid: UUID, id: 1 }, "RESUME");
     return heard;
   }
 
   it("ends when it is resumed, also if an earlier process has frozen it", async () => {
     await frozen.watchLeft();
     await resume();
-    await vi.waitFor(() => expect(host.answer("asked")).toContain("destroy vm"), 20_000);
+    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
   });
 
   it("counts as lost when its QEMU ends", async () => {
     const lost = Promise.withResolvers<string>();
-    await frozen.watch("vm", () => lost.resolve("lost"));
-    writeFileSync(join(folder, "query-version.json"), "error: failed to get domain 'vm'\n");
-    lease.client.close();
+    await frozen.watch(UUID, () => lost.resolve("lost"));
+    host.fail("qemu-monitor-command", "Domain läuft nicht", 55);
+    host.server.emitStopped({ name: "vm", uuid: UUID, id: -1 });
     expect(await lost.promise).toBe("lost");
   });
 
   it("ends if it was resumed while libvirtd restarted", async () => {
-    await frozen.watch("vm");
-    writeFileSync(join(folder, "query-status.json"), '{"return":{"status":"running"}}\n');
-    lease.client.close();
-    await vi.waitFor(() => expect(host.answer("asked")).toContain("destroy vm"), 20_000);
-  });
-
-  it("is not given up while a libvirt that has answered restarts", async () => {
-    await host.virsh.run("list");
-    host.fail("list", "error: failed to connect to the hypervisor");
-    const listed = host.virsh.run("list", "again");
-    await vi.waitFor(() => expect(host.answer("asked")).toContain("list again\nlist again"), 20_000);
-    host.remove("answers/list.fails");
-    expect(await listed).toBe("vm");
+    await frozen.watch(UUID);
+    host.giveQemu(UUID, { "query-status": { return: { status: "running" } } });
+    host.server.stop();
+    await new Promise((resolve) => lease.client.onLoss(resolve));
+    host.server.start();
+    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
   });
 
   it("runs on once Sojourn has let it, or its domain is here again", async () => {
-    await frozen.watch("vm");
-    frozen.release("vm");
+    await frozen.watch(UUID);
+    frozen.release(UUID);
     await resume();
-    await frozen.watch("vm");
-    await elsewhere.isHere("vm");
+    await frozen.watch(UUID);
+    await elsewhere.isHere(UUID);
     await resume();
     expect(warnings).toEqual([]);
   });

@@ -60,9 +60,7 @@ function survey(host = here): Promise<string> {
 }
 
 function definitionsOf(host: RecordedHost): Definitions {
-  const place = new DomainFolder({ runDir: host.root, id: "d" });
-  mkdirSync(place.path, { recursive: true });
-  return new Definitions(host, () => place);
+  return new Definitions(host);
 }
 
 function stateOf(host: RecordedHost): string[] {
@@ -103,8 +101,14 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
       "libvirt's network default",
       () => there.change("net-info", (text) => text.replace(/(?<=Active: +)yes/, "no")),
     ],
-    ["the machine type pc-q35-10.0", () => there.fail("domcapabilities", there.answer("no-machine.error"))],
-    ["KVM", () => there.fail("domcapabilities", there.answer("no-kvm.error"))],
+    ["the machine type pc-q35-10.0", () => there.fail("domcapabilities --machine", "ungültiges Argument", 8)],
+    [
+      "KVM",
+      () => {
+        here.change("dumpxml--migratable", (xml) => xml.replace("<domain type='qemu'", "<domain type='kvm'"));
+        there.fail("domcapabilities", "无效参数", 8);
+      },
+    ],
     [`the firmware ${LOADER}`, () => there.remove(LOADER)],
     ["a UEFI firmware", () => there.change("domcapabilities", without("efi"))],
     ["swtpm", () => there.change("domcapabilities", without("emulator"))],
@@ -126,7 +130,7 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
 
   it("is refused where another domain has its name or its UUID", async () => {
     const config = await survey();
-    there.change("list", () => `${uuid.replace(/.$/, "x")} web\n`);
+    there.change("list", () => `${uuid.replace(/.$/, "0")} web\n`);
     await expect(tryHere(there, config)).rejects.toThrow("libvirt has another domain web");
     there.change("list", () => `${uuid} web shop\n`);
     await expect(tryHere(there, config)).rejects.toThrow("domain web shop on this host has its UUID");
@@ -135,7 +139,7 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
   it("is warned of a new <genid> and of another processor, and refused where the host's own does not fit", async () => {
     const differences = async () => differencesHere(there, await survey(), await needsOf(here, uuid));
     expect(await differences()).toEqual([{ text: expect.stringContaining("<genid>"), isFatal: false }]);
-    there.fail("hypervisor-cpu-compare", there.answer("incompatible-cpu.error"));
+    there.put("answers/hypervisor-cpu-compare", "incompatible");
     expect((await differences())[0]).toEqual({ text: expect.stringContaining("CPU model"), isFatal: false });
     here.change("dumpxml--migratable", (text) =>
       text.replace(/<cpu .*<\/cpu>/s, "<cpu mode='host-passthrough'/>"),
@@ -146,6 +150,33 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
       { text: expect.stringContaining("has 17 bytes, and the guest's has 8"), isFatal: true },
     ]);
     expect(there.answer("hypervisor-cpu-compare.given")).toMatch(/^<cpu mode='custom'.*>EPYC<.*<feature /);
+  });
+
+  it("never counts as fitting the processor because libvirt refuses in another language, or does not answer", async () => {
+    here.change("dumpxml--migratable", (text) =>
+      text.replace(/<cpu .*<\/cpu>/s, "<cpu mode='host-passthrough'/>"),
+    );
+    const isRefused = async (): Promise<boolean> =>
+      (await differencesHere(there, await survey(), await needsOf(here, uuid))).some(
+        ({ isFatal }) => isFatal,
+      );
+    expect(await isRefused()).toBe(false);
+    there.fail("hypervisor-cpu-compare", "Interner Fehler: Unbekanntes CPU-Modell EPYC", 1);
+    expect(await isRefused()).toBe(true);
+    there.disconnectAt("hypervisor-cpu-compare");
+    await expect(isRefused()).rejects.toThrow("libvirt has closed the connection");
+  });
+
+  it("does not lack a network because libvirt does not answer", async () => {
+    there.disconnectAt("net-info");
+    await expect(tryHere(there, await survey())).rejects.toThrow("libvirt has closed the connection");
+  });
+
+  it("keeps an edited definition if libvirt does not say whether it has one", async () => {
+    const config = await survey();
+    there.disconnectAt("dominfo");
+    await expect(definitionsOf(there).give({ ...spec, config }, { isNew: false })).rejects.toThrow("closed");
+    expect(there.answer("asked")).not.toContain("define");
   });
 });
 
@@ -170,7 +201,7 @@ describe("the UEFI variables and the TPM of a domain", () => {
     here.put(NVRAM, "last variables");
     here.put(tpm, "last keys");
     await definitionsOf(here).take(uuid);
-    expect(here.answer("asked")).toMatch(/^undefine .*--keep-nvram .*--keep-tpm$/m);
+    expect(here.answer("asked")).toMatch(/^undefine .* --keep-nvram --keep-tpm$/m);
     expect(existsSync(join(here.root, NVRAM))).toBe(false);
     await definitionsOf(here).give(left, { isNew: true });
     expect(stateOf(here)).toEqual(["last variables", "last keys"]);
@@ -180,8 +211,19 @@ describe("the UEFI variables and the TPM of a domain", () => {
     expect(stateOf(here)).toEqual(["their variables", "their keys"]);
   });
 
+  it("are not undefined without the flag that keeps the TPM, unless libvirt does not know it", async () => {
+    const attempts = async (number: number): Promise<string[]> => {
+      here.put("answers/asked", "");
+      here.fail("undefine", "Fehler", number);
+      await definitionsOf(here).take(uuid);
+      return here.answer("asked").match(/(?<=^undefine \S+ ).*/gm) ?? [];
+    };
+    expect(await attempts(68)).toEqual(["--keep-nvram --keep-tpm"]);
+    expect(await attempts(8)).toEqual(["--keep-nvram --keep-tpm", "--keep-nvram"]);
+  });
+
   it("are never older ones because libvirt does not answer", async () => {
-    here.fail("dumpxml--inactive", "error: failed to connect to the hypervisor");
+    here.disconnectAt("dumpxml--inactive");
     await expect(survey()).rejects.toThrow(/HYPERVISOR_IMMOVABLE.*start libvirt/);
   });
 
@@ -211,13 +253,14 @@ describe("a domain that runs here before its last blocks have arrived", () => {
   it("is defined at once, and libvirt may start it only when it has them, and its definition", async () => {
     const elsewhere = new Elsewhere(there.root);
     const folderOf = (id: string): DomainFolder => new DomainFolder({ runDir: there.root, id });
+    mkdirSync(folderOf(spec.id).path);
     const arrivals = new Arrivals({ elsewhere, definitions: definitionsOf(there), folderOf });
     const arrived = { ...spec, config: await survey() };
-    there.fail("define", "error: End of file while reading data: Input/output error");
+    there.disconnectAt("define");
     await arrivals.owns(arrived);
     await arrivals.isWhole(arrived);
     expect(elsewhere.isLacking(uuid)).toBe(true);
-    there.remove("answers/define.fails");
+    there.recover("define");
     arrivals.forget(spec.id);
     await arrivals.owns(arrived);
     await arrivals.starting(arrived, async () => expect(elsewhere.isLacking(uuid)).toBe(false));

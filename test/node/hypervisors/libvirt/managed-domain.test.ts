@@ -77,18 +77,18 @@ function parts() {
 beforeEach(async () => {
   const root = mkdtempSync(join(tmpdir(), "lv-"));
   host = new RecordedHost(root, "9.0", join(root, "images"));
-  const { virsh, states, imageFolder } = host;
+  const { libvirt, states, imageFolder } = host;
   paths = hostPaths(join(root, "data"));
   metadata = new MemoryMetadata();
   elsewhere = new Elsewhere(paths.dataDir);
   hypervisor = new LibvirtHypervisor({
-    virsh,
+    libvirt,
     states,
     elsewhere,
     runDir: paths.runDir,
-    host: { virsh: "", imageFolder },
-    qmp: new LibvirtConnections(virsh),
-    sockets: new LibvirtSockets(virsh, async () => {}, root),
+    host: { socketFolder: "", imageFolder },
+    qmp: new LibvirtConnections(libvirt),
+    sockets: new LibvirtSockets(libvirt, async () => {}, root),
     root,
     arriving: new Map(),
     endWindow: async () => {},
@@ -126,14 +126,14 @@ async function putDisk(path: string): Promise<void> {
   await metadata.journal.commit({ vbds: [{ domain: ID, ...VBD, path, exportToken: "t" }] });
 }
 
-/** Sets libvirt's answer to `virsh domstate`. */
+/** Sets the domain's state, in the words of `virsh domstate --reason`. */
 function says(state: string): void {
   host.put("answers/domstate", state);
-  rmSync(join(host.root, "answers/domstate.fails"), { force: true });
+  host.recover("domstate");
 }
 
 function fallsSilent(): void {
-  host.fail("domstate", "error: End of file while reading data: Input/output error");
+  host.disconnectAt("domstate");
 }
 
 /** Returns the commands of these kinds that libvirt has got. */
@@ -168,7 +168,7 @@ test("a domain that is off stays off when it is taken over", async () => {
 
 test("a start by `virsh` is seen after a start by Sojourn has failed", async () => {
   const { id } = await takeOver();
-  host.fail("start", "error: Requested operation is not valid: network 'default' is not active");
+  host.fail("start", "Requested operation is not valid: network 'default' is not active");
   await expect(domains.start(id)).rejects.toThrow("is not active");
   says("running (booted)");
   expect(await hypervisor.status(id)).toEqual({ state: "running" });

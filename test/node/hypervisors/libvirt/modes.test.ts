@@ -113,7 +113,7 @@ describe("the sockets for a VM's QEMU", () => {
     host.put("answers/domname", `${name}\n`);
     const server = new NbdServer({ exports: new ExportRegistry() });
     onTestFinished(() => server.stop());
-    return new LibvirtSockets(host.virsh, serve ?? ((unixPath) => server.listen({ unixPath })), host.root);
+    return new LibvirtSockets(host.libvirt, serve ?? ((unixPath) => server.listen({ unixPath })), host.root);
   }
 
   it("can be opened by QEMU's user", async () => {

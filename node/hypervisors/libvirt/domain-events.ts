@@ -1,0 +1,47 @@
+/** Receives the events of one domain from libvirt. The domain need not exist yet. */
+
+import type { RpcConnection } from "./rpc-connection.ts";
+import { domainArgument, readDomainRef } from "./rpc-protocol.ts";
+import * as xdr from "./xdr.ts";
+
+/** libvirt's number for the class of life cycle events, and for the event "stopped" in it. */
+const LIFECYCLE = 0;
+const STOPPED = 5;
+
+/** An event of QEMU, in the form of QMP. */
+export type MonitorEvent = {
+  event: string;
+  data: Record<string, unknown>;
+  timestamp: { seconds: number; microseconds: number };
+};
+
+export type DomainListener = {
+  onEvent(event: MonitorEvent): void;
+  /** Called when the domain's QEMU has ended. */
+  onStopped?(): void;
+};
+
+/** Once this has resolved, no event is missed until the connection closes. Use each connection for one domain only. */
+export async function listenToDomain(
+  connection: RpcConnection,
+  uuid: string,
+  listener: DomainListener,
+): Promise<void> {
+  connection.on("event", (procedure, body) => {
+    // Skip the number of the registration and the domain: libvirt sends only this domain's events.
+    body.int();
+    readDomainRef(body);
+    if (procedure === "DOMAIN_MONITOR_EVENT") listener.onEvent(readMonitorEvent(body));
+    if (procedure === "DOMAIN_EVENT_CALLBACK_LIFECYCLE" && body.int() === STOPPED) listener.onStopped?.();
+  });
+  const domain = xdr.optional(domainArgument(uuid));
+  const allEvents = xdr.optionalString(undefined);
+  await connection.call("CONNECT_DOMAIN_MONITOR_EVENT_REGISTER", domain, allEvents, xdr.int(0));
+  await connection.call("CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY", xdr.int(LIFECYCLE), domain);
+}
+
+function readMonitorEvent(body: xdr.XdrReader): MonitorEvent {
+  const event = body.string();
+  const timestamp = { seconds: body.hyper(), microseconds: body.int() };
+  return { event, timestamp, data: JSON.parse(body.optionalString() ?? "{}") };
+}

@@ -1,0 +1,55 @@
+/**
+ * Failures of calls to libvirt. Match on `number`, never on the text: libvirt translates its texts, and a guest agent can
+ * choose some of them.
+ */
+
+import { HypervisorError } from "../errors.ts";
+
+/** From libvirt's `virErrorNumber`. */
+export const ERROR_NUMBER = {
+  noSupport: 3,
+  invalidArgument: 8,
+  noDomain: 42,
+  /** The domain's state does not allow the call. The number does not say which state that is. */
+  operationInvalid: 55,
+  noSnapshot: 72,
+  argumentUnsupported: 74,
+  operationUnsupported: 84,
+} as const;
+
+export class LibvirtError extends HypervisorError {
+  /** libvirt's error number; undefined if libvirt has not answered. The call may have had its effect then. */
+  readonly number: number | undefined;
+  readonly text: string;
+
+  constructor(text: string, number?: number, options?: ErrorOptions) {
+    const reason = number === undefined ? text : `libvirt says: ${text}`;
+    super({ code: "HYPERVISOR_PROCESS_FAILED", reason }, options);
+    this.number = number;
+    this.text = text;
+  }
+}
+
+/** True if libvirt has answered with an error: with one of `names`, or with any if no names are given. */
+export function isRefusal(error: unknown, ...names: readonly (keyof typeof ERROR_NUMBER)[]): boolean {
+  if (!(error instanceof LibvirtError) || error.number === undefined) return false;
+  return names.length === 0 || names.some((name) => ERROR_NUMBER[name] === error.number);
+}
+
+/** True if libvirt says that it has no such domain. */
+export function isNoDomain(error: unknown): boolean {
+  return isRefusal(error, "noDomain");
+}
+
+/** Returns undefined if libvirt refuses the call as `isRefusal` describes. Rejects on any other failure. */
+export async function unlessRefused<T>(
+  call: Promise<T>,
+  ...names: readonly (keyof typeof ERROR_NUMBER)[]
+): Promise<T | undefined> {
+  try {
+    return await call;
+  } catch (error) {
+    if (isRefusal(error, ...names)) return undefined;
+    throw error;
+  }
+}

@@ -1,0 +1,293 @@
+/** The client of this host's libvirt. Domains are named by their UUIDs. Each method throws LibvirtError. */
+
+import { isRefusal, unlessRefused } from "./libvirt-error.ts";
+import type { RpcConnection } from "./rpc-connection.ts";
+import { RpcPool } from "./rpc-pool.ts";
+import { type DomainRef, domainArgument, readDomainRef } from "./rpc-protocol.ts";
+import * as xdr from "./xdr.ts";
+
+const SOCKET_FOLDER = "/run/libvirt";
+
+const NO_FLAGS = xdr.int(0);
+/** The first argument of the listing procedures: return the items, not only their number. */
+const WITH_ITEMS = xdr.int(1);
+const XML_FLAG = { secure: 1, inactive: 2, migratable: 8 };
+const START_FLAG = { paused: 1, autodestroy: 2 };
+const UNDEFINE_FLAG = {
+  managedSave: 1,
+  snapshotsMetadata: 2,
+  keepNvram: 8,
+  checkpointsMetadata: 16,
+  keepTpm: 64,
+};
+const SNAPSHOT_FLAG = { redefine: 1, current: 2 };
+const RESTORE_PAUSED = 4;
+const LIST_PAUSED_DOMAINS = 32;
+const LIST_ACTIVE_POOLS = 2;
+const LIST_PARENTS_FIRST = 1024;
+const CPU_INCOMPATIBLE = 0;
+
+/** `isMigratable`: the running machine, in a form that another host accepts. `withSecrets`: with the screen's password. */
+export type XmlOptions = { isInactive?: boolean; isMigratable?: boolean; withSecrets?: boolean };
+/** `type`: `kvm` or `qemu`. libvirt uses its default for a field that is missing. */
+export type MachineKind = { type?: string; arch?: string; emulator?: string; machine?: string };
+export type Version = { major: number; minor: number; micro: number };
+export type PoolRef = { name: string; uuid: string };
+
+export class Libvirt {
+  readonly #rpc: RpcPool;
+
+  constructor(socketFolder = SOCKET_FOLDER) {
+    this.#rpc = new RpcPool(socketFolder);
+  }
+
+  /** Opens a connection of its own for the caller, who closes it. */
+  connect(): Promise<RpcConnection> {
+    return this.#rpc.connect();
+  }
+
+  /** Closes all connections. Pending and later calls fail. */
+  close(): void {
+    this.#rpc.close();
+  }
+
+  async version(): Promise<Version> {
+    return versionOf((await this.#rpc.call("CONNECT_GET_LIB_VERSION")).hyper());
+  }
+
+  /** The version of libvirt's default QEMU. */
+  async qemuVersion(): Promise<Version> {
+    return versionOf((await this.#rpc.call("CONNECT_GET_VERSION")).hyper());
+  }
+
+  /** libvirt's XML about this host, as `virsh capabilities` prints it. */
+  async capabilities(): Promise<string> {
+    return (await this.#rpc.call("CONNECT_GET_CAPABILITIES")).string();
+  }
+
+  /** libvirt's XML about the devices and processors that such a machine can have here. */
+  async domainCapabilities(kind: MachineKind): Promise<string> {
+    return (
+      await this.#rpc.call("CONNECT_GET_DOMAIN_CAPABILITIES", ...machineArguments(kind), NO_FLAGS)
+    ).string();
+  }
+
+  /** True if such a machine can have the processor that the `<cpu>` element describes. */
+  async canRunCpu(cpu: string, kind: MachineKind): Promise<boolean> {
+    const values = [...machineArguments(kind), xdr.string(cpu), NO_FLAGS];
+    return (await this.#rpc.call("CONNECT_COMPARE_HYPERVISOR_CPU", ...values)).int() !== CPU_INCOMPATIBLE;
+  }
+
+  async domains({ onlyPaused = false } = {}): Promise<DomainRef[]> {
+    const flags = xdr.int(onlyPaused ? LIST_PAUSED_DOMAINS : 0);
+    return (await this.#rpc.call("CONNECT_LIST_ALL_DOMAINS", WITH_ITEMS, flags)).array(readDomainRef);
+  }
+
+  async domain(uuid: string): Promise<DomainRef> {
+    return readDomainRef(await this.#rpc.call("DOMAIN_LOOKUP_BY_UUID", xdr.uuid(uuid)));
+  }
+
+  async xml(uuid: string, { isInactive, isMigratable, withSecrets }: XmlOptions = {}): Promise<string> {
+    const flags =
+      (withSecrets ? XML_FLAG.secure : 0) |
+      (isInactive ? XML_FLAG.inactive : 0) |
+      (isMigratable ? XML_FLAG.migratable : 0);
+    return (await this.#rpc.call("DOMAIN_GET_XML_DESC", domainArgument(uuid), xdr.int(flags)))
+      .string()
+      .trimEnd();
+  }
+
+  /** Returns libvirt's numbers: see domain-state.ts. */
+  async state(uuid: string): Promise<{ state: number; reason: number }> {
+    const reply = await this.#rpc.call("DOMAIN_GET_STATE", domainArgument(uuid), NO_FLAGS);
+    return { state: reply.int(), reason: reply.int() };
+  }
+
+  /** True if the domain has a definition, which outlasts its guest. */
+  async isPersistent(uuid: string): Promise<boolean> {
+    return (await this.#rpc.call("DOMAIN_IS_PERSISTENT", domainArgument(uuid))).boolean();
+  }
+
+  async hasManagedSave(uuid: string): Promise<boolean> {
+    return (await this.#rpc.call("DOMAIN_HAS_MANAGED_SAVE_IMAGE", domainArgument(uuid), NO_FLAGS)).boolean();
+  }
+
+  async hasAutostart(uuid: string): Promise<boolean> {
+    return (await this.#rpc.call("DOMAIN_GET_AUTOSTART", domainArgument(uuid))).boolean();
+  }
+
+  async setAutostart(uuid: string, isOn: boolean): Promise<void> {
+    await this.#rpc.call("DOMAIN_SET_AUTOSTART", domainArgument(uuid), xdr.int(Number(isOn)));
+  }
+
+  async define(xml: string): Promise<void> {
+    await this.#rpc.call("DOMAIN_DEFINE_XML", xdr.string(xml));
+  }
+
+  /** Keeps the UEFI variables and the TPM's state. Drops saved memory, and the records of snapshots and checkpoints. */
+  async undefine(uuid: string): Promise<void> {
+    const { managedSave, snapshotsMetadata, checkpointsMetadata, keepNvram, keepTpm } = UNDEFINE_FLAG;
+    const flags = managedSave | snapshotsMetadata | checkpointsMetadata | keepNvram;
+    try {
+      await this.#rpc.call("DOMAIN_UNDEFINE_FLAGS", domainArgument(uuid), xdr.int(flags | keepTpm));
+    } catch (error) {
+      // libvirt before 8.9 does not know the flag for the TPM.
+      if (!isRefusal(error, "invalidArgument")) throw error;
+      await this.#rpc.call("DOMAIN_UNDEFINE_FLAGS", domainArgument(uuid), xdr.int(flags));
+    }
+  }
+
+  async startPaused(uuid: string): Promise<void> {
+    await this.#rpc.call("DOMAIN_CREATE_WITH_FLAGS", domainArgument(uuid), xdr.int(START_FLAG.paused));
+  }
+
+  /** Starts a paused domain without a definition. libvirt ends it when `close` is called, or this process ends. */
+  async createTransient(xml: string): Promise<{ close(): void }> {
+    const connection = await this.connect();
+    try {
+      await connection.call(
+        "DOMAIN_CREATE_XML",
+        xdr.string(xml),
+        xdr.int(START_FLAG.paused | START_FLAG.autodestroy),
+      );
+      return connection;
+    } catch (error) {
+      connection.close();
+      throw error;
+    }
+  }
+
+  /** Starts a paused domain from saved memory. Resolves when QEMU has read all of the file. */
+  async restorePaused(path: string): Promise<void> {
+    await this.#rpc.call(
+      "DOMAIN_RESTORE_FLAGS",
+      xdr.string(path),
+      xdr.optionalString(undefined),
+      xdr.int(RESTORE_PAUSED),
+    );
+  }
+
+  async resume(uuid: string): Promise<void> {
+    await this.#rpc.call("DOMAIN_RESUME", domainArgument(uuid));
+  }
+
+  /** Presses the power button, and does not wait for the guest. */
+  async shutdown(uuid: string): Promise<void> {
+    await this.#rpc.call("DOMAIN_SHUTDOWN", domainArgument(uuid));
+  }
+
+  /** Ends the domain's guest at once, if it has one. */
+  async destroy(uuid: string): Promise<void> {
+    await unlessRefused(
+      this.#rpc.call("DOMAIN_DESTROY", domainArgument(uuid)),
+      "noDomain",
+      "operationInvalid",
+    );
+  }
+
+  /** Sends one QMP command to the domain's QEMU, and returns QEMU's answer as JSON. libvirt-monitor.ts also has events. */
+  async monitorCommand(uuid: string, json: string): Promise<string> {
+    return (
+      await this.#rpc.call("DOMAIN_MONITOR_COMMAND", domainArgument(uuid), xdr.string(json), NO_FLAGS)
+    ).string();
+  }
+
+  /** Sends one command to the guest agent, and returns its answer as JSON. */
+  async agentCommand(uuid: string, json: string, timeoutMs: number): Promise<string> {
+    const seconds = xdr.int(Math.max(1, Math.ceil(timeoutMs / 1000)));
+    const reply = await this.#rpc.call(
+      "DOMAIN_AGENT_COMMAND",
+      domainArgument(uuid),
+      xdr.string(json),
+      seconds,
+      NO_FLAGS,
+    );
+    return reply.optionalString() ?? "{}";
+  }
+
+  async checkpoints(uuid: string): Promise<string[]> {
+    const reply = await this.#rpc.call(
+      "DOMAIN_LIST_ALL_CHECKPOINTS",
+      domainArgument(uuid),
+      WITH_ITEMS,
+      NO_FLAGS,
+    );
+    return reply.array(readSnapshotName);
+  }
+
+  /** Returns the names of the domain's snapshots, each after its parent. */
+  async snapshots(uuid: string): Promise<string[]> {
+    const values = [domainArgument(uuid), WITH_ITEMS, xdr.int(LIST_PARENTS_FIRST)];
+    return (await this.#rpc.call("DOMAIN_LIST_ALL_SNAPSHOTS", ...values)).array(readSnapshotName);
+  }
+
+  async currentSnapshot(uuid: string): Promise<string | undefined> {
+    const call = this.#rpc.call("DOMAIN_SNAPSHOT_CURRENT", domainArgument(uuid), NO_FLAGS);
+    return unlessRefused(call.then(readSnapshotName), "noSnapshot");
+  }
+
+  /** The XML includes secrets. */
+  async snapshotXml(uuid: string, name: string): Promise<string> {
+    const values = [xdr.string(name), domainArgument(uuid), xdr.int(XML_FLAG.secure)];
+    return (await this.#rpc.call("DOMAIN_SNAPSHOT_GET_XML_DESC", ...values)).string().trimEnd();
+  }
+
+  /** Gives libvirt the record of a snapshot that exists in the domain's images. */
+  async redefineSnapshot(uuid: string, xml: string, { isCurrent }: { isCurrent: boolean }): Promise<void> {
+    const flags = SNAPSHOT_FLAG.redefine | (isCurrent ? SNAPSHOT_FLAG.current : 0);
+    await this.#rpc.call("DOMAIN_SNAPSHOT_CREATE_XML", domainArgument(uuid), xdr.string(xml), xdr.int(flags));
+  }
+
+  // The next three methods take any refusal for "no": a host may lack libvirt's driver, or its modular daemon.
+
+  async isNetworkActive(name: string): Promise<boolean> {
+    const found = await unlessRefused(this.#rpc.call("NETWORK_LOOKUP_BY_NAME", xdr.string(name)));
+    if (found === undefined) return false;
+    return (
+      await this.#rpc.call("NETWORK_IS_ACTIVE", xdr.string(found.string()), xdr.uuid(found.uuid()))
+    ).boolean();
+  }
+
+  async hasNetworkFilter(name: string): Promise<boolean> {
+    return (await unlessRefused(this.#rpc.call("NWFILTER_LOOKUP_BY_NAME", xdr.string(name)))) !== undefined;
+  }
+
+  async hasSecret(uuid: string): Promise<boolean> {
+    if (!xdr.isUuid(uuid)) return false;
+    return (await unlessRefused(this.#rpc.call("SECRET_LOOKUP_BY_UUID", xdr.uuid(uuid)))) !== undefined;
+  }
+
+  async activePools(): Promise<PoolRef[]> {
+    const reply = await this.#rpc.call(
+      "CONNECT_LIST_ALL_STORAGE_POOLS",
+      WITH_ITEMS,
+      xdr.int(LIST_ACTIVE_POOLS),
+    );
+    return reply.array((reader) => ({ name: reader.string(), uuid: reader.uuid() }));
+  }
+
+  async poolXml({ name, uuid }: PoolRef): Promise<string> {
+    return (
+      await this.#rpc.call("STORAGE_POOL_GET_XML_DESC", xdr.string(name), xdr.uuid(uuid), NO_FLAGS)
+    ).string();
+  }
+
+  async refreshPool({ name, uuid }: PoolRef): Promise<void> {
+    await this.#rpc.call("STORAGE_POOL_REFRESH", xdr.string(name), xdr.uuid(uuid), NO_FLAGS);
+  }
+}
+
+function versionOf(number: number): Version {
+  return { major: Math.floor(number / 1e6), minor: Math.floor(number / 1000) % 1000, micro: number % 1000 };
+}
+
+function machineArguments({ type, arch, emulator, machine }: MachineKind): Buffer[] {
+  return [emulator, arch, machine, type].map(xdr.optionalString);
+}
+
+/** Reads a snapshot or a checkpoint: its name, and its domain. */
+function readSnapshotName(reader: xdr.XdrReader): string {
+  const name = reader.string();
+  readDomainRef(reader);
+  return name;
+}

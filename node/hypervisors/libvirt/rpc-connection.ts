@@ -1,0 +1,121 @@
+/** One connection to libvirt's daemon, on its unix socket. rpc-protocol.ts has the format of the messages. */
+
+import { EventEmitter, once } from "node:events";
+import { connect, type Socket } from "node:net";
+import { messageOf } from "../../../protocol/errors.ts";
+import { LibvirtError } from "./libvirt-error.ts";
+import {
+  encodeMessage,
+  MESSAGE_TYPE,
+  type Message,
+  MessageSplitter,
+  type Procedure,
+  STATUS,
+} from "./rpc-protocol.ts";
+import * as xdr from "./xdr.ts";
+
+/** The system's libvirt. Per-user domains (`qemu:///session`) are not supported. */
+const URI = "qemu:///system";
+const AUTHENTICATION = { none: 0, polkit: 2 };
+
+type Events = { event: [procedure: Procedure, body: xdr.XdrReader]; close: [] };
+
+export class RpcConnection extends EventEmitter<Events> {
+  readonly #socket: Socket;
+  readonly #waiting = new Map<number, PromiseWithResolvers<xdr.XdrReader>>();
+  #serial = 0;
+  #loss: LibvirtError | undefined;
+
+  private constructor(socket: Socket) {
+    super();
+    this.#socket = socket;
+    const splitter = new MessageSplitter();
+    socket.on("data", (chunk: Buffer) => {
+      try {
+        for (const message of splitter.push(chunk)) this.#receive(message);
+      } catch (cause) {
+        this.#lose(`libvirt's answer cannot be read: ${messageOf(cause)}`, cause);
+      }
+    });
+    socket.on("error", (cause) => this.#lose("libvirt has closed the connection", cause));
+    socket.on("end", () => this.#lose("libvirt has closed the connection"));
+  }
+
+  /** Resolves when libvirt accepts calls. Throws the socket's own error if it cannot be opened, and else LibvirtError. */
+  static async open(path: string): Promise<RpcConnection> {
+    const socket = connect(path);
+    await once(socket, "connect");
+    const connection = new RpcConnection(socket);
+    try {
+      await connection.#authenticate();
+      await connection.call("CONNECT_OPEN", xdr.optionalString(URI), xdr.int(0));
+      return connection;
+    } catch (error) {
+      connection.close();
+      throw error;
+    }
+  }
+
+  get isClosed(): boolean {
+    return this.#loss !== undefined;
+  }
+
+  /** Returns the procedure's result. Throws LibvirtError. libvirt may run concurrent calls in any order. */
+  async call(procedure: Procedure, ...values: readonly Buffer[]): Promise<xdr.XdrReader> {
+    if (this.#loss !== undefined) throw this.#loss;
+    const serial = ++this.#serial;
+    const reply = Promise.withResolvers<xdr.XdrReader>();
+    this.#waiting.set(serial, reply);
+    this.#socket.write(
+      encodeMessage({ procedure, type: MESSAGE_TYPE.call, serial, status: STATUS.ok }, values),
+    );
+    return reply.promise;
+  }
+
+  /** An idle connection does not keep this process from ending. */
+  setIdle(isIdle: boolean): void {
+    if (isIdle) this.#socket.unref();
+    else this.#socket.ref();
+  }
+
+  /** Idempotent. */
+  close(): void {
+    this.#lose("the connection to libvirt was closed");
+  }
+
+  async #authenticate(): Promise<void> {
+    // Root needs this call too: where polkit is configured, libvirt admits root while it answers.
+    const methods = (await this.call("AUTH_LIST")).array((reader) => reader.int());
+    if (methods.length === 0 || methods.includes(AUTHENTICATION.none)) return;
+    if (!methods.includes(AUTHENTICATION.polkit))
+      throw new LibvirtError(
+        'libvirt asks for a SASL password: set auth_unix_rw to "polkit" or "none" in its configuration',
+      );
+    await this.call("AUTH_POLKIT");
+  }
+
+  #receive({ procedure, type, serial, status, body }: Message): void {
+    if (this.isClosed || procedure === undefined) return;
+    if (type === MESSAGE_TYPE.event) this.emit("event", procedure, body);
+    const reply = type === MESSAGE_TYPE.reply ? this.#waiting.get(serial) : undefined;
+    if (reply === undefined) return;
+    if (status === STATUS.ok) reply.resolve(body);
+    else reply.reject(readError(body));
+    this.#waiting.delete(serial);
+  }
+
+  #lose(text: string, cause?: unknown): void {
+    if (this.#loss !== undefined) return;
+    this.#loss = new LibvirtError(text, undefined, { cause });
+    this.#socket.destroy();
+    for (const { reject } of this.#waiting.values()) reject(this.#loss);
+    this.#waiting.clear();
+    this.emit("close");
+  }
+}
+
+function readError(body: xdr.XdrReader): LibvirtError {
+  // The second value names the part of libvirt that has failed.
+  const [number, , text] = [body.int(), body.int(), body.optionalString()];
+  return new LibvirtError(text ?? `error ${number}`, number);
+}

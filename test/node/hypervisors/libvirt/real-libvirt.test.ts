@@ -1,0 +1,228 @@
+/** Tests the RPC client against one real libvirt, which locks disks with virtlockd. */
+
+import { mkdtempSync, readFileSync, rmSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { Readable } from "node:stream";
+import { finished } from "node:stream/promises";
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from "vitest";
+import { agentOf } from "../../../../node/data/quiesce/guest-agent.ts";
+import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
+import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
+import { askStatus } from "../../../../node/hypervisors/libvirt/domain-state.ts";
+import { Elsewhere } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
+import { differencesHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
+import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
+import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
+import { LibvirtOutgoingMemory } from "../../../../node/hypervisors/libvirt/outgoing-memory.ts";
+import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
+import { QemuOutgoingMemory } from "../../../../node/hypervisors/qemu/outgoing-memory.ts";
+import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
+import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
+
+const LACK = libvirtLacks();
+const HOST = "alpha";
+const ID = "6f9619ff-8b86-4d01-b42d-00c04fc964ff";
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c004";
+const UNKNOWN = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c005";
+const NAME = "a': {b";
+const DISK = "/var/lib/libvirt/images/guest.img";
+const MACHINE = { type: "qemu", emulator: "/usr/bin/qemu-system-x86_64", machine: "q35" };
+const XML = `<domain type='qemu'>
+  <name>${NAME}</name><uuid>${UUID}</uuid><memory unit='MiB'>32</memory><vcpu>1</vcpu>
+  <os><type arch='x86_64' machine='q35'>hvm</type></os><features><acpi/></features>
+  <devices>
+    <emulator>${MACHINE.emulator}</emulator>
+    <disk type='file' device='disk'>
+      <driver name='qemu' type='raw'/><source file='${DISK}'/><target dev='vda' bus='virtio'/>
+    </disk>
+    <interface type='network'><source network='direct'/><model type='virtio'/><rom enabled='no'/></interface>
+    <memballoon model='none'/><controller type='usb' model='none'/>
+  </devices>
+</domain>`;
+const NETWORK =
+  "<network><name>direct</name><forward mode='bridge'><interface dev='wire'/></forward></network>";
+
+describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lacks ${LACK})` : ""}`, () => {
+  /** A link by which this machine and the host itself both reach the host's files. */
+  const root = `/run/sojourn-${process.pid}-${HOST}`;
+  let folder: string;
+  let hosts: LibvirtHosts;
+  let libvirt: Libvirt;
+  let qmp: LibvirtConnections;
+  let hypervisor: LibvirtHypervisor;
+  let sockets: LibvirtSockets;
+  let vbds: NbdVbds;
+  let spec: DomainSpec;
+
+  beforeAll(async () => {
+    folder = mkdtempSync(join(tmpdir(), "sojourn-real-"));
+    hosts = await LibvirtHosts.start([HOST], "12", { locksDisks: true });
+    symlinkSync(hosts.path(HOST, "/"), root);
+    symlinkSync("/", hosts.path(HOST, root));
+    writeFileSync(hosts.path(HOST, DISK), Buffer.alloc(1 << 20));
+    writeFileSync(join(folder, "network.xml"), NETWORK);
+    await hosts.runInNetwork(HOST, "ip", "link", "add", "wire", "up", "type", "veth");
+    await hosts.virsh(HOST, `net-define ${join(folder, "network.xml")}; net-start direct`);
+    libvirt = new Libvirt(hosts.socketFolder(HOST));
+    await libvirt.define(XML);
+    vbds = await serveVbds([1 << 20]);
+    qmp = new LibvirtConnections(libvirt);
+    sockets = new LibvirtSockets(libvirt, vbds.listen, root);
+    hypervisor = new LibvirtHypervisor({
+      libvirt,
+      qmp,
+      runDir: join(folder, "run"),
+      host: { socketFolder: "", imageFolder: "" },
+      sockets,
+      elsewhere: new Elsewhere(folder),
+      states: new FirmwareStates(folder, root),
+      arriving: new Map(),
+      endWindow: async () => undefined,
+    });
+    const config = JSON.stringify({ uuid: UUID, xml: XML, definition: XML });
+    spec = {
+      id: ID,
+      name: "web",
+      memoryBytes: 32 << 20,
+      config,
+      vbds: [{ ...vbds.vbds[0]!, name: "vda", path: DISK }],
+    };
+  }, 600_000);
+
+  afterAll(async () => {
+    libvirt?.close();
+    await hosts?.stop();
+    await vbds?.close();
+    for (const path of [folder, root]) rmSync(path, { recursive: true, force: true });
+  });
+
+  /** virtlockd takes POSIX locks; QEMU's own are of another kind. */
+  function isDiskLocked(): boolean {
+    const { ino, dev } = statSync(hosts.path(HOST, DISK));
+    const minor = ((dev & 0xff) | ((dev >> 12) & ~0xff)).toString(16).padStart(2, "0");
+    return new RegExp(` POSIX .*:${minor}:${ino} `).test(readFileSync("/proc/locks", "utf8"));
+  }
+
+  function askAgent(): Promise<unknown> {
+    const domain = { ...spec, hypervisor: "libvirt" };
+    return agentOf(domain, { runDir: folder, libvirt }).ask("guest-info", 1_000);
+  }
+
+  it("describes the host and a domain that is off, and ends that without an error", async () => {
+    expect(await libvirt.version()).toMatchObject({ major: 9 });
+    expect(await libvirt.qemuVersion()).toMatchObject({ major: 10 });
+    expect(await libvirt.domains()).toEqual([{ name: NAME, uuid: UUID, id: -1 }]);
+    expect([await libvirt.isNetworkActive("direct"), await libvirt.isNetworkActive("other")]).toEqual([
+      true,
+      false,
+    ]);
+    expect([await libvirt.hasNetworkFilter("other"), await libvirt.hasSecret(UNKNOWN)]).toEqual([
+      false,
+      false,
+    ]);
+    for (const uuid of [UUID, UNKNOWN]) {
+      await libvirt.destroy(uuid);
+      expect(await askStatus(libvirt, uuid)).toEqual({ state: "shutoff" });
+      await expect(qmp.acquire(uuid)).rejects.toMatchObject({ detail: { isAbsent: true } });
+    }
+    await expect(askAgent()).rejects.toMatchObject({ isOff: true });
+  });
+
+  it.each([
+    ["qemu64", false],
+    ["Icelake-Server", true],
+    ["a-model-of-the-future", true],
+  ])("knows whether a guest on the processor %s is refused", async (model, isFatal) => {
+    const cpu = `<cpu mode='custom' match='exact'><model>${model}</model></cpu>`;
+    const needs = JSON.stringify({ machine: MACHINE, cpu, isHostsCpu: true, hasGenid: false });
+    const differences = await differencesHere({ libvirt, imageFolder: "" }, spec.config, needs);
+    expect(differences.some((difference) => difference.isFatal)).toBe(isFatal);
+  });
+
+  it("brings macvtap up and locks the disk when Sojourn starts the domain", async () => {
+    await hypervisor.start(spec);
+    expect(await hosts.runInNetwork(HOST, "ip", "link", "show", "up", "type", "macvtap")).toContain(
+      "macvtap0",
+    );
+    expect(isDiskLocked()).toBe(true);
+  });
+
+  it("does not take a paused guest for ended, and locks its disk again when Sojourn resumes it", async () => {
+    await expect(askAgent()).rejects.toMatchObject({
+      remedy: expect.stringContaining("org.qemu.guest_agent.0"),
+    });
+    await hypervisor.suspend(ID);
+    await expect(askAgent()).rejects.toMatchObject({ message: "its guest is paused", isOff: false });
+    expect([await libvirt.domains({ onlyPaused: true }), isDiskLocked()]).toMatchObject([
+      [{ uuid: UUID }],
+      false,
+    ]);
+    await hypervisor.resume(ID);
+    expect(isDiskLocked()).toBe(true);
+  });
+
+  it("locks the disk again when a migration that has stopped the guest is given up", async () => {
+    const { client, release } = await qmp.acquire(UUID);
+    onTestFinished(release);
+    const stopped = client.nextEvent("STOP");
+    // With `isRunning: false`, QEMU waits before the switchover. On a cancel it resumes the guest by itself.
+    const options = { isRunning: false, openStream: () => sockets.openStream(UUID) };
+    const nothing = async (): Promise<void> => undefined;
+    const parts = {
+      uuid: UUID,
+      client,
+      leaves: nothing,
+      stays: nothing,
+      frozen: { watch: nothing, release: nothing },
+    };
+    const memory = new LibvirtOutgoingMemory(await QemuOutgoingMemory.begin(client, options), parts);
+    const reading = finished(Readable.from(memory.stream).resume());
+    await stopped;
+    await memory.cancel({ mayRun: true });
+    await reading;
+    expect([await hypervisor.status(ID), isDiskLocked()]).toEqual([{ state: "running" }, true]);
+  });
+
+  it("misses no event right after connecting", async () => {
+    for (let round = 0; round < 20; round++) {
+      const { client, release } = await new LibvirtConnections(libvirt).acquire(UUID);
+      const stopped = client.nextEvent("STOP");
+      await client.execute("stop");
+      expect(await stopped).toMatchObject({ timestampMs: expect.closeTo(Date.now(), -6) });
+      await client.execute("cont");
+      release();
+    }
+  });
+
+  it("is waited for while it restarts under a guest, and reports events again", async () => {
+    const before = await qmp.acquire(UUID);
+    const lost = new Promise((resolve) => before.client.onLoss(resolve));
+    await hosts.killLibvirt(HOST);
+    await lost;
+    const [status, suspended] = [hypervisor.status(ID), hypervisor.suspend(ID)];
+    await hosts.startLibvirt(HOST);
+    expect(await status).not.toHaveProperty("isSilent");
+    await suspended;
+    const { client } = await qmp.acquire(UUID);
+    const resumed = client.nextEvent("RESUME");
+    await hypervisor.resume(ID);
+    await resumed;
+    expect([await hypervisor.status(ID), isDiskLocked()]).toEqual([{ state: "running" }, true]);
+  });
+
+  it("closes the monitor when QEMU is killed", async () => {
+    const { client } = await qmp.acquire(UUID);
+    const lost = new Promise((resolve) => client.onLoss(resolve));
+    process.kill(
+      Number(readFileSync(hosts.path(HOST, `/run/libvirt/qemu/${NAME.replace("'", "&apos;")}.pid`), "utf8")),
+      "SIGKILL",
+    );
+    await lost;
+    expect(await hypervisor.status(ID)).toEqual({
+      state: "crashed",
+      detail: "libvirt says: shut off (crashed)",
+    });
+  });
+});

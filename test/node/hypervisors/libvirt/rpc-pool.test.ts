@@ -1,0 +1,123 @@
+/** Tests how the client finds libvirt, and what it does when libvirt is slow, restarts or is another program. */
+
+import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, it, onTestFinished } from "vitest";
+import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
+import { LibvirtError } from "../../../../node/hypervisors/libvirt/libvirt-error.ts";
+import { encodeMessage, MessageSplitter } from "../../../../node/hypervisors/libvirt/rpc-protocol.ts";
+import * as xdr from "../../../../node/hypervisors/libvirt/xdr.ts";
+import { hyper, StandInLibvirt } from "./stand-in-libvirt.ts";
+
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
+
+let folder: string;
+let libvirt: Libvirt;
+
+beforeEach(() => {
+  folder = mkdtempSync(join(tmpdir(), "sojourn-rpc-"));
+  libvirt = new Libvirt(folder);
+});
+
+afterEach(() => {
+  libvirt.close();
+  rmSync(folder, { recursive: true });
+});
+
+function serve(version: number, socketName?: string): StandInLibvirt {
+  const server = new StandInLibvirt(folder, socketName);
+  server.handlers.CONNECT_GET_LIB_VERSION = () => [hyper(version)];
+  onTestFinished(() => server.stop());
+  return server;
+}
+
+it("prefers virtqemud to libvirtd, and reuses the connection", async () => {
+  serve(9_000_000);
+  const modular = serve(11_003_001, "virtqemud-sock");
+  expect(await libvirt.version()).toEqual({ major: 11, minor: 3, micro: 1 });
+  await libvirt.version();
+  expect(modular.calls).toEqual([
+    "AUTH_LIST",
+    "CONNECT_OPEN",
+    "CONNECT_GET_LIB_VERSION",
+    "CONNECT_GET_LIB_VERSION",
+  ]);
+});
+
+it("finds libvirtd beside a socket that virtqemud has left behind", async () => {
+  serve(9_000_000);
+  writeFileSync(join(folder, "virtqemud-sock"), "");
+  expect(await libvirt.version()).toMatchObject({ major: 9 });
+});
+
+it("asks polkit if libvirt demands that, and names the setting if it demands SASL", async () => {
+  const server = serve(9_000_000);
+  server.handlers.AUTH_LIST = () => [xdr.int(1), xdr.int(1)];
+  await expect(libvirt.version()).rejects.toThrow("auth_unix_rw");
+  server.handlers.AUTH_LIST = () => [xdr.int(1), xdr.int(2)];
+  server.handlers.AUTH_POLKIT = () => [xdr.int(1)];
+  await libvirt.version();
+  expect(server.calls.slice(1, 4)).toEqual(["AUTH_LIST", "AUTH_POLKIT", "CONNECT_OPEN"]);
+});
+
+it("waits for a libvirt that has answered before and restarts, but not for one that never ran", async () => {
+  await expect(libvirt.version()).rejects.toThrow("libvirt does not run on this host");
+  const server = serve(9_000_000);
+  const connection = await libvirt.connect();
+  server.stop();
+  await once(connection, "close");
+  const version = libvirt.version();
+  const restarted = serve(11_003_000);
+  let failures = 2;
+  restarted.handlers.CONNECT_OPEN = () => (failures-- > 0 ? Promise.reject(new LibvirtError("killed")) : []);
+  expect(await version).toMatchObject({ major: 11 });
+});
+
+it("does not repeat a call that libvirt may have carried out", async () => {
+  const server = serve(9_000_000);
+  server.handlers.DOMAIN_DESTROY = () => Promise.reject(new LibvirtError("killed"));
+  await expect(libvirt.destroy(UUID)).rejects.toMatchObject({ number: undefined });
+  expect(server.calls.filter((call) => call === "DOMAIN_DESTROY")).toHaveLength(1);
+});
+
+it("ends a domain that is off without an error, by libvirt's number and not by its words", async () => {
+  const server = serve(9_000_000);
+  server.handlers.DOMAIN_DESTROY = () => Promise.reject(new LibvirtError("域没有在运行", 55));
+  await libvirt.destroy(UUID);
+  server.handlers.DOMAIN_DESTROY = () => Promise.reject(new LibvirtError("domain is not running", 38));
+  await expect(libvirt.destroy(UUID)).rejects.toMatchObject({
+    number: 38,
+    code: "HYPERVISOR_PROCESS_FAILED",
+  });
+});
+
+it("refuses a socket that does not speak the protocol", async () => {
+  const other = createServer((socket) =>
+    socket.on("error", () => undefined).end("HTTP/1.1 400 Bad Request\r\n\r\n"),
+  );
+  onTestFinished(() => void other.close());
+  await once(other.listen(join(folder, "libvirt-sock")), "listening");
+  await expect(libvirt.version()).rejects.toThrow("answer cannot be read");
+});
+
+it("refuses a text that libvirt would cut short", async () => {
+  await expect(libvirt.define("<domain>\0</domain>")).rejects.toThrow("NUL");
+});
+
+it("reads messages however they are split", () => {
+  const texts = ["", "ä", "four", "a longer text"];
+  const header = { procedure: "DOMAIN_GET_XML_DESC", type: 1, serial: 7, status: 0 } as const;
+  const bytes = Buffer.concat(texts.map((text) => encodeMessage(header, [xdr.string(text), xdr.uuid(UUID)])));
+  for (const size of [1, 5, bytes.length]) {
+    const splitter = new MessageSplitter();
+    const messages = [];
+    for (let at = 0; at < bytes.length; at += size)
+      messages.push(...splitter.push(bytes.subarray(at, at + size)));
+    expect(messages.map(({ body }) => [body.string(), body.uuid()])).toEqual(
+      texts.map((text) => [text, UUID]),
+    );
+  }
+});
