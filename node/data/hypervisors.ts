@@ -54,6 +54,8 @@ export type HypervisorsParts = {
   harvestEveryMs: number;
   /** Called when a domain's process has ended. */
   onEnd(domain: string): void;
+  /** Called when a guest of QEMU or libvirt runs again after a pause. */
+  onResume(domain: string): void;
   /** Lets guests' QEMUs reach our exports on one more socket. */
   serveExports(unixPath: string): Promise<unknown>;
   /** Moves a running domain's disk I/O to our exports, and back to its own files or devices. */
@@ -92,14 +94,14 @@ function wasmEntry({ config, paths: { runDir }, log, onEnd }: HypervisorsParts):
 
 /** The kind `qemu`. Between migrations, QEMU uses the files or devices of the vbds directly. */
 function qemuEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntry {
-  const { config, paths, log, onEnd } = parts;
+  const { config, paths, log, onEnd, onResume } = parts;
   const { runDir, guestSockets } = paths;
   const host = { ...config.qemu, kernelFolder: config.qemu.kernelFolder ?? paths.kernels };
   return {
     // True even if QEMU is not installed: that may change while the daemon runs, and starting a domain reports what
     // is missing.
     isAvailable: () => true,
-    hypervisor: () => new QemuHypervisor({ runDir, guestSockets, log, host, qmp, onEnd }),
+    hypervisor: () => new QemuHypervisor({ runDir, guestSockets, log, host, qmp, onEnd, onResume }),
     attach: (domain, options) => {
       const nodes = theirNodes(domain);
       const folder = new DomainFolder({ runDir, id: domain.id });
@@ -118,7 +120,7 @@ function qemuEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntr
 
 /** The kind `libvirt`. Between migrations, libvirt's QEMU uses the files of the vbds directly. */
 function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
-  const { config, paths, log, onEnd, serveExports } = parts;
+  const { config, paths, log, onEnd, onResume, serveExports } = parts;
   const host = config.libvirt;
   const libvirt = new Libvirt(host.socketFolder);
   const arriving = new Map<string, Promise<unknown>>();
@@ -133,7 +135,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
     log.warn("the modes of libvirt's folders were not checked", { reason: messageOf(error) });
   }
   const shared = { libvirt, qmp, sockets, elsewhere, states, arriving, endWindow: parts.window.end };
-  const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd });
+  const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd, onResume });
   return {
     isAvailable: () => hasLibvirt(),
     hypervisor: () => hypervisor,

@@ -47,6 +47,7 @@ import { hostLeases } from "./leases/host-leases.ts";
 import type { Leases } from "./leases/leases.ts";
 import { Migrations } from "./migration/migrations.ts";
 import { Freezer } from "./quiesce/freezer.ts";
+import { GuestClocks } from "./quiesce/guest-clocks.ts";
 import { Readers } from "./readers.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
 import { IncomingPoints } from "./replication/incoming-points.ts";
@@ -197,6 +198,8 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const { control, paths, log } = host;
   const exports = new ExportRegistry();
   const exported = new NbdServer({ exports, log });
+  const agents = { ...host, runDir: paths.runDir, libvirt: new Libvirt(config.libvirt.socketFolder) };
+  const clocks = new GuestClocks(agents);
   const { hypervisors: unleased, attach } = hypervisorsOf({
     config,
     paths,
@@ -204,6 +207,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     harvestEveryMs: HARVEST_EVERY_MS,
     serveExports: (unixPath) => exported.listen({ unixPath }),
     onEnd: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
+    onResume: (domain) => void clocks.correct(domain),
     window: {
       begin: (domain) => domains.endsNext(domain),
       end: (domain) => domains.endWindow(domain),
@@ -228,11 +232,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     nameOf: async (peer: string) => control.peers.nameOf(peer),
     pointsOf: (peer: string, domain: string) => control.peers.pointsOf(peer, domain),
   };
-  const freezer = new Freezer({
-    ...host,
-    runDir: paths.runDir,
-    libvirt: new Libvirt(config.libvirt.socketFolder),
-  });
+  const freezer = new Freezer(agents);
   void freezer.thawLeft();
   const shared = { ...host, ...peers, freezer, domains, isMoving, link: config.migration };
   const marks = new BackupMarks(host);

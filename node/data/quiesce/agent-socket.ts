@@ -8,12 +8,13 @@ import { randomInt } from "node:crypto";
 import { connect, type Socket } from "node:net";
 import { LineSplitter } from "../../system/lines.ts";
 
-export type AgentCommand = "guest-info" | `guest-fsfreeze-${"status" | "freeze" | "thaw"}`;
+export type AgentCommand =
+  "guest-info" | "guest-get-time" | "guest-set-time" | `guest-fsfreeze-${"status" | "freeze" | "thaw"}`;
 
 /** One conversation with a guest's agent, one question at a time. */
 export type GuestAgent = {
   /** Returns what the agent answers. Throws AgentError; the conversation is over then. */
-  ask(command: AgentCommand, timeoutMs: number): Promise<unknown>;
+  ask(command: AgentCommand, timeoutMs: number, args?: object): Promise<unknown>;
   close(): void;
 };
 
@@ -21,11 +22,21 @@ export class AgentError extends Error {
   override readonly name = "AgentError";
   /** True if the guest is no longer running. */
   readonly isOff: boolean;
+  /** True if the machine has no channel to an agent. */
+  readonly hasNoChannel: boolean;
   readonly remedy: string | undefined;
 
-  constructor(reason: string, { isOff = false, remedy }: { isOff?: boolean; remedy?: string } = {}) {
+  constructor(
+    reason: string,
+    {
+      isOff = false,
+      hasNoChannel = false,
+      remedy,
+    }: { isOff?: boolean; hasNoChannel?: boolean; remedy?: string } = {},
+  ) {
     super(reason);
     this.isOff = isOff;
+    this.hasNoChannel = hasNoChannel;
     this.remedy = remedy;
   }
 }
@@ -48,11 +59,14 @@ export class AgentSocket implements GuestAgent {
     this.#path = path;
   }
 
-  async ask(command: AgentCommand, timeoutMs: number): Promise<unknown> {
+  async ask(command: AgentCommand, timeoutMs: number, args?: object): Promise<unknown> {
     const timer = setTimeout(() => this.#fail(new AgentError("its guest agent does not answer")), timeoutMs);
     try {
       if (this.#socket === undefined) await this.#begin();
-      const { return: value, error } = await this.#exchange({ execute: command }, () => true);
+      const { return: value, error } = await this.#exchange(
+        { execute: command, arguments: args },
+        () => true,
+      );
       if (error === undefined) return value;
       throw new AgentError(
         `its guest agent says: ${JSON.stringify(error?.desc)?.slice(0, WORDS_LENGTH_MAX)}`,

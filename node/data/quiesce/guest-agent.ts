@@ -20,11 +20,13 @@ export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentParts): G
   if (hypervisor === "libvirt") return libvirtAgent(libvirt, parseLibvirtConfig(config).uuid);
   if (hypervisor !== "qemu")
     throw new AgentError(`only domains of qemu and libvirt have a guest agent, and it is of ${hypervisor}`, {
+      hasNoChannel: true,
       remedy: "leave out --quiesce: each point is then like the disks after a loss of power",
     });
   if (parseQemuConfig(config).agent !== true) {
     const set = toType`sojourn set ${name} --config ${'{"agent":true}'}`;
     throw new AgentError("its machine has no channel to a guest agent", {
+      hasNoChannel: true,
       remedy: `install qemu-guest-agent in the guest and stop it; ${set} then adds the channel`,
     });
   }
@@ -33,9 +35,13 @@ export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentParts): G
 
 function libvirtAgent(libvirt: Libvirt, uuid: string): GuestAgent {
   return {
-    async ask(command, timeoutMs) {
+    async ask(command, timeoutMs, args) {
       try {
-        const answer = await libvirt.agentCommand(uuid, JSON.stringify({ execute: command }), timeoutMs);
+        const answer = await libvirt.agentCommand(
+          uuid,
+          JSON.stringify({ execute: command, arguments: args }),
+          timeoutMs,
+        );
         return (JSON.parse(answer) as { return?: unknown }).return;
       } catch (error) {
         if (!(error instanceof LibvirtError)) throw error;
@@ -52,7 +58,7 @@ async function agentErrorOf(error: LibvirtError, libvirt: Libvirt, uuid: string)
   if (isRefusal(error, "argumentUnsupported")) {
     const channel = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
     const remedy = `install qemu-guest-agent in the guest, add ${channel} with ${toType`virsh edit ${uuid}`}, and boot it anew`;
-    return new AgentError(reason, { remedy });
+    return new AgentError(reason, { hasNoChannel: true, remedy });
   }
   if (!isRefusal(error, "operationInvalid")) return new AgentError(reason, { isOff: isNoDomain(error) });
   // libvirt also says "not running" of a guest that is paused or saved. Such a guest keeps its frozen file systems.

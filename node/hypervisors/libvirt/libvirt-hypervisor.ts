@@ -69,6 +69,8 @@ export type LibvirtHypervisorOptions = {
   root?: string;
   log?: Pick<Log, "info" | "warn">;
   onEnd?(domain: string): void;
+  /** Called when a guest runs again after a pause. */
+  onResume?(domain: string): void;
 };
 
 const SHUTDOWN_TIMEOUT_MS = 120_000;
@@ -97,6 +99,9 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly #parts: LibvirtHypervisorOptions;
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #ready = new Set<string>();
+  /** The domains whose next RESUME event is their boot, and not the end of a pause. */
+  readonly #booting = new Set<string>();
+  readonly #watched = new WeakSet<QmpClient>();
   /** The restores in `arriving` that have succeeded. */
   readonly #restored = new WeakSet<Promise<unknown>>();
   readonly #definitions: Definitions;
@@ -212,6 +217,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     // Connect the guest to our exports before it runs, so that its first writes are tracked.
     const { exports: socketPath } = await this.#parts.sockets.of(uuid);
     await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(await this.#xmlOf(uuid)) });
+    this.#booting.add(spec.id);
     await client.execute("cont");
   }
 
@@ -468,7 +474,9 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.#leases.set(id, lease);
     try {
       const { client, release } = await lease;
+      this.#watchResumes(id, client);
       client.onLoss(() => {
+        this.#booting.delete(id);
         release();
         this.#parts.onEnd?.(id);
       });
@@ -477,6 +485,14 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       this.#leases.delete(id);
       throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id }, { cause });
     }
+  }
+
+  #watchResumes(id: string, client: QmpClient): void {
+    if (this.#watched.has(client)) return;
+    this.#watched.add(client);
+    client.onEvent(({ event }) => {
+      if (event === "RESUME" && !this.#booting.delete(id)) this.#parts.onResume?.(id);
+    });
   }
 
   #release(id: string): void {

@@ -60,6 +60,8 @@ export type QemuHypervisorOptions = {
   log?: Pick<Log, "debug" | "info" | "warn">;
   /** Called when a guest has powered off or panicked, or when its QEMU cannot be reached. `status` then tells its state. */
   onEnd?(domain: string): void;
+  /** Called when a guest runs again after a pause. */
+  onResume?(domain: string): void;
 };
 
 /** A killed process is gone within milliseconds; this is the interval of the checks. */
@@ -88,6 +90,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly #log: Pick<Log, "debug" | "info" | "warn"> | undefined;
   readonly #events: GuestEvents | undefined;
   readonly #onEnd: (domain: string) => void;
+  readonly #onResume: (domain: string) => void;
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #watched = new WeakSet<QmpClient>();
   /** Domains that this process received and whose QEMU still has placeholders instead of the vbds. */
@@ -98,7 +101,15 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly #ends = new KnownEnds();
   readonly #trials: Trials;
 
-  constructor({ runDir, host, qmp, guestSockets, log, onEnd = () => {} }: QemuHypervisorOptions) {
+  constructor({
+    runDir,
+    host,
+    qmp,
+    guestSockets,
+    log,
+    onEnd = () => {},
+    onResume = () => {},
+  }: QemuHypervisorOptions) {
     this.#runDir = runDir;
     this.#host = host;
     this.#qmp = qmp;
@@ -106,6 +117,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     this.#log = log;
     this.#events = log && new GuestEvents(log);
     this.#onEnd = onEnd;
+    this.#onResume = onResume;
     this.#trials = new Trials({ runDir, host, qmp, guestSockets, log });
   }
 
@@ -458,6 +470,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     client.onEvent((event) => {
       this.#events?.note(id, event);
       if (LAST_EVENTS.includes(event.event)) this.#onEnd(id);
+      if (event.event === "RESUME") this.#onResume(id);
     });
     goOnWithSpace(client, this.#folder(id));
     const found = (): void => this.#log?.warn("QEMU would end at its guest's next reboot", { domain: id });

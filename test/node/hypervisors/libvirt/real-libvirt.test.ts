@@ -47,6 +47,7 @@ const NETWORK =
 describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lacks ${LACK})` : ""}`, () => {
   /** A link by which this machine and the host itself both reach the host's files. */
   const root = `/run/sojourn-${process.pid}-${HOST}`;
+  const resumed: string[] = [];
   let folder: string;
   let hosts: LibvirtHosts;
   let libvirt: Libvirt;
@@ -79,6 +80,7 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       elsewhere: new Elsewhere(folder),
       states: new FirmwareStates(folder, root),
       arriving: new Map(),
+      onResume: (id) => resumed.push(id),
       endWindow: async () => undefined,
     });
     const config = JSON.stringify({ uuid: UUID, xml: XML, definition: XML });
@@ -159,8 +161,11 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       [{ uuid: UUID }],
       false,
     ]);
+    // A boot is not the end of a pause, so only this resume makes the daemon set the guest's clock.
+    expect(resumed).toEqual([]);
     await hypervisor.resume(ID);
     expect(isDiskLocked()).toBe(true);
+    await expect.poll(() => resumed).toEqual([ID]);
   });
 
   it("locks the disk again when a migration that has stopped the guest is given up", async () => {
@@ -206,9 +211,9 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
     expect(await status).not.toHaveProperty("isSilent");
     await suspended;
     const { client } = await qmp.acquire(UUID);
-    const resumed = client.nextEvent("RESUME");
+    const running = client.nextEvent("RESUME");
     await hypervisor.resume(ID);
-    await resumed;
+    await running;
     expect([await hypervisor.status(ID), isDiskLocked()]).toEqual([{ state: "running" }, true]);
   });
 
