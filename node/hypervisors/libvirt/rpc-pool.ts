@@ -18,6 +18,11 @@ const RESTART_MS = 30_000;
 const RETRY_MS = 250;
 /** An unused connection is closed after this time, so that a socket-activated libvirt can exit. */
 const IDLE_MS = 60_000;
+/**
+ * `virtqemud` passes these calls on to other daemons. It connects to each once per client, and not again after that daemon
+ * has restarted. So they get a new connection.
+ */
+const OF_OTHER_DAEMONS = /NETWORK|NWFILTER|SECRET|STORAGE_POOL/;
 
 export class RpcPool {
   readonly #socketFolder: string;
@@ -33,13 +38,13 @@ export class RpcPool {
 
   /** Throws LibvirtError. Never repeats a call that was sent, because it may have had its effect. */
   async call(procedure: Procedure, ...values: readonly Buffer[]): Promise<XdrReader> {
-    const connection = this.#takeIdle() ?? (await this.connect());
+    const isReused = !OF_OTHER_DAEMONS.test(procedure);
+    const connection = (isReused ? this.#takeIdle() : undefined) ?? (await this.connect());
     try {
       return await connection.call(procedure, ...values);
     } finally {
-      connection.setIdle(true);
-      const timer = setTimeout(() => connection.close(), IDLE_MS).unref();
-      this.#idle.push({ connection, timer });
+      if (isReused) this.#putIdle(connection);
+      else connection.close();
     }
   }
 
@@ -85,6 +90,12 @@ export class RpcPool {
     connection.once("close", () => this.#open.delete(connection));
     if (this.#isClosed) connection.close();
     return connection;
+  }
+
+  #putIdle(connection: RpcConnection): void {
+    connection.setIdle(true);
+    const timer = setTimeout(() => connection.close(), IDLE_MS).unref();
+    this.#idle.push({ connection, timer });
   }
 
   #takeIdle(): RpcConnection | undefined {

@@ -47,6 +47,14 @@ it("prefers virtqemud to libvirtd, and reuses the connection", async () => {
   ]);
 });
 
+it("uses a new connection for each call that virtqemud passes on to another daemon", async () => {
+  const server = serve(11_003_000, "virtqemud-sock");
+  server.handlers.NWFILTER_LOOKUP_BY_NAME = () => [];
+  await libvirt.version();
+  expect([await libvirt.hasNetworkFilter("a"), await libvirt.hasNetworkFilter("b")]).toEqual([true, true]);
+  expect(server.calls.filter((call) => call === "CONNECT_OPEN")).toHaveLength(3);
+});
+
 it("finds libvirtd beside a socket that virtqemud has left behind", async () => {
   serve(9_000_000);
   writeFileSync(join(folder, "virtqemud-sock"), "");
