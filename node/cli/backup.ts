@@ -12,7 +12,13 @@ import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFields, printable, UsageError } from "./output.ts";
 
-type BackupOptions = ApiOptions & { point?: string; since?: string; to?: string; run?: string };
+type BackupOptions = ApiOptions & {
+  point?: string;
+  since?: string;
+  to?: string;
+  run?: string;
+  replaceNewer?: boolean;
+};
 type Wish = { domain: string; point?: string | undefined; since?: string | undefined };
 
 export function addBackup(program: Command): void {
@@ -25,12 +31,13 @@ export function addBackup(program: Command): void {
     .option("--to <folder>", "keep an image of each disk there; the next time, only what has changed is read")
     .option(
       "--run <command>",
-      "run this with bash for each disk, with $URI, $VBD, $FORMAT, $SIZE and $POINT set",
+      "run this with bash for each disk, with $URI, $VBD, $FORMAT, $SIZE, $POINT and $POINT_ID set",
     )
-    .option("--point <point>", "an older point of this host's copy (default: the newest)")
+    .option("--point <point>", "this point of this host's replica, however old it is (default: the newest)")
+    .option("--replace-newer", "with --to: replace the folder's backup even if it is newer than this point")
     .option(
       "--since <point>",
-      "the point of an earlier backup: NBD's context x-sojourn:changed has what was written since",
+      "the $POINT_ID of an earlier backup: NBD's context x-sojourn:changed has what was written since",
     )
     .addHelpText("after", "\nWithout --to and --run, it serves the disks over NBD, read-only, until Ctrl-C.")
     .action((domain: string, options: BackupOptions) => {
@@ -38,11 +45,15 @@ export function addBackup(program: Command): void {
       if (to !== undefined && run !== undefined) throw new UsageError("use either --to or --run");
       if (to !== undefined && since !== undefined)
         throw new UsageError("--to takes no --since: the folder names its point");
+      if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer is for --to");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
       return withClient(options, async (client) => {
         if (to !== undefined) return toFolder(client, { domain, point }, { ...options, folder: resolve(to) });
         const work = run === undefined ? untilInterrupted(options) : forEachDisk(run);
-        const backup = await reading(client, { domain, point, since }, work);
+        const backup = await reading(client, { domain, point, since }, (served, signal) => {
+          warn(served.notes);
+          return work(served, signal);
+        });
         if (run !== undefined) process.stderr.write(`${pointText(backup)} was read\n`);
       });
     });
@@ -66,7 +77,7 @@ async function reading(
   const backup = await served.promise;
   if (since !== undefined && backup.since === undefined)
     process.stderr.write(
-      `sojourn: it is not known here what has changed since ${printable(since)}, so every block counts as changed\n`,
+      `sojourn: it is not known here what has changed since ${printable(since.split("@")[0]!)}, so every block counts as changed\n`,
     );
   const [done] = await Promise.allSettled([work(backup, over.signal)]);
   const wasEnded = over.signal.aborted;
@@ -82,33 +93,45 @@ async function reading(
 async function toFolder(
   client: ControlClient,
   wish: Wish,
-  options: ApiOptions & { folder: string },
+  options: BackupOptions & { folder: string },
 ): Promise<void> {
   const { BackupFolder } = await import("../data/backup/backup-folder.ts");
   const folder = await BackupFolder.open(options.folder);
   try {
     let readBytes = 0;
-    const backup = await reading(client, { ...wish, since: folder.point }, async (served) => {
+    const base = folder.base;
+    const backup = await reading(client, { ...wish, since: base && pointId(base) }, async (served) => {
+      if (!options.replaceNewer) folder.refuseOlder(served);
       readBytes = await folder.read(served);
     });
-    await folder.commit(backup);
+    const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
     const { domain, name, point, takenAt, since } = backup;
     const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
     const result = { domain, name, point, takenAt, since, folder: folder.path, readBytes };
+    if (!options.json) warn(notes);
     printResult(
       options,
-      result,
+      { ...result, ...(notes.length > 0 && { notes }) },
       () => `${printable(folder.path)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}\n`,
     );
   } catch (error) {
     throw folder.explained(error);
   } finally {
-    await folder.tidy();
+    await folder.close();
   }
 }
 
+function warn(notes: readonly string[] = []): void {
+  for (const note of notes) process.stderr.write(`sojourn: ${printable(note)}\n`);
+}
+
+/** Names a point without doubt: a host whose data folder was restored uses the names of points a second time. */
+function pointId({ point, takenAt }: Pick<Backup, "point" | "takenAt">): string {
+  return `${point}@${takenAt}`;
+}
+
 function forEachDisk(command: string): (backup: Backup, signal: AbortSignal) => Promise<void> {
-  return async ({ name: domain, point, vbds }) => {
+  return async ({ name: domain, point, takenAt, vbds }) => {
     for (const { name, format, uri, sizeBytes } of vbds) {
       const env = {
         ...process.env,
@@ -117,6 +140,7 @@ function forEachDisk(command: string): (backup: Backup, signal: AbortSignal) => 
         FORMAT: format,
         SIZE: String(sizeBytes),
         POINT: point,
+        POINT_ID: pointId({ point, takenAt }),
       };
       // With `pipefail`, the command fails if the NBD reader fails, even if the rest of the pipe succeeds.
       const child = spawn("bash", ["-e", "-o", "pipefail", "-c", command], { stdio: "inherit", env });

@@ -13,10 +13,14 @@ import { sizeWithUnit } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";
+import { ProgressLine } from "./progress-line.ts";
 import { askHidden, readStandardInput } from "./secret-input.ts";
 
 type ExportOptions = ApiOptions & { encrypt?: boolean; quiesce?: boolean; partSize?: number };
-type ImportOptions = ApiOptions & { check?: boolean; salvage?: boolean };
+type ImportOptions = ApiOptions & { check?: boolean; salvage?: boolean; encrypted?: boolean };
+
+const NOT_ENCRYPTED =
+  "the file is not encrypted, so no passphrase proves who wrote it; --encrypted refuses such a file";
 
 export function addCourier(program: Command): void {
   addApiCommand(program, "export", {
@@ -41,6 +45,7 @@ export function addCourier(program: Command): void {
     example: "sojourn import /mnt/usb/web.sojourn",
   })
     .argument("<file>", "the file, or its first part; a passphrase is asked for, or read from standard input")
+    .option("--encrypted", "refuse a file that is not encrypted: anybody could have put that in its place")
     .option("--check", "only read and check every block; needs no daemon")
     .option("--salvage", "take what can be read of a damaged or cut file; the rest comes over the network")
     .action(importFile);
@@ -71,7 +76,7 @@ async function exportDomain(domain: string, given: string, options: ExportOption
           `${done.name}, as it was at ${done.at}, is in ${files.join(", ")}: ${formatSize(fileBytes)}, ${isEncrypted ? "" : "not "}encrypted`,
           keptBytes > 0 && `${formatSize(keptBytes)} of that were there from an earlier attempt`,
           done.notFrozen !== undefined && `its file systems were not frozen: ${done.notFrozen}`,
-          `unmount the disk before you pull it; on the other host: ${toType`sojourn import ${given}`}`,
+          `unmount the disk before you pull it; on the other host: ${toType`sojourn import ${[given, ...(isEncrypted ? ["--encrypted"] : [])]}`}`,
         ]),
       );
     } finally {
@@ -89,6 +94,7 @@ async function importFile(given: string, options: ImportOptions): Promise<void> 
   const file = await FileReader.open(path, {
     passphrase: () => passphrase(false),
     isSalvage: options.salvage === true,
+    mustBeEncrypted: options.encrypted === true,
     onProgress: (read, all) => line.show(() => `${formatSize(read)} of ${formatSize(all)}`),
   });
   try {
@@ -100,12 +106,20 @@ async function importFile(given: string, options: ImportOptions): Promise<void> 
       const facts = { domain: domain.id, name: domain.name, generation, sourceName, at };
       line.end();
       return printResult(options, { ...facts, files: file.file.paths, isEncrypted: file.isEncrypted }, () =>
-        linesOf([`${given} is complete and intact: ${domain.name} of ${sourceName}, as it was at ${at}`]),
+        linesOf([
+          `${given} is complete and intact: ${domain.name} of ${sourceName}, as it was at ${at}`,
+          !file.isEncrypted && NOT_ENCRYPTED,
+        ]),
       );
     }
     const done = await withClient(options, (client) => callWithFile(client, "import", { file: path }, file));
     line.end();
-    printResult(options, done, formatImported);
+    const { isEncrypted } = file;
+    printResult(
+      options,
+      { ...done, isEncrypted },
+      () => linesOf([!isEncrypted && NOT_ENCRYPTED]) + formatImported(done),
+    );
   } finally {
     line.end();
     await file.close();
@@ -164,29 +178,4 @@ async function passphrase(isNew: boolean): Promise<string> {
 
 function linesOf(lines: readonly (string | false)[]): string {
   return lines.map((line) => (line === false ? "" : `${printable(line)}\n`)).join("");
-}
-
-/** Shows progress on stderr: in one line on a terminal, and else in a line every half minute. */
-class ProgressLine {
-  readonly #title: string;
-  #shownMs = performance.now();
-  #isOpen = false;
-
-  constructor(title: string) {
-    this.#title = title;
-  }
-
-  show(text: () => string): void {
-    const { isTTY, columns = 80 } = process.stderr;
-    if (performance.now() - this.#shownMs < (isTTY ? 250 : 30_000)) return;
-    this.#shownMs = performance.now();
-    const line = printable(`${this.#title}: ${text()}`);
-    process.stderr.write(isTTY ? `\r\x1b[K${line.slice(0, columns - 1)}` : `${line}\n`);
-    this.#isOpen = isTTY;
-  }
-
-  end(): void {
-    if (this.#isOpen) process.stderr.write("\r\x1b[K");
-    this.#isOpen = false;
-  }
 }

@@ -2,6 +2,7 @@
 
 import type { z } from "zod";
 import type { Question } from "./method.ts";
+import { backupQuestions } from "./methods/backups.ts";
 import { clusterQuestions } from "./methods/cluster.ts";
 import { courierQuestions } from "./methods/courier.ts";
 import { domainQuestions } from "./methods/domains.ts";
@@ -13,6 +14,7 @@ import { statusQuestions } from "./methods/status.ts";
 import { trialQuestions } from "./methods/trials.ts";
 
 export const QUESTIONS = {
+  ...backupQuestions,
   ...clusterQuestions,
   ...courierQuestions,
   ...domainQuestions,

@@ -1,18 +1,26 @@
 /** What the control process asks the data process about backups and trials. Both read a domain's disks as of one instant. */
 
+import type { Reserve } from "../../storage/files/free-space.ts";
 import type { TrialSchedule } from "../../storage/metadata/trial-record.ts";
 
 /** The point (snapshot) that a backup or trial reads. `point` is its name, such as `7.412`; `name` is the domain's. */
 export type ReadPoint = { domain: string; name: string; point: string; atMs: number };
 
-/** A request for a backup. `id`: the backup's id, which the caller chooses. `domain`: the domain's id. */
-export type BackupWish = { id: string; domain: string; point?: string; since?: string };
+/**
+ * A request for a backup. `id`: the backup's id, which the caller chooses. `domain`: the VM's id. `since` and `sinceAtMs`:
+ * the name and time of an earlier backup's point.
+ */
+export type BackupWish = { id: string; domain: string; point?: string; since?: string; sinceAtMs?: number };
 
 export type ServedPoint = ReadPoint & {
   /** `copy`: this host's copy of another host's domain. `running`, `off`: this host's own domain. */
   source: "copy" | "running" | "off";
   /** The base point of an incremental backup. Absent for a full one: no base was asked for, or the changes are unknown. */
   since?: string;
+  /** The generation in which the point was taken. */
+  generation: number;
+  /** The space that a backup has to leave free on this host's file systems. */
+  reserves: readonly Reserve[];
   settings: { hypervisor: string; memoryBytes: number; config: string };
   socketPath: string;
   vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; changedBytes: number }[];

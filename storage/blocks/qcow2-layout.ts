@@ -128,6 +128,17 @@ export function shorten(path: string, sizeBytes: number): void {
   });
 }
 
+/** Extends a copy of an image whose last zeroes were not written to the end of its last cluster, at most to `sizeBytes`. */
+export function coverClusters(path: string, sizeBytes: number): void {
+  withFile(path, "r+", (fd) => {
+    const layout = layoutOf(headOf(fd));
+    if (layout === undefined) return;
+    const { size } = fstatSync(fd);
+    const end = Math.min(sizeBytes, Math.max(roundUp(size, layout.clusterBytes), countedEnd(fd, layout)));
+    if (end > size) ftruncateSync(fd, end);
+  });
+}
+
 /** Returns the end offset of the last cluster that has a refcount. */
 function countedEnd(fd: number, { refcountTable, clusterBytes, refcountBits }: Qcow2Layout): number {
   const table = read(fd, refcountTable);

@@ -94,7 +94,12 @@ test("a domain that is off travels, too; its copy is protected from then on, and
   expect((await refusal(beta, ["import", file], "COURIER_FILE")).remedy).toContain("--salvage");
   expect((await sojourn(alpha, "export", "db", file)).stdout).toContain("from an earlier attempt");
   expect((await sojourn(beta, "import", file, "--check")).stdout).toContain("complete and intact");
-  expect((await sojourn(beta, "import", file)).stdout).toContain("sojourn protect db --on beta");
+  expect((await refusal(beta, ["import", file, "--encrypted"], "COURIER_FILE")).message).toContain(
+    "not encrypted",
+  );
+  expect((await sojourn(beta, "import", file)).stdout).toMatch(
+    /is not encrypted.*sojourn protect db --on beta/s,
+  );
   expect(sha256(await vbdPath(beta, "db"))).toBe(sha256(await vbdPath(alpha, "db")));
   expect(await sojournJson(beta, "import", file)).toMatchObject({ isWhole: true, writtenBytes: 0 });
 

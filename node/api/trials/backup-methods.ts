@@ -2,16 +2,26 @@
 
 import type { ApiHandlers, Backup } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { ServedPoint } from "../../ipc/reader-side.ts";
+import type { BackupWish, ServedPoint } from "../../ipc/reader-side.ts";
 import { domainHere } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
+import { protectionOf } from "../replication/protection-methods.ts";
+import { replicaAge } from "./replica-age.ts";
 
-export function backupHandlers(parts: ApiParts): Pick<ApiHandlers, "backup" | "end-backup"> {
+type Methods = "backup" | "end-backup" | "replication-state";
+
+export function backupHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
   return {
-    backup: async ({ domain: query, ...wish }, { emit, signal }) => {
-      const domain = (await parts.metadata.domains.find(query))?.id ?? (await domainHere(parts, query));
+    "replication-state": async ({ domain }) => protectionOf(parts, await domainHere(parts, domain)),
+    backup: async ({ domain: query, since, ...wish }, { emit, signal }) => {
+      const record = await parts.metadata.domains.find(query);
+      const domain = record?.id ?? (await domainHere(parts, query));
+      const isNewest = wish.point === undefined;
+      const isReplica = record !== undefined && record.owner !== parts.self;
+      const age = isNewest && (isReplica ? await replicaAge(parts, record) : { isCurrent: true });
       const { backups } = parts.data();
-      const backup = backupOf(await backups.begin({ ...wish, domain }));
+      const served = await backups.begin({ ...wish, domain, ...(since !== undefined && baseOf(since)) });
+      const backup = { ...backupOf(served), ...age };
       const reason = await endingWith(signal, {
         end: () => backups.end(wish.id),
         work: () => {
@@ -43,6 +53,13 @@ export async function endingWith<T>(
   } finally {
     signal.removeEventListener("abort", onAbort);
   }
+}
+
+/** Splits `POINT@TIME`. Any other text is the name of a point. */
+function baseOf(since: string): Pick<BackupWish, "since" | "sinceAtMs"> {
+  const [name = "", time = ""] = since.split("@");
+  const sinceAtMs = Date.parse(time);
+  return Number.isNaN(sinceAtMs) ? { since } : { since: name, sinceAtMs };
 }
 
 function backupOf({ atMs, vbds, ...served }: ServedPoint): Backup {

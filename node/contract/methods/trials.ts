@@ -26,7 +26,7 @@ export const trialQuestions = {
       id,
       domain: reference,
       point: reference.exactOptional(),
-      since: reference.exactOptional(),
+      since: reference.describe("an earlier backup's `point`, or better `point@takenAt`").exactOptional(),
     }),
     event: Backup,
     result: Backup,

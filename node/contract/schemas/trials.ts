@@ -14,6 +14,17 @@ export const Backup = z.strictObject({
   ...ReadPoint.shape,
   source: z.enum(["copy", "running", "off"]).describe("this host's copy, or its own domain"),
   since: z.string().describe("the earlier point; if absent, every block counts as changed").exactOptional(),
+  generation: Count.describe("the generation in which the point was taken").exactOptional(),
+  isCurrent: z
+    .boolean()
+    .describe("true if the disks were so when the backup began, as those of a VM that is off since `takenAt`")
+    .exactOptional(),
+  notes: z.array(z.string()).readonly().describe("what the user has to know").exactOptional(),
+  reserves: z
+    .array(z.strictObject({ device: z.number(), freeBytesMin: Count }))
+    .readonly()
+    .describe("the space that has to stay free on the file systems that this host's guests write to")
+    .exactOptional(),
   settings: z.strictObject({ hypervisor: z.string(), memoryBytes: Count, config: z.string() }),
   socketPath: z.string(),
   vbds: z

@@ -1,246 +1,347 @@
 /**
- * Keeps a backup of a domain in a folder: one image for each vbd, and `backup.json`, which names their point. This runs in
- * the command's process, which reads the disks as any NBD client does.
+ * Keeps a backup of a VM in a folder: one image for each disk, and `backup.json`, which names their point. This runs in the
+ * command's process, which reads the disks as any NBD client does.
  *
- * New data is first written to temporary files beside the images. So the last backup stays whole if the domain's host is
- * lost during the next one. Only then are the images replaced or changed; `backup.json` names no point meanwhile.
+ * The folder has one whole backup at every moment, whatever fails:
+ *
+ * 1. The new data goes to temporary files beside the images, which stay as they are.
+ * 2. `backup.json` gets the field `next`. From now on, the images and the temporary files together are the new backup.
+ * 3. The space that the changes need in the images is allocated. If it does not suffice, step 2 is undone.
+ * 4. The images are replaced or patched, and `backup.json` describes them again.
+ *
+ * After an interruption, the next backup repeats steps 3 and 4, and a restore reads through the temporary files.
  */
 
-import { once } from "node:events";
-import { existsSync, lstatSync, statSync } from "node:fs";
-import { mkdir, readFile, rename, rm, truncate } from "node:fs/promises";
-import { createServer } from "node:net";
-import { join } from "node:path";
-import { z } from "zod";
+import { accessSync, constants, existsSync, lstatSync } from "node:fs";
+import { mkdir, rename, rm, writeFile } from "node:fs/promises";
+import { dirname, join } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
-import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
-import { shorten } from "../../../storage/blocks/qcow2-layout.ts";
-import { zeroParts } from "../../../storage/blocks/zero-parts.ts";
-import { isDiskFull } from "../../../storage/errors.ts";
-import { NbdClient } from "../../../storage/nbd/client.ts";
-import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
-import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import { errnoOf, isDiskFull, spaceLimitOf } from "../../../storage/errors.ts";
+import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
 import type { Backup } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { replaceFile } from "../../system/replace-file.ts";
+import { formatSize } from "../../system/sizes.ts";
+import {
+  type BackupList,
+  formatOf,
+  LIST,
+  listText,
+  lockFolder,
+  type NextBackup,
+  readList,
+  stampOf,
+  writeList,
+} from "./backup-list.ts";
+import { FolderImage, temporaryFilesOf } from "./folder-image.ts";
+import type { TakeSpace } from "./image-blocks.ts";
 
-const LIST = "backup.json";
-const PIECE_BYTES = 4 << 20;
-/** NBD asks for the status of less than 4 GiB at a time. */
-const WINDOW_BYTES = 1 << 30;
+/** This file holds the space for the next `backup.json`, so that a full disk cannot prevent writing it. */
+const BALLAST = `${LIST}.room`;
+const BALLAST_EXTRA_BYTES = 64 << 10;
 
-/** `asWritten`: the image's size and modification time after the backup. If they differ now, another program changed it. */
-const List = z.looseObject({
-  domain: z.string(),
-  name: z.string(),
-  point: z.string().optional(),
-  vbds: z.array(
-    z.looseObject({ file: z.string().regex(/^[\w.-]+\.(?:raw|qcow2)$/), asWritten: z.string().optional() }),
-  ),
-});
-type List = z.infer<typeof List>;
+const OTHER_FOLDER = "name another folder, one for each VM; nothing was changed";
 
-type Range = { offset: number; length: number };
+/** By the system's error code: the reason and the remedy. */
+const SYSTEM_ERRORS: Readonly<Record<string, readonly [string, string]>> = {
+  EROFS: ["its disk is mounted read-only", "mount it for writing, or name another folder"],
+  EACCES: ["this user may not write there", "check the permissions of the folder and its files"],
+  EPERM: ["this user may not write there", "check the permissions of the folder and its files"],
+  ENOTDIR: ["a file has its name, or that of a folder above it", "name another folder"],
+  EIO: ["its disk reports an input/output error", "check the disk and its cable, or name another folder"],
+};
 
 export class BackupFolder {
   readonly path: string;
-  #list: List | undefined;
-  /** By image file name: the changed ranges that its temporary file holds, or "whole" for a complete image. */
-  readonly #read = new Map<string, readonly Range[] | "whole">();
+  readonly #unlock: () => void;
+  #list: BackupList | undefined;
+  /** The images of the backup in progress, by file name. */
+  readonly #images = new Map<string, FolderImage>();
 
-  private constructor(path: string, list: List | undefined) {
+  private constructor(path: string, unlock: () => void) {
     this.path = path;
-    this.#list = list;
+    this.#unlock = unlock;
   }
 
-  /** Creates the folder if it is missing. No other backup can use it until this process ends. Throws BACKUP_FOLDER. */
+  /**
+   * Creates the folder if it is missing, and finishes a backup that was interrupted. No other backup can use the folder
+   * until `close`. Throws BACKUP_FOLDER.
+   */
   static async open(path: string): Promise<BackupFolder> {
-    await mkdir(path, { recursive: true, mode: 0o700 }).catch((error: unknown) =>
-      refuse(path, `it cannot be created (${messageOf(error)})`),
-    );
-    // A socket without a file is a lock that the kernel releases when this process ends, however it ends.
-    const { dev, ino } = statSync(path);
-    await once(createServer().listen(`\0sojourn-backup-${dev}-${ino}`).unref(), "listening").catch(() =>
-      refuse(path, "another backup writes there now", "wait for it"),
-    );
-    if (!existsSync(join(path, LIST))) return new BackupFolder(path, undefined);
     try {
-      return new BackupFolder(path, List.parse(JSON.parse(await readFile(join(path, LIST), "utf8"))));
-    } catch {
-      return refuse(path, `its ${LIST} is not Sojourn's, or is damaged`);
+      // Check first: a recursive `mkdir` reports a read-only file system as a missing folder.
+      accessSync(nearestExisting(path), constants.W_OK);
+      await mkdir(path, { recursive: true, mode: 0o700 });
+    } catch (error) {
+      const [reason, remedy] = systemErrorOf(error) ?? [`it cannot be created (${messageOf(error)})`];
+      refuse(path, reason, remedy);
+    }
+    const unlock =
+      (await lockFolder(path)) ?? refuse(path, "another backup or a restore uses it now", "wait for that");
+    const folder = new BackupFolder(path, unlock);
+    try {
+      await folder.#load();
+      return folder;
+    } catch (error) {
+      unlock();
+      throw folder.explained(error);
     }
   }
 
+  async #load(): Promise<void> {
+    const list = await readList(this.path);
+    if (list === "damaged") refuse(this.path, `its ${LIST} is not Sojourn's, or is damaged`);
+    this.#list = list;
+    if (list?.next === undefined) return;
+    for (const { file, ...image } of list.next.vbds)
+      this.#images.set(file, new FolderImage(this.#pathOf(file), image, () => undefined));
+    for (const image of this.#images.values()) await image.reserve();
+    await this.#finish(list.next);
+  }
+
   /** The point that the images hold; undefined if there are no images, or another program has changed them. */
-  get point(): string | undefined {
-    const isIntact = this.#list?.vbds.every(
-      ({ file, asWritten }) => asWritten === stampOf(this.#image(file)),
-    );
-    return isIntact ? this.#list?.point : undefined;
+  get base(): Pick<Backup, "point" | "takenAt"> | undefined {
+    const { point, takenAt, vbds = [] } = this.#list ?? {};
+    if (point === undefined || takenAt === undefined) return undefined;
+    return vbds.every((image) => this.#isIntact(image)) ? { point, takenAt } : undefined;
+  }
+
+  /** Throws BACKUP_FOLDER if the folder has a later state of the VM than `backup`. */
+  refuseOlder({ domain, point, takenAt, generation, isCurrent }: Backup): void {
+    const list = this.#list;
+    if (list?.domain !== domain || list.takenAt === undefined) return;
+    // Generations need no clock, so they decide first.
+    const ahead =
+      generation === undefined || list.generation === undefined ? 0 : list.generation - generation;
+    const isLater = isCurrent !== true && Date.parse(list.takenAt) > Date.parse(takenAt);
+    if (ahead > 0 || (ahead === 0 && isLater))
+      refuse(
+        this.path,
+        `it has point ${list.point} of ${list.takenAt}, which is newer than point ${point} of ${takenAt}`,
+        "name another folder; or --replace-newer replaces that backup. Nothing was changed",
+      );
   }
 
   /** Reads the disks, or only their changes, into temporary files. Returns the number of bytes read. */
   async read(backup: Backup): Promise<number> {
+    const take = this.#meter(backup);
     await this.#claim(backup);
     let bytes = 0;
-    for (const { name: exportName, file: name, sizeBytes } of imagesOf(backup)) {
-      const image = statSync(this.#image(name), { throwIfNoEntry: false });
-      const isWhole = backup.since === undefined || image === undefined || image.size > sizeBytes;
-      const path = this.#newFile(name);
-      await rm(path, { force: true });
-      this.#read.set(name, "whole");
-      const file = FileBlockStore.create(path, { sizeBytes });
-      const contexts = [BASE_ALLOCATION, CHANGED_CONTEXT];
-      const disk = await NbdClient.connect({ unixPath: backup.socketPath }, { exportName, contexts });
-      try {
-        const ranges = isWhole
-          ? [{ offset: 0, length: sizeBytes }]
-          : await flagged(disk, CHANGED_CONTEXT, { offset: 0, length: sizeBytes }, (flags) => flags !== 0);
-        for (const range of ranges) bytes += await copyData(disk, file, range);
-        await file.flush();
-        if (!isWhole) this.#read.set(name, ranges);
-      } finally {
-        disk.destroy();
-        await file.close();
-      }
+    for (const { name: exportName, file, sizeBytes } of imagesOf(backup)) {
+      const image = new FolderImage(this.#pathOf(file), { sizeBytes }, take);
+      this.#images.set(file, image);
+      const isIncremental = backup.since !== undefined;
+      bytes += await image.read({ socketPath: backup.socketPath, exportName, isIncremental });
     }
     return bytes;
   }
 
-  /** Updates the images from the temporary files. Call this when the daemon has confirmed that the data read is valid. */
-  async commit(backup: Backup): Promise<void> {
-    const { domain, name, point, takenAt, settings } = backup;
-    const vbds = imagesOf(backup);
-    const former = this.#list!.vbds;
-    await this.#write({ domain, name, vbds: former.map(({ file }) => ({ file })) });
-    for (const { file: vbd, format, sizeBytes } of vbds) {
-      const ranges = this.#read.get(vbd)!;
-      if (ranges === "whole") await rename(this.#newFile(vbd), this.#image(vbd));
-      else await applyChanges(this.#newFile(vbd), { image: this.#image(vbd), sizeBytes, ranges });
-      if (format === "qcow2") shorten(this.#image(vbd), sizeBytes);
+  /**
+   * Updates the images from the temporary files. Call this when the daemon has confirmed that the data read is valid.
+   * Returns notes for the user.
+   */
+  async commit(backup: Backup): Promise<string[]> {
+    const { domain, name, point, takenAt, generation, settings } = backup;
+    const former = this.#list!;
+    const images = [...this.#images.values()];
+    for (const image of images) await image.patchClone();
+    const vbds = imagesOf(backup).map(({ name, file, sizeBytes }) => {
+      return { name, file, sizeBytes, how: this.#images.get(file)!.how };
+    });
+    const next: NextBackup = {
+      point,
+      takenAt,
+      generation,
+      ...settings,
+      vbds,
+      retired: this.#retired(former),
+    };
+    // Earlier versions ignore `next`. Without a point, they read the whole disks again.
+    const pending = { domain, name, vbds: former.vbds.map(({ file }) => ({ file })), next };
+    const intact = former.vbds.filter((image) => this.#isIntact(image));
+    await this.#holdSpace(listText(pending).length + listText(former).length);
+    await this.#write(pending);
+    try {
+      for (const image of images) await image.reserve();
+    } catch (error) {
+      for (const image of images) await image.release();
+      await rm(this.#pathOf(BALLAST), { force: true });
+      const stamped = former.vbds.map((image) =>
+        intact.includes(image) ? { ...image, asWritten: stampOf(this.#pathOf(image.file)) } : image,
+      );
+      await this.#write({ ...former, vbds: stamped });
+      throw error;
     }
-    for (const vbd of former) if (!this.#read.has(vbd.file)) await rm(this.#image(vbd.file), { force: true });
-    const images = vbds.map((vbd) => ({
-      name: vbd.name,
-      file: vbd.file,
-      asWritten: stampOf(this.#image(vbd.file)),
-    }));
-    await this.#write({ domain, name, point, takenAt, ...settings, vbds: images });
+    await this.#finish(next);
+    const isFirst = former.point === undefined;
+    const isBesideGuests = spaceAt(this.path, backup.reserves ?? []).reserveBytes > 0;
+    return [
+      ...next.retired.map(
+        ({ from, to }) =>
+          `${name} no longer has the disk of ${from}; its last backup stays in ${this.#pathOf(to)} until you delete it`,
+      ),
+      ...(isFirst && isBesideGuests
+        ? [
+            `${this.path} is on a file system that this host's VMs use; if another disk was meant, it is not mounted`,
+          ]
+        : []),
+    ];
   }
 
-  /** Turns a full-disk error of `read` or `commit` into a message for the user. Returns other errors unchanged. */
+  /** Turns a system error of `read` or `commit` into a message for the user. Returns other errors unchanged. */
   explained(error: unknown): unknown {
-    if (!isDiskFull(error)) return error;
-    const remedy = "make room there for what has changed, or the first time for the disks' data";
-    return new NodeError("BACKUP_FOLDER", { folder: this.path, reason: "its disk is full", remedy });
+    const [reason, remedy] = systemErrorOf(error) ?? [];
+    if (reason === undefined || remedy === undefined) return error;
+    return new NodeError("BACKUP_FOLDER", { folder: this.path, reason: reason + this.#contents(), remedy });
   }
 
-  /** Deletes the files that `read` has created and `commit` has not used up. */
-  async tidy(): Promise<void> {
-    for (const name of this.#read.keys()) await rm(this.#newFile(name), { force: true });
+  /** Deletes the temporary files, unless they are a part of the folder's backup, and unlocks the folder. */
+  async close(): Promise<void> {
+    try {
+      // Read the list again: a write that has failed may still have replaced it.
+      const list = await readList(this.path);
+      if (list === undefined || list === "damaged" || list.next !== undefined || this.#images.size === 0)
+        return;
+      await this.#removeTemporary();
+      if (!list.vbds.some(({ file }) => existsSync(this.#pathOf(file))) && list.point === undefined)
+        await rm(this.#pathOf(LIST));
+    } catch {
+      // The next backup deletes what is left. The error that has ended this one is more useful.
+    } finally {
+      this.#unlock();
+    }
   }
 
-  /** Adds the images to `backup.json`. Throws if the folder is another domain's, or a foreign file has an image's name. */
+  async #finish({ vbds, retired, ...described }: NextBackup): Promise<void> {
+    const { domain, name } = this.#list!;
+    for (const image of this.#images.values()) await image.finish();
+    for (const { from, to } of retired)
+      if (existsSync(this.#pathOf(from))) await rename(this.#pathOf(from), this.#pathOf(to));
+    await rm(this.#pathOf(BALLAST), { force: true });
+    // The new names have to be durable before the list relies on them.
+    syncDirectoryOf(this.#pathOf(LIST));
+    const images = vbds.map(({ name, file }) => ({ name, file, asWritten: stampOf(this.#pathOf(file)) }));
+    await this.#write({ domain, name, ...described, vbds: images });
+    await this.#removeTemporary();
+    this.#images.clear();
+  }
+
+  async #removeTemporary(): Promise<void> {
+    for (const image of this.#images.values()) await image.removeTemporary();
+    await rm(this.#pathOf(BALLAST), { force: true });
+  }
+
+  /** Chooses new names for the images of disks that the VM no longer has: each may be the last copy of its disk. */
+  #retired({ vbds, takenAt = new Date().toISOString() }: BackupList): NextBackup["retired"] {
+    const time = takenAt.replaceAll(/[^\dT]/g, "").slice(0, 15);
+    return vbds
+      .filter(({ file }) => !this.#images.has(file) && existsSync(this.#pathOf(file)))
+      .map(({ file: from }) => {
+        const nameOf = (suffix: string): string =>
+          from.replace(/\w+$/, `removed-${time}${suffix}.${formatOf(from)}`);
+        let to = nameOf("");
+        for (let number = 2; existsSync(this.#pathOf(to)); number++) to = nameOf(`-${number}`);
+        return { from, to };
+      });
+  }
+
+  /** Adds the images to `backup.json`. Throws if the folder is another VM's, or a foreign file has an image's name. */
   async #claim(backup: Backup): Promise<void> {
     const { domain, name } = backup;
     const list = this.#list ?? { domain, name, vbds: [] };
     if (list.domain !== domain)
-      refuse(this.path, `it has the backup of another domain, ${list.name} (${list.domain})`);
-    const added = imagesOf(backup).filter(({ file }) => !list.vbds.some((known) => known.file === file));
-    for (const path of added.flatMap((vbd) => [this.#image(vbd.file), this.#newFile(vbd.file)]))
+      refuse(this.path, `it has the backup of another VM, ${list.name} (${list.domain})`);
+    const images = imagesOf(backup);
+    const added = images.filter(({ file }) => !list.vbds.some((known) => known.file === file));
+    const addedPaths = added.map(({ file }) => this.#pathOf(file));
+    for (const path of [...addedPaths, ...addedPaths.flatMap(temporaryFilesOf)])
       if (lstatSync(path, { throwIfNoEntry: false }))
         refuse(this.path, `${path} is there already, and is no backup`);
+    for (const path of images.map(({ file }) => this.#pathOf(file))) {
+      const found = lstatSync(path, { throwIfNoEntry: false });
+      if (found === undefined || found.isFile()) continue;
+      const what = found.isSymbolicLink() ? "a symbolic link" : "not a regular file";
+      refuse(this.path, `${path} is ${what}`, "remove it, or name another folder; nothing was changed");
+    }
     if (this.#list === undefined || added.length > 0)
       await this.#write({ ...list, vbds: [...list.vbds, ...added.map(({ file }) => ({ file }))] });
   }
 
-  async #write(list: List): Promise<void> {
-    await replaceFile(join(this.path, LIST), `${JSON.stringify(list, null, 2)}\n`);
+  /** Keeps the backup from filling a file system that guests write to, as it would if its own disk is not mounted. */
+  #meter({ reserves = [] }: Backup): TakeSpace {
+    const { reserveBytes } = spaceAt(this.path, reserves);
+    const meter = new SpaceMeter(() => spaceAt(this.path, reserves).spareBytes);
+    return (bytes) => {
+      if (reserveBytes === 0 || meter.take(bytes)) return;
+      throw new FolderFailure(
+        `it would fill the file system that this host's guests write to, where ${formatSize(reserveBytes)} stay free`,
+        "check that the backup's disk is mounted, or make room",
+      );
+    };
+  }
+
+  async #holdSpace(listBytes: number): Promise<void> {
+    const path = this.#pathOf(BALLAST);
+    await rm(path, { force: true });
+    await writeFile(path, Buffer.alloc(listBytes + BALLAST_EXTRA_BYTES, 1), { flag: "wx", mode: 0o600 });
+  }
+
+  /** Says which backup the folder has. */
+  #contents(): string {
+    const { point, takenAt, next } = this.#list ?? {};
+    if (next !== undefined)
+      return `; the backup of ${next.takenAt} is whole there, but until the next backup has merged it into the images, only \`sojourn restore\` can read it`;
+    return point === undefined ? "" : `; the backup of ${takenAt} is still whole there`;
+  }
+
+  #isIntact({ file, asWritten }: BackupList["vbds"][number]): boolean {
+    return asWritten === stampOf(this.#pathOf(file));
+  }
+
+  async #write(list: BackupList): Promise<void> {
+    await writeList(this.path, list);
     this.#list = list;
   }
 
-  #image(file: string): string {
+  #pathOf(file: string): string {
     return join(this.path, file);
   }
+}
 
-  #newFile(file: string): string {
-    return join(this.path, `${file}.new`);
-  }
+function nearestExisting(path: string): string {
+  return existsSync(path) ? path : nearestExisting(dirname(path));
 }
 
 function imagesOf({ vbds }: Backup): (Backup["vbds"][number] & { file: string })[] {
   return vbds.map((vbd) => ({ ...vbd, file: `${vbd.name}.${vbd.format}` }));
 }
 
-function refuse(
-  folder: string,
-  reason: string,
-  remedy = "name another folder, one for each domain; nothing was changed",
-): never {
+/** Returns the reason and the remedy for an error of the folder's file system; undefined for other errors. */
+function systemErrorOf(error: unknown): readonly [reason: string, remedy: string] | undefined {
+  if (error instanceof FolderFailure) return [error.message, error.remedy];
+  if (spaceLimitOf(error) === "EFBIG")
+    return ["its file system takes no file as large as the image, as FAT does", "use exFAT, ext4 or XFS"];
+  if (isDiskFull(error))
+    return [
+      "its disk is full",
+      "make room there for twice what has changed, or the first time for the disks' data",
+    ];
+  // Errors of the NBD connection have no such code: the daemon reports why it has ended the backup.
+  const known = SYSTEM_ERRORS[errnoOf(error) ?? ""];
+  return (
+    known ?? (error instanceof Error && error.cause !== undefined ? systemErrorOf(error.cause) : undefined)
+  );
+}
+
+class FolderFailure extends Error {
+  readonly remedy: string;
+
+  constructor(reason: string, remedy: string) {
+    super(reason);
+    this.remedy = remedy;
+  }
+}
+
+function refuse(folder: string, reason: string, remedy = OTHER_FOLDER): never {
   throw new NodeError("BACKUP_FOLDER", { folder, reason, remedy });
-}
-
-function stampOf(path: string): string | undefined {
-  const found = statSync(path, { bigint: true, throwIfNoEntry: false });
-  return found && `${found.size} ${found.mtimeNs}`;
-}
-
-/** Returns the parts of the range whose flags in this NBD context satisfy `fits`. */
-async function flagged(
-  disk: NbdClient,
-  context: string,
-  { offset, length }: Range,
-  fits: (flags: number) => boolean,
-): Promise<Range[]> {
-  const ranges: Range[] = [];
-  for (let at = offset, end = offset + length; at < end; ) {
-    for (const extent of (await disk.blockStatus(at, Math.min(WINDOW_BYTES, end - at))).get(context)!) {
-      if (fits(extent.flags)) ranges.push({ offset: at, length: extent.length });
-      at += extent.length;
-    }
-  }
-  return ranges;
-}
-
-/** Copies a range into a new file, where zeroes stay holes. Returns how many bytes it has read. */
-async function copyData(disk: NbdClient, file: FileBlockStore, range: Range): Promise<number> {
-  const isData = (flags: number): boolean => (flags & NBD_STATE_ZERO) === 0;
-  let bytes = 0;
-  for (const data of range.length > PIECE_BYTES
-    ? await flagged(disk, BASE_ALLOCATION, range, isData)
-    : [range]) {
-    for (const { offset, length } of piecesOf(data)) {
-      const contents = await disk.read(offset, length);
-      for (const { from, to, isZero } of zeroParts(contents))
-        if (!isZero) await file.write(offset + from, contents.subarray(from, to));
-      bytes += length;
-    }
-  }
-  return bytes;
-}
-
-async function applyChanges(
-  path: string,
-  { image, sizeBytes, ranges }: { image: string; sizeBytes: number; ranges: readonly Range[] },
-): Promise<void> {
-  await truncate(image, sizeBytes);
-  const [changes, target] = [FileBlockStore.open(path, { readOnly: true }), FileBlockStore.open(image)];
-  try {
-    for (const { offset, length } of ranges.flatMap((range) => [...piecesOf(range)])) {
-      const contents = Buffer.allocUnsafe(length);
-      await changes.read(offset, contents);
-      for (const { from, to, isZero } of zeroParts(contents)) {
-        if (isZero) await target.writeZeroes(offset + from, to - from, { mayUnmap: true });
-        else await target.write(offset + from, contents.subarray(from, to));
-      }
-    }
-    await target.flush();
-  } finally {
-    await Promise.all([changes.close(), target.close()]);
-  }
-}
-
-function* piecesOf({ offset, length }: Range): Generator<Range> {
-  for (let at = 0; at < length; at += PIECE_BYTES)
-    yield { offset: offset + at, length: Math.min(PIECE_BYTES, length - at) };
 }

@@ -32,7 +32,8 @@ const MarksFile = z.object({
   /** The states of the copy for which the marks are valid. There are two if a new point was about to become whole. */
   upTo: z.array(z.string()),
   usedAtMs: z.number(),
-  marks: z.array(z.object({ point: z.string(), vbds: z.array(Blocks) })).min(1),
+  /** `atMs`: when the point was taken. Version 5344a258 did not store it. */
+  marks: z.array(z.object({ point: z.string(), atMs: z.number().optional(), vbds: z.array(Blocks) })).min(1),
 });
 type MarksFile = z.infer<typeof MarksFile>;
 
@@ -43,9 +44,22 @@ export type BackupMarksParts = {
   log: Log;
 };
 
+/**
+ * The point of an earlier backup. Its name alone may be ambiguous: a host whose data folder was restored uses names a
+ * second time.
+ */
+export type BasePoint = { name: string; atMs?: number | undefined };
+
+/** Whether `point` is `base`. Times are compared in whole milliseconds, as a backup stores them. */
+export function isBase(point: BasePoint, base: BasePoint): boolean {
+  if (point.name !== base.name) return false;
+  return base.atMs === undefined || Math.trunc(point.atMs ?? -1) === Math.trunc(base.atMs);
+}
+
 /** A point that a backup reads. */
 export type MarkedPoint = {
   name: string;
+  atMs: number;
   vbds: readonly { name: string; sizeBytes: number }[];
   /** Returns the copy's newest whole point. */
   newest(): Promise<{ name: string; atMs: number } | undefined>;
@@ -74,11 +88,17 @@ export class BackupMarks {
     });
   }
 
+  /** Returns the points that the last backups have read. */
+  async points(domain: string): Promise<BasePoint[]> {
+    const file = await this.#turns.run(() => this.#read(domain));
+    return file?.marks.map(({ point, atMs }) => ({ name: point, atMs })) ?? [];
+  }
+
   /**
    * Sets a mark at the point. Returns, per vbd, the blocks that may differ between this point and the point `since`;
    * undefined if `since` has no mark.
    */
-  mark(domain: string, point: MarkedPoint, since: string | undefined): Promise<BlockBitmap[] | undefined> {
+  mark(domain: string, point: MarkedPoint, since: BasePoint | undefined): Promise<BlockBitmap[] | undefined> {
     return this.#turns.run(async () => {
       const newest = await point.newest();
       if (newest === undefined) return undefined;
@@ -86,9 +106,9 @@ export class BackupMarks {
       const file = await this.#read(domain);
       const marks = file?.upTo.includes(state) ? file.marks : [];
       const overwritten = point.overwritten();
-      const from = marks.findIndex((mark) => mark.point === since);
+      const from = marks.findIndex(({ point: name, atMs }) => since && isBase({ name, atMs }, since));
       // If the backup reads an older point, that may even precede `since`. So also count the blocks overwritten after it.
-      const own = (vbd: number): BlockBitmap[] => (point.name === newest.name ? [] : [overwritten[vbd]!]);
+      const own = (vbd: number): BlockBitmap[] => (isBase(point, newest) ? [] : [overwritten[vbd]!]);
       const changed = point.vbds.map((vbd, index) =>
         unionOf(
           [...(from < 0 ? [] : marks.slice(from)).map(({ vbds }) => blocksIn(vbds, vbd)), ...own(index)],
@@ -100,7 +120,7 @@ export class BackupMarks {
       await this.#write(domain, {
         upTo: coming === undefined ? [state] : [state, coming],
         usedAtMs: this.#parts.clock.wallMs(),
-        marks: [...marks, { point: point.name, vbds }].slice(-MARKS_MAX),
+        marks: [...marks, { point: point.name, atMs: point.atMs, vbds }].slice(-MARKS_MAX),
       });
       return from < 0 ? undefined : changed;
     });

@@ -23,6 +23,7 @@ import type { BackupSide, BackupWish, ServedPoint } from "../../ipc/reader-side.
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
 import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
 import type { Instant } from "./instant.ts";
@@ -36,6 +37,7 @@ export type BackupsParts = CopyInstantParts &
     metadata: Metadata;
     domains: Pick<HostDomains, "hypervisor" | "promptly" | "mine" | "survey" | "fit">;
     marks: BackupMarks;
+    room: Pick<ReceptionRoom, "reserves">;
     /** True while a migration of the domain to or from this host is not over. */
     isMoving(domain: string): boolean;
   };
@@ -79,6 +81,9 @@ export class Backups implements BackupSide {
         source,
         socketPath,
         ...(instant.changed && { since: wish.since! }),
+        // The name of a replica's point begins with its generation.
+        generation: source === "copy" ? Number.parseInt(instant.name, 10) : instant.domain.generation,
+        reserves: await this.#parts.room.reserves(await this.#parts.metadata.vbds.list()),
         settings: { hypervisor, memoryBytes, config },
         vbds: withFormats(instant.domain, instant.vbds).map(
           ({ name, isQcow2, store: { sizeBytes } }, vbd) => {
@@ -105,7 +110,7 @@ export class Backups implements BackupSide {
   }
 
   async #instantOf(
-    { domain: id, point, since }: BackupWish,
+    { domain: id, point, since, sinceAtMs }: BackupWish,
     onEnd: (reason: string) => Promise<void>,
   ): Promise<{ instant: Instant; source: ServedPoint["source"] }> {
     const { metadata, self, hostName: host, domains, marks, isMoving } = this.#parts;
@@ -119,7 +124,10 @@ export class Backups implements BackupSide {
     const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
     if (isMoving(id) || isArriving) refuse("the domain migrates", "try again when the migration is over");
     if (domain.owner !== self)
-      return { instant: await copyInstant(this.#parts, id, { point, since, onEnd, marks }), source: "copy" };
+      return {
+        instant: await copyInstant(this.#parts, id, { point, since, sinceAtMs, onEnd, marks }),
+        source: "copy",
+      };
     if (point !== undefined)
       refuse(
         "the domain's own host keeps no earlier points",

@@ -7,10 +7,17 @@ import { openCopy } from "../attachment/copy-attachment.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { PinnedPoint } from "../replication/point-pins.ts";
-import type { BackupMarks } from "./backup-marks.ts";
+import { type BackupMarks, type BasePoint, isBase } from "./backup-marks.ts";
 import type { Instant, InstantWish } from "./instant.ts";
 
 export type CopyInstantParts = { points: Pick<IncomingPoints, "list" | "pin"> };
+
+/** `sinceAtMs`: when the point `since` was taken. */
+type CopyWish = InstantWish & {
+  point?: string | undefined;
+  sinceAtMs?: number | undefined;
+  marks?: BackupMarks;
+};
 
 /**
  * Opens the point with this name, or the newest one. With `marks`, a later backup can ask what has changed since. Throws
@@ -19,7 +26,7 @@ export type CopyInstantParts = { points: Pick<IncomingPoints, "list" | "pin"> };
 export async function copyInstant(
   { points }: CopyInstantParts,
   domain: string,
-  { point, since: wanted, onEnd, marks }: InstantWish & { point?: string | undefined; marks?: BackupMarks },
+  { point, since: sinceName, sinceAtMs, onEnd, marks }: CopyWish,
 ): Promise<Instant> {
   const pinned = await points.pin(domain, { ...(point !== undefined && { point }), onEnd });
   const vbds: Instant["vbds"][number][] = [];
@@ -33,15 +40,13 @@ export async function copyInstant(
       vbds.push({ name: vbd.name, store: new PointView(openCopy(vbd, { readOnly: true }), way) });
     }
     const { name, atMs } = pinned;
-    const names = (await points.list(domain)).map((held) => held.name);
-    // A host restored from a backup reuses point names. If a name is ambiguous, ignore `since`.
-    const isTwice = [name, wanted ?? name].some((each) => names.indexOf(each) !== names.lastIndexOf(each));
-    const since = isTwice ? undefined : wanted;
+    const known = [...(await points.list(domain)), ...((await marks?.points(domain)) ?? [])];
+    const since = sinceName === undefined ? undefined : baseOf({ name: sinceName, atMs: sinceAtMs }, known);
     const newest = async (): Promise<{ name: string; atMs: number } | undefined> =>
       (await points.list(domain))[0];
     const overwritten = (): BlockBitmap[] =>
       pinned.vbds.map((vbd) => changedBlocks(vbd.segments(), vbd.sizeBytes));
-    const marked = await marks?.mark(domain, { name, vbds: pinned.vbds, newest, overwritten }, since);
+    const marked = await marks?.mark(domain, { name, atMs, vbds: pinned.vbds, newest, overwritten }, since);
     const changed = (since === undefined ? undefined : await sinceKept(points, pinned, since)) ?? marked;
     return { name, atMs, domain: pinned.domain, vbds, ...(changed && { changed }), close };
   } catch (error) {
@@ -50,18 +55,25 @@ export async function copyInstant(
   }
 }
 
-/** Returns the blocks that were written between two points; undefined if the copy does not keep the one called `since`. */
+/** Returns undefined for a base without a time if several of the `known` points have its name. */
+function baseOf(base: BasePoint, known: readonly BasePoint[]): BasePoint | undefined {
+  const times = new Set(known.filter(({ name }) => name === base.name).map(({ atMs }) => atMs));
+  return base.atMs === undefined && times.size > 1 ? undefined : base;
+}
+
+/** Returns the blocks that were written between two points; undefined if the replica does not keep `since`. */
 async function sinceKept(
   points: CopyInstantParts["points"],
   point: PinnedPoint,
-  since: string,
+  since: BasePoint,
 ): Promise<BlockBitmap[] | undefined> {
   // Ignore the error: the copy has no such point.
   const other = await points
-    .pin(point.domain.id, { point: since, onEnd: async () => {} })
+    .pin(point.domain.id, { point: since.name, onEnd: async () => {} })
     .catch(() => undefined);
   if (other === undefined) return undefined;
   try {
+    if (!isBase(other, since)) return undefined;
     return point.vbds.map(({ name, sizeBytes, segments }) => {
       const found = other.vbds.find((vbd) => vbd.name === name);
       const [ours, theirs] = [segments(), found?.segments() ?? []];

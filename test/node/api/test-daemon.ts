@@ -66,6 +66,7 @@ const METHODS: { [M in ApiMethod]: true } = {
   unguard: true,
   points: true,
   backup: true,
+  "replication-state": true,
   "end-backup": true,
   try: true,
   "end-try": true,

@@ -17,6 +17,7 @@ const SYSTEM_ERRORS: Readonly<Record<string, readonly [reason: string, remedy: s
   ENOTDIR: ["its folder is a file", NAME_A_FILE],
   EISDIR: ["it is a folder", NAME_A_FILE],
   ENODEV: ["it is a device or a pipe", NAME_A_FILE],
+  ELOOP: ["it is a symbolic link, and an export writes through none", "name the file itself"],
   EEXIST: ["another file of this name is in the way", `move that file away, and ${GO_ON}`],
   EACCES: ["this user may not open it", "check the permissions of the file and its folder"],
   EROFS: ["its disk is mounted read-only", "mount it for writing, or choose another disk"],

@@ -11,6 +11,8 @@ export type ReaderOptions = {
   passphrase(): Promise<string>;
   /** Leaves out what is damaged or missing, instead of refusing the file. */
   isSalvage: boolean;
+  /** Refuses a file that is not encrypted. Anybody can make such a file, so it may not be the one that was exported. */
+  mustBeEncrypted?: boolean;
   /** Called with how far the file was read. */
   onProgress?(readBytes: number, fileBytes: number): void;
 };
@@ -47,6 +49,12 @@ export class FileReader implements ImportSource {
         ? "name the first part, which has no number"
         : "check the name; or copy the file again, or export the domain again";
       const opened = await Records.open(file, { ...options, anew });
+      if (options.mustBeEncrypted && !opened.records.seal.isEncrypted)
+        throw badFile(
+          path,
+          "it is not encrypted; if the export was, this is another file",
+          "export the VM again; or leave out --encrypted, if you trust this file",
+        );
       const end = await opened.records.last();
       if (end !== undefined || options.isSalvage) return new FileReader(opened, end, options);
       const reason = `its end is missing: the export was not finished, a copy of it was cut short, or ${file.nextPath} is missing`;

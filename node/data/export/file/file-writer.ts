@@ -1,10 +1,11 @@
 /** The command's end of an export: writes a new file, or continues one whose export was interrupted. */
 
-import { rm, stat, statfs } from "node:fs/promises";
+import { rm } from "node:fs/promises";
 import { isDeepStrictEqual } from "node:util";
 import { errnoOf } from "../../../../storage/errors.ts";
+import { type Reserve, spaceAt } from "../../../../storage/files/free-space.ts";
 import { Turns } from "../../../../storage/turns.ts";
-import type { ExportTarget, Reserve } from "../file-link.ts";
+import type { ExportTarget } from "../file-link.ts";
 import { badFile, toldOfFile } from "./file-errors.ts";
 import {
   type Contents,
@@ -212,7 +213,7 @@ export class FileWriter implements ExportTarget {
   }
 
   async #write({ octets, tag }: { octets: Buffer; tag: Buffer }): Promise<void> {
-    await this.#refuseReserve(octets.length);
+    this.#refuseReserve(octets.length);
     await this.#file!.append(octets);
     this.#chain = chained(this.#chain, tag);
     this.#unsyncedBytes += octets.length;
@@ -222,12 +223,9 @@ export class FileWriter implements ExportTarget {
   }
 
   /** Throws if the write would fill a file system that guests use. That happens when the USB disk is not mounted. */
-  async #refuseReserve(bytes: number): Promise<void> {
-    const { dev } = await stat(this.#path);
-    const reserve = this.#reserves.find(({ device }) => device === dev);
-    if (reserve === undefined) return;
-    const { bavail, bsize } = await statfs(this.#path);
-    if (bavail * bsize - bytes >= reserve.freeBytesMin) return;
+  #refuseReserve(bytes: number): void {
+    const { spareBytes, reserveBytes } = spaceAt(this.#path, this.#reserves);
+    if (reserveBytes === 0 || bytes <= spareBytes) return;
     const remedy =
       "check that the disk is mounted; move the file there, and run the same command again: it continues";
     throw badFile(this.#path, "it would fill the file system that this host's guests write to", remedy);

@@ -7,6 +7,8 @@ import { constants } from "node:fs";
 import { type FileHandle, open, rm } from "node:fs/promises";
 import { dirname } from "node:path";
 import { errnoOf } from "../../../../storage/errors.ts";
+import { whyNotOwn } from "../../../system/own-file.ts";
+import { badFile } from "./file-errors.ts";
 
 type Part = { path: string; file: FileHandle; sizeBytes: number };
 
@@ -19,11 +21,15 @@ export class PartedFile {
     this.path = path;
   }
 
-  /** Opens all parts. Throws the system's error if the first one is missing. */
+  /**
+   * Opens all parts. Throws the system's error if the first one is missing. Throws COURIER_FILE if a part that is to be
+   * written is a link, or another user's.
+   */
   static async open(path: string, { isWritable = false } = {}): Promise<PartedFile> {
     const parted = new PartedFile(path);
     // Without O_NONBLOCK, opening a named pipe would block until another process opens its other end.
-    const flags = (isWritable ? constants.O_RDWR : constants.O_RDONLY) | constants.O_NONBLOCK;
+    const flags =
+      (isWritable ? constants.O_RDWR | constants.O_NOFOLLOW : constants.O_RDONLY) | constants.O_NONBLOCK;
     try {
       for (;;) await parted.#add(flags);
     } catch (error) {
@@ -138,8 +144,15 @@ export class PartedFile {
     const path = this.nextPath;
     const file = await open(path, flags, 0o600);
     const info = await file.stat();
-    if (info.isFile()) return void this.#parts.push({ path, file, sizeBytes: info.size });
+    const isContinued = (flags & constants.O_RDWR) !== 0 && (flags & constants.O_CREAT) === 0;
+    const foreign = isContinued && info.isFile() ? await whyNotOwn(path, info) : undefined;
+    if (info.isFile() && foreign === undefined) {
+      // An empty file that the user has made may be readable by all. Ignore the error: FAT has no permissions.
+      if (isContinued && info.size === 0) await file.chmod(0o600).catch(() => undefined);
+      return void this.#parts.push({ path, file, sizeBytes: info.size });
+    }
     await file.close();
+    if (foreign !== undefined) throw badFile(path, foreign, "choose another name; this file was not changed");
     throw Object.assign(new Error(`${path} is not a regular file`), {
       code: info.isDirectory() ? "EISDIR" : "ENODEV",
       path,

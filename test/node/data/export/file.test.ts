@@ -3,11 +3,14 @@
 import { execFileSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import {
+  chownSync,
+  linkSync,
   mkdtempSync,
   readdirSync,
   readFileSync,
   rmSync,
   statSync,
+  symlinkSync,
   truncateSync,
   writeFileSync,
 } from "node:fs";
@@ -231,4 +234,29 @@ test("a file of a later version, a folder, a device and a missing folder are ref
   await expect(read()).rejects.toThrow(/a device or a pipe/);
   path = join(folder, "usb", "web");
   await expect(write()).rejects.toThrow(/its folder does not exist/);
+});
+
+test("an export writes through no link, and fills no file of another user", async () => {
+  const other = join(folder, "other");
+  writeFileSync(other, "", { mode: 0o644 });
+  symlinkSync(other, path);
+  await expect(write()).rejects.toThrow("symbolic link");
+  rmSync(path);
+  linkSync(other, path);
+  await expect(write()).rejects.toThrow("hard link");
+  rmSync(other);
+  if (process.geteuid?.() === 0) {
+    chownSync(path, 12345, 12345);
+    await expect(write()).rejects.toThrow("another user");
+    chownSync(path, 0, 0);
+  }
+  expect([readdirSync(folder), statSync(path).size]).toEqual([["web"], 0]);
+  await write();
+  expect(statSync(path).mode & 0o777).toBe(0o600);
+});
+
+test("a plain file is refused where an encrypted one is expected", async () => {
+  await write();
+  const options = { isSalvage: false, passphrase: async () => "", mustBeEncrypted: true };
+  await expect(FileReader.open(path, options)).rejects.toThrow("it is not encrypted");
 });

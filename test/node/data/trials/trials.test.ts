@@ -145,15 +145,25 @@ describe("the marks of backups", () => {
       async backUp(
         number: number,
         since?: string,
-        { blocks = 8, newest = number, overwritten = [] as number[] } = {},
+        {
+          blocks = 8,
+          newest = number,
+          overwritten = [] as number[],
+          sinceAtMs = Number(since?.slice(2)),
+        } = {},
       ) {
         const point = {
           name: `1.${number}`,
+          atMs: number,
           vbds: vbdsOf(blocks),
           overwritten: () => [BlockBitmap.of(blocks, overwritten)],
           newest: async () => ({ name: `1.${newest}`, atMs: newest }),
         };
-        const changed = await marks.mark("d", point, since);
+        const changed = await marks.mark(
+          "d",
+          point,
+          since === undefined ? undefined : { name: since, atMs: sinceAtMs },
+        );
         return changed && [...changed[0]!];
       },
     };
@@ -168,6 +178,13 @@ describe("the marks of backups", () => {
     await arrives(3, 4, [5], 10);
     expect(await backUp(4, "1.3", { blocks: 10 })).toEqual([5, 8, 9]);
     expect(await backUp(4, "1.1", { blocks: 10 })).toEqual([1, 2, 5, 8, 9]);
+  });
+
+  test("do not count for another point of the same name", async () => {
+    const { arrives, backUp } = await copy();
+    await backUp(1);
+    await arrives(1, 2, [1]);
+    expect(await backUp(2, "1.1", { sinceAtMs: 99 })).toBeUndefined();
   });
 
   test("count for a point that is older than the last backup's", async () => {

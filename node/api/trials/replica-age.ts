@@ -1,0 +1,80 @@
+/** Decides whether the newest recovery point of this host's replica may pass for a backup of the VM. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { Backup, Protection } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { roughly } from "../status/status-words.ts";
+
+const ANSWER_MS = 5_000;
+/** A late replica is backed up with a warning until it is this old: that is better than no backup. Then it is refused. */
+const LATE_MS_MAX = 60 * 60_000;
+
+/**
+ * Returns what the user has to know about the age of the newest point. Throws BACKUP_REFUSED if the replica gets no more
+ * points, or is far behind.
+ */
+export async function replicaAge(
+  parts: ApiParts,
+  record: DomainRecord,
+): Promise<Pick<Backup, "isCurrent" | "notes">> {
+  const { self, hostName: host, placements, membership } = parts;
+  const { id, name } = record;
+  const [newest] = (await parts.data().replication.heldPoints(id)).points;
+  // The backup itself reports that there is no point.
+  if (newest === undefined) return {};
+  const claim = placements.view(id)?.claim;
+  const owner = claim !== undefined && claim.generation >= record.generation ? claim.host : record.owner;
+  const ownerName = hostNameOf(parts, owner);
+  const ageMs = Math.max(0, Date.now() - newest.atMs);
+  const age = `${roughly(ageMs / 1000)} old`;
+  const anyway = `${toType`--point ${newest.name}`} backs up this old state all the same`;
+  const refuse = (reason: string, remedy: string): never => {
+    throw new NodeError("BACKUP_REFUSED", { domain: name, host, reason, remedy });
+  };
+  if (record.state === "gone" || claim?.state === "gone")
+    refuse(`the VM was removed on ${ownerName}, and the replica here is ${age}`, anyway);
+
+  const told = await askOwner(parts, { owner, id });
+  const own = told?.find((replica) => replica.host === self);
+  const everyMs =
+    told === undefined ? await storedInterval(parts, { owner, id }) : (own?.everySeconds ?? 0) * 1000;
+  if (everyMs === 0)
+    refuse(
+      `the VM is on ${ownerName}, and the replica here gets no more points; it is ${age}`,
+      `back it up on ${ownerName}, or type ${toType`sojourn protect ${name} --on ${host}`} there; ${anyway}`,
+    );
+  if (own?.isLast && own.point?.name === newest.name) return { isCurrent: true };
+  if (ageMs <= 2 * everyMs && !own?.isFailing) return {};
+
+  const isUp = membership.statusOf(owner) === "alive";
+  const why = own?.late ?? (isUp ? `${ownerName} has sent no newer one` : `${ownerName} does not answer`);
+  const late = `the replica's newest point is ${age}: ${why}`;
+  // An earlier version does not say whether a VM that is off has changed since its last point.
+  const mayBeCurrent = told === undefined && isUp && claim?.state === "stopped";
+  if (ageMs > LATE_MS_MAX && !mayBeCurrent) refuse(late, `back it up on ${ownerName}; or ${anyway}`);
+  return { notes: [`this backup may lack later writes; ${late}`] };
+}
+
+/** Returns undefined if the VM's host does not answer, or runs an earlier version. */
+async function askOwner(
+  { reader, membership }: ApiParts,
+  { owner, id }: { owner: string; id: string },
+): Promise<readonly Protection[] | undefined> {
+  if (membership.statusOf(owner) === "dead") return undefined;
+  return reader
+    .read(owner, { method: "replication-state", params: { domain: id } }, ANSWER_MS)
+    .catch(() => undefined);
+}
+
+/** Returns how often `owner` last said that it sends points here; 0 if it sends none. */
+async function storedInterval(
+  { metadata, self }: ApiParts,
+  { owner, id }: { owner: string; id: string },
+): Promise<number> {
+  const terms = await metadata.terms.get(id);
+  if (terms?.owner !== owner) return 0;
+  return terms.schedules.find(({ host }) => host === self)?.everyMs ?? 0;
+}

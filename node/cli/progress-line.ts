@@ -1,0 +1,27 @@
+/** Shows the progress of a long copy on stderr: in one line on a terminal, and else in a line every half minute. */
+
+import { printable } from "./output.ts";
+
+export class ProgressLine {
+  readonly #title: string;
+  #shownMs = performance.now();
+  #isOpen = false;
+
+  constructor(title: string) {
+    this.#title = title;
+  }
+
+  show(text: () => string): void {
+    const { isTTY, columns = 80 } = process.stderr;
+    if (performance.now() - this.#shownMs < (isTTY ? 250 : 30_000)) return;
+    this.#shownMs = performance.now();
+    const line = printable(`${this.#title}: ${text()}`);
+    process.stderr.write(isTTY ? `\r\x1b[K${line.slice(0, columns - 1)}` : `${line}\n`);
+    this.#isOpen = isTTY;
+  }
+
+  end(): void {
+    if (this.#isOpen) process.stderr.write("\r\x1b[K");
+    this.#isOpen = false;
+  }
+}

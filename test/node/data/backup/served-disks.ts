@@ -1,0 +1,107 @@
+/** Serves disks from memory as the daemon does for a backup, and backs them up into a real folder. */
+
+import { randomBytes } from "node:crypto";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import type { Backup } from "../../../../node/contract/api.ts";
+import { BackupFolder } from "../../../../node/data/backup/backup-folder.ts";
+import { writtenExtents } from "../../../../node/data/domains/generation-contexts.ts";
+import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
+import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
+import { CHANGED_CONTEXT } from "../../../../storage/nbd/metadata-contexts.ts";
+import { NbdServer } from "../../../../storage/nbd/server.ts";
+import { MemoryBlockStore } from "../../../storage/blocks/memory-block-store.ts";
+
+export const MIB = 1 << 20;
+
+type Disk = { bytes: Buffer; changed: BlockBitmap };
+
+/** `beforeCommit` runs when all is read. The other fields replace what the daemon would say. */
+type Run = Partial<Backup> & { isWhole?: boolean; beforeCommit?(): void };
+
+export class ServedDisks {
+  readonly disks = new Map<string, Disk>();
+  #number = 0;
+
+  add(name: string, sizeBytes: number): this {
+    this.disks.set(name, {
+      bytes: Buffer.alloc(sizeBytes),
+      changed: BlockBitmap.full(blockCountOf(sizeBytes)),
+    });
+    return this;
+  }
+
+  write(name: string, offset: number, data: Buffer | number): void {
+    const { bytes, changed } = this.disks.get(name)!;
+    const length = (typeof data === "number" ? randomBytes(data) : data).copy(bytes, offset);
+    changed.addRange(offset / BLOCK_SIZE_BYTES, blockCountOf(length));
+  }
+
+  contents(name: string): Buffer {
+    return Buffer.from(this.disks.get(name)!.bytes);
+  }
+
+  /** Does what `sojourn backup --to` does. Returns the notes for the user. */
+  async backUp(path: string, { isWhole, beforeCommit, ...told }: Run = {}): Promise<string[]> {
+    const folder = await BackupFolder.open(path);
+    const sockets = mkdtempSync(join(tmpdir(), "sj-nbd-"));
+    const server = new NbdServer({ exports: await this.#exports() });
+    try {
+      const socketPath = join(sockets, "nbd");
+      await server.listen({ unixPath: socketPath });
+      const since = isWhole ? undefined : folder.base?.point;
+      const backup = { ...this.#next(socketPath), ...(since !== undefined && { since }), ...told };
+      folder.refuseOlder(backup);
+      await folder.read(backup);
+      beforeCommit?.();
+      const notes = await folder.commit(backup);
+      for (const disk of this.disks.values()) disk.changed = new BlockBitmap(disk.changed.blockCount);
+      return notes;
+    } catch (error) {
+      throw folder.explained(error);
+    } finally {
+      await folder.close();
+      await server.stop();
+      rmSync(sockets, { recursive: true });
+    }
+  }
+
+  async #exports(): Promise<ExportRegistry> {
+    const exports = new ExportRegistry();
+    for (const [name, { bytes, changed }] of this.disks) {
+      const store = new MemoryBlockStore({ sizeBytes: bytes.length });
+      await store.write(0, bytes);
+      const extentsOf = (offset: number, length: number) => writtenExtents([changed], { offset, length });
+      const contexts = () => [{ name: CHANGED_CONTEXT, extentsOf }];
+      exports.add({
+        name,
+        description: name,
+        store,
+        contexts,
+        readOnly: true,
+        canMultiConn: true,
+        listed: true,
+      });
+    }
+    return exports;
+  }
+
+  #next(socketPath: string): Backup {
+    this.#number += 1;
+    return {
+      domain: "d1",
+      name: "web",
+      point: `1.${this.#number}`,
+      takenAt: new Date(Date.UTC(2026, 0, this.#number)).toISOString(),
+      generation: 1,
+      source: "copy",
+      settings: { hypervisor: "wasm", memoryBytes: 4 * MIB, config: "{}" },
+      socketPath,
+      vbds: [...this.disks].map(([name, { bytes }]) => {
+        return { name, format: "raw", sizeBytes: bytes.length, changedBytes: 0, uri: "" };
+      }),
+    };
+  }
+}
