@@ -1,10 +1,14 @@
 /**
- * Finds the processes of a cluster by its folder, which only its daemons and guests have on their command lines. Guests
- * outlive their daemons on purpose, so they must be found and ended separately.
+ * Finds the processes of a cluster by its folder, which only its control processes and guests have on their command
+ * lines. Guests outlive their daemons on purpose, so they must be found and ended separately. A data process has no
+ * arguments: it is found as a child of its control process.
  */
 
 import { readdirSync, readFileSync, readlinkSync } from "node:fs";
 import { sep } from "node:path";
+
+/** The unit of the kernel's CPU times, USER_HZ. It is the same on every machine. */
+export const TICKS_PER_SECOND = 100;
 
 export function processesOf(folder: string): number[] {
   const prefix = folder + sep;
@@ -24,6 +28,46 @@ function names(argument: string, prefix: string): boolean {
 /** Returns the ids of the child processes of `pid`. */
 export function childrenOf(pid: number): number[] {
   return pids().filter((candidate) => parentOf(candidate) === pid);
+}
+
+/** Returns the processes in `roots` that exist, with their children, their children's children, and so on. */
+export function withDescendants(roots: readonly number[]): number[] {
+  const children = Map.groupBy(pids(), parentOf);
+  const found = new Set(roots.filter((pid) => statOf(pid) !== undefined));
+  // The loop also visits what it adds to the set.
+  for (const pid of found) for (const child of children.get(pid) ?? []) found.add(child);
+  return [...found];
+}
+
+/** The kernel's account of a process, or of one of its threads. The times are user and system time together. */
+export type CpuAccount = {
+  parent: number;
+  /** For a process, this includes its threads that have ended. */
+  seconds: number;
+  /** The time of the children that have ended and that the process has waited for. */
+  endedChildrenSeconds: number;
+};
+
+/** Returns the CPU time of a process, or of its thread `tid`; undefined if that no longer exists. */
+export function cpuAccountOf(pid: number, tid?: number): CpuAccount | undefined {
+  const fields = statOf(pid, tid)?.map(Number);
+  if (fields === undefined) return undefined;
+  const [user, system, childrensUser, childrensSystem] = fields.slice(11, 15);
+  return {
+    parent: fields[1]!,
+    seconds: (user! + system!) / TICKS_PER_SECOND,
+    endedChildrenSeconds: (childrensUser! + childrensSystem!) / TICKS_PER_SECOND,
+  };
+}
+
+/** Returns the names of a process's threads by their ids; none if the process no longer exists. */
+export function threadsOf(pid: number): Map<number, string> {
+  try {
+    const tids = readdirSync(`/proc/${pid}/task`).map(Number);
+    return new Map(tids.map((tid) => [tid, read(`/proc/${pid}/task/${tid}/comm`)?.trimEnd() ?? ""]));
+  } catch {
+    return new Map();
+  }
 }
 
 /**
@@ -95,8 +139,8 @@ function parentOf(pid: number): number | undefined {
  * Returns the fields of the process's `stat` file from the third on. The second field is the command in parentheses
  * and may contain any character.
  */
-function statOf(pid: number): string[] | undefined {
-  const stat = read(`/proc/${pid}/stat`);
+function statOf(pid: number, tid?: number): string[] | undefined {
+  const stat = read(tid === undefined ? `/proc/${pid}/stat` : `/proc/${pid}/task/${tid}/stat`);
   return stat?.slice(stat.lastIndexOf(")") + 2).split(" ");
 }
 

@@ -6,7 +6,7 @@
 
 import { type ChildProcess, execFile, type SpawnOptions, spawn } from "node:child_process";
 import { once } from "node:events";
-import { existsSync, readFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { mkdtemp, open, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -15,6 +15,7 @@ import { promisify } from "node:util";
 import { Command } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
+import { costOf } from "../cluster/resources.ts";
 import { isInstalled } from "../is-installed.ts";
 import { median } from "../statistics.ts";
 import { StatusLine } from "../status-line.ts";
@@ -33,8 +34,6 @@ type Row = { peer: string; job: string; unit: string; rate: number; ofQemu: numb
 
 const BIN = fileURLToPath(new URL("../../node/bin.ts", import.meta.url));
 const QUIET: SpawnOptions = { stdio: ["ignore", "ignore", "inherit"] };
-/** The unit of the kernel's CPU times, which is fixed on Linux. */
-const TICKS_PER_SECOND = 100;
 
 const PEERS: readonly Peer[] = [
   {
@@ -143,7 +142,7 @@ async function runJob({
   sizeBytes: number;
   pid: number;
 }): Promise<Sample> {
-  const cpuBefore = cpuSeconds(pid);
+  const cpuBefore = costOf(pid).cpuSeconds;
   const { stdout } = await promisify(execFile)(
     "fio",
     [
@@ -161,15 +160,8 @@ async function runJob({
     peer: peer.name,
     job: job.name,
     rate: job.unit === "IOPS" ? figures.iops : figures.bw_bytes / 1e6,
-    cpuSecondsPerGb: (cpuSeconds(pid) - cpuBefore) / (figures.io_bytes / 1e9),
+    cpuSecondsPerGb: (costOf(pid).cpuSeconds - cpuBefore) / (figures.io_bytes / 1e9),
   };
-}
-
-/** The CPU time of a process with all its threads, user and system. */
-function cpuSeconds(pid: number): number {
-  const fields = readFileSync(`/proc/${pid}/stat`, "latin1").split(") ").at(-1)!.split(" ");
-  // Add user time and system time. They are fields 14 and 15, but the first two fields were cut off.
-  return (Number(fields[11]) + Number(fields[12])) / TICKS_PER_SECOND;
 }
 
 function rowsOf(samples: readonly Sample[]): Row[] {

@@ -1,46 +1,67 @@
 /**
- * Measures the CPU time of processes, including those that start or end during the measurement. The threads in which
- * QEMU runs a guest's code do not count: that is the guest's own work.
+ * Measures the CPU time of processes and of all their descendants, including those that start or end during the
+ * measurement. The vCPU threads of QEMU do not count: that is the guest's own work.
+ *
+ * The meter samples the kernel's counters. A process whose parent is measured counts exactly, because the kernel adds
+ * its time to the parent's when it ends. Any other process, and a vCPU thread, counts as of the last sample before its
+ * end: the error is at most what it used in `SAMPLE_EVERY_MS`.
  */
 
-import { readdirSync, readFileSync } from "node:fs";
+import { readFileSync } from "node:fs";
+import { type CpuAccount, cpuAccountOf, TICKS_PER_SECOND, threadsOf, withDescendants } from "../processes.ts";
 
-/** Linux's USER_HZ, which is the same on every machine. */
-const TICKS_PER_SECOND = 100;
-const LOOK_EVERY_MS = 50;
-/** QEMU runs a guest's code in threads whose names begin with this text, if it has the option `debug-threads=on`. */
-const GUEST_THREAD = "CPU ";
+const SAMPLE_EVERY_MS = 50;
+/** The names of QEMU's vCPU threads begin with this text, if QEMU has the option `debug-threads=on`. */
+const VCPU_THREAD = "CPU ";
 
 export class ProcessMeter {
-  readonly #pids: () => readonly number[];
-  /** For each process, how much CPU time it had used when it was first seen and when it was last seen. */
-  readonly #seen = new Map<number, { first: number; last: number }>();
+  readonly #roots: () => readonly number[];
+  /** The processes that existed at the last sample. */
+  #processes = new Map<number, CpuAccount>();
+  /** The time of the processes that have ended and that no measured parent accounts for. */
+  #endedSeconds = 0;
+  /** The time of each vCPU thread ever seen. A process's time still includes a thread that has ended. */
+  readonly #vcpuSeconds = new Map<number, number>();
+  readonly #startSeconds: number;
   readonly #timer: NodeJS.Timeout;
 
   /**
-   * `pids` returns the processes to measure. It is called again and again, so a process that starts during the
+   * `roots` returns the processes to measure. It is called for each sample, so a process that starts during the
    * measurement is included from its start.
    */
-  constructor(pids: () => readonly number[]) {
-    this.#pids = pids;
-    this.#look(true);
-    this.#timer = setInterval(() => this.#look(false), LOOK_EVERY_MS);
+  constructor(roots: () => readonly number[]) {
+    this.#roots = roots;
+    this.#startSeconds = this.#sample();
+    this.#timer = setInterval(() => this.#sample(), SAMPLE_EVERY_MS);
   }
 
   /** Ends the measurement, and returns the CPU seconds of all processes together. */
   end(): number {
     clearInterval(this.#timer);
-    this.#look(false);
-    return [...this.#seen.values()].reduce((sum, { first, last }) => sum + last - first, 0);
+    return this.#sample() - this.#startSeconds;
   }
 
-  #look(isFirst: boolean): void {
-    for (const pid of this.#pids()) {
-      const seconds = cpuSecondsOf(pid);
-      if (seconds === undefined) continue;
-      const known = this.#seen.get(pid);
-      if (known === undefined) this.#seen.set(pid, { first: isFirst ? seconds : 0, last: seconds });
-      else known.last = seconds;
+  /** Reads the counters, and returns the time of all measured processes since their starts. */
+  #sample(): number {
+    const before = this.#processes;
+    this.#processes = accountsOf(withDescendants([...this.#roots(), ...before.keys()]));
+    for (const [pid, account] of before)
+      if (!this.#processes.has(pid) && !this.#isInherited(account, before)) this.#endedSeconds += totalOf(account);
+    for (const pid of this.#processes.keys()) this.#sampleVcpus(pid);
+    const running = sum([...this.#processes.values()].map(totalOf));
+    return running + this.#endedSeconds - sum([...this.#vcpuSeconds.values()]);
+  }
+
+  /** True if the time of a process that has ended went to an ancestor that is still measured. */
+  #isInherited({ parent }: CpuAccount, before: ReadonlyMap<number, CpuAccount>): boolean {
+    const account = before.get(parent);
+    return account !== undefined && (this.#processes.has(parent) || this.#isInherited(account, before));
+  }
+
+  #sampleVcpus(pid: number): void {
+    for (const [tid, name] of threadsOf(pid)) {
+      const account = name.startsWith(VCPU_THREAD) ? cpuAccountOf(pid, tid) : undefined;
+      if (account !== undefined) this.#vcpuSeconds.set(tid, account.seconds);
     }
   }
 }
@@ -66,9 +87,35 @@ export class OthersMeter {
   }
 
   #seconds(): number {
-    const own = this.#pids.reduce((sum, pid) => sum + ticksOf(`/proc/${pid}`), 0);
-    return (busyTicks() - own) / TICKS_PER_SECOND;
+    const own = this.#pids.map((pid) => {
+      const account = cpuAccountOf(pid);
+      if (account === undefined) throw new Error(`process ${pid} ended while it was measured`);
+      return account.seconds;
+    });
+    return busyTicks() / TICKS_PER_SECOND - sum(own);
   }
+}
+
+/**
+ * Reads the accounts of those processes that exist. Reads again if one has ended meanwhile: its time could be in both
+ * its own account and its parent's, or in neither.
+ */
+function accountsOf(pids: readonly number[]): Map<number, CpuAccount> {
+  const accounts = new Map<number, CpuAccount>();
+  for (const pid of pids) {
+    const account = cpuAccountOf(pid);
+    if (account !== undefined) accounts.set(pid, account);
+  }
+  const left = pids.filter((pid) => cpuAccountOf(pid) !== undefined);
+  return left.length === pids.length ? accounts : accountsOf(left);
+}
+
+function totalOf({ seconds, endedChildrenSeconds }: CpuAccount): number {
+  return seconds + endedChildrenSeconds;
+}
+
+function sum(values: readonly number[]): number {
+  return values.reduce((total, value) => total + value, 0);
 }
 
 /**
@@ -82,24 +129,4 @@ function busyTicks(): number {
     .slice(1)
     .map(Number);
   return user! + nice! + system! + irq! + softirq! + steal!;
-}
-
-/** Returns the CPU time that a process has used; undefined if the process has ended. */
-function cpuSecondsOf(pid: number): number | undefined {
-  try {
-    const ticks = ticksOf(`/proc/${pid}`);
-    const threads = readdirSync(`/proc/${pid}/task`).map((tid) => `/proc/${pid}/task/${tid}`);
-    const guests = threads.filter((path) => readFileSync(`${path}/comm`, "latin1").startsWith(GUEST_THREAD));
-    return (ticks - guests.reduce((sum, path) => sum + ticksOf(path), 0)) / TICKS_PER_SECOND;
-  } catch {
-    return undefined;
-  }
-}
-
-function ticksOf(path: string): number {
-  const stat = readFileSync(`${path}/stat`, "latin1");
-  // Skip the first two fields. The second is the program's name and may contain any character, so look for the end of
-  // it.
-  const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-  return Number(fields[11]) + Number(fields[12]);
 }

@@ -20,7 +20,6 @@ import { type Column, formatTable } from "../../node/cli/output.ts";
 import { DATA_PROCESS_FLAGS } from "../../node/control/data-process.ts";
 import { freePorts } from "../free-ports.ts";
 import { isInstalled } from "../is-installed.ts";
-import { childrenOf } from "../processes.ts";
 import { median, quantile } from "../statistics.ts";
 import { StatusLine } from "../status-line.ts";
 import { End, type StreamFigures } from "../stream/ends.ts";
@@ -244,10 +243,7 @@ async function besideServer(
   args: readonly string[],
 ): Promise<Omit<Sample, "way" | "others">> {
   const client = { pid: undefined as number | undefined };
-  const source = (): number[] => [
-    server.pid!,
-    ...childrenOf(server.pid!).flatMap((pid) => [pid, ...childrenOf(pid)]),
-  ];
+  const source = (): number[] => [server.pid!];
   const destination = (): number[] => (client.pid === undefined ? [] : [client.pid]);
   const { result: _, ...times } = await timed({ source, destination }, () => run(program, args, client));
   return { ...times, ...NO_FIGURES };

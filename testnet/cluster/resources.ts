@@ -1,12 +1,11 @@
 /** The CPU time and memory of a daemon's processes, from the kernel's counters. */
 
 import { readFileSync } from "node:fs";
+import { cpuAccountOf } from "../processes.ts";
 import { pause } from "../waiting.ts";
 
-/** Linux's USER_HZ, which is the same on every machine. */
-const TICKS_PER_SECOND = 100;
-
 export type Cost = {
+  /** Includes the programs that the process has run to their end. */
   cpuSeconds: number;
   /** The size of all memory pages that the process uses, including those that it shares with other processes. */
   rssBytes: number;
@@ -15,15 +14,12 @@ export type Cost = {
 };
 
 export function costOf(pid: number): Cost {
-  const stat = readFileSync(`/proc/${pid}/stat`, "latin1");
-  // Skip the first two fields. The second is the program's name and may contain any character, so look for the end of
-  // it.
-  const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-  const ticks = Number(fields[11]) + Number(fields[12]);
+  const account = cpuAccountOf(pid);
+  if (account === undefined) throw new Error(`process ${pid} ended while it was measured`);
   const rollup = readFileSync(`/proc/${pid}/smaps_rollup`, "latin1");
   const bytes = (name: string): number =>
     Number(new RegExp(`^${name}:\\s+(\\d+) kB$`, "m").exec(rollup)?.[1] ?? 0) * 1024;
-  return { cpuSeconds: ticks / TICKS_PER_SECOND, rssBytes: bytes("Rss"), pssBytes: bytes("Pss") };
+  return { cpuSeconds: account.seconds + account.endedChildrenSeconds, rssBytes: bytes("Rss"), pssBytes: bytes("Pss") };
 }
 
 export type Rest = { cpuPercent: number; rssMiB: number; pssMiB: number };
