@@ -26,6 +26,7 @@ import { Libp2pNetwork } from "../network/libp2p-network.ts";
 import { type Clock, systemClock } from "../system/clock.ts";
 import { beginDaemonProcess } from "../system/daemon-process.ts";
 import { FaultPoints } from "../system/fault-points.ts";
+import { closeInheritedDescriptors } from "../system/inherited-descriptors.ts";
 import type { Log } from "../system/log.ts";
 import { keepFreedBuffers, returnMemoryAtRest } from "../system/memory-return.ts";
 import { printableLines } from "../system/printable.ts";
@@ -351,6 +352,7 @@ process.on("disconnect", () => process.exit());
 process.on("SIGTERM", () => undefined);
 process.on("SIGINT", () => undefined);
 
+closeInheritedDescriptors();
 returnMemoryAtRest();
 main().catch((error: unknown) => {
   const { code = "INTERNAL", message, detail, stack } = error as Error & Partial<DataFailure>;

@@ -2,6 +2,7 @@
 
 import { execFile } from "node:child_process";
 import { readFile } from "node:fs/promises";
+import { withStandardStreamsOnly } from "./inherited-descriptors.ts";
 
 const LOOKUP_TIMEOUT_MS = 2_000;
 
@@ -33,7 +34,8 @@ export async function otherMembers(gid: number, except: readonly number[]): Prom
 /** Returns the fields of an entry in the system's list of users or groups; none if there is no such entry. */
 function entryOf(database: "passwd" | "group", id: number): Promise<string[]> {
   return new Promise((resolve) => {
-    execFile("getent", [database, `${id}`], { timeout: LOOKUP_TIMEOUT_MS }, (_, stdout = "") =>
+    const command = withStandardStreamsOnly("getent", [database, `${id}`]);
+    execFile(...command, { timeout: LOOKUP_TIMEOUT_MS }, (_, stdout = "") =>
       resolve(stdout.split("\n")[0]!.split(":")),
     );
   });

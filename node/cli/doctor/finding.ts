@@ -2,6 +2,7 @@
 
 import { execFile } from "node:child_process";
 import { promisify } from "node:util";
+import { withStandardStreamsOnly } from "../../system/inherited-descriptors.ts";
 
 export const RUN_TIMEOUT_MS = 5_000;
 
@@ -29,7 +30,9 @@ export type Run = (command: string, args: readonly string[]) => Promise<string |
 
 export const run: Run = async (command, args) => {
   try {
-    return (await promisify(execFile)(command, [...args], { timeout: RUN_TIMEOUT_MS })).stdout;
+    // Another check may have LevelDB open.
+    const [program, words] = withStandardStreamsOnly(command, args);
+    return (await promisify(execFile)(program, words, { timeout: RUN_TIMEOUT_MS })).stdout;
   } catch {
     return undefined;
   }
