@@ -1,6 +1,6 @@
 /** Feeds a watchdog, which resets the host if the fuse stands still. */
 
-import { closeSync, constants, openSync, readFileSync, realpathSync, writeSync } from "node:fs";
+import { closeSync, constants, existsSync, openSync, readFileSync, realpathSync, writeSync } from "node:fs";
 import { basename } from "node:path";
 import { ioctl, xen } from "./calls.ts";
 
@@ -8,6 +8,13 @@ const TIMEOUT_SECONDS = 5;
 /** After a longer time another host may run the domain already (GUARD.md §23.9). */
 const TIMEOUT_SECONDS_MAX = 8;
 const WDIOC_SETTIMEOUT = 0xc004_5706;
+const WDIOC_GETTIMEOUT = 0x8004_5707;
+const CLASS = "/sys/class/watchdog";
+const IPMI_PARAMETERS = "/sys/module/ipmi_watchdog/parameters";
+const USE_SOFTDOG = "`modprobe softdog` makes another one, for restart.watchdogDevice";
+
+/** `seconds`: the device's timeout; undefined if it does not tell. */
+type Device = { path: string; fd: number; seconds: number | undefined };
 
 export class Watchdog {
   /**
@@ -16,7 +23,7 @@ export class Watchdog {
    */
   xenTimer: number;
   problem: string | undefined;
-  #device: { path: string; fd: number; seconds: number } | undefined;
+  #device: Device | undefined;
 
   constructor(xenTimer: number) {
     this.xenTimer = xenTimer;
@@ -45,22 +52,12 @@ export class Watchdog {
   }
 
   #feedDevice(path: string): void {
-    if (this.#device === undefined) {
-      if (settingOf(path, "nowayout") === 1)
-        throw new Error(
-          `${path} cannot be turned off, so it would reset the host after the last guarded guest; load its module with nowayout=0`,
-        );
-      const fd = openSync(path, constants.O_WRONLY | constants.O_NONBLOCK);
-      // Ignore the result: a device with a fixed timeout refuses to set another one.
-      ioctl(fd, WDIOC_SETTIMEOUT, new Int32Array([TIMEOUT_SECONDS]));
-      this.#device = { path, fd, seconds: settingOf(path, "timeout") };
-    }
+    this.#device ??= openDevice(path);
     const { fd, seconds } = this.#device;
     writeSync(fd, ".");
+    if (seconds === undefined) throw new Error(`${path} does not tell how long it waits; ${USE_SOFTDOG}`);
     if (seconds > TIMEOUT_SECONDS_MAX)
-      throw new Error(
-        `${path} waits for ${seconds} s, which is too long; \`modprobe softdog\` makes another one, for restart.watchdogDevice`,
-      );
+      throw new Error(`${path} waits for ${seconds} s, which is too long; ${USE_SOFTDOG}`);
   }
 
   /** Turns the device off. If it were closed without the letter "V", it would reset the host. */
@@ -74,12 +71,37 @@ export class Watchdog {
   }
 }
 
-/** Reads a setting of the device without opening it, which would start it. Returns 0 if the kernel does not tell. */
-function settingOf(device: string, name: string): number {
-  try {
-    const folder = basename(realpathSync(device)).replace(/^watchdog$/, "watchdog0");
-    return Number(readFileSync(`/sys/class/watchdog/${folder}/${name}`, "latin1"));
-  } catch {
-    return 0;
-  }
+/** Opens the device, which starts it. Throws instead if it could not be turned off again, or would reset nothing. */
+function openDevice(path: string): Device {
+  const setting = settingsOf(path);
+  const noWayOut = setting("nowayout");
+  if (noWayOut === undefined)
+    throw new Error(`the kernel does not tell whether ${path} can be turned off again; ${USE_SOFTDOG}`);
+  if (noWayOut !== "0" && noWayOut !== "N")
+    throw new Error(
+      `${path} cannot be turned off, so it would reset the host after the last guest with failover; load its module with nowayout=0`,
+    );
+  if (setting("action") === "none")
+    throw new Error(`${path} does nothing when its time is up; load ipmi_watchdog with action=reset`);
+  const fd = openSync(path, constants.O_WRONLY | constants.O_NONBLOCK);
+  // Ignore the result: a device with a fixed timeout refuses to set another one.
+  ioctl(fd, WDIOC_SETTIMEOUT, new Int32Array([TIMEOUT_SECONDS]));
+  const told = new Int32Array(1);
+  const seconds = ioctl(fd, WDIOC_GETTIMEOUT, told) === 0 ? told[0]! : Number(setting("timeout"));
+  return { path, fd, seconds: seconds > 0 ? seconds : undefined };
+}
+
+/**
+ * Returns a function that reads a setting of the device without opening it; undefined if the kernel does not tell.
+ * `/dev/watchdog` is another name of `watchdog0`, unless a driver outside the kernel's watchdog class has taken it. IPMI's
+ * driver is such a one: there is no `watchdog0` then, and the settings are the module's parameters.
+ */
+function settingsOf(device: string): (name: string) => string | undefined {
+  const name = basename(realpathSync(device));
+  const folders = name === "watchdog" ? [`${CLASS}/watchdog0`, IPMI_PARAMETERS] : [`${CLASS}/${name}`];
+  const folder = folders.find((each) => existsSync(each));
+  return (setting) => {
+    const path = `${folder}/${setting}`;
+    return folder !== undefined && existsSync(path) ? readFileSync(path, "latin1").trim() : undefined;
+  };
 }

@@ -7,7 +7,7 @@ import type { Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
-import { afterEach, beforeEach, expect, it } from "vitest";
+import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { type Answer, type GuestPlace, SOCKET_NAME, type Wick } from "../../../node/fencing/orders.ts";
 import { startTimeOf } from "../../../node/hypervisors/domain-folder.ts";
 import { connectUnix } from "../../../node/system/connect-unix.ts";
@@ -163,24 +163,52 @@ it("finds a QEMU of libvirt by its UUID, whatever its file is called", async () 
   expect(isAlive(other!)).toBe(true);
 });
 
-it("feeds the watchdog while a guarded guest may run, and turns it off afterwards", async () => {
-  await startFuse();
-  const device = join(folder, "watchdog");
-  expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("ENOENT");
-  writeFileSync(device, "");
-  await sees("three meals", () => textOf("watchdog").startsWith("..."));
-  expect(await order({ web: wick("web", 0, true) }, device)).not.toHaveProperty("watchdogProblem");
-  expect(textOf("watchdog")).toMatch(/^\.+V$/);
-});
+describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
+  const CLASS = "/sys/class/watchdog/watchdog0";
+  const IPMI = "/sys/module/ipmi_watchdog/parameters";
 
-it.skipIf(!mayMount())("names a watchdog that waits too long, and still feeds it", async () => {
-  const settings = "/sys/class/watchdog/watchdog0";
-  const script = `mount -t tmpfs tmpfs /sys; mkdir -p ${settings}; echo 60 >${settings}/timeout; exec "$@"`;
-  await startFuse(["unshare", "--mount", "sh", "-ec", script, "sh"]);
-  const device = join(folder, "watchdog");
-  writeFileSync(device, "");
-  expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("waits for 60 s");
-  await sees("three meals", () => textOf("watchdog").startsWith("..."));
+  /** Starts a fuse whose `/sys` has only these settings, in `place`. Returns the path of the device. */
+  async function startWith(place: string, settings: Record<string, string | number>): Promise<string> {
+    const lines = Object.entries(settings).map(([name, value]) => `echo ${value} >${place}/${name}`);
+    const script = ["mount -t tmpfs tmpfs /sys", `mkdir -p ${place}`, ...lines, 'exec "$@"'].join("; ");
+    await startFuse(["unshare", "--mount", "sh", "-ec", script, "sh"]);
+    return join(folder, "watchdog");
+  }
+
+  it.each([
+    [CLASS, { nowayout: 0, timeout: 5 }],
+    [IPMI, { nowayout: "N", timeout: 5, action: "reset" }],
+  ])("feeds the watchdog while a guarded guest may run, and turns it off afterwards: %s", async (place, settings) => {
+    const device = await startWith(place, settings);
+    expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("ENOENT");
+    writeFileSync(device, "");
+    await sees("three meals", () => textOf("watchdog").startsWith("..."));
+    expect(await order({ web: wick("web", LONG_MS) }, device)).not.toHaveProperty("watchdogProblem");
+    expect(await order({ web: wick("web", 0, true) }, device)).not.toHaveProperty("watchdogProblem");
+    expect(textOf("watchdog")).toMatch(/^\.+V$/);
+  });
+
+  it.each([
+    ["waits for 60 s", CLASS, { nowayout: 0, timeout: 60 }],
+    ["waits for 10 s", IPMI, { nowayout: "N", timeout: 10, action: "reset" }],
+    ["does not tell how long it waits", CLASS, { nowayout: 0 }],
+  ])("names a watchdog that %s, and still feeds it", async (problem, place, settings) => {
+    const device = await startWith(place, settings);
+    writeFileSync(device, "");
+    expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
+    await sees("three meals", () => textOf("watchdog").startsWith("..."));
+  });
+
+  it.each([
+    ["nowayout=0", IPMI, { nowayout: "Y", timeout: 5, action: "reset" }],
+    ["action=reset", IPMI, { nowayout: "N", timeout: 5, action: "none" }],
+    ["does not tell whether", "/sys/module/another_driver", {}],
+  ])("never starts a watchdog that may do harm or nothing, and says: %s", async (problem, place, settings) => {
+    const device = await startWith(place, settings);
+    writeFileSync(device, "");
+    expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
+    expect(textOf("watchdog")).toBe("");
+  });
 });
 
 it.skipIf(!isInstalled("cc") || !mayMount())(
