@@ -40,11 +40,12 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
   return {
     create: async (params) => {
       await parts.checkKernels(params);
-      const config = await settingsOfNew(parts, params);
+      const doubts: string[] = [];
+      const config = await settingsOfNew(parts, params, (text) => doubts.push(text));
       const { record, notes: told } = await parts.data().domains.create({ ...params, config });
       const isOff = record.state === "stopped";
       const off = isOff ? [`it stays off: ${toType`sojourn start ${record.name}`} boots it`] : [];
-      const notes = [...told, ...off, ...(await protectNew(parts, record))];
+      const notes = [...doubts, ...told, ...off, ...(await protectNew(parts, record))];
       return { ...done(record, isOff ? "shutoff" : "running"), ...(notes.length > 0 && { notes }) };
     },
     start: async ({ domain, generation }) => {

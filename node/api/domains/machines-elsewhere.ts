@@ -8,34 +8,44 @@ const ANSWER_MS = 3_000;
 /** At most this many hosts are asked. */
 const ASKED_MAX = 64;
 
-/** Returns a new domain's settings. For QEMU, adds a machine type that the other hosts support, too. */
+/**
+ * Returns a new domain's settings. For QEMU, adds a machine type that the other hosts support, too. `note` tells the user
+ * of hosts whose types are not known.
+ */
 export async function settingsOfNew(
   parts: Pick<ApiParts, "peers" | "membership" | "data">,
   { hypervisor, config }: Pick<CreateParams, "hypervisor" | "config">,
+  note: (text: string) => void,
 ): Promise<string> {
   if (hypervisor !== "qemu") return config;
   const here = await parts.data().domains.machines(config);
   if (here.length === 0) return config;
-  return parts.data().domains.withMachine(config, { here, elsewhere: await machinesElsewhere(parts) });
+  const answers = await machinesElsewhere(parts);
+  const silent = answers.filter(({ machines }) => machines === undefined).map(({ host }) => parts.peers.nameOf(host));
+  if (silent.length > 0)
+    note(
+      `the machine type was chosen without an answer from ${silent.join(", ")}: an older QEMU there may not be able to run this VM`,
+    );
+  return parts.data().domains.withMachine(config, { here, elsewhere: answers.map(({ machines = [] }) => machines) });
 }
 
 /**
- * Asks the living hosts for their machine types. The list is empty for a host that does not answer in time. It is also
- * empty for an earlier version, which refuses the question and uses QEMU's default machine.
+ * Asks the living hosts for their machine types. `machines` is absent for a host that does not answer in time, and for
+ * a version that does not know the request.
  */
 function machinesElsewhere({
   peers,
   membership,
-}: Pick<ApiParts, "peers" | "membership">): Promise<(readonly string[])[]> {
+}: Pick<ApiParts, "peers" | "membership">): Promise<{ host: string; machines?: readonly string[] }[]> {
   const signal = AbortSignal.timeout(ANSWER_MS);
   const alive = membership.views().filter(({ status }) => status === "alive");
   return Promise.all(
     alive.slice(0, ASKED_MAX).map(async ({ host }) => {
       try {
         const asker = await Promise.race([peers.ask(host), aborted(signal)]);
-        return await asker.machines(signal);
+        return { host, machines: await asker.machines(signal) };
       } catch {
-        return [];
+        return { host };
       }
     }),
   );

@@ -3,21 +3,35 @@
  * machines of later versions.
  */
 
-import { execFile } from "node:child_process";
+import { type ExecFileException, execFile } from "node:child_process";
 import { promisify } from "node:util";
 import { toType } from "../../../protocol/command-text.ts";
+import { shortageOf } from "../../system/shortage.ts";
+import { HypervisorError } from "../errors.ts";
 import { DEFAULT_MACHINE, parseQemuConfig } from "./config.ts";
 import { isOlder } from "./version.ts";
 
 const run = promisify(execFile);
-const TIMEOUT_MS = 5_000;
+/** A QEMU that is not in the page cache may need many seconds on a host whose disks are busy. */
+const TIMEOUT_MS = 60_000;
 const VERSIONED = /^pc-q35-(\d+)\.(\d+)$/;
 
-/** Returns the q35 machine types that this host's QEMU offers; none if it has no QEMU. */
-export async function machinesOf(executable: string): Promise<string[]> {
-  const listed = await run(executable, ["-machine", "help"], { cwd: "/", timeout: TIMEOUT_MS }).then(
+/**
+ * Returns the q35 machine types that this host's QEMU offers; none if it has no QEMU. Throws HYPERVISOR_PROCESS_FAILED if
+ * QEMU fails or does not answer: a type that was guessed would stay with the domain for good.
+ */
+export async function machinesOf(executable: string, timeoutMs = TIMEOUT_MS): Promise<string[]> {
+  const options = { cwd: "/", timeout: timeoutMs, killSignal: "SIGKILL" } as const;
+  const listed = await run(executable, ["-machine", "help"], options).then(
     ({ stdout }) => stdout,
-    () => "",
+    (error: ExecFileException) => {
+      // The start of the domain says that this host has no QEMU that can be run, and what to set.
+      if (error.code === "ENOENT" || error.code === "EACCES") return "";
+      if (shortageOf(error) !== undefined) throw error;
+      const how = error.killed ? `did not answer within ${timeoutMs / 1000} s` : `failed (${error.stderr?.trim() || (error.signal ?? error.code)})`;
+      const reason = `${toType`${executable} -machine help`} ${how}, so the machine types of this host are not known`;
+      throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: error });
+    },
   );
   return listed
     .split("\n")
@@ -54,7 +68,7 @@ export function withMachine(
  */
 export async function machineTrouble(said: string, executable: string): Promise<string | undefined> {
   if (!said.includes("unsupported machine type")) return undefined;
-  const machine = newestOf(await machinesOf(executable)) ?? "MACHINE";
+  const machine = newestOf(await machinesOf(executable).catch(() => [])) ?? "MACHINE";
   const change = toType`sojourn set DOMAIN --config ${JSON.stringify({ machine })}`;
   return `this host's QEMU cannot build the domain's machine; ${change} gives the domain another one while it is off`;
 }

@@ -125,6 +125,18 @@ describe("with files in place of QEMU and the device for KVM", () => {
   it("a host without QEMU can build no machine", async () => {
     expect(await machinesOf(join(folder, "missing"))).toEqual([]);
   });
+
+  it.each([
+    ["exec sleep 600", "did not answer within 0.2 s", 200],
+    ["echo no such library >&2; exit 127", "failed (no such library)", undefined],
+  ])("no machine type is guessed for a QEMU that does `%s`", async (script, words, timeoutMs) => {
+    const path = join(folder, "qemu");
+    await writeFile(path, `#!/bin/sh\n${script}\n`, { mode: 0o755 });
+    await expect(machinesOf(path, timeoutMs)).rejects.toMatchObject({
+      code: "HYPERVISOR_PROCESS_FAILED",
+      detail: { reason: expect.stringContaining(words) },
+    });
+  });
 });
 
 describe.skipIf(!isOld)("with an installed QEMU from before 9.0", () => {
