@@ -4,23 +4,29 @@
  */
 
 import { spawnSync } from "node:child_process";
+import { rm } from "node:fs/promises";
 import { dirname, isAbsolute } from "node:path";
 import { beforeAll, describe, expect, test } from "vitest";
 import { versionIn } from "../../node/hypervisors/qemu/version.ts";
+import { isInstalled } from "../../testnet/is-installed.ts";
+import { qemuAsWithKvm } from "../node/hypervisors/qemu/as-with-kvm.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
-import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
+import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
 
 const installed = versionIn(
   spawnSync("qemu-system-x86_64", ["--version"], { encoding: "utf8" }).stdout ?? "",
 );
 const hasBoth = installed !== undefined && installed.major < 9 && isAbsolute(QEMU_EXECUTABLE ?? "");
 
-describe.skipIf(!hasBoth)("with an old QEMU and a new one", () => {
-  startTwoHosts({
-    config: { qemu: { acceleration: "tcg" } },
-    env: { SOJOURN_OLD_EMULATION: "1" },
+describe.skipIf(!hasBoth || !isInstalled("cc"))("with an old QEMU and a new one", () => {
+  startTwoHosts({ config: { qemu: { acceleration: "tcg" } } });
+  beforeAll(async () => {
+    const { folder } = qemuAsWithKvm();
+    await alpha.restart({ PATH: `${dirname(QEMU_EXECUTABLE!)}:${process.env.PATH}` });
+    await beta.restart({ PATH: `${folder}:${process.env.PATH}` });
+    await cluster.formed();
+    return () => rm(folder, { recursive: true });
   });
-  beforeAll(() => alpha.restart({ PATH: `${dirname(QEMU_EXECUTABLE!)}:${process.env.PATH}` }));
 
   test("a new domain gets a machine that both can build, and moves to the old one and back", async () => {
     await alpha.call("create", {

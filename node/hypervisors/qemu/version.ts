@@ -15,9 +15,6 @@ export const QEMU_EMULATING_MIN: Version = { major: 9, minor: 0 };
 /** A QEMU older than this can crash when a disk that has an iothread is moved to our exports. */
 const QEMU_IOTHREADS_MIN: Version = { major: 7, minor: 0 };
 
-/** Tests set this variable to run an older QEMU without KVM. Their guests write no memory while they move. */
-const ALLOWS_OLD_EMULATION = "SOJOURN_OLD_EMULATION";
-
 export function isOlder({ major, minor }: Version, than: Version): boolean {
   return major < than.major || (major === than.major && minor < than.minor);
 }
@@ -37,7 +34,6 @@ export function versionIn(text: string | undefined): Version | undefined {
 export function whyTooOld(version: Version, { isEmulating }: { isEmulating: boolean }): string | undefined {
   if (isOlder(version, QEMU_MIN)) return `QEMU ${textOf(QEMU_MIN)} or newer is needed`;
   if (!isEmulating || !isOlder(version, QEMU_EMULATING_MIN)) return undefined;
-  if (process.env[ALLOWS_OLD_EMULATION] === "1") return undefined;
   return (
     `without KVM, QEMU ${textOf(QEMU_EMULATING_MIN)} or newer is needed, ` +
     "because earlier versions damage the memory of a guest that moves"

@@ -7,7 +7,7 @@ import { spawnSync } from "node:child_process";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
+import { afterEach, beforeEach, describe, expect, it, onTestFinished } from "vitest";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import { parseQemuConfig } from "../../../../node/hypervisors/qemu/config.ts";
 import { kvmAccess } from "../../../../node/hypervisors/qemu/kvm-access.ts";
@@ -16,7 +16,9 @@ import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hyperviso
 import { stopLimit } from "../../../../node/hypervisors/qemu/stop-limit.ts";
 import { versionIn, whyTooOld } from "../../../../node/hypervisors/qemu/version.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
+import { isInstalled } from "../../../../testnet/is-installed.ts";
 import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
+import { qemuAsWithKvm } from "./as-with-kvm.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "./sector-guest.ts";
 
 const MIB = 1 << 20;
@@ -149,7 +151,6 @@ describe.skipIf(!isOld)("with an installed QEMU from before 9.0", () => {
     hosts = ["a", "b"].map((side) => hostWith(INSTALLED, side));
   });
   afterEach(async () => {
-    vi.unstubAllEnvs();
     for (const host of hosts) await host.destroy(ID);
     await vbds.close();
   });
@@ -183,16 +184,22 @@ describe.skipIf(!isOld)("with an installed QEMU from before 9.0", () => {
     await expect(hosts[0]!.tryOut({ ...(await spec()), config: "" })).rejects.toMatchObject(refusal);
   });
 
-  it("a guest that writes nothing moves there and back, with all of its memory", async () => {
-    await movesThereAndBack(hosts);
+  it.skipIf(!isInstalled("cc"))("a guest that writes nothing moves there and back, with all of its memory", async () => {
+    const old = oldWithKvm();
+    await movesThereAndBack([hostWith(old, "a"), hostWith(old, "b")]);
   });
 
-  it.skipIf(QEMU_EXECUTABLE === undefined)("such a guest moves to a newer QEMU and back, too", async () => {
-    await movesThereAndBack([hosts[0]!, hostWith(QEMU_EXECUTABLE!, "b")]);
+  it.skipIf(QEMU_EXECUTABLE === undefined || !isInstalled("cc"))("such a guest moves to a newer QEMU and back, too", async () => {
+    await movesThereAndBack([hostWith(oldWithKvm(), "a"), hostWith(QEMU_EXECUTABLE!, "b")]);
   });
+
+  function oldWithKvm(): string {
+    const { folder, executable } = qemuAsWithKvm();
+    onTestFinished(() => rm(folder, { recursive: true }));
+    return executable;
+  }
 
   async function movesThereAndBack([a, b]: readonly QemuHypervisor[]): Promise<void> {
-    vi.stubEnv("SOJOURN_OLD_EMULATION", "1");
     const domain = await spec();
     await a!.start(domain);
     for (const [source, target, from, to] of [
