@@ -13,8 +13,7 @@ cd "$(dirname "$0")/.."
 RELEASE=${1:-$(. /etc/os-release && echo "$VERSION_CODENAME")}
 shift || true
 [ "${INSIDE-}" ] || exec env INSIDE=1 unshare --mount --pid --fork --kill-child bash "$0" "$RELEASE" "$@"
-# Files that fail are tried once more, alone, as in `.ci/run`.
-[ $# -gt 0 ] || set -- "npm run tour" "node .ci/test.mjs npm test --" "npm run qemu"
+[ $# -gt 0 ] || set -- "npm run tour" "npm test" "npm run qemu"
 
 ROOT=${KEEP:-$(mktemp -d)}
 [ -n "${KEEP-}" ] || trap 'umount -l "$ROOT"/{proc,dev,tmp}; rm -rf --one-file-system "$ROOT"' EXIT

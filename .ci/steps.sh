@@ -1,0 +1,75 @@
+# What `.ci/run` and `.ci/long` share. Both source this file in the checkout's top folder.
+
+# Installs what the checks need; works on a Debian machine that has never seen the project.
+prepare() {
+  if command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]; then
+    # Real NBD clients and QEMU for the tests that are skipped by name where these are absent; what builds the guest.
+    need=()
+    for tool in nbdinfo:libnbd-bin qemu-io:qemu-utils fio:fio nbdkit:nbdkit lvmconfig:lvm2 \
+      qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git chromium:chromium debootstrap:debootstrap; do
+      command -v "${tool%%:*}" >/dev/null || need+=("${tool##*:}")
+    done
+    # A C library's headers are only recommended by gcc.
+    [ -e /usr/include/stdio.h ] && [ -e /usr/include/linux/fs.h ] || need+=(libc6-dev)
+    if [ "${#need[@]}" -gt 0 ]; then
+      apt-get update -qq
+      DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${need[@]}" >/dev/null
+    fi
+    # A test checks the metrics with promtool. Its package would start a service, so only the program is taken out of it.
+    if ! command -v promtool >/dev/null; then
+      unpacked=$(mktemp -d)
+      (cd "$unpacked" && { apt-get download -qq prometheus || { apt-get update -qq && apt-get download -qq prometheus; }; } &&
+        dpkg-deb -x prometheus_*.deb . && install usr/bin/promtool /usr/local/bin/) || echo "there is no promtool: its test is skipped"
+      rm -rf "$unpacked"
+    fi
+  fi
+
+  # npm does not try a download again that broke off in the middle, and where it was an optional package it even says
+  # that all is well: the bundler is one that does not start without.
+  packages() { npm ci --no-audit --no-fund && npx --no-install rolldown --version >/dev/null; }
+  packages || packages || packages
+  # Hosts of the released versions are part of the tests; a shallow clone lacks their sources.
+  for released in $(grep -oE '\b[0-9a-f]{40}\b' test/e2e/released-program.ts); do
+    git cat-file -e "$released^{commit}" 2>/dev/null || git fetch -q --depth=1 origin "$released" || true
+  done
+}
+
+# Root can mount where a machine's kernel and container let it.
+can_mount() { [ "$(id -u)" = 0 ] && unshare --mount --pid --net --fork true 2>/dev/null; }
+
+# The runs after this start many daemons, and a bundle starts three times as fast as the sources.
+bundle() {
+  SOJOURN_DIST=.cache/bundle npm run build
+  export SOJOURN_BUNDLE="$PWD/.cache/bundle"
+}
+
+# `step COMMAND…` runs a command, and notes its time for the summary.
+step() {
+  local begun=$SECONDS
+  running="$*"
+  echo "== $running"
+  "$@"
+  summary+=("$(printf '%5d s  %s' $((SECONDS - begun)) "$running")")
+  running=
+}
+
+# `step_as_root COMMAND…` is a step that needs mounts and namespaces. The summary says if it was left out.
+step_as_root() { if can_mount; then step "$@"; else skip "needs root and namespaces: $*"; fi; }
+
+skip() { summary+=("skipped  $*"); }
+
+summarize() {
+  echo
+  printf '%s\n' "${summary[@]}"
+  [ -z "$running" ] || echo " FAILED  $running"
+  [ ! -s "$SECOND_RUNS" ] || sed 's/^/needed a second run, which is a fault to look into: /' "$SECOND_RUNS"
+  printf '%5d s  in all\n' "$SECONDS"
+  rm -f "$SECOND_RUNS"
+}
+
+summary=()
+running=
+# `.ci/long-tests.mjs` writes the names of the files that it ran again here.
+SECOND_RUNS=$(mktemp)
+export SECOND_RUNS
+trap summarize EXIT
