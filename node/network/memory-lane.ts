@@ -8,14 +8,14 @@ import { FRAME_HEADER_SIZE } from "./framing.ts";
 
 export class MemoryLane {
   readonly #windowSizeBytes: number;
-  readonly #onSent: (sizeBytes: number) => void;
+  readonly #onSent: ((sizeBytes: number) => void) | undefined;
   readonly #frames: Uint8Array[] = [];
   #sizeBytes = 0;
   #ended = false;
   #failure: { reader: Error; writer: Error } | undefined;
   #changed = Promise.withResolvers<void>();
 
-  constructor(windowSizeBytes: number, onSent: (sizeBytes: number) => void) {
+  constructor(windowSizeBytes: number, onSent?: (sizeBytes: number) => void) {
     this.#windowSizeBytes = windowSizeBytes;
     this.#onSent = onSent;
   }
@@ -28,7 +28,7 @@ export class MemoryLane {
     if (this.#failure !== undefined) throw this.#failure.writer;
     this.#frames.push(frame);
     this.#sizeBytes += frame.byteLength;
-    this.#onSent(frame.byteLength + FRAME_HEADER_SIZE);
+    this.#onSent?.(frame.byteLength + FRAME_HEADER_SIZE);
     this.#notify();
   }
 

@@ -25,7 +25,8 @@ const CLOSE_AND_RUN = `
  * process opens anything without `O_CLOEXEC` itself. Node has set that flag on its channel to the parent by then.
  */
 export function closeInheritedDescriptors(): void {
-  for (const fd of readdirSync("/proc/self/fd").map(Number)) if (fd > STDERR && isInheritable(fd)) closeSync(fd);
+  for (const fd of readdirSync("/proc/self/fd").map(Number))
+    if (fd > STDERR && isInheritable(fd)) closeSync(fd);
 }
 
 /**

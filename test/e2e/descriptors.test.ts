@@ -3,7 +3,15 @@
  * LevelDB's files open without `O_CLOEXEC`, and a guest that could write to them could rewrite the host's journal.
  */
 
-import { existsSync, mkdirSync, readdirSync, readFileSync, readlinkSync, realpathSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  readlinkSync,
+  realpathSync,
+  writeFileSync,
+} from "node:fs";
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";

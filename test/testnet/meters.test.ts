@@ -143,7 +143,8 @@ describe("the cost of a process", () => {
     const measured = atRest([busy.pid, idle.pid], 0.1);
     const before = costOf(busy.pid).cpuSeconds;
     const done = busy.order("burn 0.5");
-    while (costOf(busy.pid).cpuSeconds < before + 0.48) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 20);
+    while (costOf(busy.pid).cpuSeconds < before + 0.48)
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 20);
     const [ofBusy, ofIdle] = await measured;
     const seconds = (performance.now() - startMs) / 1000;
     await done;

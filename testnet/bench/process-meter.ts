@@ -46,7 +46,8 @@ export class ProcessMeter {
     const before = this.#processes;
     this.#processes = accountsOf(withDescendants([...this.#roots(), ...before.keys()]));
     for (const [pid, account] of before)
-      if (!this.#processes.has(pid) && !this.#isInherited(account, before)) this.#endedSeconds += totalOf(account);
+      if (!this.#processes.has(pid) && !this.#isInherited(account, before))
+        this.#endedSeconds += totalOf(account);
     for (const pid of this.#processes.keys()) this.#sampleVcpus(pid);
     const running = sum([...this.#processes.values()].map(totalOf));
     return running + this.#endedSeconds - sum([...this.#vcpuSeconds.values()]);

@@ -19,7 +19,11 @@ export function costOf(pid: number): Cost {
   const rollup = readFileSync(`/proc/${pid}/smaps_rollup`, "latin1");
   const bytes = (name: string): number =>
     Number(new RegExp(`^${name}:\\s+(\\d+) kB$`, "m").exec(rollup)?.[1] ?? 0) * 1024;
-  return { cpuSeconds: account.seconds + account.endedChildrenSeconds, rssBytes: bytes("Rss"), pssBytes: bytes("Pss") };
+  return {
+    cpuSeconds: account.seconds + account.endedChildrenSeconds,
+    rssBytes: bytes("Rss"),
+    pssBytes: bytes("Pss"),
+  };
 }
 
 export type Rest = { cpuPercent: number; rssMiB: number; pssMiB: number };

@@ -21,12 +21,16 @@ export async function settingsOfNew(
   const here = await parts.data().domains.machines(config);
   if (here.length === 0) return config;
   const answers = await machinesElsewhere(parts);
-  const silent = answers.filter(({ machines }) => machines === undefined).map(({ host }) => parts.peers.nameOf(host));
+  const silent = answers
+    .filter(({ machines }) => machines === undefined)
+    .map(({ host }) => parts.peers.nameOf(host));
   if (silent.length > 0)
     note(
       `the machine type was chosen without an answer from ${silent.join(", ")}: an older QEMU there may not be able to run this VM`,
     );
-  return parts.data().domains.withMachine(config, { here, elsewhere: answers.map(({ machines = [] }) => machines) });
+  return parts
+    .data()
+    .domains.withMachine(config, { here, elsewhere: answers.map(({ machines = [] }) => machines) });
 }
 
 /**

@@ -6,6 +6,7 @@
 
 import { randomUUID } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { toError } from "../../../protocol/errors.ts";
 import {
   DIGESTS_PER_MESSAGE_MAX,
   HASH_REGION_BLOCKS,
@@ -14,7 +15,7 @@ import {
 } from "../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { digestOf } from "../../../storage/blocks/digests.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import { channelPair } from "../../network/channel-pair.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointTalk } from "../replication/point-talk.ts";
 import { digestAt, eachBlock, hasAny, noBlocksOf, piecesOf } from "../transfer/block-sets.ts";
@@ -36,16 +37,10 @@ export async function importFile(
   wish: Wish,
 ): Promise<Imported> {
   const { source, domain } = wish.contents;
-  const hub = new MemoryHub();
-  const [sender, receiver] = [hub.join(source), hub.join(`${source}'s copy`)];
-  let received: Promise<unknown> = Promise.resolve();
-  await receiver.handle(POINTS_PROTOCOL, async (channel) => {
-    received = points.receiveFromFile(channel);
-    await received;
-  });
-  await Promise.all([sender.start(), receiver.start()]);
-  const connection = await sender.dial(receiver.addresses()[0]!);
-  const talk = new PointTalk(await connection.open(POINTS_PROTOCOL), {
+  const [sender, receiver] = channelPair(POINTS_PROTOCOL, [{ host: source }, { host: `${source}'s copy` }]);
+  // A receiver that fails aborts the channel, and the sender then throws.
+  const received = points.receiveFromFile(receiver).catch((error: unknown) => receiver.abort(toError(error)));
+  const talk = new PointTalk(sender, {
     vbdSizesBytes: domain.vbds.map(({ sizeBytes }) => sizeBytes),
     pack: async (frame) => frame,
     peerHas: () => undefined,
@@ -53,9 +48,10 @@ export async function importFile(
   try {
     return await new ImportRun(talk, wish).run();
   } finally {
-    await Promise.all([sender.stop(), receiver.stop()]);
+    await Promise.all([sender.closing, receiver.closing]);
+    sender.lose();
     // Wait until the receiver has closed the copy, because the next import or point may open it at once.
-    await received.catch(() => undefined);
+    await received;
   }
 }
 

@@ -28,7 +28,9 @@ export async function machinesOf(executable: string, timeoutMs = TIMEOUT_MS): Pr
       // The start of the domain says that this host has no QEMU that can be run, and what to set.
       if (error.code === "ENOENT" || error.code === "EACCES") return "";
       if (shortageOf(error) !== undefined) throw error;
-      const how = error.killed ? `did not answer within ${timeoutMs / 1000} s` : `failed (${error.stderr?.trim() || (error.signal ?? error.code)})`;
+      const how = error.killed
+        ? `did not answer within ${timeoutMs / 1000} s`
+        : `failed (${error.stderr?.trim() || (error.signal ?? error.code)})`;
       const reason = `${toType`${executable} -machine help`} ${how}, so the machine types of this host are not known`;
       throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: error });
     },

@@ -29,11 +29,17 @@ function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiParts
     },
   };
   const views = Object.keys(others).map((host) => ({ host, status: host === "gone" ? "dead" : "alive" }));
-  return { peers: { ask, nameOf: (host: string) => host }, membership: { views: () => views }, data: () => data } as unknown as ApiParts;
+  return {
+    peers: { ask, nameOf: (host: string) => host },
+    membership: { views: () => views },
+    data: () => data,
+  } as unknown as ApiParts;
 }
 
 const created = (parts: ApiParts, config = "{}", hypervisor = "qemu", notes: string[] = []) =>
-  settingsOfNew(parts, { hypervisor, config } as Parameters<typeof settingsOfNew>[1], (text) => notes.push(text));
+  settingsOfNew(parts, { hypervisor, config } as Parameters<typeof settingsOfNew>[1], (text) =>
+    notes.push(text),
+  );
 
 test("a new domain gets a machine that an old QEMU on another host can build, too", async () => {
   expect(await created(partsOf({ beta: NEW, gamma: OLD }))).toBe('{"machine":"pc-q35-7.2"}');
@@ -42,7 +48,9 @@ test("a new domain gets a machine that an old QEMU on another host can build, to
 test("hosts of an earlier version, without an answer, or away change nothing; those asked in vain are named", async () => {
   const asked: string[] = [];
   const notes: string[] = [];
-  expect(await created(partsOf({ beta: "refuses", gamma: "is silent", gone: OLD }, asked), "{}", "qemu", notes)).toBe("{}");
+  expect(
+    await created(partsOf({ beta: "refuses", gamma: "is silent", gone: OLD }, asked), "{}", "qemu", notes),
+  ).toBe("{}");
   expect(notes).toEqual([expect.stringContaining("without an answer from beta, gamma:")]);
   expect(asked).toEqual(["beta", "gamma"]);
 });

@@ -178,15 +178,18 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
   it.each([
     [CLASS, { nowayout: 0, timeout: 5 }],
     [IPMI, { nowayout: "N", timeout: 5, action: "reset" }],
-  ])("feeds the watchdog while a guarded guest may run, and turns it off afterwards: %s", async (place, settings) => {
-    const device = await startWith(place, settings);
-    expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("ENOENT");
-    writeFileSync(device, "");
-    await sees("three meals", () => textOf("watchdog").startsWith("..."));
-    expect(await order({ web: wick("web", LONG_MS) }, device)).not.toHaveProperty("watchdogProblem");
-    expect(await order({ web: wick("web", 0, true) }, device)).not.toHaveProperty("watchdogProblem");
-    expect(textOf("watchdog")).toMatch(/^\.+V$/);
-  });
+  ])(
+    "feeds the watchdog while a guarded guest may run, and turns it off afterwards: %s",
+    async (place, settings) => {
+      const device = await startWith(place, settings);
+      expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("ENOENT");
+      writeFileSync(device, "");
+      await sees("three meals", () => textOf("watchdog").startsWith("..."));
+      expect(await order({ web: wick("web", LONG_MS) }, device)).not.toHaveProperty("watchdogProblem");
+      expect(await order({ web: wick("web", 0, true) }, device)).not.toHaveProperty("watchdogProblem");
+      expect(textOf("watchdog")).toMatch(/^\.+V$/);
+    },
+  );
 
   it.each([
     ["waits for 60 s", CLASS, { nowayout: 0, timeout: 60 }],
@@ -203,12 +206,15 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
     ["nowayout=0", IPMI, { nowayout: "Y", timeout: 5, action: "reset" }],
     ["action=reset", IPMI, { nowayout: "N", timeout: 5, action: "none" }],
     ["does not tell whether", "/sys/module/another_driver", {}],
-  ])("never starts a watchdog that may do harm or nothing, and says: %s", async (problem, place, settings) => {
-    const device = await startWith(place, settings);
-    writeFileSync(device, "");
-    expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
-    expect(textOf("watchdog")).toBe("");
-  });
+  ])(
+    "never starts a watchdog that may do harm or nothing, and says: %s",
+    async (problem, place, settings) => {
+      const device = await startWith(place, settings);
+      writeFileSync(device, "");
+      expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
+      expect(textOf("watchdog")).toBe("");
+    },
+  );
 });
 
 it.skipIf(!isInstalled("cc") || !mayMount())(

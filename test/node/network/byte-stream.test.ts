@@ -2,8 +2,8 @@ import { createHash } from "node:crypto";
 import { Readable } from "node:stream";
 import { afterEach, expect, test } from "vitest";
 import { sendBytes } from "../../../node/network/byte-stream.ts";
-import { MemoryHub, type MemoryNetwork } from "../../../node/network/memory-network.ts";
 import type { Channel } from "../../../node/network/network.ts";
+import { MemoryHub, type MemoryNetwork } from "./memory-network.ts";
 
 const PROTOCOL = "/test/bytes/1.0.0";
 const started: MemoryNetwork[] = [];

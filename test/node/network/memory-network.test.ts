@@ -1,10 +1,6 @@
-import {
-  type MemoryConnection,
-  MemoryHub,
-  type MemoryNetwork,
-} from "../../../node/network/memory-network.ts";
 import type { Network } from "../../../node/network/network.ts";
 import { networkContract } from "../../contract/network.contract.ts";
+import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "./memory-network.ts";
 
 const WINDOW_SIZE = 4 << 20;
 

@@ -47,7 +47,8 @@ test("the control process starts programs only in the two places that close its 
   // The loop also visits what it adds to the set.
   for (const path of loaded)
     for (const { target } of importsOf(files.get(path)!))
-      if (target !== undefined && files.has(target) && !/^node\/(data|hypervisors)\//.test(target)) loaded.add(target);
+      if (target !== undefined && files.has(target) && !/^node\/(data|hypervisors)\//.test(target))
+        loaded.add(target);
   expect(loaded.size).toBeGreaterThan(100);
   const starters = [...loaded].filter((path) =>
     /^import (?!type )[^;]* from "node:child_process"/m.test(files.get(path)!.text),

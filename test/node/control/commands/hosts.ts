@@ -24,17 +24,13 @@ import { AllowedHosts } from "../../../../node/control/commands/allowed-hosts.ts
 import { CommandSender } from "../../../../node/control/commands/command-sender.ts";
 import { CommandTaker } from "../../../../node/control/commands/command-taker.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";
-import {
-  type MemoryConnection,
-  MemoryHub,
-  type MemoryNetwork,
-} from "../../../../node/network/memory-network.ts";
 import type { ChannelHandler } from "../../../../node/network/network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { handlersOf } from "../../api/test-daemon.ts";
+import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "../../network/memory-network.ts";
 
 export const ANNA: Caller = { kind: "user", name: "anna", uid: 1000 };
 

@@ -5,9 +5,9 @@ import { Dispatcher } from "../../../../node/api/dispatch.ts";
 import type { ApiHandlers, ReadableMethod } from "../../../../node/contract/api.ts";
 import { answerReading, FarReader, TellsNothing } from "../../../../node/control/peers/far-reading.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
-import { MemoryHub } from "../../../../node/network/memory-network.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { handlersOf } from "../../api/test-daemon.ts";
+import { MemoryHub } from "../../network/memory-network.ts";
 
 const TIMEOUT_MS = 10_000;
 

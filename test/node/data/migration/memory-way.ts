@@ -15,11 +15,11 @@ import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";
 import type { ExtentFinder } from "../../../../node/hypervisors/memory-extents.ts";
 import { WasmExtents } from "../../../../node/hypervisors/wasm/stream-extents.ts";
-import { MemoryHub } from "../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../node/network/network.ts";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { Frame } from "../../../../protocol/wire.ts";
+import { MemoryHub } from "../../network/memory-network.ts";
 
 export const limiter = new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []);
 

@@ -16,12 +16,12 @@ import { PAGE_BYTES, SECTOR_BYTES } from "../../../../node/hypervisors/wasm/layo
 import { MemoryEncoder } from "../../../../node/hypervisors/wasm/memory-stream.ts";
 import { WasmExtents } from "../../../../node/hypervisors/wasm/stream-extents.ts";
 import { XenExtents } from "../../../../node/hypervisors/xen/stream-extents.ts";
-import { MemoryHub } from "../../../../node/network/memory-network.ts";
 import type { Message } from "../../../../protocol/messages.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
 import { seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
+import { MemoryHub } from "../../network/memory-network.ts";
 import { limiter, link, outgoing, send } from "./memory-way.ts";
 
 const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31));

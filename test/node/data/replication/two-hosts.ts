@@ -19,11 +19,6 @@ import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
-import {
-  type MemoryConnection,
-  MemoryHub,
-  type MemoryNetwork,
-} from "../../../../node/network/memory-network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { type FaultPoint, FaultPoints } from "../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
@@ -34,6 +29,7 @@ import type { WriteOperation } from "../../../../storage/metadata/key-value-stor
 import type { DomainRecord, ProtectionRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
+import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "../../network/memory-network.ts";
 
 export const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
 const SIZE_BYTES = 64 * BLOCK_SIZE_BYTES;

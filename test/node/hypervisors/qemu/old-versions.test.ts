@@ -184,14 +184,20 @@ describe.skipIf(!isOld)("with an installed QEMU from before 9.0", () => {
     await expect(hosts[0]!.tryOut({ ...(await spec()), config: "" })).rejects.toMatchObject(refusal);
   });
 
-  it.skipIf(!isInstalled("cc"))("a guest that writes nothing moves there and back, with all of its memory", async () => {
-    const old = oldWithKvm();
-    await movesThereAndBack([hostWith(old, "a"), hostWith(old, "b")]);
-  });
+  it.skipIf(!isInstalled("cc"))(
+    "a guest that writes nothing moves there and back, with all of its memory",
+    async () => {
+      const old = oldWithKvm();
+      await movesThereAndBack([hostWith(old, "a"), hostWith(old, "b")]);
+    },
+  );
 
-  it.skipIf(QEMU_EXECUTABLE === undefined || !isInstalled("cc"))("such a guest moves to a newer QEMU and back, too", async () => {
-    await movesThereAndBack([hostWith(oldWithKvm(), "a"), hostWith(QEMU_EXECUTABLE!, "b")]);
-  });
+  it.skipIf(QEMU_EXECUTABLE === undefined || !isInstalled("cc"))(
+    "such a guest moves to a newer QEMU and back, too",
+    async () => {
+      await movesThereAndBack([hostWith(oldWithKvm(), "a"), hostWith(QEMU_EXECUTABLE!, "b")]);
+    },
+  );
 
   function oldWithKvm(): string {
     const { folder, executable } = qemuAsWithKvm();

@@ -12,7 +12,6 @@ import type { DestinationParts } from "../../../../../node/data/migration/destin
 import { Session } from "../../../../../node/data/migration/session.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { PackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
-import { MemoryHub } from "../../../../../node/network/memory-network.ts";
 import { FaultPoints } from "../../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import type { DestinationState } from "../../../../../protocol/destination.ts";
@@ -21,6 +20,7 @@ import type { DestinationMessage, SourceMessage } from "../../../../../protocol/
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
 import { until } from "../../../../../testnet/waiting.ts";
 import { BLOCK_COUNT, blocks, DestinationStory, DOMAIN } from "../../../../protocol/destination-story.ts";
+import { MemoryHub } from "../../../network/memory-network.ts";
 
 const CHOICES = [{ rung: "allocated", reason: "none" }] as const;
 const CONTEXT = { source: "A", session: "s1" };

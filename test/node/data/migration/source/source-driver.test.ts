@@ -8,7 +8,6 @@ import { SourceDriver } from "../../../../../node/data/migration/source/source-d
 import type { SourceOptions, SourceParts } from "../../../../../node/data/migration/source/source-parts.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
-import { MemoryHub } from "../../../../../node/network/memory-network.ts";
 import type { Channel } from "../../../../../node/network/network.ts";
 import { FaultPoints } from "../../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
@@ -24,6 +23,7 @@ import { SPARSE } from "../../../../../protocol/wire.ts";
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
 import { within } from "../../../../../testnet/waiting.ts";
 import { SourceStory } from "../../../../protocol/source-story.ts";
+import { MemoryHub } from "../../../network/memory-network.ts";
 
 const BLOCK_COUNT = 1024;
 /** So many blocks are pushed before the destination has stored any. */

@@ -8,11 +8,10 @@
  * of unread bytes, like on a stream of the real network.
  */
 
-import { assert, toError } from "../../protocol/errors.ts";
-import { Turns, untilAborted } from "../../storage/turns.ts";
-import { NetworkError } from "./errors.ts";
-import { MemoryLane } from "./memory-lane.ts";
-import type { Channel, ChannelHandler, Connection, FrameSource, HostId, Network } from "./network.ts";
+import { type ChannelEnd, channelPair, type MemoryChannel } from "../../../node/network/channel-pair.ts";
+import { NetworkError } from "../../../node/network/errors.ts";
+import type { Channel, ChannelHandler, Connection, HostId, Network } from "../../../node/network/network.ts";
+import { assert, toError } from "../../../protocol/errors.ts";
 
 export type MemoryHubOptions = { frameSizeMax?: number; windowSizeBytes?: number };
 
@@ -144,13 +143,15 @@ export class MemoryConnection implements Connection {
   async openEarly(protocol: string, signal?: AbortSignal): Promise<Channel> {
     signal?.throwIfAborted();
     const other = this.#otherEnd();
-    const { windowSizeBytes } = this.#host.options;
-    const there = new MemoryLane(windowSizeBytes, (sizeBytes) => this.#count(sizeBytes));
-    const back = new MemoryLane(windowSizeBytes, (sizeBytes) => other.#count(sizeBytes));
-    const ours = new MemoryChannel({ peer: this.peer, protocol, out: there, in: back }, this.#host.options);
-    const theirs = new MemoryChannel(
-      { peer: other.peer, protocol, out: back, in: there },
-      this.#remote.options,
+    const endOf = (connection: MemoryConnection): ChannelEnd => ({
+      host: connection.#host.self,
+      frameSizeMax: connection.#host.options.frameSizeMax,
+      onSent: (sizeBytes) => connection.#count(sizeBytes),
+    });
+    const [ours, theirs] = channelPair(
+      protocol,
+      [endOf(this), endOf(other)],
+      this.#host.options.windowSizeBytes,
     );
     this.#keep(ours);
     const handler = this.#remote.handlerOf(protocol);
@@ -232,99 +233,6 @@ export class MemoryConnection implements Connection {
     this.#channels.clear();
     for (const listener of this.#listeners) listener(error);
     this.#listeners.clear();
-  }
-}
-
-type Ends = { peer: HostId; protocol: string; out: MemoryLane; in: MemoryLane };
-
-class MemoryChannel implements Channel {
-  readonly peer: HostId;
-  readonly protocol: string;
-  readonly sink = (source: FrameSource): Promise<void> => this.#sendAll(source);
-  readonly #out: MemoryLane;
-  readonly #in: MemoryLane;
-  readonly #frameSizeMax: number;
-  readonly #sends = new Turns();
-  #reading = false;
-  #closing: Promise<void> | undefined;
-
-  constructor(ends: Ends, { frameSizeMax }: Required<MemoryHubOptions>) {
-    this.peer = ends.peer;
-    this.protocol = ends.protocol;
-    this.#out = ends.out;
-    this.#in = ends.in;
-    this.#frameSizeMax = frameSizeMax;
-  }
-
-  /** Resolves when the close that this host requested is done. Never rejects. */
-  get closing(): Promise<void> | undefined {
-    return this.#closing?.catch(() => undefined);
-  }
-
-  send(frame: Uint8Array | readonly Uint8Array[], signal?: AbortSignal): Promise<void> {
-    if (this.#closing !== undefined) {
-      return Promise.reject(new NetworkError({ code: "NETWORK_CLOSED", peer: this.peer, what: "channel" }));
-    }
-    const copy = new Uint8Array(Buffer.concat(frame instanceof Uint8Array ? [frame] : frame));
-    if (copy.byteLength > this.#frameSizeMax) return Promise.reject(this.#tooLarge(copy.byteLength));
-    return this.#sends.run(() => this.#out.push(copy, signal), signal);
-  }
-
-  async *frames(signal?: AbortSignal): AsyncGenerator<Uint8Array> {
-    assert(!this.#reading, "a channel has one reader at a time");
-    this.#reading = true;
-    try {
-      for (;;) {
-        signal?.throwIfAborted();
-        const frame = await this.#in.next(signal);
-        if (frame === undefined) return;
-        if (frame.byteLength > this.#frameSizeMax) {
-          const error = this.#tooLarge(frame.byteLength);
-          this.abort(error);
-          throw error;
-        }
-        yield frame;
-      }
-    } finally {
-      this.#reading = false;
-    }
-  }
-
-  close(signal?: AbortSignal): Promise<void> {
-    this.#closing ??= this.#sends.run(async () => this.#out.end());
-    return untilAborted(this.#closing, signal);
-  }
-
-  abort(error: Error): void {
-    this.#in.clear();
-    this.#in.fail({ reader: error, writer: this.#lost("the peer gave up") });
-    this.#out.fail({ reader: this.#lost("the peer gave up"), writer: error });
-  }
-
-  /** Call this when the connection is lost. A direction that had ended before stays ended, without an error. */
-  lose(): void {
-    const error = this.#lost("the connection was cut");
-    this.#in.fail({ reader: error, writer: error });
-    this.#out.fail({ reader: error, writer: error });
-  }
-
-  async #sendAll(source: FrameSource): Promise<void> {
-    try {
-      for await (const frame of source) await this.send(frame);
-      await this.close();
-    } catch (error) {
-      this.abort(toError(error));
-      throw error;
-    }
-  }
-
-  #lost(reason: string): NetworkError {
-    return new NetworkError({ code: "NETWORK_LOST", peer: this.peer, reason });
-  }
-
-  #tooLarge(sizeBytes: number): NetworkError {
-    const limitBytes = this.#frameSizeMax;
-    return new NetworkError({ code: "NETWORK_FRAME_TOO_LARGE", peer: this.peer, sizeBytes, limitBytes });
   }
 }
 
