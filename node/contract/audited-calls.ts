@@ -6,11 +6,6 @@ import { questionOf } from "./methods.ts";
 /** How a change ended: its result, and the other fields of its audit entry that are known only at the end. */
 export type ChangeEnding = Pick<AuditEntry, "result"> & Partial<AuditEntry>;
 
-/** Whether the method changes something. */
-export function isChange(method: ApiMethod): boolean {
-  return questionOf(method).audited !== false;
-}
-
 /** Longest text of a parameter or a message, in characters, that is recorded. Longer ones are cut. */
 const TEXT_LENGTH_MAX = 1024;
 
