@@ -1,0 +1,194 @@
+/**
+ * Tests that today's program continues what the released version `5344a258` has made: recovery points, a backup folder,
+ * an export and a VM with failover. The hosts are upgraded one after the other, so mixed clusters replicate and vote. Each
+ * test continues from the state in which the previous one ended.
+ */
+
+import { join } from "node:path";
+import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import type { DomainDetail } from "../../node/contract/api.ts";
+import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { readSaved } from "../../node/fencing/orders.ts";
+import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import { uptimeMs } from "../../node/system/uptime.ts";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { type Build, sojournJson as jsonOfBuild } from "../../testnet/executable.ts";
+import { killQuietly, processesOf } from "../../testnet/processes.ts";
+import { removeFuse } from "../../testnet/restarts/fuses.ts";
+import { until } from "../../testnet/waiting.ts";
+import { createDomain, expectUnharmed, sha256, sojournJson, vbdPath } from "./hosts.ts";
+import { releasedProgram, whyMissing } from "./released-program.ts";
+
+type Written = { point: string; since?: string; readBytes: number };
+
+const VERSION = "5344a258";
+
+describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has made`, () => {
+  let released: Build;
+  let cluster: Cluster;
+  let alpha: ClusterHost;
+  let beta: ClusterHost;
+  let gamma: ClusterHost;
+  /** The VM `db` writes only when a test lets it, so that the contents of each recovery point are known. */
+  let db: string;
+  let guests: WasmHypervisor;
+  let first: { backup: Written; hash: string };
+
+  const inFolder = (...names: string[]): string => join(cluster.folder, ...names);
+  const typeReleased = (host: ClusterHost, ...args: string[]): Promise<unknown> =>
+    jsonOfBuild([...args, "--address", host.socketPath], { build: released });
+
+  beforeAll(async () => {
+    released = await releasedProgram(VERSION);
+    const config = { http: { listen: "none" }, restart: { afterBootMs: 0 } };
+    cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"], build: released, config });
+    [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+    await createDomain(alpha, "web", { fillBytes: 1 << 20 });
+    await typeReleased(
+      alpha,
+      "protect",
+      "web",
+      "--on",
+      "beta",
+      "--every",
+      "10s",
+      "--restart",
+      "--witness",
+      "gamma",
+    );
+
+    guests = new WasmHypervisor({ runDir: gamma.runDir });
+    ({ id: db } = await createDomain(gamma, "db"));
+    await guests.suspend(db);
+    await typeReleased(gamma, "export", "db", inFolder("db.sojourn"));
+    await typeReleased(gamma, "protect", "db", "--on", "beta", "--every", "10s", "--keep", "30");
+    await untilPoint(gamma, "db", "beta");
+    const backup = (await typeReleased(beta, "backup", "db", "--to", inFolder("backup"))) as Written;
+    first = { backup, hash: sha256(await vbdPath(gamma, "db")) };
+    await writeSome();
+    await untilPoint(gamma, "db", "beta");
+  });
+  afterAll(() => cluster?.stop());
+
+  /** Waits until `to` has a recovery point that is taken after this call. */
+  async function untilPoint(owner: ClusterHost, domain: string, to: string): Promise<void> {
+    const nowMs = Date.now();
+    await until(`a new point of ${domain} on ${to}`, async () => {
+      const point = (await owner.call("points", { domain })).find(({ hostName }) => hostName === to)?.point;
+      return point !== undefined && Date.parse(point.at) > nowMs ? true : undefined;
+    });
+  }
+
+  /** Lets `db` write a little. Returns the hash of its disk afterwards. */
+  async function writeSome(): Promise<string> {
+    const writes = async (): Promise<number> => (await guests.inspect(db)).writes as number;
+    const before = await writes();
+    await guests.resume(db);
+    await until("the guest writes", async () => ((await writes()) > before + 20 ? true : undefined));
+    await guests.suspend(db);
+    return sha256(await vbdPath(gamma, "db"));
+  }
+
+  function untilWeb(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
+    const look = async (): Promise<DomainDetail | undefined> => {
+      const seen = await host.call("show", { domain: "web" }).catch(() => undefined);
+      return seen !== undefined && holds(seen) ? seen : undefined;
+    };
+    return until(`web on ${host.name} as ${holds}`, look, { timeoutMs: 90_000 });
+  }
+
+  const isReady = ({ restart }: DomainDetail): boolean =>
+    restart?.state === "ready" && restart.voters.every(({ answers }) => answers);
+
+  /** Waits until the host has renewed its lease with a request that it sent after this call. */
+  async function untilRenewed(host: ClusterHost, leaseMs: number): Promise<void> {
+    const earlierUntilMs = uptimeMs() + leaseMs;
+    await until(`${host.name} renews its lease`, () => {
+      const [deadline] = Object.values(readSaved(fuseFolder(host.dataDir)).order.wicks);
+      return deadline !== undefined && deadline.suspendAtMs > earlierUntilMs ? true : undefined;
+    });
+  }
+
+  async function upgrade(host: ClusterHost): Promise<void> {
+    await host.stop();
+    host.install("sources");
+    await host.start();
+    await cluster.formed();
+  }
+
+  test("an upgraded host keeps its older points, gets new ones from a released host, and continues a backup folder", async () => {
+    await upgrade(beta);
+    const hash = await writeSome();
+    await untilPoint(gamma, "db", "beta");
+    expect(sha256(await vbdPath(beta, "db"))).toBe(hash);
+
+    await sojournJson(beta, "backup", "db", "--point", first.backup.point, "--to", inFolder("older"));
+    expect(sha256(inFolder("older", "root.raw"))).toBe(first.hash);
+
+    expect(sha256(inFolder("backup", "root.raw"))).toBe(first.hash);
+    const next = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
+    expect(next.since).toBe(first.backup.point);
+    expect(next.readBytes).toBeLessThan(first.backup.readBytes / 2);
+    expect(sha256(inFolder("backup", "root.raw"))).toBe(hash);
+  });
+
+  test("the vote of an upgraded host gives a released host its lease", async () => {
+    await untilWeb(alpha, isReady);
+    await gamma.stop();
+    await untilRenewed(alpha, 12_000);
+    await gamma.start();
+    await cluster.formed();
+    await expectUnharmed(alpha, "web");
+  });
+
+  test("an upgraded host takes over from a lost released one, with a released host's vote", async () => {
+    await untilWeb(alpha, isReady);
+    await alpha.kill9();
+    for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
+    await removeFuse(fuseFolder(alpha.dataDir));
+    await untilWeb(beta, ({ hostName, state }) => hostName === "beta" && state === "running");
+    await expectUnharmed(beta, "web");
+
+    // The records in alpha's folder still say that it owns the VM.
+    await upgrade(alpha);
+    await untilWeb(alpha, ({ hostName }) => hostName === "beta");
+    const { id, restart } = await untilWeb(beta, isReady);
+    expect(restart?.takesOver).toBe("alpha");
+    expect(processesOf(join(alpha.runDir, id))).toEqual([]);
+  });
+
+  test("an upgraded host imports the export, and a released host then sends it the rest", async () => {
+    expect(await sojournJson(alpha, "import", inFolder("db.sojourn"))).toMatchObject({ isWhole: true });
+    expect(sha256(await vbdPath(alpha, "db"))).toBe(first.hash);
+    const hash = await writeSome();
+    await typeReleased(gamma, "protect", "db", "--on", "alpha", "--every", "1h");
+    await until(
+      "alpha's replica is up to date",
+      async () => sha256(await vbdPath(alpha, "db")) === hash || undefined,
+    );
+  });
+
+  test("an upgraded host replicates to a released one, which takes the VM with only the changes", async () => {
+    await sojournJson(beta, "protect", "web", "--on", "gamma", "--every", "10s");
+    await untilPoint(beta, "web", "gamma");
+    await untilPoint(beta, "web", "gamma");
+    await sojournJson(beta, "protect", "web", "--restart", "--patience", "3");
+    expect(await beta.call("migrate", { domain: "web", to: "gamma" })).toMatchObject({ rung: "bitmaps" });
+    await expectUnharmed(gamma, "web");
+  });
+
+  test("a VM with failover runs on while its host is upgraded, and that host's replication goes on", async () => {
+    const { id, generation } = await untilWeb(gamma, isReady);
+    const guest = processesOf(join(gamma.runDir, id));
+    expect(guest).toHaveLength(1);
+    await upgrade(gamma);
+    await untilRenewed(gamma, 36_000);
+    expect(await untilWeb(gamma, isReady)).toMatchObject({ generation, state: "running" });
+    expect(processesOf(join(gamma.runDir, id))).toEqual(guest);
+    await expectUnharmed(gamma, "web");
+
+    const hash = await writeSome();
+    await untilPoint(gamma, "db", "beta");
+    expect(sha256(await vbdPath(beta, "db"))).toBe(hash);
+  });
+});
