@@ -4,7 +4,7 @@
  */
 
 import { assert, toError } from "../../protocol/errors.ts";
-import { Turns, untilAborted } from "../system/turns.ts";
+import { Turns, untilAborted } from "../../storage/turns.ts";
 import { NetworkError } from "./errors.ts";
 import { MemoryLane } from "./memory-lane.ts";
 import type { Channel, FrameSource, HostId } from "./network.ts";
@@ -24,8 +24,14 @@ export function channelPair(
   const there = new MemoryLane(windowSizeBytes, first.onSent);
   const back = new MemoryLane(windowSizeBytes, second.onSent);
   return [
-    new MemoryChannel({ peer: second.host, protocol, out: there, in: back }, first.frameSizeMax ?? FRAME_SIZE_MAX),
-    new MemoryChannel({ peer: first.host, protocol, out: back, in: there }, second.frameSizeMax ?? FRAME_SIZE_MAX),
+    new MemoryChannel(
+      { peer: second.host, protocol, out: there, in: back },
+      first.frameSizeMax ?? FRAME_SIZE_MAX,
+    ),
+    new MemoryChannel(
+      { peer: first.host, protocol, out: back, in: there },
+      second.frameSizeMax ?? FRAME_SIZE_MAX,
+    ),
   ];
 }
 

@@ -18,7 +18,7 @@ import { hostPaths } from "../../node/config/host-paths.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
-import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/data/hypervisor/qemu/sector-guest.ts";
+import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { createDomain } from "./hosts.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
@@ -56,14 +56,14 @@ describe("while the control process has LevelDB open", () => {
     const { hooks } = hostPaths(alpha.dataDir);
     mkdirSync(hooks, { recursive: true, mode: 0o700 });
     writeLister(join(hooks, "pre-migrate"));
-    const { id } = await createDomain(alpha, "web", { fillBytes: 1 << 20 });
+    await createDomain(alpha, "web", { fillBytes: 1 << 20 });
     await alpha.call("migrate", { domain: "web", to: "beta" });
     expect(await listedBy(join(hooks, "pre-migrate"))).toEqual(["0", "1", "2"]);
 
     const [control, data] = beta.pids();
     expect(databaseFilesOf(control!, beta).length).toBeGreaterThan(2);
     expect(databaseFilesOf(data!, beta)).toEqual([]);
-    expect(databaseFilesOf(processesOf(join(beta.runDir, id))[0]!, beta)).toEqual([]);
+    expect(databaseFilesOf(processesOf(beta.runDir)[0]!, beta)).toEqual([]);
   });
 
   test.skipIf(!CAN_RUN_QEMU)("QEMU has none of its files", async () => {

@@ -152,9 +152,9 @@ describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has mad
     // The records in alpha's folder still say that it owns the VM.
     await upgrade(alpha);
     await untilWeb(alpha, ({ hostName }) => hostName === "beta");
-    const { id, restart } = await untilWeb(beta, isReady);
+    const { restart } = await untilWeb(beta, isReady);
     expect(restart?.takesOver).toBe("alpha");
-    expect(processesOf(join(alpha.runDir, id))).toEqual([]);
+    expect(processesOf(alpha.runDir)).toEqual([]);
   });
 
   test("an upgraded host imports the export, and a released host then sends it the rest", async () => {
@@ -178,13 +178,13 @@ describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has mad
   });
 
   test("a VM with failover runs on while its host is upgraded, and that host's replication goes on", async () => {
-    const { id, generation } = await untilWeb(gamma, isReady);
-    const guest = processesOf(join(gamma.runDir, id));
-    expect(guest).toHaveLength(1);
+    const { generation } = await untilWeb(gamma, isReady);
+    const running = processesOf(gamma.runDir);
+    expect(running).toHaveLength(2);
     await upgrade(gamma);
     await untilRenewed(gamma, 36_000);
     expect(await untilWeb(gamma, isReady)).toMatchObject({ generation, state: "running" });
-    expect(processesOf(join(gamma.runDir, id))).toEqual(guest);
+    expect(processesOf(gamma.runDir)).toEqual(running);
     await expectUnharmed(gamma, "web");
 
     const hash = await writeSome();
