@@ -12,8 +12,8 @@ import { VERSION } from "../version.ts";
 import { addCommands } from "./commands.ts";
 import { arrange } from "./early-options.ts";
 import { aboutOne, otherWord, withoutWrongSuggestion } from "./other-words.ts";
-import { DESCRIPTION, overview } from "./overview.ts";
 import { describeFailure, printFailure } from "./output.ts";
+import { DESCRIPTION, overview } from "./overview.ts";
 
 /** Runs the command line `args`, which does not include the program's name. Sets `process.exitCode`; never throws. */
 export async function runCli(given: readonly string[]): Promise<void> {

@@ -14,6 +14,7 @@ import { WriteTracker } from "../hypervisors/kernel/write-tracker.ts";
 import { parseLibvirtConfig } from "../hypervisors/libvirt/config.ts";
 import { LibvirtConnections } from "../hypervisors/libvirt/connections.ts";
 import { formatOptionsIn } from "../hypervisors/libvirt/disks.ts";
+import { EarlierStays } from "../hypervisors/libvirt/earlier-stays.ts";
 import { Elsewhere, hasLibvirt } from "../hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
@@ -134,7 +135,8 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
   } catch (error) {
     log.warn("the modes of libvirt's folders were not checked", { reason: messageOf(error) });
   }
-  const shared = { libvirt, qmp, sockets, elsewhere, states, arriving, endWindow: parts.window.end };
+  const stays = new EarlierStays(paths.dataDir);
+  const shared = { libvirt, qmp, sockets, elsewhere, states, stays, arriving, endWindow: parts.window.end };
   const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd, onResume });
   return {
     isAvailable: () => hasLibvirt(),

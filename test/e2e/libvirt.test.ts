@@ -209,6 +209,54 @@ describe.skipIf(LACK !== undefined)(
       await beta.call("release", { domain: "again" });
     }, 600_000);
 
+    it("gets each host's own user, emulator and screen, and replaces no VM of the same XML", async () => {
+      const disk = DISK.replace("vm.img", "own.img");
+      const devices = `<graphics type='vnc' port='5977' listen='0.0.0.0'/><video><model type='none'/></video>
+        <channel type='unix'><source mode='bind' path='/var/lib/libvirt/qemu/channel/own'/><target type='virtio' name='own'/></channel>`;
+      const xml = XML.replace("<name>vm", "<name>own")
+        .replace("c001", "c004")
+        .replace("qemu-system-x86_64", "kvm")
+        .replace(`${DISK}'/>`, `${disk}'><seclabel model='dac' relabel='no'/></source>`)
+        .replace(
+          "</devices>",
+          `${devices}$&<seclabel type='static' model='dac' relabel='yes'><label>+0:+0</label></seclabel>`,
+        );
+      await writeFile(join(folder, "own.xml"), xml);
+      await libvirt.run("alpha", "cp", join(folder, "vm.img"), disk);
+      for (const name of ["alpha", "beta"]) await libvirt.virsh(name, "define", join(folder, "own.xml"));
+      await libvirt.virsh("alpha", "start", "own");
+      const definitionOn = (name: string): Promise<string> =>
+        libvirt.virsh(name, "dumpxml", "own", "--inactive");
+      const userOn = (name: string): Promise<string> =>
+        libvirt.run(name, "sh", "-c", 'stat -c %U "/proc/$(cat /run/libvirt/qemu/own.pid)"');
+      const atFirst = await definitionOn("alpha");
+      await sojourn(alpha, "create", "--from-libvirt", "own", "--address", alpha.socketPath);
+
+      const move = (): Promise<unknown> => alpha.call("migrate", { domain: "own", to: "beta" });
+      await expect(move()).rejects.toThrow("has another VM own with its UUID");
+      await libvirt.virsh("beta", "undefine", "own");
+      const plan = await sojourn(alpha, "plan", "own", "--address", alpha.socketPath);
+      expect(plan).toMatch(/security\s+labels.*screen\s+listens/s);
+      await move();
+      expect(await userOn("beta")).toBe("libvirt-qemu");
+      expect(await libvirt.virsh("beta", "domdisplay", "own")).toMatch(/^vnc:..(127.0.0.1|localhost):0/);
+      expect(await definitionOn("beta")).not.toMatch(/seclabel|channel\/own|bin\/kvm|0\.0\.0\.0/);
+      await beta.call("migrate", { domain: "own", to: "alpha" });
+      expect(await userOn("alpha")).toBe("root");
+      expect(await definitionOn("alpha")).toBe(atFirst);
+
+      // Neither host has AppArmor, so libvirt starts no VM that names it.
+      await writeFile(
+        join(folder, "own.xml"),
+        atFirst.replace("</domain>", "<seclabel model='apparmor'/>$&"),
+      );
+      await libvirt.virsh("alpha", `destroy own; define ${join(folder, "own.xml")}`);
+      await expect(libvirt.virsh("alpha", "start", "own")).rejects.toThrow("apparmor");
+      await move();
+      await libvirt.virsh("beta", "start", "own");
+      await libvirt.virsh("beta", "destroy", "own");
+    }, 600_000);
+
     it.skipIf(!existsSync("/dev/loop-control"))(
       "moves from a block device into a file, and back",
       async () => {

@@ -9,8 +9,9 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
-import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
+import { cardNetworksOf } from "../../hypervisors/libvirt/domain-xml.ts";
 import { snapshotMachines } from "../../hypervisors/libvirt/snapshots.ts";
+import { parseXml } from "../../hypervisors/libvirt/xml.ts";
 import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
 import { parseXenConfig } from "../../hypervisors/xen/config.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
@@ -84,7 +85,7 @@ const NETWORKS: Readonly<Record<HypervisorKind, (config: string) => string[]>> =
     // From its next start on, or in a snapshot, the domain may have other networks.
     const { xml, definition } = parseLibvirtConfig(config);
     const machines = [xml, definition, ...snapshotMachines(config)].filter((text) => text !== "");
-    return [...new Set(machines.flatMap((text) => readDomain(text).networks))];
+    return [...new Set(machines.flatMap((text) => cardNetworksOf(parseXml(text))))];
   },
   wasm: () => [],
   xen: (config) =>

@@ -5,42 +5,67 @@ import type { Log } from "../../system/log.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { withPaths } from "./domain-xml.ts";
+import type { EarlierStays } from "./earlier-stays.ts";
 import { firmwareOf, withNvram } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
+import { forThisHost } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
+import { refuseOtherDefinition } from "./namesakes.ts";
 import { refreshPools } from "./pools.ts";
 import { giveSnapshots } from "./snapshots.ts";
 import { parseXml } from "./xml.ts";
 
+export type DefinitionsParts = {
+  libvirt: Libvirt;
+  states: FirmwareStates;
+  stays: EarlierStays;
+  /** The folder under which the host's paths are looked up; `/` except in tests. */
+  root?: string;
+  log?: Pick<Log, "warn">;
+};
+
 export class Definitions {
   readonly #libvirt: Libvirt;
   readonly #states: FirmwareStates;
+  readonly #stays: EarlierStays;
+  readonly #root: string | undefined;
   readonly #log: Pick<Log, "warn"> | undefined;
 
-  constructor({
-    libvirt,
-    states,
-    log,
-  }: { libvirt: Libvirt; states: FirmwareStates; log?: Pick<Log, "warn"> }) {
+  constructor({ libvirt, states, stays, root, log }: DefinitionsParts) {
     this.#libvirt = libvirt;
     this.#states = states;
+    this.#stays = stays;
+    this.#root = root;
     this.#log = log;
   }
 
+  /** Throws HYPERVISOR_BAD_SPEC if libvirt has another VM with this one's UUID. Call this before anything is changed. */
+  refuseOther({ config, vbds }: DomainSpec): Promise<void> {
+    const disks = vbds.map(({ path = "" }) => path);
+    return refuseOtherDefinition(this.#libvirt, parseLibvirtConfig(config).uuid, disks);
+  }
+
   /**
-   * Writes the domain's UEFI variables and TPM state to this host's files. Returns the setting `xml` or `definition`, as
-   * `machine` chooses, with this host's paths in it.
+   * Writes the VM's UEFI variables and TPM state to this host's files. Returns the setting `xml` or `definition`, as
+   * `machine` chooses, in the form that this host's libvirt may get.
    */
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
-    await this.#states.write(config.uuid, config.state);
-    return this.#here(spec, config[machine]);
+    const { here, nvram } = this.#placeOf(spec);
+    const xml = here(config[machine]);
+    await this.#states.write(config.uuid, config.state, nvram);
+    return xml;
   }
 
-  #here({ config, vbds }: DomainSpec, machine: string): string {
-    const paths = new Map(vbds.map(({ name, path = "" }) => [name, path]));
-    return withNvram(withPaths(machine, paths), this.#states.nvramOf(parseLibvirtConfig(config).uuid));
+  /** `here` checks a machine's XML, and writes it anew with this host's parts and paths. `nvram`: its UEFI variables. */
+  #placeOf(spec: DomainSpec): { here(machine: string): string; nvram: string } {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    const own = this.#stays.definitionOf(uuid, spec);
+    const nvram = this.#states.nvramOf(uuid, own && firmwareOf(own));
+    const paths = new Map(spec.vbds.map(({ name, path = "" }) => [name, path]));
+    const host = { own, root: this.#root };
+    return { nvram, here: (machine) => withNvram(withPaths(forThisHost(machine, host), paths), nvram) };
   }
 
   /**
@@ -53,8 +78,7 @@ export class Definitions {
     await this.#libvirt.define(await this.settle(spec, "definition"));
     await this.#libvirt.setAutostart(uuid, autostart);
     await refreshPools(this.#libvirt, spec);
-    const here = (machine: string): string => this.#here(spec, machine);
-    for (const reason of await giveSnapshots(this.#libvirt, spec.config, here))
+    for (const reason of await giveSnapshots(this.#libvirt, spec.config, this.#placeOf(spec).here))
       this.#log?.warn("libvirt refuses its record of a snapshot", { domain: spec.id, reason });
   }
 

@@ -1,16 +1,27 @@
 /**
- * Reads a libvirt domain's XML: its disks, its networks, and the elements that cannot move yet. The XML
- * may come from another host, and libvirt starts a program from it as root. So only elements that are known to be harmless
- * are accepted.
+ * Reads a libvirt VM's XML: its disks, its networks, and the elements that cannot move. The XML may come from another host,
+ * and libvirt starts a program from it as root. So it must pass the allow-list in domain-rules.ts.
  */
 
 import { statSync } from "node:fs";
 import { normalize } from "node:path";
+import { badSpec } from "../errors.ts";
 import { diskObstacles, disksOf, type XmlDisk } from "./disks.ts";
+import { CPU, DOMAIN } from "./domain-rules.ts";
 import { driveObstacles, isDrive, type Medium, mediaOf } from "./drives.ts";
 import { type Firmware, firmwareObstacles, firmwareOf, tpmObstacles } from "./firmware.ts";
 import { immovable, type Obstacle, TAKE_OUT } from "./obstacle.ts";
-import { attributeAt, elementsAt, escaped, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
+import {
+  attributeAt,
+  changedAt,
+  elementsAt,
+  parseXml,
+  textAt,
+  treeOf,
+  writeXml,
+  type XmlElement,
+} from "./xml.ts";
+import { ruleObstacles } from "./xml-rules.ts";
 
 export type LibvirtDomain = {
   uuid: string;
@@ -19,6 +30,7 @@ export type LibvirtDomain = {
   /** `kvm`, or `qemu` for an emulated guest. */
   type: string;
   emulator: string;
+  arch: string;
   machine: string;
   disks: readonly XmlDisk[];
   /** The networks of its cards, in the form that `migration.networksAllowed` has. */
@@ -36,35 +48,13 @@ const UNITS: Readonly<Record<string, number>> = {
   GiB: KIB ** 3,
   TiB: KIB ** 4,
 };
-
-const DOMAIN = new Set(
-  "name uuid title description metadata memory currentMemory vcpu vcpus iothreads iothreadids cputune resource os features cpu clock on_poweroff on_reboot on_crash pm devices seclabel genid memoryBacking sysinfo".split(
-    " ",
-  ),
-);
-const DEVICES = new Set(
-  "emulator disk controller interface serial console channel input graphics sound audio video rng watchdog memballoon panic hub tpm redirdev redirfilter".split(
-    " ",
-  ),
-);
-const MEMORY = new Set(["source", "access", "allocation", "discard", "nosharepages"]);
-/** Attributes whose values are paths. */
-const PATHS = ["path", "file", "socket", "tap", "vhost", "rendernode", "evdev"];
-/** For common elements that cannot move: the reason to show to the user. */
-const REASONS: Readonly<Record<string, { why: string; remedy?: string }>> = {
-  hostdev: {
-    why: "a device of this host cannot go to another one",
-    remedy: "`virsh detach-device` takes it out",
-  },
-  filesystem: { why: "a folder of this host is shared with the guest" },
-  shmem: { why: "memory is shared with another program" },
-  hugepages: { why: "another host may lack huge pages" },
-  "qemu:commandline": { why: "arguments for QEMU itself could do anything on another host" },
-};
+/** A snapshot has the machine of the next start as `inactiveDomain`. */
+const ROOTS = ["domain", "inactiveDomain"];
 
 /** Parses a domain's XML. Throws HYPERVISOR_IMMOVABLE for the first element that cannot move, or HYPERVISOR_BAD_SPEC. */
 export function readDomain(xml: string): LibvirtDomain {
   const domain = parseXml(xml);
+  if (!ROOTS.includes(domain.name)) throw badSpec("config", "its XML describes no VM");
   const [obstacle] = obstaclesOf(domain);
   if (obstacle !== undefined) throw immovable(obstacle);
   const memory = elementsAt(domain, "memory")[0];
@@ -74,9 +64,10 @@ export function readDomain(xml: string): LibvirtDomain {
     memoryBytes: Number(memory?.text) * (UNITS[memory?.attributes.unit ?? "KiB"] ?? Number.NaN),
     type: domain.attributes.type ?? "",
     emulator: textAt(domain, "devices", "emulator"),
+    arch: attributeAt(domain, "arch", "os", "type"),
     machine: attributeAt(domain, "machine", "os", "type"),
     disks: disksOf(domain),
-    networks: elementsAt(domain, "devices", "interface").map(networkOf),
+    networks: cardNetworksOf(domain),
     firmware: firmwareOf(domain),
     media: mediaOf(domain),
     element: domain,
@@ -85,88 +76,66 @@ export function readDomain(xml: string): LibvirtDomain {
 
 /** Returns the XML with other paths for the disks, by their names. A disk may be a file on one host and a device on another. */
 export function withPaths(xml: string, paths: ReadonlyMap<string, string>, isDevice = isBlockDevice): string {
-  const { disks } = readDomain(xml);
-  const changes = disks.map(({ name, element }) => {
-    const source = elementsAt(element, "source")[0]!;
-    const path = paths.get(name);
-    if (path === undefined) throw immovable({ element, why: "no vbd has its name", remedy: TAKE_OUT });
+  const { disks, element: domain } = readDomain(xml);
+  const moved = changedAt(domain, ["devices", "disk"], (element) => {
+    const disk = disks.find((each) => each.element === element);
+    if (disk === undefined) return element;
+    const path = paths.get(disk.name);
+    if (path === undefined)
+      throw immovable({ element: disk.element, why: "no vbd has its name", remedy: TAKE_OUT });
     const [type, key] = isDevice(path) ? ["block", "dev"] : ["file", "file"];
-    const before = xml.slice(element.start, source.start).replace(/(?<=\stype=['"])\w+/, type);
-    return {
-      element,
-      by: `${before}<source ${key}='${escaped(path)}'/>${xml.slice(source.end, element.end)}`,
-    };
+    const typed = treeOf("disk", { ...element.attributes, type }, element.children);
+    return changedAt(typed, ["source"], ({ attributes, children }) => {
+      const { file: _file, dev: _dev, index: _index, ...others } = attributes;
+      return treeOf("source", { [key]: path, ...others }, children);
+    });
   });
-  return replaced(xml, changes);
+  return writeXml(moved);
+}
+
+/** Checks a `<cpu>` element from another host, and returns the text for libvirt. Throws as `readDomain` does. */
+export function checkedCpu(xml: string): string {
+  const cpu = parseXml(xml);
+  if (cpu.name !== "cpu") throw badSpec("config", "its XML describes no processor");
+  for (const obstacle of ruleObstacles(cpu, CPU)) throw immovable(obstacle);
+  return writeXml(cpu);
+}
+
+/** Returns the networks of the VM's cards. Checks nothing, so it also reads XML that an earlier release has stored. */
+export function cardNetworksOf(domain: XmlElement): string[] {
+  return elementsAt(domain, "devices", "interface").map(networkOf);
 }
 
 function isBlockDevice(path: string): boolean {
   return statSync(path, { throwIfNoEntry: false })?.isBlockDevice() ?? false;
 }
 
+/** The checks of disks, firmware and sockets come before the allow-list, because they know a better remedy. */
 function* obstaclesOf(domain: XmlElement): Generator<Obstacle> {
-  yield* unknownOf(domain, DOMAIN);
   for (const os of elementsAt(domain, "os")) yield* firmwareObstacles(os);
-  for (const backing of elementsAt(domain, "memoryBacking")) yield* unknownOf(backing, MEMORY);
-  for (const sysinfo of elementsAt(domain, "sysinfo")) yield* pathObstacles(sysinfo);
-  for (const devices of elementsAt(domain, "devices")) {
-    yield* unknownOf(devices, DEVICES);
-    for (const device of devices.children) yield* deviceObstacles(device);
+  for (const device of elementsAt(domain, "devices").flatMap(({ children }) => children)) {
+    if (device.name === "disk") yield* isDrive(device) ? driveObstacles(device) : diskObstacles(device);
+    if (device.name === "tpm") yield* tpmObstacles(device);
+    yield* socketObstacles(device);
   }
+  yield* ruleObstacles(domain, DOMAIN);
 }
 
-function* unknownOf({ children }: XmlElement, known: ReadonlySet<string>): Generator<Obstacle> {
-  for (const element of children) {
-    if (known.has(element.name)) continue;
-    const { why = "Sojourn cannot move it yet", remedy = TAKE_OUT } = REASONS[element.name] ?? {};
-    yield { element, why, remedy };
+/**
+ * Finds sockets outside libvirt's folders. Another program of the host expects such a socket at its path, and would be
+ * missing on the next host. Each host chooses the path of any other socket itself.
+ */
+function* socketObstacles(device: XmlElement): Generator<Obstacle> {
+  const isForeign = (path: string | undefined): boolean => path !== undefined && !isLibvirts(path);
+  const isPort = ["serial", "console", "channel"].includes(device.name) && device.attributes.type === "unix";
+  for (const element of isPort ? elementsAt(device, "source") : []) {
+    if (isForeign(element.attributes.path))
+      yield { element, why: "the socket is a file of this host", remedy: TAKE_OUT };
   }
-}
-
-function* deviceObstacles(device: XmlElement): Generator<Obstacle> {
-  const { name, attributes } = device;
-  if (name === "disk") return yield* isDrive(device) ? driveObstacles(device) : diskObstacles(device);
-  if (name === "tpm") yield* tpmObstacles(device);
-  const type = attributes.type ?? "";
-  if (name === "interface" && !["network", "bridge", "user"].includes(type))
-    yield {
-      element: device,
-      why: "another host may not have this network",
-      remedy: "use a bridge or a network of libvirt",
-    };
-  if (name === "redirdev" && type !== "spicevmc")
-    yield { element: device, why: "it uses a connection of this host", remedy: "use `type='spicevmc'`" };
-  const isText = ["serial", "console", "channel"].includes(name);
-  if (isText && !["pty", "unix", "spicevmc", "spiceport", "qemu-vdagent", "null"].includes(type))
-    yield {
-      element: device,
-      why: "it uses a file or a connection of this host",
-      remedy: "`<serial type='pty'>` serves as well",
-    };
-  for (const element of isText ? elementsAt(device, "log") : [])
-    yield { element, why: "it writes to a file of this host", remedy: TAKE_OUT };
-  if (isText && type === "unix") {
-    // Refuse a socket whose path the domain names itself. A path that libvirt has chosen is no obstacle.
-    const source = elementsAt(device, "source").find(({ attributes: { path = "" } }) => !isLibvirts(path));
-    if (source !== undefined)
-      yield { element: source, why: "the socket is a file of this host", remedy: TAKE_OUT };
+  for (const element of device.name === "graphics" ? [device, ...elementsAt(device, "listen")] : []) {
+    if (isForeign(element.attributes.socket))
+      yield { element, why: "it names a file of this host", remedy: TAKE_OUT };
   }
-  if (name === "rng" && !elementsAt(device, "backend").every(isRandom))
-    yield { element: device, why: "it reads from a device of this host", remedy: "use /dev/urandom" };
-  yield* pathObstacles(device);
-}
-
-/** Finds files of this host in the attributes of any element, such as a card's ROM or a screen's socket. */
-function* pathObstacles(element: XmlElement): Generator<Obstacle> {
-  const isPath = ([key, value]: [string, string]): boolean =>
-    (PATHS.includes(key) || value.startsWith("/")) && key !== "passwd" && !isLibvirts(value);
-  if (Object.entries(element.attributes).some(isPath))
-    yield { element, why: "it names a file of this host", remedy: TAKE_OUT };
-  for (const child of element.children) yield* pathObstacles(child);
-}
-
-function isRandom({ attributes: { model }, text }: XmlElement): boolean {
-  return model === "builtin" || (model === "random" && ["/dev/urandom", "/dev/random"].includes(text.trim()));
 }
 
 function isLibvirts(path: string): boolean {

@@ -8,7 +8,7 @@ import { createHash } from "node:crypto";
 import { open, stat } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import type { Obstacle } from "./obstacle.ts";
-import { attributeAt, elementsAt, type XmlElement } from "./xml.ts";
+import { attributeAt, elementsAt, type XmlElement, type XmlTree } from "./xml.ts";
 
 /** An image in a drive. `drive`: the device's name, such as `sda`. */
 export type Medium = { drive: string; path: string; element: XmlElement };
@@ -18,7 +18,7 @@ const SAMPLE_BYTES = 1 << 20;
 /** An ISO 9660 or UDF image has one of these strings at the offset `at`. */
 const SIGNATURE = { at: 0x8001, words: ["CD001", "BEA01"] };
 
-export function isDrive({ attributes: { device } }: XmlElement): boolean {
+export function isDrive({ attributes: { device } }: XmlTree): boolean {
   return device === "cdrom" || device === "floppy";
 }
 
@@ -43,7 +43,9 @@ export function* driveObstacles(disk: XmlElement): Generator<Obstacle> {
     const isEmpty = !["file", "dev", "dir", "name", "volume"].some((key) => element.attributes[key]);
     if (isEmpty && element.children.length === 0) continue;
     const remedy = ejection("DOMAIN", attributeAt(disk, "dev", "target"));
-    if (!isImage) yield { element, why: `a ${device} of this host is in the drive`, remedy };
+    // This daemon and libvirt would each read a relative path from their own working folder.
+    if (!isImage || !element.attributes.file?.startsWith("/"))
+      yield { element, why: `a ${device} of this host is in the drive`, remedy };
   }
 }
 

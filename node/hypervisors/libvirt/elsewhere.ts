@@ -70,10 +70,19 @@ export class Elsewhere {
     return this.#stateOf(uuid) === "away";
   }
 
+  /** Returns this host's old copies of the VM's disks; undefined if the VM is here, or has never been here. */
+  oldDisksOf(uuid: string): string[] | undefined {
+    return this.mayBeElsewhere(uuid) ? this.#textOf(uuid).split("\n").slice(1, -1) : undefined;
+  }
+
   /** Returns the first word of the domain's file, or "". */
   #stateOf(uuid: string): string {
+    return /^\w*/.exec(this.#textOf(uuid))![0];
+  }
+
+  #textOf(uuid: string): string {
     try {
-      return /^\w*/.exec(readFileSync(join(this.#folder, uuid), "utf8"))![0];
+      return readFileSync(join(this.#folder, uuid), "utf8");
     } catch {
       return "";
     }

@@ -43,8 +43,13 @@ export class FirmwareStates {
     this.#root = root;
   }
 
-  /** The file for the UEFI variables of a domain that has arrived. It is named by UUID, so no other domain shares it. */
-  nvramOf(uuid: string): string {
+  /**
+   * The file for the UEFI variables of a VM that has arrived. It is named by UUID, so no other VM shares it. `before`: the
+   * firmware that the VM had on this host. If a user had chosen a folder for its file, the VM gets that file again.
+   */
+  nvramOf(uuid: string, before?: Firmware): string {
+    const path = before?.nvram?.path;
+    if (path !== undefined && dirname(path) !== NVRAM_FOLDER) return path;
     return join(NVRAM_FOLDER, `sojourn-${uuid}_VARS.fd`);
   }
 
@@ -73,13 +78,16 @@ export class FirmwareStates {
     return state;
   }
 
-  /** Writes the state to this host's files, unless those are newer. They are durable when this resolves. */
-  async write(uuid: string, state: FirmwareState | undefined): Promise<void> {
+  /**
+   * Writes the state to this host's files, unless those are newer. They are durable when this resolves. `nvram`: the file
+   * for the UEFI variables.
+   */
+  async write(uuid: string, state: FirmwareState | undefined, nvram = this.nvramOf(uuid)): Promise<void> {
     if (state === undefined) return;
     const note = await this.#note(uuid);
     const digest = createHash("sha256").update(JSON.stringify(state)).digest("hex");
     const isNews = state.mark !== note.mark && digest !== note.written;
-    for (const [key, path] of this.#files(uuid, this.nvramOf(uuid))) {
+    for (const [key, path] of this.#files(uuid, nvram)) {
       const packed = state[key];
       if (!isNews && existsSync(path)) continue;
       if (packed === undefined) await rm(path, { force: true });
@@ -103,10 +111,10 @@ export class FirmwareStates {
 
   /**
    * Moves the UEFI variables of a domain that has left to the path `nvramOf`. At their old path, a new domain of the same
-   * name would use them.
+   * name would use them. A file in a folder that a user has chosen stays there, as the disks do.
    */
   async putAway(uuid: string, { nvram }: Firmware): Promise<void> {
-    if (nvram === undefined) return;
+    if (nvram === undefined || dirname(nvram.path) !== NVRAM_FOLDER) return;
     const [from, to] = [nvram.path, this.nvramOf(uuid)].map((path) => join(this.#root, path));
     // Ignore the error: the file was never created, or it is on another file system.
     await rename(from!, to!).catch(() => undefined);

@@ -1,8 +1,17 @@
 /** Reads the firmware and the TPM in a libvirt domain's XML, and finds those that cannot move. */
 
 import { normalize } from "node:path";
-import { type Obstacle, TAKE_OUT } from "./obstacle.ts";
-import { attributeAt, elementsAt, escaped, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
+import type { Obstacle } from "./obstacle.ts";
+import {
+  attributeAt,
+  changedAt,
+  elementsAt,
+  parseXml,
+  textAt,
+  treeOf,
+  writeXml,
+  type XmlElement,
+} from "./xml.ts";
 
 /** Where libvirt keeps the UEFI variables of its domains. */
 export const NVRAM_FOLDER = "/var/lib/libvirt/qemu/nvram";
@@ -22,7 +31,6 @@ export type Firmware = {
 
 /** Packages install firmware below these folders. A domain may name files there, because none of them is secret. */
 const PACKAGED = ["/usr/share/", "/usr/lib/", "/usr/local/share/"];
-const HARMLESS = ["type", "boot", "bootmenu", "bios", "smbios", "firmware"];
 
 export function firmwareOf(domain: XmlElement): Firmware {
   const [loader] = elementsAt(domain, "os", "loader");
@@ -50,27 +58,25 @@ export function withNvram(xml: string, path: string): string {
   const domain = parseXml(xml);
   const [nvram] = elementsAt(domain, "os", "nvram");
   if (nvram === undefined && firmwareOf(domain).nvram === undefined) return xml;
-  const attributes = Object.entries(nvram?.attributes ?? {}).map(([key, it]) => ` ${key}='${escaped(it)}'`);
-  const by = `<nvram${attributes.join("")}>${escaped(path)}</nvram>`;
-  if (nvram !== undefined) return replaced(xml, [{ element: nvram, by }]);
-  const [type] = elementsAt(domain, "os", "type");
-  return type === undefined ? xml : xml.slice(0, type.end) + by + xml.slice(type.end);
+  const moved = changedAt(domain, ["os"], ({ attributes, children }) => {
+    const others = children.filter((child) => child !== nvram);
+    return treeOf("os", attributes, [...others, treeOf("nvram", nvram?.attributes, path)]);
+  });
+  return writeXml(moved);
 }
 
 export function* firmwareObstacles(os: XmlElement): Generator<Obstacle> {
   const packaged = "use a firmware of the package ovmf";
   for (const element of os.children) {
     const { name, attributes, children } = element;
-    if (HARMLESS.includes(name)) continue;
     if (["kernel", "initrd", "cmdline", "dtb"].includes(name))
       yield { element, why: "the kernel is a file of this host", remedy: "boot it from the guest's disk" };
-    else if (name !== "loader" && name !== "nvram")
-      yield { element, why: "Sojourn cannot move it yet", remedy: TAKE_OUT };
+    else if (name !== "loader" && name !== "nvram") continue;
     else if (children.length > 0 || elementsAt(os, name).length > 1)
       yield { element, why: "it is not a plain file", remedy: `write it as <${name}>PATH</${name}>` };
-    else if (!isPackaged(name === "loader" ? element.text.trim() : (attributes.template ?? "")))
+    else if (!isPackaged(name === "loader" ? element.text : (attributes.template ?? "")))
       yield { element, why: "the firmware is a file of this host", remedy: packaged };
-    else if (attributes.type === "pflash" && element.text !== "" && attributes.readonly !== "yes")
+    else if (name === "loader" && element.text !== "" && mayBeWritten(element))
       yield { element, why: "the guest may write to the host's firmware", remedy: packaged };
   }
 }
@@ -81,6 +87,11 @@ export function* tpmObstacles(tpm: XmlElement): Generator<Obstacle> {
     if (element.attributes.type !== "emulator" || elementsAt(element, "source").length > 0)
       yield { element, why: "the TPM or its state belongs to this host", remedy };
   }
+}
+
+/** libvirt may find out by itself that a loader without a type is flash memory. */
+function mayBeWritten({ attributes: { type, readonly } }: XmlElement): boolean {
+  return type === "pflash" ? readonly !== "yes" : type !== "rom" && readonly === "no";
 }
 
 function isPackaged(path: string): boolean {

@@ -7,16 +7,26 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import { badSpec } from "../errors.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
-import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
+import { checkedCpu, type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
+import type { EarlierStays } from "./earlier-stays.ts";
+import type { Elsewhere } from "./elsewhere.ts";
 import { checkState } from "./firmware-state.ts";
+import { changesHere, emulatorHere, forOtherHosts } from "./host-parts.ts";
 import type { Libvirt, MachineKind } from "./libvirt.ts";
 import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts";
+import { refuseNamesakes } from "./namesakes.ts";
 import { snapshotLacks } from "./snapshots.ts";
 import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
 
 /** `root`: the folder under which the host's paths are looked up; `/` except in tests. */
-export type CheckedHost = { libvirt: Libvirt; imageFolder: string; root?: string };
+export type CheckedHost = {
+  libvirt: Libvirt;
+  elsewhere: Elsewhere;
+  stays: EarlierStays;
+  imageFolder: string;
+  root?: string;
+};
 
 /**
  * A running domain needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
@@ -37,7 +47,7 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   if (config.xml === "") throw badSpec("config", "its source has not read its machine from libvirt");
   if (config.state !== undefined) checkState(config.state);
   const machines = [...new Set([config.xml, config.definition])].filter((xml) => xml !== "").map(readDomain);
-  await refuseNamesake(host.libvirt, machines[0]!);
+  await refuseNamesakes(host.libvirt, machines[0]!, host.elsewhere.oldDisksOf(config.uuid));
   const lacks = await Promise.all(machines.map((machine) => lacksFor(host, machine, config)));
   const all = new Set([...lacks.flat(), ...(await snapshotLacks(text, host.root))]);
   if (!existsSync(join(host.root ?? "/", host.imageFolder)))
@@ -47,13 +57,13 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   if (all.size > 0) throw badSpec("config", `this host lacks ${[...all].join("; ")}`);
 }
 
-async function refuseNamesake(libvirt: Libvirt, { name, uuid }: LibvirtDomain): Promise<void> {
-  for (const { uuid: its, name: called } of await libvirt.domains()) {
-    if (called === name && its !== uuid)
-      throw badSpec("name", `libvirt has another domain ${name} on this host, ${its}`);
-    if (called !== name && its === uuid)
-      throw badSpec("name", `libvirt's domain ${called} on this host has its UUID, ${uuid}`);
-  }
+/** Returns the machine with the emulator that this host chooses. libvirt runs whatever program it is asked about. */
+function kindHere(
+  { stays, root }: CheckedHost,
+  { uuid, type, arch, machine, element }: LibvirtDomain,
+): MachineKind {
+  const emulator = emulatorHere(element, { own: stays.definitionOf(uuid), root });
+  return { type, machine, ...(arch !== "" && { arch }), ...(emulator !== undefined && { emulator }) };
 }
 
 async function lacksFor(
@@ -72,6 +82,14 @@ async function lacksFor(
     const { filter = "" } = attributes;
     if (!(await libvirt.hasNetworkFilter(filter))) lacks.push(`the network filter ${filter}`);
   }
+  for (const { attributes } of elementsAt(domain.element, "devices", "interface", "target")) {
+    const { dev = "" } = attributes;
+    // libvirt replaces a name such as vnet3, which it has chosen itself. Any other name would be taken from its interface.
+    if (dev !== "" && !dev.startsWith("vnet") && existsSync(join(root, "sys/class/net", dev)))
+      lacks.push(
+        `the free name ${dev} for its card's tap device (\`virsh edit\` at the source changes <target dev>)`,
+      );
+  }
   const secret = domain.firmware.tpm?.secret ?? "";
   if (secret !== "" && !(await libvirt.hasSecret(secret)))
     lacks.push(`libvirt's secret ${secret}, which encrypts its TPM`);
@@ -84,13 +102,15 @@ async function lacksFor(
 }
 
 /** Compares the domain with what libvirt says that this host's QEMU can build. */
-async function machineLacks({ libvirt, root = "/" }: CheckedHost, domain: LibvirtDomain): Promise<string[]> {
+async function machineLacks(host: CheckedHost, domain: LibvirtDomain): Promise<string[]> {
+  const { libvirt, root = "/" } = host;
+  const kind = kindHere(host, domain);
   let offered: XmlElement;
   try {
-    offered = parseXml(await libvirt.domainCapabilities(domain));
+    offered = parseXml(await libvirt.domainCapabilities(kind));
   } catch (error) {
     if (!isRefusal(error)) throw error;
-    return [`${await whatIsMissing(libvirt, domain)} (libvirt says: ${(error as LibvirtError).text})`];
+    return [`${await whatIsMissing(libvirt, kind)} (libvirt says: ${(error as LibvirtError).text})`];
   }
   const lacks: string[] = [];
   const { loader, template, isChosen, tpm } = domain.firmware;
@@ -114,12 +134,9 @@ async function machineLacks({ libvirt, root = "/" }: CheckedHost, domain: Libvir
 }
 
 /** libvirt refuses an unknown machine type and a missing KVM with the same number, so ask again without the machine type. */
-async function whatIsMissing(
-  libvirt: Libvirt,
-  { type, emulator, machine }: Needs["machine"],
-): Promise<string> {
-  if (await canBuild(libvirt, { type, emulator })) return `the machine type ${machine}`;
-  return type === "kvm" ? "KVM" : `a working ${emulator}`;
+async function whatIsMissing(libvirt: Libvirt, { machine, ...kind }: MachineKind): Promise<string> {
+  if (await canBuild(libvirt, kind)) return `the machine type ${machine}`;
+  return kind.type === "kvm" ? "KVM" : `a working ${kind.emulator ?? "QEMU"}`;
 }
 
 async function canBuild(libvirt: Libvirt, kind: MachineKind): Promise<boolean> {
@@ -128,7 +145,7 @@ async function canBuild(libvirt: Libvirt, kind: MachineKind): Promise<boolean> {
 
 /** See `Compatibility.needs`. */
 export async function needsOf({ libvirt, root = "/" }: CheckedHost, uuid: string): Promise<string> {
-  const xml = await libvirt.xml(uuid, { isMigratable: true });
+  const xml = forOtherHosts(await libvirt.xml(uuid, { isMigratable: true }), root);
   const domain = readDomain(xml);
   const { type, emulator, machine, element, firmware } = domain;
   const isHostsCpu = ["host-passthrough", "maximum"].includes(attributeAt(element, "mode", "cpu"));
@@ -159,10 +176,12 @@ export async function differencesHere(
   text: string,
 ): Promise<HostDifference[]> {
   const needs = Needs.parse(JSON.parse(text));
-  const { emulator, firmware } = readDomain(parseLibvirtConfig(config).xml);
+  const domain = readDomain(parseLibvirtConfig(config).xml);
+  const { uuid, firmware, element } = domain;
   const differences: HostDifference[] = [];
-  // libvirt runs whatever program is named as the emulator, so accept only the one that has passed `checkHere`.
-  if (needs.machine.emulator === emulator && !(await hasCpu(host.libvirt, needs))) {
+  if (
+    !(await hasCpu(host.libvirt, needs.cpu, { ...kindHere(host, domain), machine: needs.machine.machine }))
+  ) {
     const text = needs.isHostsCpu
       ? "its processor lacks features of the one that the guest uses now; with a named CPU model that both hosts have (`virsh edit`) the guest can move after its next start"
       : "its processor lacks features of the domain's CPU model, and libvirt will refuse a guest that has them";
@@ -178,14 +197,15 @@ export async function differencesHere(
       "libvirt gives the guest a new <genid> there, which a Windows domain controller takes for a restore";
     differences.push({ text, isFatal: false });
   }
-  return differences;
+  const changes = changesHere(element, { own: host.stays.definitionOf(uuid), root: host.root });
+  return [...differences, ...changes.map((text) => ({ text, isFatal: false }))];
 }
 
 /** False if libvirt says that this host's processor cannot be the guest's. Throws if libvirt does not answer. */
-async function hasCpu(libvirt: Libvirt, { cpu, machine }: Needs): Promise<boolean> {
+async function hasCpu(libvirt: Libvirt, cpu: string, machine: MachineKind): Promise<boolean> {
   if (!cpu.includes("<model")) return true;
   try {
-    return await libvirt.canRunCpu(cpu, machine);
+    return await libvirt.canRunCpu(checkedCpu(cpu), machine);
   } catch (error) {
     if (!isRefusal(error)) throw error;
     // This libvirt or its QEMU cannot compare processors at all.

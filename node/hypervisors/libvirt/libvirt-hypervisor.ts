@@ -39,6 +39,7 @@ import { Definitions } from "./definitions.ts";
 import { formatOptionsIn } from "./disks.ts";
 import { answered, askStatus } from "./domain-state.ts";
 import { readDomain } from "./domain-xml.ts";
+import type { EarlierStays } from "./earlier-stays.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { FrozenGuests } from "./frozen-guests.ts";
@@ -59,6 +60,7 @@ export type LibvirtHypervisorOptions = {
   sockets: LibvirtSockets;
   elsewhere: Elsewhere;
   states: FirmwareStates;
+  stays: EarlierStays;
   /**
    * The restore of each arriving domain, by UUID. libvirt takes no commands for the domain until that has ended.
    */
@@ -114,7 +116,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.#parts = parts;
     const folderOf = (id: string): DomainFolder => this.#folder(id);
     this.#definitions = new Definitions(parts);
-    this.#host = { libvirt: parts.libvirt, imageFolder: parts.host.imageFolder };
+    this.#host = { ...parts, imageFolder: parts.host.imageFolder };
     this.#frozen = new FrozenGuests(parts);
     void this.#frozen.watchLeft();
     const { elsewhere } = parts;
@@ -183,7 +185,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   async start(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
-    await this.#makeRoom(spec.id, uuid);
+    await this.#makeRoom(spec, uuid);
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
     this.#parts.arriving.delete(uuid);
     let isStarted = false;
@@ -203,11 +205,12 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   /** Throws HYPERVISOR_DOMAIN_EXISTS if the domain has a guest. Ends a crashed one that `<on_crash>` has preserved. */
-  async #makeRoom(id: string, uuid: string): Promise<void> {
+  async #makeRoom(spec: DomainSpec, uuid: string): Promise<void> {
     const { state } = answered(await this.#ask(uuid));
-    if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: id });
+    if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
+    await this.#definitions.refuseOther(spec);
     if (state !== "crashed") return;
-    this.#release(id);
+    this.#release(spec.id);
     await this.#end(uuid);
   }
 
@@ -360,10 +363,11 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       if (path === this.arrivingFile(id, name) && !twin?.files.includes(path))
         await rm(path, { force: true });
     }
-    const { libvirt, elsewhere, states } = this.#parts;
+    const { libvirt, elsewhere, states, stays } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
     if (twin === undefined) {
       if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
+      await stays.forget(uuid);
       await elsewhere.isHere(uuid);
     }
     await refreshPools(libvirt, spec);
@@ -401,7 +405,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const { libvirt, elsewhere, arriving } = this.#parts;
     const { uuid } = parseLibvirtConfig(spec.config);
     const folder = this.#folder(spec.id);
-    await this.#makeRoom(spec.id, uuid);
+    await this.#makeRoom(spec, uuid);
     this.#arrivals.forget(spec.id);
     await folder.create(spec.id, { mode: "incoming", spec });
     const machine = await this.#definitions.settle(spec, "xml");

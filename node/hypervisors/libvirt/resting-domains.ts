@@ -41,6 +41,7 @@ export class LibvirtRestingDomains implements RestingDomains {
 
   async arrives(spec: DomainSpec): Promise<void> {
     const { elsewhere, definitions, folderOf } = this.#parts;
+    await definitions.refuseOther(spec);
     // The adapter needs this folder to find the domain after libvirt has started it.
     await folderOf(spec.id).create(spec.id, { mode: "boot", spec });
     await definitions.give(spec, { isNew: true });

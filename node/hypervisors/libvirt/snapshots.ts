@@ -7,28 +7,21 @@
 import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { HypervisorError } from "../errors.ts";
+import { badSpec, HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig, SNAPSHOTS_BYTES_MAX } from "./config.ts";
 import type { XmlDisk } from "./disks.ts";
+import { SNAPSHOT } from "./domain-rules.ts";
 import { readDomain } from "./domain-xml.ts";
 import { fingerprintOf } from "./drives.ts";
+import { forOtherHosts } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal } from "./libvirt-error.ts";
-import { elementsAt, parseXml, replaced, textAt, type XmlElement } from "./xml.ts";
+import { quoted } from "./obstacle.ts";
+import { elementsAt, parseXml, textAt, treeOf, writeXml, type XmlElement } from "./xml.ts";
+import { ruleObstacles } from "./xml-rules.ts";
 
 const MACHINES = ["domain", "inactiveDomain"];
-const KNOWN = [
-  ...MACHINES,
-  "name",
-  "description",
-  "state",
-  "parent",
-  "creationTime",
-  "memory",
-  "disks",
-  "cookie",
-];
 
 /**
  * Reads the domain's snapshots from libvirt, each after its parent. `name`: the domain's name in libvirt. Throws
@@ -54,7 +47,7 @@ export async function surveySnapshots(
     const why = await whyImmovable(xml, spec);
     if (why !== undefined)
       throw immovable(`its snapshot ${snapshot} cannot move: ${why}`, forgetting(xml, name));
-    snapshots.push({ xml, isCurrent: snapshot === current });
+    snapshots.push({ xml: forOtherHosts(xml), isCurrent: snapshot === current });
   }
   if (JSON.stringify(snapshots).length > SNAPSHOTS_BYTES_MAX) {
     const remedy = `${toType`virsh snapshot-delete ${name} SNAPSHOT`} removes one`;
@@ -104,7 +97,7 @@ export async function snapshotLacks(config: string, root = "/"): Promise<string[
 }
 
 /**
- * Defines the snapshots of an arrived domain in libvirt. `here` puts this host's paths into a machine's XML.
+ * Defines the snapshots of an arrived domain in libvirt. `here` checks a machine's XML, and adapts it to this host.
  * Returns libvirt's reason for each snapshot that it refuses. A refusal does not throw: the domain
  * must still run, and the snapshot stays in the images.
  */
@@ -116,11 +109,12 @@ export async function giveSnapshots(
   const { uuid, snapshots = [] } = parseLibvirtConfig(config);
   const refusals: string[] = [];
   for (const { xml, isCurrent } of snapshots) {
-    const changes = machineElements(xml).map((element) => {
-      return { element, by: here(xml.slice(element.start, element.end)) };
-    });
+    const { name, attributes, children } = readSnapshot(xml);
+    const parts = children.map((child) =>
+      MACHINES.includes(child.name) ? parseXml(here(textOf(xml, child))) : child,
+    );
     try {
-      await libvirt.redefineSnapshot(uuid, replaced(xml, changes), { isCurrent });
+      await libvirt.redefineSnapshot(uuid, writeXml(treeOf(name, attributes, parts)), { isCurrent });
     } catch (error) {
       // If libvirt does not answer, the caller tries again.
       if (!isRefusal(error)) throw error;
@@ -136,14 +130,18 @@ function forgetting(xml: string, domain = "DOMAIN"): string {
 }
 
 function machinesIn(xml: string): string[] {
-  return machineElements(xml).map(({ start, end }) => xml.slice(start, end));
+  const machines = readSnapshot(xml).children.filter(({ name }) => MACHINES.includes(name));
+  return machines.map((machine) => textOf(xml, machine));
 }
 
-function machineElements(xml: string): XmlElement[] {
+function textOf(xml: string, { start, end }: XmlElement): string {
+  return xml.slice(start, end);
+}
+
+/** Checks all of a snapshot's record but its machines. Throws HYPERVISOR_IMMOVABLE, HYPERVISOR_BAD_SPEC. */
+function readSnapshot(xml: string): XmlElement {
   const snapshot = parseXml(xml);
-  const unknown = snapshot.children.find(({ name }) => !KNOWN.includes(name));
-  if (unknown !== undefined)
-    throw immovable(`Sojourn does not know \`${unknown.words}\` in it`, forgetting(xml));
+  if (snapshot.name !== "domainsnapshot") throw badSpec("config", "the XML of its snapshot describes none");
   const parts = [
     ...elementsAt(snapshot, "memory"),
     ...elementsAt(snapshot, "disks").flatMap((disks) => disks.children),
@@ -151,7 +149,9 @@ function machineElements(xml: string): XmlElement[] {
   const isInside = ({ attributes: { snapshot: kind = "", file }, children }: XmlElement): boolean =>
     ["internal", "no"].includes(kind) && file === undefined && children.length === 0;
   if (!parts.every(isInside)) throw immovable("it is an external one, in files of its own", forgetting(xml));
-  return snapshot.children.filter(({ name }) => MACHINES.includes(name));
+  for (const { element, why } of ruleObstacles(snapshot, SNAPSHOT))
+    throw immovable(`it has \`${quoted(element)}\`: ${why}`, forgetting(xml));
+  return snapshot;
 }
 
 function immovable(reason: string, remedy: string): HypervisorError {

@@ -1,6 +1,5 @@
 /** Reads a domain from libvirt before it moves, and checks the settings of one that arrives. */
 
-import { existsSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
 import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
@@ -8,16 +7,17 @@ import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { qcow2Of, refuseOtherFormats } from "./disks.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
+import type { EarlierStays } from "./earlier-stays.ts";
 import { hasHook } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
+import { forOtherHosts } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isNoDomain, LibvirtError } from "./libvirt-error.ts";
 import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
 
-type SurveyParts = { libvirt: Libvirt; states: FirmwareStates };
+type SurveyParts = { libvirt: Libvirt; states: FirmwareStates; stays: EarlierStays; root?: string };
 
 const SETUP = "`sojourn setup --libvirt` installs it";
-const EMULATOR = /^\/usr\/(?:local\/)?(?:bin|libexec)\/qemu-[\w-]+$/;
 
 /** Implements `Hypervisor.check`. `root`, under which the host's paths are looked up, is `/` except in tests. */
 export function checkHere(
@@ -25,6 +25,7 @@ export function checkHere(
   root = "/",
 ): void {
   const { uuid, xml, definition, qcow2 } = parseLibvirtConfig(config);
+  const names = new Set<string>();
   for (const text of [xml, definition, ...snapshotMachines(config)].filter((each) => each !== "")) {
     const domain = readDomain(text);
     refuseOtherFormats(domain.disks, qcow2);
@@ -32,9 +33,10 @@ export function checkHere(
     // Check only the running machine's memory size: the XML for the next start may have another one.
     if (text === xml && domain.memoryBytes !== memoryBytes)
       throw badSpec("memoryBytes", `its XML says ${domain.memoryBytes}`);
-    if (!EMULATOR.test(domain.emulator) || !existsSync(domain.emulator))
-      throw badSpec("config", `this host has no emulator ${domain.emulator}`);
+    if (text === xml || text === definition) names.add(domain.name);
   }
+  // Only one name is compared with those of this host's VMs.
+  if (names.size > 1) throw badSpec("config", "its XML gives it another name for its next start");
   if (!hasHook(root))
     throw badSpec(
       "config",
@@ -60,7 +62,7 @@ export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: Dom
 }
 
 async function settingsOf(
-  { libvirt, states }: SurveyParts,
+  { libvirt, states, stays, root }: SurveyParts,
   spec: DomainSpec,
   { state }: DomainStatus,
 ): Promise<LibvirtConfig> {
@@ -84,11 +86,12 @@ async function settingsOf(
     ...machines,
     ...snapshotMachines(JSON.stringify({ uuid, ...images })).map(readDomain),
   ]);
+  await stays.remember(uuid, spec, definition);
   // Leave out unused fields, because hosts of an earlier version refuse fields that they do not know.
   return {
     uuid,
-    xml,
-    definition,
+    xml: forOtherHosts(xml, root),
+    definition: forOtherHosts(definition, root),
     autostart,
     ...images,
     ...(firmware && { state: firmware }),

@@ -19,6 +19,7 @@ import { exportOptions } from "../qmp/vbd-nodes.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { askStatus } from "./domain-state.ts";
 import { unpacked } from "./firmware-state.ts";
+import { forThisHost } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { LibvirtSockets } from "./sockets.ts";
 import { trialXml } from "./trial-xml.ts";
@@ -63,7 +64,7 @@ export class LibvirtTrialGuest implements TrialGuest {
     if (state?.nvram !== undefined) await writeFile(nvram, unpacked(state.nvram), { mode: 0o600 });
     const serialPath = folder.streamPath("serial");
     const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, nvram, serialPath, bridge };
-    const transient = await libvirt.createTransient(trialXml(definition || xml, machine));
+    const transient = await libvirt.createTransient(trialXml(forThisHost(definition || xml, {}), machine));
     this.#ends.push(() => transient.close());
     const { exports: socketPath } = await new LibvirtSockets(libvirt, serveExports).of(uuid);
     const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];

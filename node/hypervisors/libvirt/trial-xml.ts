@@ -5,7 +5,7 @@
 
 import { disksOf } from "./disks.ts";
 import { withNvram } from "./firmware.ts";
-import { attributeAt, elementsAt, escaped, parseXml, replaced, type XmlElement } from "./xml.ts";
+import { attributeAt, changedAt, elementsAt, parseXml, treeOf, writeXml, type XmlTree } from "./xml.ts";
 
 export type TrialMachine = {
   uuid: string;
@@ -19,10 +19,10 @@ export type TrialMachine = {
   bridge?: string | undefined;
 };
 
-const KEPT = new Set(
-  "memory currentMemory vcpu vcpus iothreads iothreadids os features cpu clock on_reboot pm".split(" "),
+const KEPT = "memory currentMemory vcpu vcpus iothreads iothreadids os features cpu clock on_reboot pm".split(
+  " ",
 );
-const KEPT_DEVICES = new Set("emulator controller input video rng watchdog memballoon panic hub".split(" "));
+const KEPT_DEVICES = "emulator controller input video rng watchdog memballoon panic hub".split(" ");
 
 /** Returns why no second guest can boot from this XML; undefined if one can. */
 export function trialObstacle(xml: string, bridge: string | undefined): string | undefined {
@@ -35,59 +35,52 @@ export function trialObstacle(xml: string, bridge: string | undefined): string |
 }
 
 /**
- * Returns the XML of the throw-away guest. `original` must have passed `readDomain`, which refuses firmware and kernels
- * that are arbitrary files of the host.
+ * Returns the XML of the throw-away guest. `original` must come from `forThisHost`, which checks it and chooses the
+ * emulator.
  */
 export function trialXml(
   original: string,
   { uuid, name, files, nvram, serialPath, bridge }: TrialMachine,
 ): string {
-  const xml = withNvram(original, nvram);
-  const domain = parseXml(xml);
-  const textOf = ({ start, end }: XmlElement): string => xml.slice(start, end);
-  const partsOf = (element: XmlElement, ...names: string[]): string =>
-    element.children.flatMap((child) => (names.includes(child.name) ? textOf(child) : [])).join("");
+  const domain = parseXml(withNvram(original, nvram));
+  const partsOf = ({ children }: XmlTree, ...names: string[]): XmlTree[] =>
+    children.filter((child) => names.includes(child.name));
   const disks = disksOf(domain).flatMap(({ name: disk, element }) => {
     const file = files.get(disk);
     // Skip a disk that only the definition for the next start has: this host's copy does not include it.
     if (file === undefined) return [];
-    const source = `<driver name='qemu' type='raw' discard='unmap'/><source file='${escaped(file)}'/>`;
-    return `<disk type='file' device='disk'>${source}${partsOf(element, "target", "address", "boot", "serial", "wwn", "blockio")}</disk>`;
+    return treeOf("disk", { type: "file", device: "disk" }, [
+      treeOf("driver", { name: "qemu", type: "raw", discard: "unmap" }),
+      treeOf("source", { file }),
+      ...partsOf(element, "target", "address", "boot", "serial", "wwn", "blockio"),
+    ]);
   });
   const cards = elementsAt(domain, "devices", "interface").map((card) => {
     const own = partsOf(card, "mac", "model", "address");
-    if (bridge === undefined) return `<interface type='user'>${own}<link state='down'/></interface>`;
-    return `<interface type='bridge'>${own}<source bridge='${escaped(bridge)}'/></interface>`;
+    if (bridge === undefined)
+      return treeOf("interface", { type: "user" }, [...own, treeOf("link", { state: "down" })]);
+    return treeOf("interface", { type: "bridge" }, [...own, treeOf("source", { bridge })]);
   });
   const devices = [
-    ...elementsAt(domain, "devices").flatMap(({ children }) =>
-      children
-        .filter((child) => KEPT_DEVICES.has(child.name) && elementsAt(child, "source").length === 0)
-        .map(textOf),
-    ),
+    ...elementsAt(domain, "devices").flatMap((all) => partsOf(all, ...KEPT_DEVICES)),
     ...disks,
     ...cards,
     ...elementsAt(domain, "devices", "tpm").map(emptyTpm),
-    `<serial type='unix'><source mode='bind' path='${escaped(serialPath)}'/></serial>`,
+    treeOf("serial", { type: "unix" }, [treeOf("source", { mode: "bind", path: serialPath })]),
   ];
-  const kept = domain.children.flatMap((child) => {
-    if (!KEPT.has(child.name)) return [];
-    // Remove `smbios`: libvirt refuses it without `sysinfo`, which is left out because it has the domain's UUID.
-    const smbios = elementsAt(child, "smbios").map((element) => ({
-      element: { ...element, start: element.start - child.start, end: element.end - child.start },
-      by: "",
-    }));
-    return replaced(textOf(child), smbios);
-  });
-  const head = `<domain type='${escaped(domain.attributes.type ?? "")}'><name>${escaped(name)}</name><uuid>${uuid}</uuid>`;
-  return [head, ...kept, "<devices>", ...devices, "</devices></domain>\n"].join("\n");
+  const trial = treeOf("domain", { type: domain.attributes.type ?? "" }, [
+    treeOf("name", {}, name),
+    treeOf("uuid", {}, uuid),
+    ...partsOf(domain, ...KEPT),
+    treeOf("devices", {}, devices),
+  ]);
+  // Remove `smbios`: libvirt refuses it without `sysinfo`, which is left out because it has the domain's UUID.
+  return writeXml(changedAt(trial, ["os", "smbios"], () => []));
 }
 
-/** Returns the XML of a new, empty TPM like `tpm`. libvirt creates its state, and deletes it with the transient domain. */
-function emptyTpm(tpm: XmlElement): string {
-  const [model, version] = [
-    tpm.attributes.model ?? "tpm-tis",
-    attributeAt(tpm, "version", "backend") || "2.0",
-  ];
-  return `<tpm model='${escaped(model)}'><backend type='emulator' version='${escaped(version)}'/></tpm>`;
+/** Returns a new, empty TPM like `tpm`. libvirt creates its state, and deletes it with the transient domain. */
+function emptyTpm(tpm: XmlTree): XmlTree {
+  const version = attributeAt(tpm, "version", "backend") || "2.0";
+  const backend = treeOf("backend", { type: "emulator", version });
+  return treeOf("tpm", { model: tpm.attributes.model ?? "tpm-tis" }, [backend]);
 }

@@ -1,16 +1,29 @@
 /**
- * Reads the XML with which libvirt describes a domain. It knows what libvirt prints: elements, attributes and text, but no
- * document types. Each element has its line, for messages, and its place in the text, so that a part of it can be replaced.
+ * Reads and writes the XML with which libvirt describes a VM. Each element that was read has its line, for messages, and its
+ * place in the text. Written text has only elements, attributes and text, so every parser reads the same tree from it.
  */
 
+import {
+  parseXml as parseDocument,
+  XmlDocumentType,
+  XmlElement as XmlElementNode,
+  XmlError,
+  XmlText,
+} from "@rgrove/parse-xml";
 import { badSpec } from "../errors.ts";
 
-export type XmlElement = {
+export type XmlTree = {
   name: string;
   attributes: Readonly<Record<string, string>>;
-  children: readonly XmlElement[];
+  children: readonly XmlTree[];
   /** The element's own text, without its children. */
   text: string;
+  /** Only if the element has words beside its children: the text before each child, and after the last one. */
+  between?: readonly string[];
+};
+
+export type XmlElement = Omit<XmlTree, "children"> & {
+  children: readonly XmlElement[];
   /** The number of the line in which the element begins. `words` is the text of that line. */
   line: number;
   words: string;
@@ -20,68 +33,113 @@ export type XmlElement = {
 };
 
 const DEPTH_MAX = 32;
-const TOKEN =
-  /<!--[\s\S]*?-->|<\?[\s\S]*?\?>|<\/([\w:.-]+)\s*>|<([\w:.-]+)((?:\s+[\w:.-]+\s*=\s*(?:'[^'<]*'|"[^"<]*"))*)\s*(\/?)>|[^<]+/gy;
-const ATTRIBUTE = /([\w:.-]+)\s*=\s*(?:'([^']*)'|"([^"]*)")/g;
-const ENTITIES: Readonly<Record<string, string>> = { lt: "<", gt: ">", amp: "&", quot: '"', apos: "'" };
-
-type Open = XmlElement & { children: XmlElement[] };
+/** The parser copies the text for each carriage return. libvirt prints one only where a description has it. */
+const CARRIAGE_RETURNS_MAX = 2_000;
+const ESCAPES: Readonly<Record<string, string>> = {
+  "&": "&amp;",
+  "<": "&lt;",
+  ">": "&gt;",
+  "'": "&apos;",
+  "\t": "&#9;",
+  "\n": "&#10;",
+  "\r": "&#13;",
+};
 
 /** Returns the outermost element. Throws HYPERVISOR_BAD_SPEC. */
 export function parseXml(text: string): XmlElement {
-  const root: Open = {
-    name: "",
-    attributes: {},
-    children: [],
-    text: "",
-    line: 1,
-    words: "",
-    start: 0,
-    end: 0,
-  };
-  const open = [root];
-  let [line, lineStart, at] = [1, 0, 0];
-  while (at < text.length) {
-    TOKEN.lastIndex = at;
-    const token = TOKEN.exec(text);
-    const within = open.at(-1)!;
-    if (token === null || open.length > DEPTH_MAX)
-      throw badSpec("config", `its XML is wrong in line ${line}`);
-    const [whole, closed, name, attributes = "", isEmpty] = token;
-    const end = at + whole.length;
-    if (closed !== undefined) {
-      if (closed !== within.name) throw badSpec("config", `its XML is wrong in line ${line}: ${whole}`);
-      within.end = end;
-      open.pop();
-    } else if (name !== undefined) {
-      const words = text.slice(lineStart, text.indexOf("\n", at) >>> 0).trim();
-      const found: Open = {
-        name,
-        attributes: attributesOf(attributes),
-        children: [],
-        text: "",
-        line,
-        words,
-        start: at,
-        end,
-      };
-      within.children.push(found);
-      if (isEmpty === "") open.push(found);
-    } else if (!whole.startsWith("<")) within.text += plain(whole);
-    for (let next = whole.indexOf("\n"); next >= 0; next = whole.indexOf("\n", next + 1)) {
-      line++;
-      lineStart = at + next + 1;
+  const lines = text.split("\n");
+  let [line, nextLineStart, words] = [0, 0, ""];
+  const read = (node: XmlElementNode, depth: number): XmlElement => {
+    // Elements come in the order of the text, so the line only moves on.
+    for (; nextLineStart <= node.start; line++) {
+      nextLineStart += lines[line]!.length + 1;
+      words = lines[line]!.trim();
     }
-    at = end;
-  }
-  const [first, ...others] = root.children;
-  if (first === undefined || others.length > 0 || open.length !== 1)
-    throw badSpec("config", "its XML is not complete");
-  return first;
+    if (depth > DEPTH_MAX) throw badSpec("config", `its XML is nested too deeply in line ${line}`);
+    const place = { line, words, start: node.start, end: Math.min(node.end, text.length) };
+    const children: XmlElement[] = [];
+    const between = [""];
+    for (const child of node.children) {
+      if (child instanceof XmlText) between[children.length] += child.text;
+      if (!(child instanceof XmlElementNode)) continue;
+      children.push(read(child, depth + 1));
+      between.push("");
+    }
+    const own = between.join("");
+    const isMixed = children.length > 0 && own.trim() !== "";
+    const attributes = { ...node.attributes };
+    return { name: node.name, attributes, children, text: own, ...(isMixed && { between }), ...place };
+  };
+  return read(rootOf(text), 1);
 }
 
+function rootOf(text: string): XmlElementNode {
+  if (text.split("\r").length > CARRIAGE_RETURNS_MAX)
+    throw badSpec("config", `its XML has more than ${CARRIAGE_RETURNS_MAX} carriage returns`);
+  try {
+    const { root, children } = parseDocument(text, { includeOffsets: true, preserveDocumentType: true });
+    if (root !== null && !children.some((node) => node instanceof XmlDocumentType)) return root;
+  } catch (error) {
+    // The parser calls itself for each level, until the stack is full.
+    if (error instanceof RangeError) throw badSpec("config", "its XML is nested too deeply");
+    if (error instanceof XmlError) throw badSpec("config", `its XML is wrong in line ${error.line}`);
+    throw error;
+  }
+  throw badSpec("config", "its XML has a document type, which libvirt never writes");
+}
+
+/** Returns the tree as text, laid out as libvirt does it. */
+export function writeXml(tree: XmlTree): string {
+  return `${written(tree, "")}\n`;
+}
+
+function written({ name, attributes, children, text, between }: XmlTree, indent: string): string {
+  const pairs = Object.entries(attributes).map(([key, value]) => ` ${key}='${escaped(value)}'`);
+  const open = `<${name}${pairs.join("")}`;
+  if (children.length === 0) return text === "" ? `${open}/>` : `${open}>${escapedText(text)}</${name}>`;
+  const gaps = between?.map(escapedText) ?? [...children.map(() => `\n${indent}  `), `\n${indent}`];
+  const inner = children.map((child, index) => gaps[index] + written(child, `${indent}  `));
+  return `${open}>${inner.join("")}${gaps.at(-1)}</${name}>`;
+}
+
+function escaped(value: string): string {
+  return value.replaceAll(/[&<>'\t\n\r]/g, (sign) => ESCAPES[sign]!);
+}
+
+function escapedText(text: string): string {
+  return text.replaceAll(/[&<>\r]/g, (sign) => ESCAPES[sign]!);
+}
+
+/** Makes an element with text, or with children. */
+export function treeOf(
+  name: string,
+  attributes: XmlTree["attributes"] = {},
+  content: string | readonly XmlTree[] = "",
+): XmlTree {
+  if (typeof content === "string") return { name, attributes, children: [], text: content };
+  return { name, attributes, children: content, text: "" };
+}
+
+/** Returns the tree in which `change` has replaced each descendant at the path `names`, by no element or by several. */
+export function changedAt(
+  tree: XmlTree,
+  [name, ...more]: readonly string[],
+  change: (element: XmlTree) => XmlTree | readonly XmlTree[],
+): XmlTree {
+  const children = tree.children.flatMap((child) => {
+    if (child.name !== name) return child;
+    return more.length === 0 ? change(child) : changedAt(child, more, change);
+  });
+  return treeOf(tree.name, tree.attributes, children);
+}
+
+type Parent<Child> = { name: string; children: readonly Child[] };
+
 /** Returns the descendants of `element` at the path `names`, such as `devices`, `disk`. */
-export function elementsAt(element: XmlElement, ...names: readonly string[]): readonly XmlElement[] {
+export function elementsAt<Tree extends Parent<Tree>>(
+  element: Tree,
+  ...names: readonly string[]
+): readonly Tree[] {
   const [name, ...more] = names;
   if (name === undefined) return [element];
   return element.children
@@ -90,43 +148,20 @@ export function elementsAt(element: XmlElement, ...names: readonly string[]): re
 }
 
 /** Returns the text of the first element at the path `names`, or "". */
-export function textAt(element: XmlElement, ...names: readonly string[]): string {
+export function textAt(element: XmlTree, ...names: readonly string[]): string {
   return elementsAt(element, ...names)[0]?.text.trim() ?? "";
 }
 
 /** Returns an attribute of the first element at the path `names`, or "". */
-export function attributeAt(element: XmlElement, attribute: string, ...names: readonly string[]): string {
+export function attributeAt(element: XmlTree, attribute: string, ...names: readonly string[]): string {
   return elementsAt(element, ...names)[0]?.attributes[attribute] ?? "";
 }
 
-/** Replaces the elements in `text` by the given texts. */
+/** Replaces the elements in `text` by the given texts. Only for text that this host's libvirt has printed. */
 export function replaced(text: string, changes: readonly { element: XmlElement; by: string }[]): string {
   const inOrder = [...changes].sort((one, other) => other.element.start - one.element.start);
   return inOrder.reduce(
     (all, { element, by }) => all.slice(0, element.start) + by + all.slice(element.end),
     text,
   );
-}
-
-/** Escapes a value for an XML attribute in single quotes. */
-export function escaped(value: string): string {
-  const names: Record<string, string> = { "&": "&amp;", "<": "&lt;", ">": "&gt;", "'": "&apos;" };
-  return value.replaceAll(/[&<>']/g, (sign) => names[sign]!);
-}
-
-function attributesOf(text: string): Record<string, string> {
-  return Object.fromEntries(
-    [...text.matchAll(ATTRIBUTE)].map(([, name = "", single, double]) => [
-      name,
-      plain(single ?? double ?? ""),
-    ]),
-  );
-}
-
-function plain(text: string): string {
-  return text.replaceAll(/&(?:#x([0-9a-f]+)|#(\d+)|(\w+));/gi, (whole, hex, decimal, name) => {
-    if (name !== undefined) return ENTITIES[name] ?? whole;
-    const code = hex === undefined ? Number(decimal) : Number.parseInt(hex, 16);
-    return code <= 0x10ffff ? String.fromCodePoint(code) : whole;
-  });
 }

@@ -2,14 +2,18 @@ import { expect, test } from "vitest";
 import { endingWords } from "../../../node/cli/end.ts";
 import { buildProgram } from "../../../node/cli/main.ts";
 import { GROUPS, overview } from "../../../node/cli/overview.ts";
-import { runSojourn } from "./run-sojourn.ts";
 import { startTestDaemon } from "../api/test-daemon.ts";
+import { runSojourn } from "./run-sojourn.ts";
 
 test("the overview has every command once, in lines of at most 80 columns", async () => {
   const defined = (await buildProgram()).commands.map((command) => command.name());
   const listed = GROUPS.flatMap(({ commands }) => Object.keys(commands));
   expect(listed.toSorted()).toEqual([...defined, "help"].toSorted());
-  expect(overview().split("\n").filter((line) => line.length > 80)).toEqual([]);
+  expect(
+    overview()
+      .split("\n")
+      .filter((line) => line.length > 80),
+  ).toEqual([]);
   expect((await runSojourn(["--help"])).stdout).toBe(overview());
   expect((await runSojourn(["help", "stop"])).stdout).toMatch(/^Usage: sojourn stop/);
 });

@@ -15,6 +15,7 @@ import { join } from "node:path";
 import { afterAll, beforeAll, describe } from "vitest";
 import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
+import { EarlierStays } from "../../../../node/hypervisors/libvirt/earlier-stays.ts";
 import { Elsewhere, HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
@@ -91,6 +92,7 @@ function adapter(side: string, listen: NbdVbds["listen"], client: Libvirt): Hear
     sockets: new LibvirtSockets(client, listen, rootOf(side)),
     elsewhere: new Elsewhere(dataDir),
     states: new FirmwareStates(dataDir, rootOf(side)),
+    stays: new EarlierStays(dataDir),
     arriving: new Map(),
     endWindow: async () => undefined,
   });

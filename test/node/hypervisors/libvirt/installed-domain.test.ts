@@ -1,6 +1,6 @@
 /** Tests what two hosts do with a domain as `virt-install` makes it, on the recorded answers of two versions of libvirt. */
 
-import { existsSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { gzipSync } from "node:zlib";
@@ -13,6 +13,7 @@ import { Definitions } from "../../../../node/hypervisors/libvirt/definitions.ts
 import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { Elsewhere, elsewhereFolder } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { differencesHere, needsOf, tryHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
+import { LibvirtRestingDomains } from "../../../../node/hypervisors/libvirt/resting-domains.ts";
 import { surveyed } from "../../../../node/hypervisors/libvirt/survey.ts";
 import { cd, RecordedHost, VERSIONS } from "./recorded-host.ts";
 
@@ -36,6 +37,7 @@ function furnish(version: string): void {
   [here, there] = ["a", "b"].map((name) => {
     const host = new RecordedHost(join(folder, name), version, images);
     for (const file of [LOADER, "/usr/share/OVMF/OVMF_VARS_4M.fd"]) host.put(file, "firmware");
+    host.put("/usr/bin/qemu-system-x86_64", "");
     host.put(iso, cd("tools"));
     return host;
   }) as [RecordedHost, RecordedHost];
@@ -149,7 +151,7 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
       { text: expect.stringContaining("processor lacks"), isFatal: true },
       { text: expect.stringContaining("has 17 bytes, and the guest's has 8"), isFatal: true },
     ]);
-    expect(there.answer("hypervisor-cpu-compare.given")).toMatch(/^<cpu mode='custom'.*>EPYC<.*<feature /);
+    expect(there.answer("hypervisor-cpu-compare.given")).toMatch(/^<cpu mode='custom'.*>EPYC<.*<feature /s);
   });
 
   it("never counts as fitting the processor because libvirt refuses in another language, or does not answer", async () => {
@@ -177,6 +179,102 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
     there.disconnectAt("dominfo");
     await expect(definitionsOf(there).give({ ...spec, config }, { isNew: false })).rejects.toThrow("closed");
     expect(there.answer("asked")).not.toContain("define");
+  });
+});
+
+describe("the XML of an arriving VM", () => {
+  const ROOT_USER = "<seclabel type='static' model='dac' relabel='no'><label>+0:+0</label></seclabel>";
+
+  beforeEach(() => furnish("11.3"));
+
+  function edit(how: (xml: string) => string): void {
+    for (const name of ["dumpxml--inactive", "dumpxml--migratable"]) here.change(name, how);
+  }
+
+  it("reaches libvirt only as written text, also for its memory and its snapshots", async () => {
+    const config = JSON.parse(await survey());
+    const xml = config.xml.replace("</domain>", `<!-- theirs --><?theirs?>${ROOT_USER}</domain>`);
+    const snapshot = `<domainsnapshot><!-- theirs --><name>one</name>${xml}</domainsnapshot>`;
+    const snapshots = [{ xml: snapshot, isCurrent: true }];
+    const arrived = { ...spec, config: JSON.stringify({ ...config, xml, definition: xml, snapshots }) };
+    await definitionsOf(there).give(arrived, { isNew: true });
+    const inStream = await definitionsOf(there).settle(arrived, "xml");
+    for (const given of [inStream, there.answer("define.given"), there.answer("snapshot-create.given")]) {
+      expect(given).toContain(`<uuid>${uuid}</uuid>`);
+      expect(given).not.toMatch(/theirs|seclabel/);
+    }
+  });
+
+  it("has its labels and files again when it returns to its old disks, and only then", async () => {
+    const disk = spec.vbds[0]!.path!;
+    writeFileSync(disk, "blocks");
+    here.put("/srv/vars.fd", "variables");
+    const label = `${disk}'><seclabel model='dac' relabel='no'/></source>`;
+    edit((xml) =>
+      xml.replace(`${disk}'/>`, label).replace(NVRAM, "/srv/vars.fd").replace("</domain>", `${ROOT_USER}$&`),
+    );
+    await definitionsOf(there).give({ ...spec, config: await survey() }, { isNew: true });
+    await definitionsOf(here).take(uuid);
+    expect(there.answer("define.given")).not.toMatch(/seclabel|\/srv/);
+    for (const name of ["dumpxml--inactive", "dumpxml--migratable"])
+      there.change(name, () => there.answer("define.given"));
+    there.put(there.states.nvramOf(uuid), "their variables");
+    const returning = { ...spec, config: await survey(there) };
+    const given = async (vm: DomainSpec): Promise<string> => {
+      await definitionsOf(here).give(vm, { isNew: true });
+      return here.answer("define.given");
+    };
+    expect(await given(returning)).toMatch(
+      />\/srv\/vars.fd<.*<seclabel model='dac' relabel='no'\/>.*\+0:\+0/s,
+    );
+    expect(here.read("/srv/vars.fd")).toBe("their variables");
+    expect(await given({ ...returning, id: "another" })).not.toMatch(/seclabel|\/srv/);
+    // A source without a proof gets new files, and the old ones are kept beside them.
+    renameSync(disk, `${disk}.kept`);
+    writeFileSync(disk, "blocks");
+    expect(await given(returning)).not.toMatch(/seclabel|\/srv/);
+  });
+
+  it("is refused where the same XML was defined, unless that is what the VM left there", async () => {
+    const config = await survey();
+    there.change("list", () => `${uuid} web\n`);
+    const refusal = /has another VM web with its UUID.*virsh undefine web/;
+    await expect(tryHere(there, config)).rejects.toThrow(refusal);
+    await there.elsewhere.leaves(uuid, ["/images/old.img"]);
+    await expect(tryHere(there, config)).rejects.toThrow(refusal);
+    await there.elsewhere.leaves(uuid, [spec.vbds[0]!.path!]);
+    await tryHere(there, config);
+  });
+
+  it("replaces no VM that was defined after the check, as before a failover", async () => {
+    there.put(tpm, "the other VM's keys");
+    const folderOf = (id: string): DomainFolder => new DomainFolder({ runDir: there.root, id });
+    const resting = new LibvirtRestingDomains({ ...there, definitions: definitionsOf(there), folderOf });
+    const vbds = spec.vbds.map((vbd) => ({ ...vbd, path: join(there.imageFolder, vbd.name) }));
+    await expect(resting.arrives({ ...spec, config: await survey(), vbds })).rejects.toThrow(
+      "another VM web",
+    );
+    expect(there.read(tpm)).toBe("the other VM's keys");
+    expect(there.answer("asked")).not.toContain("define");
+  });
+
+  it("makes libvirt run no program that the source names, and the plan says so", async () => {
+    there.put("/usr/bin/qemu-nbd", "");
+    edit((xml) => xml.replace("qemu-system-x86_64", "qemu-nbd"));
+    const config = await survey();
+    await tryHere(there, config);
+    expect(there.answer("domcapabilities.given")).toBe("");
+    expect(await differencesHere(there, config, await needsOf(here, uuid))).toContainEqual({
+      text: "libvirt's default emulator runs it there, not /usr/bin/qemu-nbd",
+      isFatal: false,
+    });
+  });
+
+  it("takes the name of no interface of this host", async () => {
+    edit((xml) => xml.replace("<source network='default'/>", "$&<target dev='eth0'/>"));
+    await tryHere(there, await survey());
+    there.put("/sys/class/net/eth0", "");
+    await expect(tryHere(there, await survey())).rejects.toThrow("the free name eth0");
   });
 });
 

@@ -90,6 +90,7 @@ beforeEach(async () => {
     qmp: new LibvirtConnections(libvirt),
     sockets: new LibvirtSockets(libvirt, async () => {}, root),
     root,
+    stays: host.stays,
     arriving: new Map(),
     endWindow: async () => {},
   });
@@ -123,6 +124,7 @@ afterEach(async () => {
 
 async function putDisk(path: string): Promise<void> {
   disk = host.put(path.slice(host.root.length), Buffer.alloc(VBD.sizeBytes));
+  host.change("dumpxml--inactive", (xml) => xml.replace(/(?<=<source file=')[^']*/, path));
   await metadata.journal.commit({ vbds: [{ domain: ID, ...VBD, path, exportToken: "t" }] });
 }
 
@@ -224,6 +226,14 @@ test("a start ends a preserved crashed guest first, and leaves no paused guest i
   // The recorded host has no QEMU to connect to.
   await expect(hypervisor.start(spec)).rejects.toThrow();
   expect(asked("start", "destroy")).toEqual(["destroy", "start", "destroy"]);
+});
+
+test("another VM with the same UUID is neither started nor replaced", async () => {
+  host.change("dumpxml--inactive", (xml) => xml.replace(disk, "/srv/other.img"));
+  await expect(hypervisor.start(spec)).rejects.toThrow("has another VM web with its UUID");
+  await expect(hypervisor.migrateIn(spec)).rejects.toThrow("has another VM web with its UUID");
+  expect(asked("start", "define", "destroy")).toEqual([]);
+  expect(elsewhere.mayBeElsewhere(UUID)).toBe(false);
 });
 
 test("a domain with a qcow2 image does not start while it lacks blocks", async () => {

@@ -10,6 +10,7 @@ import { agentOf } from "../../../../node/data/quiesce/guest-agent.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
 import { askStatus } from "../../../../node/hypervisors/libvirt/domain-state.ts";
+import { EarlierStays } from "../../../../node/hypervisors/libvirt/earlier-stays.ts";
 import { Elsewhere } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
 import { differencesHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
@@ -79,6 +80,7 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       sockets,
       elsewhere: new Elsewhere(folder),
       states: new FirmwareStates(folder, root),
+      stays: new EarlierStays(folder),
       arriving: new Map(),
       onResume: (id) => resumed.push(id),
       endWindow: async () => undefined,
@@ -139,7 +141,13 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
   ])("knows whether a guest on the processor %s is refused", async (model, isFatal) => {
     const cpu = `<cpu mode='custom' match='exact'><model>${model}</model></cpu>`;
     const needs = JSON.stringify({ machine: MACHINE, cpu, isHostsCpu: true, hasGenid: false });
-    const differences = await differencesHere({ libvirt, imageFolder: "" }, spec.config, needs);
+    const host = {
+      libvirt,
+      elsewhere: new Elsewhere(folder),
+      stays: new EarlierStays(folder),
+      imageFolder: "",
+    };
+    const differences = await differencesHere(host, spec.config, needs);
     expect(differences.some((difference) => difference.isFatal)).toBe(isFatal);
   });
 

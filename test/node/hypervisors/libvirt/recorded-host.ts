@@ -15,6 +15,8 @@ import {
   writeFileSync,
 } from "node:fs";
 import { dirname, join } from "node:path";
+import { EarlierStays } from "../../../../node/hypervisors/libvirt/earlier-stays.ts";
+import { Elsewhere } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { ERROR_NUMBER, LibvirtError } from "../../../../node/hypervisors/libvirt/libvirt-error.ts";
@@ -46,6 +48,8 @@ export class RecordedHost {
   readonly server: StandInLibvirt;
   readonly libvirt: Libvirt;
   readonly states: FirmwareStates;
+  readonly stays: EarlierStays;
+  readonly elsewhere: Elsewhere;
   readonly imageFolder: string;
   readonly #answers: string;
   readonly #failures = new Map<string, LibvirtError>();
@@ -65,6 +69,8 @@ export class RecordedHost {
     Object.assign(this.server.handlers, this.#hostHandlers(version), this.#domainHandlers());
     this.libvirt = new Libvirt(this.socketFolder);
     this.states = new FirmwareStates(join(root, "data"), root);
+    this.stays = new EarlierStays(join(root, "data"));
+    this.elsewhere = new Elsewhere(join(root, "data"));
   }
 
   answer(name: string): string {
@@ -151,7 +157,12 @@ export class RecordedHost {
       CONNECT_GET_VERSION: () => [versionNumber(this.#ask("qemu-version") || "10.0.2")],
       CONNECT_GET_CAPABILITIES: () => [xdr.string(this.#ask("capabilities"))],
       CONNECT_GET_DOMAIN_CAPABILITIES: (values) => {
-        const [, , machine] = [values.optionalString(), values.optionalString(), values.optionalString()];
+        const [emulator, , machine] = [
+          values.optionalString(),
+          values.optionalString(),
+          values.optionalString(),
+        ];
+        this.put("answers/domcapabilities.given", emulator ?? "");
         const failure = machine === undefined ? undefined : this.#failures.get("domcapabilities --machine");
         if (failure !== undefined) throw failure;
         return [xdr.string(this.#ask("domcapabilities"))];
