@@ -4,8 +4,8 @@
  * away (drains them) when the host shuts down.
  *
  * systemd stops units in the reverse order of their start. So at a shutdown, the domains are drained while the daemon
- * still serves their virtual disks. Then the daemon ends, and xendomains finds no domain of Sojourn that it would
- * save.
+ * still serves their virtual disks. Then the daemon ends, and neither xendomains nor libvirt-guests finds a domain of
+ * Sojourn that it would save or shut down.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -30,6 +30,26 @@ export const SETTINGS_FILE = "/etc/default/sojourn";
 const XEN_UNITS = [
   ...["xen.service", "xenstored.service", "xen-init-dom0.service", "xenconsoled.service"],
   "xendomains.service",
+];
+/**
+ * At a shutdown, systemd ends libvirt's guests as soon as this target has stopped. It orders nothing unless it was
+ * started, which `libvirt-guests.service` does only where that is enabled.
+ */
+const GUESTS_TARGET = "virt-guest-shutdown.target";
+/** `libvirt-guests` shuts guests down or saves them. The others are libvirt's daemons: the single one, and the modular ones. */
+const LIBVIRT_UNITS = [
+  GUESTS_TARGET,
+  "libvirt-guests.service",
+  "libvirtd.service",
+  "virtqemud.service",
+  "virtnetworkd.service",
+  "virtstoraged.service",
+  "virtnodedevd.service",
+  "virtnwfilterd.service",
+  "virtsecretd.service",
+  "virtinterfaced.service",
+  "virtlogd.service",
+  "virtlockd.service",
 ];
 
 export function unitEntries(options: UnitOptions): HostEntry[] {
@@ -104,8 +124,10 @@ function domainsUnit({ program, dataDir }: UnitOptions): string {
 # UNDRAIN_OPTIONS= leaves those off that a power cut or a crash ended.
 [Unit]
 Description=Sojourn: this host's domains, ended in order before a shutdown and started again afterwards
-Wants=${DAEMON_UNIT}
+Wants=${DAEMON_UNIT} ${GUESTS_TARGET}
 After=${DAEMON_UNIT} ${XEN_UNITS.join(" ")}
+# At a shutdown libvirt works on, and ends no guest, until the domains are drained.
+After=${LIBVIRT_UNITS.join(" ")}
 # A host that is not set up yet has no domains, and no daemon to wait for.
 ConditionPathExists=${keyFile(dataDir).replaceAll("%", "%%")}
 

@@ -16,6 +16,23 @@ test("the daemon's systemd unit waits for the file systems of the data folder, a
   expect(unitText(DOMAINS_UNIT, "/srv/a 5%")).toMatch(/^ConditionPathExists=\/srv\/a 5%%\/host\.key$/m);
 });
 
+test("at a shutdown, libvirt and its guests are stopped only after the domains were drained", () => {
+  const named = (setting: string): string[] =>
+    [...unitText(DOMAINS_UNIT).matchAll(new RegExp(`^${setting}=(.*)$`, "gm"))].flatMap(([, units]) =>
+      units!.split(" "),
+    );
+  const daemons = ["libvirtd", "virtqemud", "virtnetworkd", "virtstoraged", "virtlogd", "virtlockd"];
+  expect(named("After")).toEqual(
+    expect.arrayContaining([
+      "libvirt-guests.service",
+      "virt-guest-shutdown.target",
+      ...daemons.map((name) => `${name}.service`),
+    ]),
+  );
+  // A target that was never started is not stopped either, and so orders nothing.
+  expect(named("Wants")).toContain("virt-guest-shutdown.target");
+});
+
 test("systemd starts the daemon again for as long as its address is missing, but not with a wrong configuration", () => {
   expect(unitText(DAEMON_UNIT)).toMatch(/^StartLimitIntervalSec=0$/m);
   const code = new NodeError("CONFIG_INVALID", { source: "config.json", issues: [] }).toBody().exitCode;
