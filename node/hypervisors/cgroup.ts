@@ -4,8 +4,9 @@
  */
 
 import { readFileSync } from "node:fs";
-import { mkdir, readdir, rmdir, writeFile } from "node:fs/promises";
+import { readdir, rmdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { makeFolder } from "../system/make-folder.ts";
 import { startTimeOf } from "./domain-folder.ts";
 
 /** For each file of the cgroup, such as `memory.max`: the value that is written to it. */
@@ -24,13 +25,14 @@ export async function limitProcess(
   const root = rootOfCgroups();
   if (root === undefined) throw new Error("this host has no cgroups of version 2");
   const parent = join(root, PARENT);
-  await mkdir(parent, { recursive: true });
+  // Programs that monitor the host read the cgroups as other users.
+  makeFolder(parent);
   await removeOld(parent);
   const controllers = [...new Set(Object.keys(limits).map(controllerOf))].map((one) => `+${one}`);
   for (const folder of [root, parent])
     await writeFile(join(folder, "cgroup.subtree_control"), controllers.join(" "));
   const own = join(parent, `${name}.${pid}`);
-  await mkdir(own);
+  makeFolder(own);
   for (const [file, value] of Object.entries(limits)) await writeFile(join(own, file), value);
   await writeFile(join(own, "cgroup.procs"), String(pid));
 }

@@ -46,6 +46,8 @@ function main(): void {
     .opts<Options>();
   const architecture = ARCHITECTURES[process.arch];
   if (architecture === undefined) throw new Error(`there is no Node for Debian on ${process.arch}`);
+  // The files have the same modes on the host as here, where every user has to be able to read them.
+  process.umask(0o022);
   const work = mkdtempSync(join(tmpdir(), "sojourn-deb-"));
   try {
     const tree = join(work, "tree");

@@ -4,8 +4,9 @@
  */
 
 import { createHash } from "node:crypto";
-import { chmodSync, lstatSync, mkdirSync, readFileSync, renameSync, writeFileSync } from "node:fs";
+import { chmodSync, lstatSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
+import { makeFolder } from "./make-folder.ts";
 
 export const MARK = "Written by Sojourn; changes are overwritten.";
 
@@ -29,7 +30,7 @@ export function fileState(path: string, { text, mode }: { text: string; mode: nu
  * `fileState` first.
  */
 export function writeMarked(path: string, { text, mode }: { text: string; mode: number }): void {
-  mkdirSync(dirname(path), { recursive: true });
+  makeFolder(dirname(path));
   writeFileSync(`${path}.new`, text, { mode });
   // Set the mode again, because the umask may have removed permissions.
   chmodSync(`${path}.new`, mode);

@@ -4,18 +4,10 @@
  * nothing is changed.
  */
 
-import {
-  lstatSync,
-  mkdirSync,
-  readdirSync,
-  readFileSync,
-  readlinkSync,
-  rmdirSync,
-  rmSync,
-  symlinkSync,
-} from "node:fs";
+import { lstatSync, readdirSync, readFileSync, readlinkSync, rmdirSync, rmSync, symlinkSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { NodeError } from "../../errors/errors.ts";
+import { makeFolder } from "../../system/make-folder.ts";
 import { fileState, MARK, writeMarked } from "../../system/marked-file.ts";
 import { isAsWritten } from "./released-files.ts";
 
@@ -81,9 +73,9 @@ export function takeSteps(steps: readonly PlannedStep[], root: string): void {
     if (action === "leave") continue;
     if (action === "remove") entry.kind === "folder" ? rmdirSync(path) : rmSync(path);
     else if (entry.kind === "file") writeMarked(path, entry);
-    else if (entry.kind === "folder") mkdirSync(path, { recursive: true, mode: entry.mode });
+    else if (entry.kind === "folder") makeFolder(path, entry.mode);
     else {
-      mkdirSync(dirname(path), { recursive: true });
+      makeFolder(dirname(path));
       symlinkSync(entry.target, path);
     }
   }
