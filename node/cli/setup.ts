@@ -63,7 +63,7 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
       "say what this host is to be set up for: --service, --libvirt, or --xen before Xen is installed",
     );
   const { stepsToSetUp, stepsToUndo, takeSteps } = await import("./setup/host-entries.ts");
-  const { hookEntry, reloadLibvirt } = await import("./setup/libvirt.ts");
+  const { hookEntry, installedHook, reloadLibvirt, wantedHook } = await import("./setup/libvirt.ts");
   const { hasXen, packagedDataFolder, planRemoval, planSetup } = await import("./setup/plan.ts");
   const root = resolve(options.root);
   const hasPackage = isPackaged(root);
@@ -75,7 +75,8 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
   const unit = { program: hasPackage ? [PACKAGED_PROGRAM] : programOf(options), dataDir };
   const isHost = options.xen === true || options.service === true;
   const own = options.undo || !isHost ? [] : await planSetup(unit, { root, forXen });
-  const hook = options.libvirt && !options.undo ? stepsToSetUp([hookEntry(dataDir)], root) : [];
+  const hooks = () => (options.libvirt ? [wantedHook(dataDir, root)] : installedHook(dataDir, root));
+  const hook = options.undo ? [] : stepsToSetUp(hooks(), root);
   const removal = () => (isHost ? planRemoval(unit, root) : stepsToUndo([hookEntry(dataDir)], root));
   const steps = options.undo ? removal() : [...own, ...hook];
   const isNothing = steps.every(({ action }) => action === "leave");
@@ -84,7 +85,7 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
     root === THIS_HOST && !isNothing && (isHost || !options.undo)
       ? commandsOf(options, isHost && forXen && !hasPackage)
       : { before: [], after: [] };
-  if (root === THIS_HOST && hook.length > 0) commands.after.push(...reloadLibvirt());
+  if (root === THIS_HOST && options.libvirt && hook.length > 0) commands.after.push(...reloadLibvirt());
   if (!options.json) process.stdout.write(formatSteps(steps, [...commands.before, ...commands.after]));
   const isDone = !isNothing && (options.yes === true || (await isConfirmed(options)));
   if (isDone) {

@@ -23,6 +23,7 @@ import { type Finding, RUN_TIMEOUT_MS, type Run, run } from "./finding.ts";
 import { examineHypervisors, SYSTEM_PATHS } from "./hypervisors.ts";
 import { examineKeptMemory, examineLeftOver } from "./left-over.ts";
 import { examineLibvirt } from "./libvirt.ts";
+import { examineSelinux } from "./selinux.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
 import { examineVirtualHost } from "./virtual-host.ts";
@@ -48,7 +49,7 @@ export async function examineHost(
     Promise.all([
       examineHypervisors(config, { run, paths: SYSTEM_PATHS }),
       examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir) }),
-    ]).then((findings) => findings.flat()),
+    ]).then((findings) => [...findings.flat(), ...examineSelinux("/")]),
     examineDom0({ xl: config.xen.xl, ...unit }, { run, root: "/" }),
     examineStorage({ dataDir, metadataFolder: paths.metadata }).then(async (found) => {
       const leftOver = await examineLeftOver(config.api.socketPath);

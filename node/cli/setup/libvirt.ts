@@ -1,9 +1,18 @@
 /** `setup --libvirt` installs libvirt's hook. The hook keeps a domain from running on two hosts. */
 
-import { existsSync, readdirSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { elsewhereFolder, HOOK_PATH, hookText } from "../../hypervisors/libvirt/elsewhere.ts";
+import {
+  elsewhereFolder,
+  folderLine,
+  HOOK_PATH,
+  hasHook,
+  hookText,
+} from "../../hypervisors/libvirt/elsewhere.ts";
+import { enforcesSelinux, SELINUX_REASON, SELINUX_REMEDY } from "../../hypervisors/libvirt/selinux.ts";
+import { marksFolder } from "../../hypervisors/marks.ts";
 import { MARK } from "../../system/marked-file.ts";
+import { UsageError } from "../output.ts";
 import type { HostEntry } from "./host-entries.ts";
 
 const SERVICES = ["libvirtd", "virtqemud"];
@@ -11,6 +20,31 @@ const SERVICES = ["libvirtd", "virtqemud"];
 export function hookEntry(dataDir: string): HostEntry {
   const what = "libvirt starts no domain here that is on another host";
   return { kind: "file", path: HOOK_PATH, text: hookText(dataDir, MARK), mode: 0o755, what };
+}
+
+/**
+ * Returns the hook if this host has it already, for this data folder: `setup --service`, and so each update of the
+ * package, renews it.
+ */
+export function installedHook(dataDir: string, root: string): HostEntry[] {
+  if (!hasHook(root) || wouldOnlyHarm(dataDir, root)) return [];
+  const text = readFileSync(join(root, HOOK_PATH), "utf8");
+  return text.includes(MARK) && text.includes(`\n${folderLine(dataDir)}\n`) ? [hookEntry(dataDir)] : [];
+}
+
+/** Returns the hook for `setup --libvirt`. Throws a UsageError where it would only keep other domains from starting. */
+export function wantedHook(dataDir: string, root: string): HostEntry {
+  if (wouldOnlyHarm(dataDir, root)) throw new UsageError(`${SELINUX_REASON}; ${SELINUX_REMEDY}`);
+  return hookEntry(dataDir);
+}
+
+/**
+ * SELinux may keep the hook from the data folder, and the hook then lets no domain start. That is the lesser harm only
+ * on a host where it has had a domain to guard.
+ */
+function wouldOnlyHarm(dataDir: string, root: string): boolean {
+  const lists = [elsewhereFolder(dataDir), marksFolder(dataDir)];
+  return enforcesSelinux(root) && !lists.some((folder) => existsSync(join(root, folder)));
 }
 
 /** Returns the UUIDs of libvirt's domains that have left this host, and that the hook keeps from starting here. */

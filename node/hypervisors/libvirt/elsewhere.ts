@@ -13,6 +13,7 @@ import { mkdir, open, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { startTimeOf } from "../domain-folder.ts";
 import { guardedLines } from "../libvirt-starts.ts";
+import { marksFolder } from "../marks.ts";
 import { parseLibvirtConfig } from "./config.ts";
 
 export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
@@ -135,6 +136,36 @@ export function hasHook(root = "/"): boolean {
   return existsSync(join(root, HOOK_PATH));
 }
 
+/** Returns the line of the hook that names its data folder. It is the same in every version of the hook. */
+export function folderLine(dataDir: string): string {
+  return `folder=${shellQuoted(elsewhereFolder(dataDir))}`;
+}
+
+/**
+ * Returns the lines with which the hook refuses every domain while it cannot read its files, because any domain may be
+ * named there. Files that do not exist name none, unless they are on a file system that is not mounted.
+ */
+function readableLines(dataDir: string): string {
+  return `cannot_tell() {
+  echo "Sojourn cannot tell whether $1 runs on another host, so it does not start here: $2. Mend that, or delete $0 if no domain of this host has ever been Sojourn's" >&2
+  exit 1
+}
+why=$(LC_ALL=C grep -rc '' "$folder" ${shellQuoted(marksFolder(dataDir))} 2>&1 >/dev/null | grep -v -m 1 'No such file')
+[ -z "$why" ] || cannot_tell "$1" "\${why#grep: }"
+above=$folder
+while [ -n "$above" ] && [ ! -e "$folder" ]; do
+  [ -L "$above" ] && [ ! -e "$above" ] && cannot_tell "$1" "the link $above leads nowhere"
+  if findmnt --fstab --mountpoint "$above" >/dev/null 2>&1 && ! mountpoint -q "$above"; then
+    cannot_tell "$1" "$above is not mounted"
+  fi
+  above=\${above%/*}
+done`;
+}
+
+function shellQuoted(text: string): string {
+  return `'${text.replaceAll("'", "'\\''")}'`;
+}
+
 /**
  * Returns the hook. It refuses only at "prepare", which comes before each start: if it refused at "restore", libvirt 11 would
  * delete the domain's saved memory. It must not call libvirt, which waits for it.
@@ -144,9 +175,10 @@ export function hookText(dataDir: string, mark: string): string {
 # ${mark}
 # libvirt runs this before it starts a domain. No domain starts that is on another host now, and none on old copies of its
 # disks. The files in this folder name them; Sojourn's daemon writes them, and need not run.
-folder='${elsewhereFolder(dataDir).replaceAll("'", "'\\''")}'
+${folderLine(dataDir)}
 case $2 in prepare | migrate) ;; *) exit 0 ;; esac
 xml=$(cat)
+${readableLines(dataDir)}
 arrives=
 for file in "$folder"/*-*; do
   case $file in *.new) continue ;; esac

@@ -49,6 +49,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
+import { settingsUnlessSelinux } from "./selinux.ts";
 import type { LibvirtSockets } from "./sockets.ts";
 import { checkHere, surveyed } from "./survey.ts";
 
@@ -96,7 +97,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly freeMemoryBytes = undefined;
   readonly resizeVbds = undefined;
   readonly rename = undefined;
-  readonly newSettings = (config: string): string => config;
+  readonly newSettings = (config: string): string => settingsUnlessSelinux(config);
   readonly takesQcow2 = (): boolean => true;
   readonly #parts: LibvirtHypervisorOptions;
   readonly #leases = new Map<string, Promise<QmpLease>>();

@@ -1,10 +1,10 @@
 /** Tests the hook with which libvirt refuses domains that are on another host. It runs as libvirt runs it. */
 
 import { spawnSync } from "node:child_process";
-import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
 import { Elsewhere, elsewhereFolder, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { withPermit } from "../../../../node/hypervisors/libvirt-starts.ts";
 import { marksFolder, removeMark, writeMark } from "../../../../node/hypervisors/marks.ts";
@@ -39,6 +39,48 @@ describe("libvirt's hook", () => {
     expect(elsewhere.all()).toEqual([]);
     await elsewhere.isHere(UUID);
     expect(start(UUID, DISK)).toBe("");
+  });
+
+  /** Starts a domain while the hook lacks root's right to read everything, as under SELinux. */
+  function startConfined(): string {
+    const user = process.getuid?.() === 0 ? { uid: 65534, gid: 65534 } : {};
+    const { status, stderr } = spawnSync(join(folder, "hook"), ["vm", "prepare", "begin", "-"], {
+      input: `<domain><uuid>${UUID}</uuid></domain>`,
+      ...user,
+    });
+    expect(status === 0, String(stderr)).toBe(String(stderr) === "");
+    return String(stderr);
+  }
+
+  it.each(["libvirt", "libvirt/elsewhere", `libvirt/elsewhere/${OTHER}`, "leases", `leases/${OTHER}`])(
+    "lets no domain start while it may not read %s",
+    async (path) => {
+      await elsewhere.leaves(OTHER, [DISK]);
+      await writeMark(folder, OTHER, { hypervisor: "libvirt", uuid: OTHER });
+      spawnSync("chmod", ["-R", "a+rX", folder]);
+      expect(startConfined()).toBe("");
+      chmodSync(join(folder, path), 0);
+      const refusal = startConfined();
+      chmodSync(join(folder, path), 0o755);
+      expect(refusal).toMatch(/cannot tell whether vm runs on another host.*: Permission denied/);
+    },
+  );
+
+  // findmnt takes another fstab only from root.
+  it.skipIf(process.getuid?.() !== 0)("lets no domain start while the data folder is not mounted", () => {
+    const fstab = join(folder, "fstab");
+    writeFileSync(fstab, `/dev/none ${folder.replaceAll(" ", "\\040")} ext4 nofail 0 0\n`);
+    vi.stubEnv("LIBMOUNT_FSTAB", fstab);
+    const refusal = start(UUID, DISK);
+    vi.unstubAllEnvs();
+    expect(refusal).toContain(`${folder} is not mounted`);
+  });
+
+  it("lets no domain start while the data folder is a link to nowhere", () => {
+    writeFileSync(join(folder, "hook"), hookText(join(folder, "data"), "a mark"));
+    expect(start(UUID, DISK)).toBe("");
+    symlinkSync("/no/such/disk", join(folder, "data"));
+    expect(start(UUID, DISK)).toContain("data leads nowhere");
   });
 
   it("lets every domain start on a host that no domain has left", () => {
