@@ -15,6 +15,7 @@ import { join, resolve } from "node:path";
 import type { Api, ApiMethod, MemberRow } from "../node/contract/api.ts";
 import type { CallOptions } from "../node/contract/client.ts";
 import { CheckedClient } from "./checked-client.ts";
+import { asUnit } from "./daemon-unit.ts";
 import { type Build, commandLine, environmentOf } from "./executable.ts";
 import { editConfig, type HostPlan, initHost, invite, joinHost, type Ports } from "./forming.ts";
 import { freePorts } from "./free-ports.ts";
@@ -280,7 +281,7 @@ export class ClusterHost {
     const log = openSync(this.logPath, "a", 0o600);
     const logStart = statSync(this.logPath).size;
     try {
-      const [command = "", ...args] = commandLine(["up", "--data-dir", this.dataDir], this.#how);
+      const [command = "", ...args] = asUnit(commandLine(["up", "--data-dir", this.dataDir], this.#how));
       this.#child = spawn(command, args, {
         stdio: ["ignore", log, log],
         // The daemon gets a process group of its own. So Ctrl-C in a terminal reaches only this process, and killing

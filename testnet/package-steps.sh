@@ -11,7 +11,9 @@ fail() { echo "package: $*" >&2; exit 1; }
 apt_get() { apt-get "$@" </dev/null >/tmp/apt.log 2>&1; }
 install() { apt_get install -y --no-install-recommends --allow-downgrades "/packages/$1.deb" || { cat /tmp/apt.log; fail "apt does not install the $1 version"; }; }
 up() { # [OPTION…]
-  sojourn up "$@" 2>/tmp/up.log &
+  # With the umask, environment and limits of the package's unit, as systemd would start it.
+  settings=$(sed -n 's/^UMask=/umask /p; s/^Environment=/export /p; s/^LimitNOFILE=\(.*\)/ulimit -n \1 || true/p' /usr/lib/systemd/system/sojourn.service)
+  (eval "$settings"; exec sojourn up "$@") 2>/tmp/up.log &
   DAEMON=$!
   until sojourn hosts >/dev/null 2>&1; do kill -0 "$DAEMON" || { cat /tmp/up.log; fail "the daemon ended"; }; sleep 0.2; done
 }

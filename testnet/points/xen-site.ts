@@ -2,7 +2,7 @@
 
 import { writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
-import { insist, untilOnXen } from "../xen/shell.ts";
+import { insist, untilOnHost } from "../nested-host.ts";
 import { DAEMON_LOG, type XenCluster } from "../xen/xen-cluster.ts";
 import { DATA_DIR, type XenHost } from "../xen/xen-host.ts";
 import type { Site } from "./site.ts";
@@ -13,7 +13,7 @@ const CARRIED = "/tmp/carried";
 
 export function xenSite(cluster: XenCluster, say: (what: string) => void): Site<XenHost> {
   const died = (host: XenHost): Promise<unknown> =>
-    untilOnXen(`the daemon of ${host.name} dies`, async () => !(await cluster.isUp(host)));
+    untilOnHost(`the daemon of ${host.name} dies`, async () => !(await cluster.isUp(host)));
   return {
     hosts: cluster.hosts as [XenHost, XenHost],
     folder: cluster.folder,
@@ -47,7 +47,7 @@ export function xenSite(cluster: XenCluster, say: (what: string) => void): Site<
       await host.must(`xl destroy ${DOMAIN}`);
     },
     link: async (how) => (how === "cut" ? cluster.network.cut() : cluster.network.mend()),
-    until: untilOnXen,
+    until: untilOnHost,
     formed: () => cluster.formed(),
     complain: () => cluster.complain(),
     stop: () => cluster.stop(),

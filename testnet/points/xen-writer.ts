@@ -2,10 +2,10 @@
 
 import { readFile } from "node:fs/promises";
 import { basename } from "node:path";
+import { untilOnHost } from "../nested-host.ts";
 import { xenImages } from "../xen/dom0-image.ts";
 import { KERNEL_ARGUMENTS } from "../xen/guest-domain.ts";
 import { XEN_CACHE, xenPackages } from "../xen/packages.ts";
-import { untilOnXen } from "../xen/shell.ts";
 import { XenCluster } from "../xen/xen-cluster.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "../xen/xen-host.ts";
 import { BOOTED, checkDisks, databaseArchive, makeDisks, stepsOf } from "./database.ts";
@@ -62,7 +62,7 @@ export async function xenWriter(
     },
     async booted(host) {
       let line: string | undefined;
-      await untilOnXen("the guest boots", async () => {
+      await untilOnHost("the guest boots", async () => {
         line = BOOTED.exec((await host.run(`cat ${consoles}; echo`)).output)?.[1];
         return line !== undefined;
       });

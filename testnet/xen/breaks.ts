@@ -4,8 +4,9 @@
  */
 
 import type { FaultPoint } from "../../node/system/fault-points.ts";
+import { untilOnHost } from "../nested-host.ts";
 import { pause } from "../waiting.ts";
-import { untilOnXen, writeLines } from "./shell.ts";
+import { writeLines } from "./shell.ts";
 import { DAEMON_LOG, type XenCluster } from "./xen-cluster.ts";
 import type { XenHost } from "./xen-host.ts";
 
@@ -196,5 +197,5 @@ async function stallAt(host: XenHost, point: FaultPoint, migrate: () => Promise<
 }
 
 async function reached(what: string, look: () => Promise<boolean>): Promise<void> {
-  await untilOnXen(what, look, { timeoutMs: REACHED_MS });
+  await untilOnHost(what, look, { timeoutMs: REACHED_MS });
 }

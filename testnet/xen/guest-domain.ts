@@ -1,6 +1,6 @@
 /** Creates the domains of `npm run xen` on their first host, with Sojourn or from an xl configuration. */
 
-import { makeVolume } from "./debian-host.ts";
+import { makeVolume } from "../nested-host.ts";
 import { untilItWorks, writeLines } from "./shell.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
 import { type GuestType, isJourney, type XenRunOptions } from "./xen-options.ts";

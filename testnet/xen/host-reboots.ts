@@ -3,8 +3,9 @@
  * is typed on a host meanwhile: its units end the domains, and start those that can start.
  */
 
+import { hasBooted } from "../nested-host.ts";
 import { type Check, check } from "../tour-checks.ts";
-import { BYSTANDERS, hasBooted } from "./debian-host.ts";
+import { BYSTANDERS } from "./debian-host.ts";
 import { makeBroken } from "./guest-domain.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import { consolesOf, type XenHost } from "./xen-host.ts";

@@ -5,11 +5,11 @@
 
 import type { DomainDetail } from "../../node/contract/api.ts";
 import type { Beats } from "../beats.ts";
+import { type Answer, insist } from "../nested-host.ts";
 import { type Check, check } from "../tour-checks.ts";
 import { pause, until } from "../waiting.ts";
-import { insist } from "./shell.ts";
 import { WITNESS, type XenCluster } from "./xen-cluster.ts";
-import { type Answer, consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
+import { consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
 import type { XenRun } from "./xen-run.ts";
 
 /** An emulated host needs half a minute to start the fuse. */

@@ -4,8 +4,8 @@
  */
 
 import { randomUUID } from "node:crypto";
+import { insist, untilOnHost } from "../nested-host.ts";
 import { type Check, check } from "../tour-checks.ts";
-import { insist, untilOnXen } from "./shell.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import { DATA_DIR, type XenHost } from "./xen-host.ts";
 import type { XenRun } from "./xen-run.ts";
@@ -26,7 +26,7 @@ export async function tryCopy(
   const keeper = cluster.hosts.find((host) => host !== owner)!;
   say(`${domain} is protected on ${keeper.name}`);
   await insist(say, () => owner.call("protect", { domain, host: keeper.name, everyMs: 60_000 }));
-  await untilOnXen("the first point arrives", async () => {
+  await untilOnHost("the first point arrives", async () => {
     const copies = await owner.call("points", { domain });
     return copies.some(({ point }) => point !== undefined);
   });
@@ -59,10 +59,10 @@ async function loseDaemon(cluster: XenCluster, host: XenHost, domain: string): P
   await cluster.kill9(host);
   await trial.catch(() => undefined);
   // A domain whose disks do not answer stays in the list, without its name.
-  await untilOnXen("the trial ends", async () => !(await host.must("xl list")).includes("-trial-"));
+  await untilOnHost("the trial ends", async () => !(await host.must("xl list")).includes("-trial-"));
   await cluster.up(host);
   // The daemon may answer before it has removed all. The marker goes last.
-  await untilOnXen("the daemon removes the trial", async () => !(await remainsOn(host)).includes("/try-"));
+  await untilOnHost("the daemon removes the trial", async () => !(await remainsOn(host)).includes("/try-"));
   return remainsOn(host);
 }
 

@@ -3,8 +3,9 @@
  * host, which gets the package and reboots. The domains run all the time.
  */
 
+import { hasBooted } from "../nested-host.ts";
 import { type Check, check } from "../tour-checks.ts";
-import { hasBooted, INSTALL } from "./debian-host.ts";
+import { INSTALL } from "./debian-host.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import type { XenHost } from "./xen-host.ts";
 

@@ -3,21 +3,20 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { unitSettings } from "../daemon-unit.ts";
 import { freePorts } from "../free-ports.ts";
+import { type Answer, SLOW_HOST_SETTINGS, untilOnHost } from "../nested-host.ts";
 import { pause } from "../waiting.ts";
 import { prepareDebian, startBystanders } from "./debian-host.ts";
 import type { XenImages } from "./dom0-image.ts";
-import { untilOnXen } from "./shell.ts";
 import { Switch } from "./switch.ts";
-import { type Answer, consolesOf, DATA_DIR, XenHost } from "./xen-host.ts";
+import { consolesOf, DATA_DIR, XenHost } from "./xen-host.ts";
 
 export const DAEMON_LOG = "/var/log/sojourn.log";
 /** Finds the daemon among a nested host's processes. */
 const DAEMON = "sojourn.* up --data-dir";
 const SETTINGS = {
-  // Emulated hosts are about fifty times slower than real ones, so the daemons need longer time limits.
-  migration: { freezeTimeoutMs: 240_000, stallTimeoutMs: 180_000 },
-  membership: { timings: "wan" },
+  ...SLOW_HOST_SETTINGS,
   // Allow fault points, which are places in the code where a test can cause a failure. Some cases kill the daemons
   // there.
   faults: true,
@@ -25,7 +24,7 @@ const SETTINGS = {
 /** The command that starts the daemon, for each system of the hosts. */
 const START = {
   debian: "systemctl start sojourn",
-  minimal: `setsid sojourn up --data-dir ${DATA_DIR} >>${DAEMON_LOG} 2>&1 & disown`,
+  minimal: `(${unitSettings()} exec setsid sojourn up --data-dir ${DATA_DIR}) >>${DAEMON_LOG} 2>&1 & disown`,
 };
 const GUEST_MEMORY_MIB = 220;
 const DOM0_MEMORY_MIB = 760;
@@ -153,7 +152,7 @@ export class XenCluster {
   /** Resolves when every host believes that all others are alive. */
   async formed(): Promise<void> {
     for (const host of this.members) {
-      await untilOnXen(`${host.name} finds the others`, async () => {
+      await untilOnHost(`${host.name} finds the others`, async () => {
         const rows = await host.call("members", {});
         return rows.filter(({ state }) => state === "alive").length >= this.members.length;
       });
@@ -168,7 +167,7 @@ export class XenCluster {
     const ups = `grep -c '"daemon is up"' ${DAEMON_LOG} 2>/dev/null || true`;
     const before = Number(await host.must(ups));
     await host.must(START[host.isDebian ? "debian" : "minimal"]);
-    await untilOnXen("it is up", async () => {
+    await untilOnHost("it is up", async () => {
       if (Number(await host.must(ups)) > before) return true;
       if (!(await this.isUp(host))) throw new Error("it has ended");
       return false;

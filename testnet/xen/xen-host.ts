@@ -16,6 +16,7 @@ import { join } from "node:path";
 import { buffer } from "node:stream/consumers";
 import type { Api, ApiMethod } from "../../node/contract/api.ts";
 import { type CallOptions, ControlClient } from "../../node/contract/client.ts";
+import type { Answer } from "../nested-host.ts";
 import { pause, within } from "../waiting.ts";
 import type { XenImages } from "./dom0-image.ts";
 import { makeSystemDisk } from "./system-disk.ts";
@@ -48,8 +49,6 @@ export type XenHostOptions = {
   /** Runs dom0 as a PVH domain. Its system calls do not pass through Xen, which costs an emulated PV dom0 most of its time. */
   hasPvhDom0?: boolean;
 };
-
-export type Answer = { code: number; output: string };
 
 /** The daemon's data folder on every host. */
 export const DATA_DIR = "/var/lib/sojourn";

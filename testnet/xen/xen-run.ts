@@ -5,12 +5,12 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { DomainDetail, HopReport } from "../../node/contract/api.ts";
+import { untilOnHost } from "../nested-host.ts";
 import { type FioFigures, figuresOf, fioCommand } from "../qemu/guest-fio.ts";
 import { type Check, check } from "../tour-checks.ts";
 import type { Hop } from "../tour-options.ts";
 import { BREAKS } from "./breaks.ts";
 import { GUEST_GROUP, GUEST_VOLUME_BYTES, type Guest, guestOf, makeDomain } from "./guest-domain.ts";
-import { untilOnXen } from "./shell.ts";
 import { checkSnapshot } from "./snapshot.ts";
 import { silenceOf } from "./stages.ts";
 import { daemonLog, type XenCluster } from "./xen-cluster.ts";
@@ -197,7 +197,7 @@ export class XenRun {
       Number((await host.run(`xl domid ${this.guest.name} 2>/dev/null`)).output);
     const before = await domid();
     await this.#asks(host, "reboot", "unmounted");
-    await untilOnXen(
+    await untilOnHost(
       "the guest comes back from its reboot",
       async () => ![0, before].includes(await domid()),
     );
@@ -307,7 +307,7 @@ export class XenRun {
       running = await this.#domains();
       return running.join() === `${host}:${this.guest.name}` ? host : undefined;
     };
-    return untilOnXen("the domain settles", look).catch((error: Error) => {
+    return untilOnHost("the domain settles", look).catch((error: Error) => {
       throw new Error(`${error.message}; in Xen ${running.join(", ")}; said ${[...said].join("; ")}`);
     });
   }
@@ -320,7 +320,7 @@ export class XenRun {
     const host = this.#cluster.host(last);
     this.#say("the guest powers off");
     const { errors = Number.NaN } = await this.#asks(host, "halt", "unmounted");
-    await untilOnXen("the guest is off", async () => (await this.#show(host)).state !== "running");
+    await untilOnHost("the guest is off", async () => (await this.#show(host)).state !== "running");
     const { id } = await this.#show(host);
     const { vbds, file } = await host.call("release", { domain: this.guest.name });
     this.#say("xl boots the domain without Sojourn");
@@ -450,7 +450,7 @@ export class XenRun {
       if (found === undefined && text.includes("Kernel panic")) throw new Error("the guest has crashed");
       return found;
     };
-    return untilOnXen(`the guest says "${type}"`, look).catch((error: Error) => {
+    return untilOnHost(`the guest says "${type}"`, look).catch((error: Error) => {
       throw new Error(`${error.message}: ${text.slice(-1000)}`);
     });
   }
