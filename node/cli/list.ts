@@ -92,5 +92,6 @@ function formatState(row: DomainRow): string {
 export function formatReplica({ hostName, dirtyBlocks, ageSeconds }: ReplicaSummary): string {
   if (dirtyBlocks !== undefined) return `${hostName} ${formatSize(dirtyBlocks * BLOCK_SIZE_BYTES)}`;
   if (ageSeconds === undefined) return `${hostName} ?`;
-  return `${hostName} ${formatSeconds(Math.max(1, Math.ceil(ageSeconds / 60)) * 60)} old`;
+  const rounded = ageSeconds < 60 ? Math.max(1, Math.ceil(ageSeconds)) : Math.ceil(ageSeconds / 60) * 60;
+  return `${hostName} ${formatSeconds(rounded)} old`;
 }

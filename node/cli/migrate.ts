@@ -66,7 +66,7 @@ export function addMigrate(program: Command): void {
     )
     .option(
       "--drop-points",
-      "give up the older points that the destination keeps of the domain (see `protect --keep`)",
+      "give up the older points on the destination, instead of setting them aside (see `protect --keep`)",
     )
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(

@@ -19,10 +19,28 @@ export const PROTECTION_ERRORS = {
         : `${host} has no point ${point} of ${domain}; it has ${points.slice(0, 5).join(", ")}${points.length > 5 ? " and older ones" : ""}`,
     ({ domain }) => `${toType`sojourn points ${domain}`} lists the points of all hosts`,
   ),
-  POINTS_KEPT: entry<{ domain: string; host: string; what: string }>(
+  POINT_CHANGED: entry<{
+    domain: string;
+    host: string;
+    point: string;
+    path?: string;
+    way: "repair" | "name" | "adopt";
+  }>(
     1,
-    "The destination keeps older points of the domain, which a migration would destroy.",
-    ({ domain, host, what }) => `${host} keeps ${what} of ${domain}, which would be lost`,
-    ({ domain, host }) => `${toType`sojourn migrate ${domain} ${host} --drop-points`} gives that up`,
+    "Another program has written to the replica, so it is not the recovery point any more.",
+    ({ domain, host, point, path }) =>
+      `another program has changed ${path ?? "the replica"} on ${host}, so that is not point ${point} of ${domain} any more`,
+    ({ domain, host, point, way }) =>
+      way === "repair"
+        ? `the next point repairs the replica, and ${toType`sojourn protect ${domain} --on ${host}`} on the VM's host asks for one`
+        : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} takes the disks as they are`,
+  ),
+  POINTS_KEPT: entry<{ domain: string; host: string; what: string; reason?: string }>(
+    1,
+    "The destination has no room to set aside the VM's older points, which a migration would destroy.",
+    ({ domain, host, what, reason }) =>
+      `${host} keeps ${what} of ${domain}, which would be lost${reason === undefined ? "" : `, and cannot set that aside: ${reason}`}`,
+    ({ domain, host }) =>
+      `make room on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} gives that up`,
   ),
 };

@@ -15,6 +15,8 @@ const HeldPoint = z.object({
   ownEndUntilMs: z.exactOptional(z.number().min(0).max(8e15)),
   /** The domain was set back to a state before this point. The point is then also kept until `ownEndUntilMs`. */
   isLaterState: z.exactOptional(z.literal(true)),
+  /** Another program has written to the replica, so the point is not as the VM's disks were. */
+  isChanged: z.exactOptional(z.literal(true)),
 });
 export type HeldPoint = z.infer<typeof HeldPoint>;
 
@@ -23,5 +25,9 @@ export const HeldPoints = z.object({
   points: z.array(HeldPoint).max(2 * KEEP_MAX),
   /** The name of the newest point, if the copy is identical to it. */
   exact: z.exactOptional(PointName),
+  /** Points that were set aside when the VM came to run on this host. They can be read until `untilMs`, but not adopted. */
+  setAside: z.exactOptional(
+    z.array(HeldPoint.extend({ untilMs: z.number().min(0).max(8e15) })).max(4 * KEEP_MAX),
+  ),
 });
 export type HeldPoints = z.infer<typeof HeldPoints>;

@@ -4,7 +4,14 @@ import type { Reserve } from "../../storage/files/free-space.ts";
 import type { TrialSchedule } from "../../storage/metadata/trial-record.ts";
 
 /** The point (snapshot) that a backup or trial reads. `point` is its name, such as `7.412`; `name` is the domain's. */
-export type ReadPoint = { domain: string; name: string; point: string; atMs: number };
+export type ReadPoint = {
+  domain: string;
+  name: string;
+  point: string;
+  atMs: number;
+  /** Another program has, or may have, changed the point's disks. */
+  warning?: string;
+};
 
 /**
  * A request for a backup. `id`: the backup's id, which the caller chooses. `domain`: the VM's id. `since` and `sinceAtMs`:

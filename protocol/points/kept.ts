@@ -55,3 +55,11 @@ export function wantedOf<S extends State>(
     ownEndUntilMs === undefined ? left-- > 0 : nowMs < ownEndUntilMs,
   );
 }
+
+/** Returns the states that would be lost for good if a guest ran on the copy, the newest first. */
+export function preciousOf<S extends State>(
+  { keep, newest, older }: { keep: number; newest: S; older: readonly S[] },
+  nowMs: number,
+): S[] {
+  return [...(nowMs < (newest.ownEndUntilMs ?? 0) ? [newest] : []), ...wantedOf(older, { keep, nowMs })];
+}

@@ -21,6 +21,8 @@ export const HeldState = z.strictObject({
   ownEndUntilMs: z.exactOptional(z.number().min(0)),
   /** Set if the domain's host has lost this point: it went back to an earlier state, as after a restore from a backup. */
   isLaterState: z.exactOptional(z.literal(true)),
+  /** Set if another program has written to the copy while it had this state, which therefore has that program's changes. */
+  isChanged: z.exactOptional(z.literal(true)),
 });
 export type HeldState = z.infer<typeof HeldState>;
 

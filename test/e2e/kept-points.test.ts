@@ -1,5 +1,7 @@
 /** Tests a domain that three hosts protect by default: older points, an adoption from one, and the protection afterwards. */
 
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
 import { afterEach, expect, test } from "vitest";
 import type { Protection, RecoverReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
@@ -36,10 +38,13 @@ test("a new domain is protected by default, goes on from an older point, and the
     "gamma",
   ]);
   const planned = await alpha.call("plan", { domain: "web" });
-  expect(planned[0]).toMatchObject({
-    refusal: expect.stringContaining("--drop-points"),
-    protection: { keep: 30 },
-  });
+  expect(planned[0]).toMatchObject({ protection: { keep: 30 } });
+  expect(planned[0]).not.toHaveProperty("refusal");
+  // The owner publishes the age of a replica only now and then. Beta knows that of its own.
+  const { replicas } = await beta.call("show", { domain: "web" });
+  const newest = (await beta.call("points", { domain: "web" })).find(({ hostName }) => hostName === "beta");
+  const listedSeconds = replicas.find(({ hostName }) => hostName === "beta")!.ageSeconds!;
+  expect(listedSeconds).toBeLessThan(newest!.point!.ageSeconds + 15);
   await refusal(alpha, ["protect", "web", "--on", "beta", "--quiesce"], "GUEST_AGENT");
 
   // The guest lives on, as after a loss of the network.
@@ -57,8 +62,6 @@ test("a new domain is protected by default, goes on from an older point, and the
   expect(onAlpha).toMatchObject({ name: expect.stringMatching(/^1\./), ownEndUntil: expect.any(String) });
   expect((await alpha.call("show", { domain: "web" })).advice).toContain(`as point ${onAlpha?.name}`);
 
-  const { message } = await refusal(beta, ["migrate", "web", "gamma"], "MIGRATION_REFUSED");
-  expect(message).toContain("sojourn migrate web gamma --drop-points");
   expect(await sojournJson(beta, "migrate", "web", "gamma", "--drop-points")).toMatchObject({
     rung: "bitmaps",
   });
@@ -71,6 +74,26 @@ test("a new domain is protected by default, goes on from an older point, and the
     "alpha 30",
     "beta 30",
   ]);
+  const keptOn = async (host: ClusterHost) =>
+    (await host.call("points", { domain: "web" })).find(({ hostName }) => hostName === host.name)?.kept ?? [];
+  expect(await keptOn(gamma)).toEqual([]);
+
+  // The domain moves back to the host that it was taken from, whose own end and older points stay readable.
+  const backUp = async (name: string): Promise<Buffer> => {
+    const folder = join(alpha.dataDir, "..", name);
+    await sojournJson(alpha, "backup", "web", "--point", onAlpha!.name, "--to", folder);
+    return readFileSync(join(folder, "root.raw"));
+  };
+  const ownEnd = await backUp("before");
+  await sojournJson(gamma, "migrate", "web", "alpha");
+  await expectUnharmed(alpha, "web");
+  expect((await keptOn(alpha)).at(-1)).toMatchObject({
+    name: onAlpha!.name,
+    setAsideUntil: expect.any(String),
+  });
+  expect((await backUp("after")).equals(ownEnd)).toBe(true);
+  expect((await sojourn(alpha, "purge", "web")).stdout).toMatch(/deleted .*points-/);
+  expect(await keptOn(alpha)).toEqual([]);
 }, 600_000);
 
 test.skipIf(whyMissing("de56945") !== undefined)(

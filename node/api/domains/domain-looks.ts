@@ -5,6 +5,7 @@
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { copiesOf, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow, ReplicaSummary } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
@@ -41,6 +42,7 @@ export async function looksOf(
   const known = records.map(({ id, owner }) =>
     copiesOf(replicas.get(id) ?? [], protections.get(id) ?? []).filter(({ host }) => host !== owner),
   );
+  const withPoints = new Set((await metadata.points.list()).map(({ domain }) => domain));
   const asked = records.map((record, index) => {
     const generations = known[index]!.map(({ generation }) => generation);
     // Ask what the copies lack only for this host's own domains: no other host can tell.
@@ -57,7 +59,10 @@ export async function looksOf(
       const { host, isPoint = false } = copy;
       return { host, isPoint, summary: summaryOf(parts, copy, isPoint ? undefined : look?.lacking[at]) };
     });
-    const fresh = freshCopies(parts, look);
+    const fresh = [
+      ...freshCopies(parts, look),
+      ...(withPoints.has(record.id) ? await ownPoint(parts, record) : []),
+    ];
     const copies = [...fresh, ...left.filter(({ host }) => fresh.every((copy) => copy.host !== host))];
     const isSaidHere = record.owner === self || placements.view(record.id)?.claim.host === self;
     const older = isSaidHere ? await olderRow(parts, record) : {};
@@ -74,6 +79,16 @@ function freshCopies(parts: ApiParts, look: DomainLook | undefined): SeenDomain[
     const replica = { host, generation: point.generation, updatedAt: point.atMs };
     return [{ host, isPoint: true, summary: summaryOf(parts, replica, blocks) }];
   });
+}
+
+/** Returns this host's own replica if it is at a recovery point. The VM's host publishes its age only now and then. */
+async function ownPoint(parts: ApiParts, { id: domain, owner }: DomainRecord): Promise<SeenDomain["copies"]> {
+  const { metadata, self: host } = parts;
+  const point =
+    owner === host ? undefined : (await presentPoint(metadata, { domain, self: host }))?.whole?.point;
+  if (point === undefined) return [];
+  const replica = { host, generation: point.generation, updatedAt: point.atMs };
+  return [{ host, isPoint: true, summary: summaryOf(parts, replica, undefined) }];
 }
 
 /** If the data process cannot answer, returns the states in the journal, with the reason. */

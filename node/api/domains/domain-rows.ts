@@ -1,7 +1,7 @@
 /** Lists the domains that this host has or has heard of, in the form that the control API returns. */
 
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import type { DomainRow, DomainRowState, MigrationSummary } from "../../contract/api.ts";
+import type { DomainRow, DomainRowState, MigrationSummary, ReplicaSummary } from "../../contract/api.ts";
 import type { DomainView } from "../../control/placement/host-placements.ts";
 import type { DomainLook } from "../../ipc/data-side.ts";
 import { revocationOf } from "../cluster/member-rows.ts";
@@ -104,7 +104,9 @@ export function domainRow(parts: ApiParts, { record, look: seen, copies, older }
     vbds: record.vbds,
     // Only the domain's host knows how many writes each replica (copy on another host) lacks. If the domain is on
     // another host, use the record that this other host has published.
-    replicas: isPlaced ? placedReplicas(parts, placement) : copies.map(({ summary }) => summary),
+    replicas: isPlaced
+      ? withOwnPoint(placedReplicas(parts, placement), copies, self)
+      : copies.map(({ summary }) => summary),
     ...(isMine && seen?.protection && { protection: protections(parts, seen.protection) }),
     ...(migration !== undefined && { migration }),
     ...(seen?.restarting && { restarting: true }),
@@ -117,6 +119,18 @@ export function domainRow(parts: ApiParts, { record, look: seen, copies, older }
     seenBy: isPlaced ? placement.hostName : hostName,
     ageSeconds: isPlaced ? placedAgeSeconds(parts, placement) : 0,
   });
+}
+
+/** Replaces what the VM's host has published about this host's replica by the recovery point that is here. */
+function withOwnPoint(
+  published: readonly ReplicaSummary[],
+  copies: SeenDomain["copies"],
+  self: string,
+): readonly ReplicaSummary[] {
+  const own = copies.find(({ host, isPoint }) => host === self && isPoint)?.summary;
+  return own === undefined
+    ? published
+    : [own, ...published.filter(({ hostName }) => hostName !== own.hostName)];
 }
 
 function ownState(record: DomainRecord, seen: DomainLook | undefined): DomainRowState {

@@ -7,7 +7,7 @@ import { untilAborted } from "../../../storage/turns.ts";
 import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { HeldPoint } from "../../ipc/held-points.ts";
+import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { pointOf, protections, ratesText } from "./protection-rows.ts";
@@ -69,7 +69,9 @@ async function protect(
           `${hostName} will fall behind: ${ratesText(outrun.writtenBytesPerSecond, outrun.sentBytesPerSecond)}; a longer --every sends less`,
         ]),
     ...((schedule.keep ?? 1) > 1
-      ? [`if ${name} ever runs on ${hostName}, the older points there are lost`]
+      ? [
+          `a move of ${name} to ${hostName} first sets the older points there aside, in a second copy of its disks; a failover loses them`,
+        ]
       : []),
   ];
   return { domain, name, protection: await protectionOf(parts, domain), ...(notes.length > 0 && { notes }) };
@@ -109,14 +111,17 @@ async function points(parts: ApiParts, query: string): Promise<Api["points"]["re
   );
   const withKept = (row: Protection): Protection => {
     const found = held.get(row.host);
-    return found === undefined ? row : { ...row, kept: found.map(keptOf) };
+    return found === undefined
+      ? row
+      : { ...row, kept: [...found.points, ...(found.setAside ?? [])].map(keptOf) };
   };
   const others = hosts.flatMap(({ host, hostName }): Protection[] => {
-    const [newest] = held.get(host) ?? [];
+    const { points: [newest] = [], setAside } = held.get(host) ?? {};
+    if (scheduled.some((row) => row.host === host)) return [];
     // Skip copies that a migration left behind (`.end`): `sojourn replicas` lists those.
-    if (newest === undefined || newest.name.endsWith(".end") || scheduled.some((row) => row.host === host))
-      return [];
-    return [{ host, hostName, point: pointOf(newest) }];
+    if (newest !== undefined && !newest.name.endsWith(".end"))
+      return [{ host, hostName, point: pointOf(newest) }];
+    return setAside === undefined ? [] : [{ host, hostName }];
   });
   if (!isMine && others.length === 0) await domainHere(parts, query);
   return [...scheduled, ...others].map(withKept);
@@ -126,16 +131,12 @@ async function points(parts: ApiParts, query: string): Promise<Api["points"]["re
  * Asks a host which points of the domain it keeps. Returns undefined if it does not answer, or runs an earlier
  * version.
  */
-async function heldBy(
-  parts: ApiParts,
-  host: string,
-  domain: string,
-): Promise<readonly HeldPoint[] | undefined> {
-  if (host === parts.self) return (await parts.data().replication.heldPoints(domain)).points;
+async function heldBy(parts: ApiParts, host: string, domain: string): Promise<HeldPoints | undefined> {
+  if (host === parts.self) return parts.data().replication.heldPoints(domain);
   if (parts.membership.view(host)?.status === "dead") return undefined;
   const signal = AbortSignal.timeout(ASKED_MS);
   const asked = parts.peers.ask(host).then((asker) => asker.points(domain, signal));
-  return (await untilAborted(asked, signal).catch(() => undefined))?.points;
+  return untilAborted(asked, signal).catch(() => undefined);
 }
 
 function keptOf({
@@ -143,14 +144,18 @@ function keptOf({
   isFrozen,
   ownEndUntilMs,
   isLaterState,
+  isChanged,
+  untilMs,
   ...point
-}: HeldPoint): NonNullable<Protection["kept"]>[number] {
+}: HeldPoint & { untilMs?: number }): NonNullable<Protection["kept"]>[number] {
   const until = ownEndUntilMs === undefined ? undefined : new Date(ownEndUntilMs).toISOString();
   return {
     ...pointOf(point),
     bytes,
     isFrozen,
     ...(until !== undefined && (isLaterState ? { laterStateUntil: until } : { ownEndUntil: until })),
+    ...(untilMs !== undefined && { setAsideUntil: new Date(untilMs).toISOString() }),
+    ...(isChanged && { isChanged }),
   };
 }
 

@@ -41,7 +41,9 @@ function lateText(look: ProtectionLook): string | undefined {
   if (problem !== undefined) return problem;
   const left = leftBytes === undefined ? "" : `, with ${formatSize(leftBytes)} left`;
   if (point === undefined) return `the first copy is being made${left}`;
-  if (behindBytes === undefined || sentBytesPerSecond === undefined)
+  const writtenBytesPerSecond = ((behindBytes ?? 0) * 1000) / ageMs;
+  // The rates are only the reason if the link needs most of an interval for what the guest writes in one.
+  if (sentBytesPerSecond === undefined || writtenBytesPerSecond < sentBytesPerSecond / 2)
     return `the next point takes longer than that${left}`;
-  return `${ratesText((behindBytes * 1000) / ageMs, sentBytesPerSecond)}${left}`;
+  return `${ratesText(writtenBytesPerSecond, sentBytesPerSecond)}${left}`;
 }

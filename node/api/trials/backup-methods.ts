@@ -20,8 +20,13 @@ export function backupHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
       const isReplica = record !== undefined && record.owner !== parts.self;
       const age = isNewest && (isReplica ? await replicaAge(parts, record) : { isCurrent: true });
       const { backups } = parts.data();
-      const served = await backups.begin({ ...wish, domain, ...(since !== undefined && baseOf(since)) });
-      const backup = { ...backupOf(served), ...age };
+      const { warning, ...served } = await backups.begin({
+        ...wish,
+        domain,
+        ...(since !== undefined && baseOf(since)),
+      });
+      const backup: Backup = { ...backupOf(served), ...age };
+      if (warning !== undefined) backup.notes = [warning, ...(backup.notes ?? [])];
       const reason = await endingWith(signal, {
         end: () => backups.end(wish.id),
         work: () => {

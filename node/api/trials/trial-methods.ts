@@ -89,13 +89,14 @@ async function tryHere(
   const { hostName } = parts;
   const { trials } = parts.data();
   const isFar = caller.kind === "host";
-  const { atMs, consoleSocket, ...point } = await trials.begin({
+  const { atMs, consoleSocket, warning, ...point } = await trials.begin({
     ...(isFar && { forMs: FAR_TRIAL_MS }),
     ...wish,
   });
   if (signal.aborted) await trials.end(wish.id);
   const begun = { ...point, takenAt: new Date(atMs).toISOString(), hostName };
   emit({ ...begun, text: "", ...(consoleSocket !== undefined && !isFar && { consoleSocket }) });
+  if (warning !== undefined) emit({ ...begun, text: `sojourn: ${warning}\n` });
   for (;;) {
     const { text, outcome } = await trials.news(wish.id);
     if (text !== "") emit({ ...begun, text });

@@ -18,6 +18,10 @@ const KeptPoint = Point.extend({
   laterStateUntil: Time.describe(
     "only for the last point before the domain's host went back to an earlier state: until when it is kept",
   ).exactOptional(),
+  setAsideUntil: Time.describe(
+    "only for a point that was set aside when the VM came to run on the host: until when it is kept",
+  ).exactOptional(),
+  isChanged: z.boolean().describe("true if another program has written to the point's disks").exactOptional(),
 });
 
 export const Protection = z.strictObject({

@@ -23,6 +23,7 @@ import type { BackupSide, BackupWish, ServedPoint } from "../../ipc/reader-side.
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
+import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
 import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
@@ -37,6 +38,7 @@ export type BackupsParts = CopyInstantParts &
     metadata: Metadata;
     domains: Pick<HostDomains, "hypervisor" | "promptly" | "mine" | "survey" | "fit">;
     marks: BackupMarks;
+    points: Pick<IncomingPoints, "held">;
     room: Pick<ReceptionRoom, "reserves">;
     /** True while a migration of the domain to or from this host is not over. */
     isMoving(domain: string): boolean;
@@ -47,6 +49,7 @@ const SOCKET = /^backup-[0-9a-f]{8}$/;
 export class Backups implements BackupSide {
   readonly #parts: BackupsParts;
   readonly #open = new Readings<Reading<string | undefined>>();
+  readonly #instants = new WeakMap<Reading<string | undefined>, Instant>();
 
   constructor(parts: BackupsParts) {
     this.#parts = parts;
@@ -69,6 +72,7 @@ export class Backups implements BackupSide {
     return this.#open.add(wish.id, backup, async () => {
       const { instant, source } = await this.#instantOf(wish, (reason) => backup.end(reason));
       backup.defer(() => instant.close());
+      this.#instants.set(backup, instant);
       const changed =
         instant.changed ?? instant.vbds.map(({ store }) => BlockBitmap.full(blockCountOf(store.sizeBytes)));
       const socketPath = await this.#serve(backup, instant, changed);
@@ -80,6 +84,7 @@ export class Backups implements BackupSide {
         atMs: instant.atMs,
         source,
         socketPath,
+        ...(instant.warning !== undefined && { warning: instant.warning }),
         ...(instant.changed && { since: wish.since! }),
         // The name of a replica's point begins with its generation.
         generation: source === "copy" ? Number.parseInt(instant.name, 10) : instant.domain.generation,
@@ -106,7 +111,10 @@ export class Backups implements BackupSide {
   }
 
   async end(id: string): Promise<void> {
-    await this.#open.get(id)?.end(undefined);
+    const backup = this.#open.get(id);
+    const checked = backup && this.#instants.get(backup)?.refuseChanged?.();
+    const problem = await checked?.then(() => undefined, messageOf);
+    await backup?.end(problem);
   }
 
   async #instantOf(
@@ -123,14 +131,15 @@ export class Backups implements BackupSide {
     const entries = await metadata.journal.list();
     const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
     if (isMoving(id) || isArriving) refuse("the domain migrates", "try again when the migration is over");
-    if (domain.owner !== self)
+    const { setAside = [] } = point === undefined ? {} : await this.#parts.points.held(id);
+    if (domain.owner !== self || setAside.some(({ name }) => name === point))
       return {
         instant: await copyInstant(this.#parts, id, { point, since, sinceAtMs, onEnd, marks }),
         source: "copy",
       };
     if (point !== undefined)
       refuse(
-        "the domain's own host keeps no earlier points",
+        setAside.length === 0 ? "the domain's own host keeps no earlier points" : `it has no point ${point}`,
         "leave out --point, or type this on the host with the copy",
       );
     const present = await this.#present(domain).catch((error: unknown) => {

@@ -10,7 +10,7 @@ import type { PinnedPoint } from "../replication/point-pins.ts";
 import { type BackupMarks, type BasePoint, isBase } from "./backup-marks.ts";
 import type { Instant, InstantWish } from "./instant.ts";
 
-export type CopyInstantParts = { points: Pick<IncomingPoints, "list" | "pin"> };
+export type CopyInstantParts = { points: Pick<IncomingPoints, "list" | "pin" | "pinSetAside"> };
 
 /** `sinceAtMs`: when the point `since` was taken. */
 type CopyWish = InstantWish & {
@@ -28,7 +28,8 @@ export async function copyInstant(
   domain: string,
   { point, since: sinceName, sinceAtMs, onEnd, marks }: CopyWish,
 ): Promise<Instant> {
-  const pinned = await points.pin(domain, { ...(point !== undefined && { point }), onEnd });
+  const setAside = await points.pinSetAside(domain, { point, onEnd });
+  const pinned = setAside ?? (await points.pin(domain, { ...(point !== undefined && { point }), onEnd }));
   const vbds: Instant["vbds"][number][] = [];
   const close = async (): Promise<void> => {
     await Promise.all(vbds.map(({ store }) => store.close()));
@@ -39,7 +40,18 @@ export async function copyInstant(
       const way = { segments: () => vbd.segments(), rollBacks: () => pinned.rollBacks };
       vbds.push({ name: vbd.name, store: new PointView(openCopy(vbd, { readOnly: true }), way) });
     }
-    const { name, atMs } = pinned;
+    const { name, atMs, warning } = pinned;
+    const instant = {
+      name,
+      atMs,
+      domain: pinned.domain,
+      vbds,
+      warning,
+      refuseChanged: () => pinned.refuseChanged(),
+      close,
+    };
+    // A point that was set aside is not connected to the replica's undo logs, so its changes are not known.
+    if (setAside !== undefined) return instant;
     const known = [...(await points.list(domain)), ...((await marks?.points(domain)) ?? [])];
     const since = sinceName === undefined ? undefined : baseOf({ name: sinceName, atMs: sinceAtMs }, known);
     const newest = async (): Promise<{ name: string; atMs: number } | undefined> =>
@@ -48,7 +60,7 @@ export async function copyInstant(
       pinned.vbds.map((vbd) => changedBlocks(vbd.segments(), vbd.sizeBytes));
     const marked = await marks?.mark(domain, { name, atMs, vbds: pinned.vbds, newest, overwritten }, since);
     const changed = (since === undefined ? undefined : await sinceKept(points, pinned, since)) ?? marked;
-    return { name, atMs, domain: pinned.domain, vbds, ...(changed && { changed }), close };
+    return { ...instant, ...(changed && { changed }) };
   } catch (error) {
     await close();
     throw error;

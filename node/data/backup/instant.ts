@@ -12,6 +12,10 @@ export type Instant = {
   vbds: readonly { name: string; store: BlockStore }[];
   /** Per vbd: the blocks that may have changed since the instant `InstantWish.since`. Absent if they are not known. */
   changed?: readonly BlockBitmap[];
+  /** What the user must be told: another program has, or may have, changed the disks. */
+  warning?: string | undefined;
+  /** Call this when all is read. Rejects if another program has written to a replica meanwhile. */
+  refuseChanged?(): Promise<void>;
   /** Idempotent. */
   close(): Promise<void>;
 };

@@ -8,7 +8,7 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
-import { removeUndoLogs } from "./undo-files.ts";
+import { removeUndoLogs, setAsideFolders } from "./undo-files.ts";
 
 export type PurgeParts = {
   metadata: Metadata;
@@ -61,6 +61,7 @@ export async function removeDomain(
   }
   await rm(paths.keptMemory(id), { force: true });
   await removeUndoLogs(paths, id);
+  for (const points of await setAsideFolders(paths, id)) await rm(points, { recursive: true, force: true });
   const aside = await readdir(folder).catch(() => []);
   if (aside.length === 0) await rm(folder, { recursive: true, force: true });
   await metadata.domains.remove(id, { sync: true });

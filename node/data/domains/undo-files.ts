@@ -19,6 +19,21 @@ export async function removeUndoLogs(
   }
 }
 
+/** How the name of a folder with recovery points that were set aside begins (`replication/set-aside.ts`). */
+export const SET_ASIDE_PREFIX = "points-";
+
+/** Returns the VM's folders with recovery points that were set aside. */
+export async function setAsideFolders(
+  paths: Pick<HostPaths, "domainFolder">,
+  domain: string,
+): Promise<string[]> {
+  const folder = paths.domainFolder(domain);
+  // A disk's name may begin alike, but its files have a suffix.
+  const pattern = new RegExp(`^${SET_ASIDE_PREFIX}[0-9a-f-]{36}$`);
+  const names = await readdir(folder).catch(() => []);
+  return names.filter((name) => pattern.test(name)).map((name) => join(folder, name));
+}
+
 /** Rethrows all errors but that of a damaged undo log. */
 export function unlessDamaged(error: unknown): undefined {
   if (!(error instanceof StorageError) || error.code !== "STORAGE_CORRUPT") throw error;

@@ -46,6 +46,18 @@ export async function seemsUnchanged({ path, identity }: VbdRecord): Promise<boo
 }
 
 /**
+ * Whether the vbd's data has changed for certain. Unlike `seemsUnchanged`, ignores changes of the inode alone, such as
+ * those of `chown`, `ln` or `cp -a`.
+ */
+export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean> {
+  if (identity === undefined) return false;
+  const before = identity as unknown as FileIdentity;
+  const { ctimeNs, inode, device } = before;
+  const after = { ...(await asFarAs(before, path)), ctimeNs, inode, device };
+  return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
+}
+
+/**
  * Returns the present identity of the file or device, to be compared with an earlier one. If a device was enlarged
  * since then, only its earlier part counts. Enlarging a device needs no writes, so the kernel's count of writes to it
  * still shows whether its data has changed.

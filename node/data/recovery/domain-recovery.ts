@@ -26,7 +26,7 @@ import { type TestimonyParts, testimonyOf } from "./testimony.ts";
 export type DomainRecoveryParts = TestimonyParts & {
   hostName: string;
   migrations: Migrations;
-  points: Pick<IncomingPoints, "fromWhole" | "goBackTo">;
+  points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
   protections: Pick<Protections, "without" | "ownEnd">;
   clock: Clock;
   log: Log;
@@ -149,6 +149,8 @@ export class DomainRecovery {
         reason: `${because}; it cannot be adopted: ${adoption.refused}`,
       });
     }
+    const choice = { point: named, isFailover: votes.election !== undefined };
+    const notes = adoption.from === "replica" ? await this.#parts.points.beforeAdoption(found, choice) : [];
     const point = (await this.#chosen(id, adoption.from, named, whole))?.point;
     await migrations.forsake(id);
     const { generation } = adoption;
@@ -193,7 +195,9 @@ export class DomainRecovery {
     this.#parts.changed(id);
     log.warn("a domain was adopted", { domain: id, generation, ...facts });
     const asOf = point === undefined ? "" : `, as of ${timeOfPoint(point)},`;
-    return { did: `adopted from its ${adoption.from}${asOf} as generation ${generation}` };
+    return {
+      did: [`adopted from its ${adoption.from}${asOf} as generation ${generation}`, ...notes].join("; "),
+    };
   }
 
   async #do(

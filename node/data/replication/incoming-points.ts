@@ -5,22 +5,27 @@ import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import type { Point, SourceMessage } from "../../../protocol/messages.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../network/network.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
 import { HAS_ZSTD } from "../transfer/packing/zstd.ts";
 import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
+import { foreignWriteOf } from "./foreign-writes.ts";
 import { KeptPoints } from "./kept-points.ts";
-import { leftOverPoints, unscheduled } from "./left-over-points.ts";
+import { discardReplica, leftOverPoints, unwantedOf } from "./left-over-points.ts";
 import { pointCodec, say, senderMessages } from "./point-link.ts";
 import type { PinnedPoint, PinWish } from "./point-pins.ts";
-import { PointReception, type ReceptionParts } from "./point-reception.ts";
+import { PointReception, type ReceptionParts, takeSchedules } from "./point-reception.ts";
+import { SetAsidePoints } from "./set-aside.ts";
 import { keepTerms } from "./terms.ts";
 
 export type IncomingPointsParts = Omit<ReceptionParts, "kept"> & {
+  domains: Pick<HostDomains, "hypervisor">;
   /** True while a migration of the domain to or from this host is not over. */
   isMoving(domain: string): boolean;
 };
@@ -29,6 +34,11 @@ export type IncomingPointsParts = Omit<ReceptionParts, "kept"> & {
 const FIRST_MESSAGE_TIMEOUT_MS = 10_000;
 /** At most this many points arrive at the same time. Other hosts try again. */
 const AT_ONCE_MAX = 64;
+
+/** How often points that were set aside are checked for their time being over. */
+const SWEEP_EVERY_MS = 3_600_000;
+/** A failover copies at most this much to set points aside, because the VM is down meanwhile. */
+const FAILOVER_COPY_BYTES_MAX = 2 * 2 ** 30;
 
 type Arrival = { channel: Channel; isFromFile: boolean; ended: Promise<void> };
 
@@ -39,14 +49,23 @@ export class IncomingPoints {
   readonly #barred = new Map<string, number>();
   /** The copies that are going back to their last whole state. */
   readonly #goingBack = new Map<string, Promise<WholeState | undefined>>();
+  readonly #aside: SetAsidePoints;
+  #sweeping: NodeJS.Timeout | undefined;
 
   constructor(parts: IncomingPointsParts) {
     this.#parts = { ...parts, kept: new KeptPoints(parts) };
+    this.#aside = new SetAsidePoints(this.#parts);
   }
 
   /** Call this before the network starts. Without this handler, other hosts take this one for an earlier version. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
     await network.handle(POINTS_PROTOCOL, (channel) => this.#accept(channel));
+    const sweep = (): Promise<void> =>
+      this.#aside
+        .sweep()
+        .catch((error: unknown) => this.#parts.log.warn("old points could not be deleted", { error }));
+    this.#sweeping = setInterval(sweep, SWEEP_EVERY_MS).unref();
+    await sweep();
   }
 
   /**
@@ -58,34 +77,42 @@ export class IncomingPoints {
   }
 
   async stop(): Promise<void> {
+    clearInterval(this.#sweeping);
     await Promise.all([...this.#arrivals.keys()].map((domain) => this.#end(domain, "this host stops")));
   }
 
   /** Returns the states that this host's copy can be started from, the newest first. */
   async list(domain: string): Promise<HeldPoint[]> {
     const held = await this.#parts.kept.held(domain);
-    if (held === undefined) return [];
-    return [{ ...held.newest, logs: [] }, ...held.older].map(
-      ({ atMs, isFrozen, ownEndUntilMs, isLaterState, logs, ...state }) => ({
-        name: nameOfState(state),
-        atMs,
-        isFrozen: isFrozen === true,
-        bytes: logs.reduce((sum, { blocks }) => sum + blocks * BLOCK_SIZE_BYTES, 0),
-        ...(ownEndUntilMs !== undefined && { ownEndUntilMs }),
-        ...(isLaterState && { isLaterState }),
-      }),
-    );
+    return held === undefined ? [] : pointsIn(held);
   }
 
-  /** Like `list`, and adds `exact`: the point that a migration to this host could use as its base. */
+  /**
+   * Like `list`, and checks the files for writes by other programs. Adds `exact`, the point that a migration to this host
+   * could use as its base, and the points that were set aside.
+   */
   async held(domain: string): Promise<HeldPoints> {
     const { metadata, self } = this.#parts;
     const arriving = this.#arrivals.has(domain) && (await presentPoint(metadata, { domain, self }));
     const exact = arriving ? namedPoint(arriving) : await exactPoint(this.#parts, domain);
-    return { points: await this.list(domain), ...(exact && { exact }) };
+    const listed = await this.list(domain);
+    const write =
+      exact === undefined && listed.length > 0 ? await foreignWriteOf(this.#parts, domain) : undefined;
+    const points = listed.map(
+      (point): HeldPoint => (write?.isWritten ? { ...point, isChanged: true } : point),
+    );
+    const setAside = (await this.#aside.shelves(domain))
+      .flatMap(({ held, untilMs }) => pointsIn(held).map((point) => ({ ...point, untilMs })))
+      .filter(
+        (point, index, all) =>
+          ![...points, ...all.slice(0, index)].some(
+            ({ name, atMs }) => name === point.name && atMs === point.atMs,
+          ),
+      );
+    return { points, ...(exact && { exact }), ...(setAside.length > 0 && { setAside }) };
   }
 
-  /** Keeps a state of the copy readable while newer points arrive. Throws POINT_UNKNOWN, USAGE. */
+  /** Keeps a state of the copy readable while newer points arrive. Throws POINT_UNKNOWN, POINT_CHANGED, USAGE. */
   pin(domain: string, wish: PinWish): Promise<PinnedPoint> {
     const { kept, isMoving, hostName } = this.#parts;
     return kept.pin(domain, wish, () => {
@@ -95,35 +122,76 @@ export class IncomingPoints {
     });
   }
 
-  /** Throws POINTS_KEPT if a guest that ran on the copy would destroy points that the operator wants kept. */
-  async refuseToLose({ id, name }: { id: string; name: string }): Promise<void> {
-    const { kept, hostName: host } = this.#parts;
-    const precious = await kept.precious(id);
-    const older = precious.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length;
-    const later = precious.filter(({ isLaterState }) => isLaterState).length;
-    const what = [
-      ...(older > 0 ? [older === 1 ? "an older point" : `${older} older points`] : []),
-      ...(later > 0 ? ["a later state"] : []),
-      ...(older + later < precious.length ? ["its own last state from before the adoption"] : []),
-    ].join(" and ");
-    if (what !== "") throw new NodeError("POINTS_KEPT", { domain: name, host, what });
+  /** Like `pin`, for a point that was set aside. Undefined if there is none of that name, or the replica has it too. */
+  async pinSetAside(domain: string, wish: PinWish): Promise<PinnedPoint | undefined> {
+    if (wish.point === undefined || (await this.list(domain)).some(({ name }) => name === wish.point))
+      return undefined;
+    return this.#aside.pin(domain, wish);
+  }
+
+  /** Throws POINTS_KEPT if a guest on the copy would destroy points, and there is no room to set them aside. */
+  refuseToLose(domain: { id: string }): Promise<void> {
+    return this.#aside.refuseWithoutRoom(domain.id);
+  }
+
+  /** Sets aside the points that a migration to this host would destroy. Call this after `settle`. Throws POINTS_KEPT. */
+  async setAside(domain: string, signal: AbortSignal): Promise<void> {
+    await this.without(domain, () => this.#aside.add(domain, { signal }));
   }
 
   /**
-   * Lists the states that `sojourn purge` may delete: this host's last state as owner, and points of an ended protection.
+   * Prepares the adoption of the copy's state `point`, by default the newest one. Returns what the operator has to know.
+   * Throws POINT_UNKNOWN, and POINT_CHANGED unless the operator has named the point or the voters have decided. Only
+   * call this within `fromWhole`.
    */
-  async leftOver(): Promise<LeftOver[]> {
-    const found: LeftOver[] = [];
-    for (const { domain } of await this.#parts.metadata.keptPoints.list()) {
-      const held = await this.#parts.kept.held(domain);
-      if (held !== undefined) found.push(...(await leftOverPoints(this.#parts, held)));
+  async beforeAdoption(
+    { id, name: domain }: { id: string; name: string },
+    { point, isFailover }: { point: string | undefined; isFailover: boolean },
+  ): Promise<string[]> {
+    const { kept, hostName: host } = this.#parts;
+    const [newest] = await this.list(id);
+    if (newest === undefined) return [];
+    const isChanged = await kept.isChanged(id, point);
+    if (isChanged && point === undefined && !isFailover)
+      throw new NodeError("POINT_CHANGED", { domain, host, point: newest.name, way: "adopt" });
+    const notes = isChanged ? ["its disks have the changes of another program"] : [];
+    try {
+      // The VM is down, so only states that exist nowhere else are worth the time, and nothing prevents the adoption.
+      const saved = await this.#aside.add(id, {
+        only: (state) => state.ownEndUntilMs !== undefined && nameOfState(state) !== (point ?? newest.name),
+        ...(isFailover && { copyBytesMax: FAILOVER_COPY_BYTES_MAX }),
+      });
+      return [...notes, ...saved.map((state) => `point ${nameOfState(state)} was set aside`)];
+    } catch (error) {
+      if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
+      const { what, reason } = error.detail as { what: string; reason: string };
+      return [...notes, `${what} could not be set aside, and is lost: ${reason}`];
     }
-    return found;
   }
 
-  /** Deletes the domain's states that `leftOver` lists. */
-  async removeLeftOver(domain: string): Promise<void> {
-    await this.#parts.kept.prune(domain, await unscheduled(this.#parts, domain));
+  /** Lists the points that `sojourn purge` may delete: see `left-over-points.ts`, and those that were set aside. */
+  async leftOver(): Promise<LeftOver[]> {
+    const found: LeftOver[] = [];
+    for (const { domain } of await this.#parts.metadata.points.list())
+      found.push(...(await leftOverPoints(this.#parts, domain)));
+    return [...found, ...(await this.#aside.leftOver())];
+  }
+
+  /** Deletes what `leftOver` lists of the domain. Returns the files that it leaves, because Sojourn did not create them. */
+  async removeLeftOver(domain: string): Promise<string[]> {
+    await this.#aside.remove(domain);
+    const { isGivenUp, whole, cutShort } = await unwantedOf(this.#parts, domain);
+    if (whole !== undefined) {
+      const left = await this.without(domain, async () => {
+        // A point may have become complete meanwhile.
+        const isStill = (await unwantedOf(this.#parts, domain)).whole !== undefined;
+        return isStill ? discardReplica(this.#parts, domain) : undefined;
+      });
+      if (left !== undefined) return left;
+    }
+    await this.#parts.kept.prune(domain, { isGivenUp });
+    if (cutShort !== undefined) await this.fromWhole(domain, async () => undefined);
+    return [];
   }
 
   /**
@@ -245,7 +313,12 @@ export class IncomingPoints {
   ): Promise<void> {
     const known = await this.#parts.metadata.domains.get(domain);
     if (known?.owner === channel.peer && known.generation === generation)
-      await keepTerms(this.#parts, { domain, owner: channel.peer, generation, schedules });
+      await (this.#barred.has(domain) ? keepTerms : takeSchedules)(this.#parts, {
+        domain,
+        owner: channel.peer,
+        generation,
+        schedules,
+      });
     await channel.close();
   }
 
@@ -261,6 +334,21 @@ export class IncomingPoints {
     if (this.#arrivals.size >= AT_ONCE_MAX) return refused(`${AT_ONCE_MAX} points arrive there already`);
     return undefined;
   }
+}
+
+/** Returns the states as other processes and hosts are told them, the newest first. */
+function pointsIn({ newest, older }: KeptPointsRecord): HeldPoint[] {
+  return [{ ...newest, logs: [] }, ...older].map(
+    ({ atMs, isFrozen, ownEndUntilMs, isLaterState, isChanged, logs, ...state }) => ({
+      name: nameOfState(state),
+      atMs,
+      isFrozen: isFrozen === true,
+      bytes: logs.reduce((sum, { blocks }) => sum + blocks * BLOCK_SIZE_BYTES, 0),
+      ...(ownEndUntilMs !== undefined && { ownEndUntilMs }),
+      ...(isLaterState && { isLaterState }),
+      ...(isChanged && { isChanged }),
+    }),
+  );
 }
 
 async function refuse(channel: Channel, error: unknown): Promise<undefined> {

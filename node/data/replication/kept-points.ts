@@ -32,6 +32,7 @@ import {
   wholeCommit,
   wholeOf,
 } from "./copy-state.ts";
+import { foreignWriteOf, warningOf } from "./foreign-writes.ts";
 import { Pin, type PinnedPoint, type PinWish } from "./point-pins.ts";
 
 export class KeptPoints {
@@ -48,37 +49,72 @@ export class KeptPoints {
     return this.#locked(domain, () => heldStates(this.#parts, domain));
   }
 
-  /** Returns the states that would be lost for good if a guest ran on the copy. */
-  async precious(domain: string): Promise<HeldState[]> {
-    const held = await this.held(domain);
-    if (held === undefined) return [];
-    const nowMs = this.#parts.clock.wallMs();
-    const { keep, newest, older } = held;
-    return [...(nowMs < (newest.ownEndUntilMs ?? 0) ? [newest] : []), ...wantedOf(older, { keep, nowMs })];
-  }
-
-  /** Keeps a state readable until it is released. Throws POINT_UNKNOWN. `refuse` throws if the copy is in use. */
+  /**
+   * Keeps a state readable until it is released. Throws POINT_UNKNOWN, POINT_CHANGED. `refuse` throws if the copy is in
+   * use.
+   */
   pin(domain: string, { point, onEnd }: PinWish, refuse: () => void): Promise<PinnedPoint> {
-    const { metadata, domains, paths, self } = this.#parts;
+    const { metadata, domains, paths, self, hostName: host } = this.#parts;
     return this.#locked(domain, async () => {
       refuse();
-      const { held, state } = await this.#find(domain, point);
+      const { held, state: found } = await this.#find(domain, point);
       const record = (await metadata.domains.get(domain))!;
+      const names = { domain: record.name, host, isNamed: point !== undefined };
+      const write = await foreignWriteOf(this.#parts, domain);
+      const warning = warningOf(found, write, names);
+      const state: HeldState = { ...found, ...(write?.isWritten && { isChanged: true }) };
+      const refuseChanged = async (): Promise<void> => {
+        if (!state.isChanged)
+          warningOf(state, await foreignWriteOf(this.#parts, domain), { ...names, isNamed: false });
+      };
       const vbds = await domains.vbds.vbdsOf(record);
-      const pin = new Pin({ paths, logs: this.logs, onEnd }, { state, domain: record, vbds });
+      const pin = new Pin(
+        { paths, logs: this.logs, onEnd, refuseChanged },
+        { state, domain: record, vbds, warning },
+      );
       await pin.follow(held, (await presentPoint(metadata, { domain, self }))?.arriving?.undo);
       this.#pins.set(domain, [...this.#pinsOf(domain), pin]);
       return pin;
     });
   }
 
+  /** Whether another program has written to the state with this name, by default the newest one. Throws POINT_UNKNOWN. */
+  async isChanged(domain: string, name?: string): Promise<boolean> {
+    const { state } = await this.#find(domain, name);
+    return state.isChanged ?? (await foreignWriteOf(this.#parts, domain))?.isWritten ?? false;
+  }
+
+  /**
+   * Marks all states as changed if another program has written to the copy. Call this before the daemon writes there
+   * itself, because the files show nothing afterwards.
+   */
+  async noteForeignWrite(domain: string): Promise<void> {
+    if (!(await foreignWriteOf(this.#parts, domain))?.isWritten) return;
+    const changed = <S extends HeldState>(state: S): S => ({ ...state, isChanged: true });
+    await this.commit(domain, {}, (held) => ({
+      ...held,
+      newest: changed(held.newest),
+      older: held.older.map(changed),
+    }));
+  }
+
   async endPins(domain: string, reason: string): Promise<void> {
     await this.#end(await this.#locked(domain, async () => this.#pinsOf(domain)), reason);
   }
 
-  /** Stores changes of the copy's records. Then updates the pins, and deletes the undo logs that no state needs. */
-  async commit(domain: string, changes: Commit): Promise<void> {
-    await this.#change(domain, async () => changes);
+  /**
+   * Stores changes of the copy's records. Then updates the pins, and deletes the undo logs that no state needs. `adjust`
+   * gets the present states, and returns those that are stored with the changes.
+   */
+  async commit(
+    domain: string,
+    changes: Commit,
+    adjust?: (held: KeptPointsRecord) => KeptPointsRecord,
+  ): Promise<void> {
+    await this.#change(domain, async () => {
+      const held = adjust && (await heldStates(this.#parts, domain));
+      return held === undefined ? changes : { ...changes, keptPoints: adjust!(held) };
+    });
   }
 
   /**
@@ -109,11 +145,21 @@ export class KeptPoints {
     });
   }
 
-  /** Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay. */
-  async prune(domain: string, isGivenUp: (state: HeldState) => boolean = () => false): Promise<void> {
+  /**
+   * Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay. `keepMax`
+   * lowers `keep` first.
+   */
+  async prune(
+    domain: string,
+    {
+      isGivenUp = () => false,
+      keepMax = Infinity,
+    }: { isGivenUp?(state: HeldState): boolean; keepMax?: number } = {},
+  ): Promise<void> {
     await this.#change(domain, async () => {
-      const held = await heldStates(this.#parts, domain);
-      if (held === undefined) return undefined;
+      const found = await heldStates(this.#parts, domain);
+      if (found === undefined) return undefined;
+      const held = { ...found, keep: Math.min(found.keep, keepMax) };
       const { ownEndUntilMs, isLaterState: _isLater, ...ordinary } = held.newest;
       const isEndGivenUp = ownEndUntilMs !== undefined && isGivenUp(held.newest);
       const stays = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
@@ -139,6 +185,7 @@ export class KeptPoints {
     const { whole, arriving, source } = record;
     const known = await metadata.domains.get(domain);
     if (whole === undefined || known === undefined) return undefined;
+    await this.noteForeignWrite(domain);
     const exact = await exactState(this.#parts, domain);
     // The domain's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
     // them: that host then compares the copy, even if a crash interrupts this rollback.
@@ -252,6 +299,7 @@ export class KeptPoints {
     await this.#locked(domain, async () => {
       const changes = await changesOf();
       if (changes === undefined) return;
+      // Each change is one synced batch. That of `advance` makes a recovery point durable.
       await metadata.journal.commit(changes);
       const held = await heldStates(this.#parts, domain);
       const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;
@@ -260,7 +308,10 @@ export class KeptPoints {
       const needed = (held?.older ?? []).map(({ undo }) => undo);
       await removeUndoLogs(paths, domain, arriving === undefined ? needed : [...needed, arriving]);
     });
-    await this.#end(lost, "the copy cannot go back to that point any more");
+    await this.#end(
+      lost,
+      "another program has changed the replica, or it cannot go back to that point any more",
+    );
   }
 
   async #end(pins: readonly Pin[], reason: string): Promise<void> {

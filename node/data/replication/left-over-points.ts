@@ -1,42 +1,114 @@
-/** Finds the older points that `sojourn purge` lists and deletes: those that no running protection asks for. */
+/** Finds and deletes the recovery points that `sojourn purge` offers: those that no running replication asks for. */
 
-import { nameOfState } from "../../../protocol/points/kept.ts";
+import { existsSync } from "node:fs";
+import { rm } from "node:fs/promises";
+import { nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { isOwnFile } from "../domains/purge.ts";
 import type { CopyStateParts } from "./copy-state.ts";
+import type { KeptPoints } from "./kept-points.ts";
 
-type Parts = Pick<CopyStateParts, "metadata" | "self" | "paths">;
+export type LeftOverParts = CopyStateParts & { kept: KeptPoints; domains: Pick<HostDomains, "hypervisor"> };
 
-/** Returns a predicate: whether `sojourn purge` may delete a state, because no schedule asks for it. */
-export async function unscheduled(
-  { metadata, self }: Parts,
+/** What `purge` may delete of one replica. */
+export type Unwanted = {
+  held: KeptPointsRecord | undefined;
+  isScheduled: boolean;
+  isGivenUp(state: HeldState): boolean;
+  /** Set if the replica's own files have nothing that is wanted: why not. */
+  whole?: string;
+  /** The name of the undo logs of a point that was cut short, and will not be continued. */
+  cutShort?: string;
+};
+
+export async function unwantedOf(
+  { metadata, self, kept, clock }: LeftOverParts,
   domain: string,
-): Promise<(state: HeldState) => boolean> {
-  const terms = await metadata.terms.get(domain);
-  const isScheduled = terms?.schedules.some(({ host, everyMs }) => host === self && everyMs !== undefined);
-  return ({ ownEndUntilMs }) => ownEndUntilMs !== undefined || isScheduled !== true;
+): Promise<Unwanted> {
+  const held = await kept.held(domain);
+  const schedule = (await metadata.terms.get(domain))?.schedules.find(({ host }) => host === self);
+  const isScheduled = schedule?.everyMs !== undefined;
+  const keep = isScheduled ? (schedule.keep ?? 1) : 1;
+  const wanted = wantedOf(held?.older ?? [], { keep, nowMs: clock.wallMs() }).map(({ atMs }) => atMs);
+  const isGivenUp = (state: HeldState): boolean =>
+    state.ownEndUntilMs !== undefined || !wanted.includes(state.atMs);
+  const older = { held, isScheduled, isGivenUp };
+  if (held?.newest.ownEndUntilMs !== undefined && held.older.length === 0)
+    return { ...older, whole: reasonOf(held.newest, isScheduled) };
+  const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
+  if (arriving === undefined || schedule === undefined || isScheduled) return older;
+  if (held !== undefined) return { ...older, cutShort: arriving.undo };
+  return { ...older, whole: "a first copy that was cut short, of a protection that has ended" };
 }
 
-export async function leftOverPoints(parts: Parts, { domain, older }: KeptPointsRecord): Promise<LeftOver[]> {
-  return older.filter(await unscheduled(parts, domain)).flatMap((state) => {
-    const { generation, point, ownEndUntilMs, isLaterState, undo, logs } = state;
-    const until = new Date(ownEndUntilMs ?? 0).toISOString().slice(0, 10);
-    const what = isLaterState
-      ? "from before the domain's host went back to an earlier state"
-      : "what this host had when another one adopted the domain";
-    const why =
-      ownEndUntilMs === undefined ? "of a protection that has ended" : `${what}, kept until ${until}`;
-    return logs.map(({ vbd }) => {
-      const path = parts.paths.undoLog(domain, vbd, undo);
-      const reason = `point ${nameOfState(state)}, ${why}`;
-      return {
-        domain,
+export async function leftOverPoints(parts: LeftOverParts, domain: string): Promise<LeftOver[]> {
+  const { paths } = parts;
+  const { held, isScheduled, isGivenUp, whole, cutShort } = await unwantedOf(parts, domain);
+  const found: Omit<LeftOver, "domain" | "bytes">[] = [];
+  for (const state of held?.older.filter(isGivenUp) ?? []) {
+    const facts = { generation: generationOf(state), reason: reasonOf(state, isScheduled) };
+    for (const { vbd } of state.logs) found.push({ path: paths.undoLog(domain, vbd, state.undo), ...facts });
+  }
+  for (const { name, path, isOwn } of whole === undefined && cutShort === undefined
+    ? []
+    : await filesOf(parts, domain)) {
+    if (whole !== undefined) {
+      found.push({
         path,
-        bytes: occupiedBytes(path),
-        generation: point?.generation ?? generation,
-        reason,
-      };
-    });
-  });
+        generation: generationOf(held?.newest),
+        reason: whole,
+        ...(!isOwn && { stays: true }),
+      });
+    } else {
+      const reason = "a point that was cut short, of a protection that has ended";
+      found.push({ path: paths.undoLog(domain, name, cutShort!), generation: 0, reason });
+    }
+  }
+  return found
+    .filter(({ path }) => existsSync(path))
+    .map((file) => ({ domain, ...file, bytes: occupiedBytes(file.path) }));
+}
+
+/**
+ * Forgets what the replica contains, and deletes its files. Returns those that Sojourn did not create, and leaves. No
+ * point may arrive meanwhile.
+ */
+export async function discardReplica(parts: LeftOverParts, domain: string): Promise<string[]> {
+  const { kept, self, clock } = parts;
+  const label = { domain, host: self, generation: 0, updatedAt: clock.wallMs() };
+  await kept.commit(domain, { replicas: [{ ...label, state: "unknown", reason: "it was purged" }] });
+  const files = await filesOf(parts, domain);
+  for (const { path, isOwn } of files) if (isOwn) await rm(path, { force: true });
+  return files.flatMap(({ path, isOwn }) => (isOwn ? [] : [path]));
+}
+
+async function filesOf(
+  { metadata, paths, domains }: LeftOverParts,
+  domain: string,
+): Promise<(VbdRecord & { isOwn: boolean })[]> {
+  const record = await metadata.domains.get(domain);
+  if (record === undefined) return [];
+  const hypervisors = new Map([[record.hypervisor, domains.hypervisor(record.hypervisor)]]);
+  const files = await domains.vbds.vbdsOf(record);
+  return files.map((vbd) => ({ ...vbd, isOwn: isOwnFile({ metadata, paths, hypervisors }, vbd) }));
+}
+
+function generationOf(state: HeldState | undefined): number {
+  return state?.point?.generation ?? state?.generation ?? 0;
+}
+
+function reasonOf(state: HeldState, isScheduled: boolean): string {
+  const { ownEndUntilMs, isLaterState } = state;
+  const point = `point ${nameOfState(state)}`;
+  if (ownEndUntilMs === undefined)
+    return `${point}, ${isScheduled ? "beyond --keep" : "of a protection that has ended"}`;
+  const what = isLaterState
+    ? "from before the domain's host went back to an earlier state"
+    : "what this host had when another one adopted the domain";
+  return `${point}, ${what}, kept until ${new Date(ownEndUntilMs).toISOString().slice(0, 10)}`;
 }

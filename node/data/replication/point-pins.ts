@@ -8,7 +8,7 @@ import { existsSync } from "node:fs";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
-import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { OpenUndoLogs, SharedLog } from "../domains/undo-files.ts";
 
@@ -30,6 +30,10 @@ export type PinnedPoint = {
   readonly vbds: readonly PinnedVbd[];
   /** Rises whenever a log is rolled back into the copy. A read of the copy's file during that has to be repeated. */
   readonly rollBacks: number;
+  /** What the user must be told: another program has, or may have, changed the point's disks. */
+  readonly warning?: string | undefined;
+  /** Call this when all is read. Throws POINT_CHANGED if another program has written to the replica meanwhile. */
+  refuseChanged(): Promise<void>;
   release(): Promise<void>;
 };
 
@@ -40,7 +44,19 @@ export type PinWish = {
   onEnd(reason: string): Promise<void>;
 };
 
-type PinParts = { paths: HostPaths; logs: OpenUndoLogs; onEnd: PinWish["onEnd"] };
+type PinParts = {
+  paths: Pick<HostPaths, "undoLog">;
+  logs: OpenUndoLogs;
+  onEnd: PinWish["onEnd"];
+  refuseChanged?(): Promise<void>;
+};
+
+type Pinned = {
+  state: HeldState;
+  domain: DomainRecord;
+  vbds: readonly Omit<PinnedVbd, "segments">[];
+  warning?: string | undefined;
+};
 
 export class Pin implements PinnedPoint {
   readonly state: HeldState;
@@ -49,15 +65,14 @@ export class Pin implements PinnedPoint {
   readonly isFrozen: boolean;
   readonly domain: DomainRecord;
   readonly vbds: readonly PinnedVbd[];
+  readonly warning: string | undefined;
   rollBacks = 0;
   isReleased = false;
   readonly #parts: PinParts;
   #logs: readonly (readonly SharedLog[])[] = [];
 
-  constructor(
-    parts: PinParts,
-    { state, domain, vbds }: { state: HeldState; domain: DomainRecord; vbds: readonly VbdRecord[] },
-  ) {
+  constructor(parts: PinParts, { state, domain, vbds, warning }: Pinned) {
+    this.warning = warning;
     this.#parts = parts;
     this.state = state;
     this.name = nameOfState(state);
@@ -71,11 +86,11 @@ export class Pin implements PinnedPoint {
 
   /**
    * Opens the logs that lead to the pinned state now. `arriving`: the name of the logs of a point that arrives. Returns false
-   * if the copy cannot go back to that state any more.
+   * if the copy cannot go back to that state any more, or another program has changed it since it was pinned.
    */
   async follow({ newest, older }: KeptPointsRecord, arriving: string | undefined): Promise<boolean> {
     const depth = [newest, ...older].findIndex((state) => isSameState(state, this.state));
-    if (depth < 0) return false;
+    if (depth < 0 || ([newest, ...older][depth]!.isChanged && !this.state.isChanged)) return false;
     const names = older.slice(0, depth).map(({ undo }) => undo);
     const chain = [...names.toReversed(), ...(arriving === undefined ? [] : [arriving])];
     const { paths, logs } = this.#parts;
@@ -91,6 +106,10 @@ export class Pin implements PinnedPoint {
       await releaseAll(unused);
     }
     return true;
+  }
+
+  async refuseChanged(): Promise<void> {
+    await this.#parts.refuseChanged?.();
   }
 
   async end(reason: string): Promise<void> {

@@ -43,7 +43,7 @@ import {
 import type { KeptPoints } from "./kept-points.ts";
 import { say } from "./point-link.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
-import { keepTerms } from "./terms.ts";
+import { keepTerms, type Told } from "./terms.ts";
 
 export type ReceptionParts = CopiesParts &
   CopyStateParts & {
@@ -137,7 +137,7 @@ export class PointReception {
       vbds,
       whole,
       undo,
-      held: whole && held && withoutLogsOf(created, held),
+      created,
     });
     room.begin(migration, [...vbds.map(({ path }) => path), ...logs]);
     return { session: this.#state, copies };
@@ -163,7 +163,7 @@ export class PointReception {
         const { schedules } = message;
         const { domain, generation } = this.#begin;
         this.#keep = schedules.find(({ host }) => host === this.#parts.self)?.keep ?? 1;
-        return keepTerms(this.#parts, {
+        return takeSchedules(this.#parts, {
           domain: domain.id,
           owner: this.#channel.peer,
           generation,
@@ -233,6 +233,7 @@ export class PointReception {
     // A first copy that was cut short has no whole state to go back to.
     if (record?.whole === undefined || record.arriving !== undefined) return {};
     if (!isTouched && (await isUntouched(metadata, known))) return { record };
+    if (isKept) await kept.noteForeignWrite(known.id);
     // A device whose writes were not counted, as after a reboot, keeps its points, but the source compares it.
     return isKept || (await seemsUntouched(metadata, known)) ? { record, isTouched: true } : {};
   }
@@ -284,10 +285,9 @@ export class PointReception {
     const { id: domain } = this.#begin.domain;
     const arriving = { bootId: this.#parts.domains.vbds.bootId, undo };
     const record = { domain, source: this.#channel.peer, state: randomUUID(), whole, arriving };
-    await this.#parts.kept.commit(domain, {
-      ...receivingCommit(this.#parts, record),
-      keptPoints: withoutLogsOf([], held),
-    });
+    await this.#parts.kept.commit(domain, receivingCommit(this.#parts, record), (now) =>
+      withoutLogsOf([], now),
+    );
   }
 
   /** Stores that the copy is being written, before anything is. */
@@ -296,13 +296,13 @@ export class PointReception {
     vbds,
     whole,
     undo,
-    held,
+    created,
   }: {
     known: DomainRecord | undefined;
     vbds: readonly VbdRecord[];
     whole: WholeState | undefined;
     undo: string;
-    held: KeptPointsRecord | undefined;
+    created: readonly string[];
   }): Promise<void> {
     const { kept, clock } = this.#parts;
     const { domain, generation } = this.#begin;
@@ -329,12 +329,8 @@ export class PointReception {
       ...(whole && { whole }),
       arriving,
     });
-    await kept.commit(id, {
-      ...(!isKnown && { domain: record }),
-      vbds,
-      ...marks,
-      ...(held && { keptPoints: held }),
-    });
+    const changes = { ...(!isKnown && { domain: record }), vbds, ...marks };
+    await kept.commit(id, changes, whole && ((held) => withoutLogsOf(created, held)));
     this.#arriving = marks.point;
   }
 
@@ -376,6 +372,18 @@ export class PointReception {
         log.warn("an older point could not be dropped", { domain: domain.id, error }),
       );
   }
+}
+
+/** Stores the schedules that the VM's host has sent. A smaller `keep` frees space at once: a full disk gets no next point. */
+export async function takeSchedules(parts: ReceptionParts, told: Told): Promise<void> {
+  const { kept, self, log } = parts;
+  const { domain, schedules } = told;
+  await keepTerms(parts, told);
+  const { everyMs, keep: keepMax = 1 } = schedules.find(({ host }) => host === self) ?? {};
+  if (everyMs === undefined) return;
+  await kept
+    .prune(domain, { keepMax })
+    .catch((error: unknown) => log.warn("an older point could not be dropped", { domain, error }));
 }
 
 function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined {

@@ -167,8 +167,9 @@ export class Protections {
         await metadata.protections.put(record, { sync: true });
         this.#schedules.get(id)?.delete(record.host);
       }
-      await this.#tell(domain);
-      return ended.map((record) => record.host);
+      const hosts = ended.map((record) => record.host);
+      await this.#tell(domain, hosts);
+      return hosts;
     });
   }
 
@@ -324,11 +325,12 @@ export class Protections {
     this.#plan(id);
   }
 
-  /** Tells the hosts with copies the present schedules, without waiting for them. */
-  async #tell({ id, generation }: DomainRecord): Promise<void> {
+  /** Tells the hosts with copies the present schedules, without waiting for them. `ended` may have half a copy. */
+  async #tell({ id, generation }: DomainRecord, ended: readonly string[] = []): Promise<void> {
     const schedules = await schedulesOf(this.#parts, id);
     for (const { host, point } of schedules)
-      if (point !== undefined) void tellSchedules(this.#parts, host, { domain: id, generation, schedules });
+      if (point !== undefined || ended.includes(host))
+        void tellSchedules(this.#parts, host, { domain: id, generation, schedules });
   }
 
   #schedule(record: ScheduledRecord, more: Schedule["more"]): Schedule {
@@ -380,7 +382,7 @@ export class Protections {
     try {
       schedule.problem = await this.#send(schedule, running);
     } catch (error) {
-      schedule.problem = await this.#reasonOf(error, schedule.record);
+      schedule.problem = await this.#reasonOf(error, schedule);
       if (!running.stop.signal.aborted)
         log.info("a point was cut short", { domain, host, reason: schedule.problem });
     }
@@ -493,10 +495,14 @@ export class Protections {
     return number;
   }
 
-  async #reasonOf(error: unknown, { domain, host }: ScheduledRecord): Promise<string> {
+  async #reasonOf(error: unknown, { record: { domain, host }, more }: Schedule): Promise<string> {
     const { metadata, nameOf } = this.#parts;
     const record = await metadata.domains.get(domain).catch(() => undefined);
-    return problemOf(error, { domain: record?.name ?? domain, host: await nameOf(host).catch(() => host) });
+    return problemOf(error, {
+      domain: record?.name ?? domain,
+      host: await nameOf(host).catch(() => host),
+      ...more,
+    });
   }
 }
 

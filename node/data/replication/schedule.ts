@@ -66,7 +66,12 @@ export function lookOf(
 }
 
 /** Says why an attempt has failed. `domain` and `host` are names. */
-export function problemOf(error: unknown, { domain, host }: { domain: string; host: string }): string {
+export function problemOf(
+  error: unknown,
+  { domain, host, keep = 1 }: { domain: string; host: string; keep?: number },
+): string {
+  if (error instanceof PointRefused && error.code === "DESTINATION_FULL" && keep > 1)
+    return `${host} says: ${wordsOf(host, error.message)}; a smaller --keep frees space there at once`;
   if (error instanceof PointRefused) return `${host} says: ${wordsOf(host, error.message)}`;
   const { code } = error as { code?: string };
   if (code === "NETWORK_NO_PROTOCOL")

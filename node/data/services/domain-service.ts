@@ -134,8 +134,8 @@ export class DomainService implements DomainSide {
     return domains.exclusive(id, async () => {
       const record = await metadata.domains.get(id);
       if (record !== undefined) migrations.refuseBusy(record);
-      await this.#parts.points.removeLeftOver(id);
-      return domains.locks.files.run(id, () => removeLeftOver(this.#parts, id));
+      const left = await this.#parts.points.removeLeftOver(id);
+      return [...left, ...(await domains.locks.files.run(id, () => removeLeftOver(this.#parts, id)))];
     });
   }
 

@@ -86,7 +86,13 @@ export class Trial extends Reading<TrialOutcome> {
     const vbds = this.#export(instant);
     this.defer(await watchOver(placesOf(this.#parts), this.#guest, xenName));
     this.defer(() => hypervisor.destroy(this.#guest));
-    const begun = { domain: id, name, point: instant.name, atMs: instant.atMs };
+    const begun = {
+      domain: id,
+      name,
+      point: instant.name,
+      atMs: instant.atMs,
+      ...(instant.warning !== undefined && { warning: instant.warning }),
+    };
     try {
       await hypervisor.start({ id: this.#guest, name: `${name}-trial`, memoryBytes, config, vbds });
     } catch (error) {

@@ -27,6 +27,11 @@ test("a copy that falls behind says by how much, and names both rates", () => {
   expect(rowOf(360, { problem: "no route" })).toMatchObject({ late: "no route", isFailing: true });
 });
 
+test("the link is not blamed for a late copy if it takes far more than the guest writes", () => {
+  const row = rowOf(360, { behindBytes: 360 * MEGABIT, sentBytesPerSecond: 900 * MEGABIT });
+  expect(row.late).toBe("the next point takes longer than that");
+});
+
 test("the last point of a domain that is off is never late", () => {
   const row = rowOf(86_400, { isLast: true });
   expect(row).not.toHaveProperty("late");
@@ -36,6 +41,7 @@ test("the last point of a domain that is off is never late", () => {
 test("`list` gives the age of a copy if it is not known what the copy lacks", () => {
   const copy = { hostName: "beta", generation: 7, ageSeconds: 700 };
   expect(formatReplica(copy)).toBe("beta 12 min old");
+  expect(formatReplica({ ...copy, ageSeconds: 20 })).toBe("beta 20 s old");
   expect(formatReplica({ ...copy, dirtyBlocks: 256 })).toBe("beta 1MiB");
 });
 

@@ -51,17 +51,18 @@ export class Machine {
 
   /** Each sector is now as it was synced, or as it was last written. Deleted files may be back. Returns the torn files' number. */
   losePower(random: Prng, folder: string): number {
-    const present = real.existsSync(folder) ? real.readdirSync(folder).map((name) => join(folder, name)) : [];
+    const present = real.existsSync(folder) ? filesIn(folder) : [];
     let torn = 0;
     for (const path of new Set([...present, ...this.#synced.keys()])) {
       const synced = this.#synced.get(path) ?? Buffer.alloc(0);
       if (!real.existsSync(path)) {
-        if (random.chance(50)) real.writeFileSync(path, synced);
+        if (random.chance(50) && real.existsSync(dirname(path))) real.writeFileSync(path, synced);
         else this.#synced.delete(path);
         continue;
       }
       const written = real.readFileSync(path);
-      if (written.equals(synced)) continue;
+      // `replaceFile` has synced its file through a handle, which is not watched.
+      if (written.equals(synced) || path.endsWith(".json")) continue;
       // A vbd's new size is synced before it is used.
       const isLog = path.includes(".undo-");
       const found = Buffer.alloc(isLog && random.chance(50) ? synced.length : written.length);
@@ -81,6 +82,11 @@ export class Machine {
     machines.delete(this);
     real.rmSync(this.folder, { recursive: true, force: true });
   }
+}
+
+function filesIn(folder: string): string[] {
+  const entries = real.readdirSync(folder, { recursive: true, withFileTypes: true });
+  return entries.filter((entry) => entry.isFile()).map(({ parentPath, name }) => join(parentPath, name));
 }
 
 function machineOf(path: unknown): Machine | undefined {
@@ -137,7 +143,7 @@ export function watchFiles(): void {
   syncBuiltinESMExports();
 }
 
-/** Has as much of a `FileHandle` as it takes to fingerprint a file. */
+/** Has as much of a `FileHandle` as it takes to fingerprint a file, or to sync a folder. */
 function readingHandle(path: string): object {
   const fd = real.openSync(path, "r");
   return {
@@ -146,6 +152,7 @@ function readingHandle(path: string): object {
     read: async ({ buffer, position }: { buffer: Uint8Array; position: number }) => {
       return { buffer, bytesRead: real.readSync(fd, buffer, 0, buffer.length, position) };
     },
+    sync: async () => undefined,
     close: async () => real.closeSync(fd),
   };
 }

@@ -258,6 +258,14 @@ export class World {
     this.#promised.delete(host);
     if (record === undefined) return;
     for (const found of [disks, host.disks()]) this.#truth.check(host.name, meant, found);
+    const { setAside = [] } = await host.points.held(ID);
+    for (const { name, atMs, ownEndUntilMs } of held) {
+      if (ownEndUntilMs === undefined || name === meant.name) continue;
+      demand(
+        setAside.some((each) => each.atMs === atMs),
+        `${host.name} has lost its own end by the adoption`,
+      );
+    }
     this.counts[meant === held[0] ? "adoptions" : "olderAdoptions"] += 1;
     [this.#owner, this.#generation] = [host, record.generation];
     await this.#noteDisks(host);
@@ -331,7 +339,7 @@ export class World {
   async #check(): Promise<void> {
     if (this.#violation !== undefined) throw this.#violation;
     for (const host of this.#hosts) {
-      const { points: held, exact } = await host.points.held(ID);
+      const { points: held, exact, setAside = [] } = await host.points.held(ID);
       this.lines.push(`  ${host.name} has ${held.map(({ name }) => name).join(" ") || "no point"}`);
       for (const name of new Set(held.map((point) => point.name))) {
         const pin = await host.points.pin(ID, { point: name, onEnd: async () => undefined });
@@ -340,6 +348,15 @@ export class World {
         this.#truth.check(host.name, pin, disks);
         if (exact?.atMs === pin.atMs && name === held[0]!.name) await this.#checkBase(host, exact, disks);
       }
+      for (const { name: point } of setAside) {
+        const pin = await host.points.pinSetAside(ID, { point, onEnd: async () => undefined });
+        if (pin !== undefined) this.#truth.check(`${host.name}'s folder`, pin, disksOf(pin));
+        await pin?.release();
+      }
+      demand(
+        ![...held, ...setAside].some(({ isChanged }) => isChanged),
+        `${host.name} takes its own writes for another program's`,
+      );
       this.#checkKept(host, held);
     }
   }

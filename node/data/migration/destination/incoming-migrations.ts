@@ -42,7 +42,7 @@ export type IncomingParts = CopiesParts &
      * one of them owns the domain now. Undefined if it did not have to ask.
      */
     thawed(domain: string): Promise<void> | undefined;
-    points: Pick<IncomingPoints, "settle" | "refuseToLose">;
+    points: Pick<IncomingPoints, "settle" | "refuseToLose" | "setAside">;
   };
 
 /** At most this many sessions may be open without having sent their first message. */
@@ -282,6 +282,7 @@ export class IncomingMigrations {
     const { domain, state } = unpacked(incoming.domain);
     const reception = new DomainReception(this.#parts, { ...incoming, domain, state });
     const parts = this.#parts;
+    const over = new AbortController();
     let phase = initial.phase;
     let before: DestinationFacts["before"] | undefined;
     let prepared: PreparedState | undefined;
@@ -304,7 +305,7 @@ export class IncomingMigrations {
       {
         log: parts.log.child({ migration, domain: domain.id }),
         faults: parts.faults,
-        examine: () => this.#examineFor(reception, incoming),
+        examine: () => this.#examineFor(reception, incoming, over.signal),
         ...resourcesOf(reception),
         persist: async (record, state) => {
           prepared = state;
@@ -337,6 +338,7 @@ export class IncomingMigrations {
           parts.log.info("phase changed", { migration, domain: domain.id, to: phase });
           placementNews.tell(phase);
           if (isOver(state)) {
+            over.abort(new Error("the migration has ended"));
             parts.room.leave(migration);
             this.#retire();
           }
@@ -368,8 +370,12 @@ export class IncomingMigrations {
     for (const [id] of over.slice(0, Math.max(0, over.length - RETIRED_MAX))) this.#drivers.delete(id);
   }
 
-  /** Examines the copies that are here, and reserves the disk space and memory that the domain needs. */
-  async #examineFor(reception: DomainReception, incoming: Incoming): Promise<Examination> {
+  /** Examines the copies that are here, and reserves the disk space and memory that the domain needs. Sets older points aside. */
+  async #examineFor(
+    reception: DomainReception,
+    incoming: Incoming,
+    signal: AbortSignal,
+  ): Promise<Examination> {
     const { migration, generation, source, dataBytes } = incoming;
     const { domain, state } = unpacked(incoming.domain);
     const wish = { domain, generation, source, bytesNeeded: dataBytes, isOff: isOffState(state) };
@@ -384,6 +390,12 @@ export class IncomingMigrations {
     if ("refused" in found) return found;
     reception.doubt = found.doubt;
     this.#parts.room.promise(migration, found.need);
+    try {
+      if (!incoming.mayDropPoints) await points.setAside(domain.id, signal);
+    } catch (error) {
+      this.#parts.room.leave(migration);
+      return { refused: refusalOf(error) };
+    }
     return { copies: found.copies, ...(point && found.doubt === undefined && { point }) };
   }
 

@@ -1,15 +1,29 @@
 /** Tests the older points of a copy: which ones stay, how they are read, and how the copy goes back to one. */
 
-import { hash } from "node:crypto";
-import { copyFileSync, readdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
+import { hash, randomUUID } from "node:crypto";
+import {
+  chmodSync,
+  copyFileSync,
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  truncateSync,
+  writeFileSync,
+} from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { setAsideFolders } from "../../../../node/data/domains/undo-files.ts";
 import { identified } from "../../../../node/data/domains/vbd-identity.ts";
+import { tellSchedules } from "../../../../node/data/replication/keeper-questions.ts";
 import type { PinnedPoint } from "../../../../node/data/replication/point-pins.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { ID, type Snapshot, TwoHosts } from "./two-hosts.ts";
 
+/** A reserve that leaves no spare space. */
+const FULL = Number.MAX_SAFE_INTEGER;
 let hosts: TwoHosts;
 /** The domain's disks at each point, by the point's name. */
 let wholes: Map<string, string[]>;
@@ -78,14 +92,15 @@ test("a copy keeps as many points as the schedule says, and each reads as the di
   await expect(hosts.points.pin(ID, { point: "3.2", onEnd })).rejects.toThrow(
     "beta has no point 3.2 of web; it has 3.5, 3.4, 3.3",
   );
-  await expect(hosts.points.refuseToLose({ id: ID, name: "web" })).rejects.toThrow(
-    "beta keeps 2 older points",
-  );
+  hosts.beta.limits.freeBytesMin = FULL;
+  await expect(hosts.points.refuseToLose({ id: ID })).rejects.toThrow("beta keeps 2 older points");
+  hosts.beta.limits.freeBytesMin = 1;
   expect(await hosts.points.leftOver()).toEqual([]);
   await send(1, 1);
   expect(await names()).toEqual(["3.6"]);
   expect(undoFiles()).toEqual([]);
-  await hosts.points.refuseToLose({ id: ID, name: "web" });
+  hosts.beta.limits.freeBytesMin = FULL;
+  await hosts.points.refuseToLose({ id: ID });
 });
 
 test("a point that is being read stays, with one log for all dropped points, until the copy is needed", async () => {
@@ -99,7 +114,9 @@ test("a point that is being read stays, with one log for all dropped points, unt
   expect(pin.vbds.map(({ segments }) => segments().length)).toEqual([1, 1]);
   expect(contentsOf(pin)).toEqual(wholes.get("3.1"));
   // A reader is no reason to refuse a migration.
-  await hosts.points.refuseToLose({ id: ID, name: "web" });
+  hosts.beta.limits.freeBytesMin = FULL;
+  await hosts.points.refuseToLose({ id: ID });
+  hosts.beta.limits.freeBytesMin = 1;
   await hosts.points.settle(ID);
   expect(ends).toHaveLength(1);
   expect(() => contentsOf(pin)).toThrow("not kept for this reader");
@@ -286,4 +303,203 @@ test.each([
   expect(hosts.protection.state).not.toContain(before);
   expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.3"));
   expect(await names()).toEqual(kept);
+});
+
+function tell(schedule: { everyMs?: number; keep?: number }): Promise<void> {
+  const schedules = [{ host: "beta", ...schedule }];
+  return tellSchedules(hosts.alpha.parts, "beta", { domain: ID, generation: 3, schedules });
+}
+
+test("on a full disk, a smaller `keep` frees space without a new point", async () => {
+  await send(4, 4);
+  hosts.beta.limits.freeBytesMin = FULL;
+  await hosts.write(0, 9, 90);
+  await expect(hosts.send({ keep: 3 })).rejects.toMatchObject({ code: "DESTINATION_FULL" });
+  expect(await names()).toEqual(["3.4", "3.3", "3.2"]);
+  await hosts.points.stop();
+  await tell({ everyMs: 60_000, keep: 2 });
+  expect(await names()).toEqual(["3.4", "3.3"]);
+  // Two logs lead back from the point that was cut short, and two to 3.3.
+  expect(undoFiles()).toHaveLength(4);
+  await tell({});
+  expect(await hosts.points.leftOver()).toHaveLength(4);
+  await hosts.points.removeLeftOver(ID);
+  expect([await names(), undoFiles()]).toEqual([["3.4"], []]);
+  expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.4"));
+});
+
+test("`purge` deletes a first copy that was cut short, once its protection has ended", async () => {
+  await cutShort();
+  expect(await hosts.points.leftOver()).toEqual([]);
+  await tell({});
+  const files = (await hosts.points.leftOver()).map(({ path }) => path);
+  expect(files).toEqual(["root", "data"].map((name) => hosts.beta.paths.vbdFile(ID, name)));
+  await hosts.points.removeLeftOver(ID);
+  expect(files.filter(existsSync)).toEqual([]);
+});
+
+/** Sends point 3.1, and marks it as beta's own end. */
+async function keepOwnEnd(): Promise<void> {
+  await send(1, 1);
+  const { metadata } = hosts.beta;
+  const kept = (await metadata.keptPoints.get(ID))!;
+  const newest = { ...kept.newest, ownEndUntilMs: Date.now() + 3_600_000 };
+  await metadata.journal.commit({ keptPoints: { ...kept, newest } });
+}
+
+test("`purge` deletes an own end that is the only point, and the next point makes a new replica", async () => {
+  await keepOwnEnd();
+  const files = await hosts.points.leftOver();
+  expect(files).toMatchObject([{ reason: expect.stringContaining("point 3.1, what this host had") }, {}]);
+  expect(await hosts.points.removeLeftOver(ID)).toEqual([]);
+  expect(files.filter(({ path }) => existsSync(path))).toEqual([]);
+  expect([await names(), await hosts.points.leftOver()]).toEqual([[], []]);
+  await send(1, 1);
+  expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.2"));
+});
+
+function writeAsAnotherProgram(): void {
+  writeFileSync(hosts.beta.paths.vbdFile(ID, "root"), "x", { flag: "r+" });
+}
+
+function adopt(point?: string, isFailover = false): Promise<string[]> {
+  return hosts.points.fromWhole(ID, () =>
+    hosts.points.beforeAdoption({ id: ID, name: "web" }, { point, isFailover }),
+  );
+}
+
+test.each(["a whole point", "a point that was cut short"])(
+  "a replica that another program has written to after %s is neither read nor adopted as the point",
+  async (when) => {
+    await send(2, 3);
+    if (when !== "a whole point") await cutShort();
+    const reader = await hosts.points.pin(ID, { onEnd });
+    await reader.refuseChanged();
+    writeAsAnotherProgram();
+    const changed = { code: "POINT_CHANGED" };
+    await expect(reader.refuseChanged()).rejects.toMatchObject(changed);
+    await expect(hosts.points.pin(ID, { onEnd })).rejects.toThrow(
+      /another program has changed .*root.raw on beta/,
+    );
+    await expect(adopt()).rejects.toMatchObject(changed);
+    // Undoing the point that was cut short has hidden the write from the files.
+    await expect(hosts.points.pin(ID, { point: "3.1", onEnd })).rejects.toMatchObject(changed);
+    expect((await hosts.points.held(ID)).points).toMatchObject([{ isChanged: true }, { isChanged: true }]);
+    expect(await adopt("3.2")).toEqual(["its disks have the changes of another program"]);
+    await send(1, 1);
+    const repaired = await hosts.points.pin(ID, { onEnd });
+    expect([contentsOf(repaired), repaired.warning]).toEqual([wholes.get("3.3"), undefined]);
+    await repaired.release();
+  },
+);
+
+test("a replica whose mode alone has changed is read with a warning, and adopted", async () => {
+  await send(1, 1);
+  chmodSync(hosts.beta.paths.vbdFile(ID, "root"), 0o640);
+  const pin = await hosts.points.pin(ID, { onEnd });
+  expect(pin.warning).toContain("owner, mode or inode");
+  expect(await adopt()).toEqual([]);
+});
+
+test("an own end that another program has written to stays, and says so for good", async () => {
+  await keepOwnEnd();
+  writeAsAnotherProgram();
+  await expect(hosts.points.pin(ID, { onEnd })).rejects.toMatchObject({
+    remedy: expect.stringContaining("--point 3.1"),
+  });
+  await send(1, 1);
+  expect((await hosts.points.list(ID)).map(({ isChanged }) => isChanged)).toEqual([undefined, true]);
+  const pin = await hosts.points.pin(ID, { point: "3.1", onEnd });
+  expect(pin.warning).toContain("another program has written");
+  await pin.release();
+});
+
+/** Does what a migration to beta does to its replica: sets points aside, and lets a guest overwrite the disks. */
+async function moveToBeta(): Promise<void> {
+  const { metadata, paths } = hosts.beta;
+  await hosts.points.setAside(ID, new AbortController().signal);
+  await metadata.journal.commit({
+    domain: { ...(await metadata.domains.get(ID))!, owner: "beta", generation: 4 },
+  });
+  await hosts.points.changed(ID);
+  for (const name of ["root", "data"])
+    writeFileSync(paths.vbdFile(ID, name), Buffer.alloc(9000, 255), { flag: "r+" });
+}
+
+async function expectSetAside(points: readonly string[]): Promise<void> {
+  const { setAside = [] } = await hosts.points.held(ID);
+  expect(setAside.map(({ name }) => name)).toEqual(points);
+  for (const point of points) {
+    const pin = (await hosts.points.pinSetAside(ID, { point, onEnd }))!;
+    expect(contentsOf(pin), point).toEqual(wholes.get(point));
+    await pin.release();
+  }
+}
+
+test("older points are set aside for a VM that comes, outlast a restart, and go with `purge`", async () => {
+  await send(4, 3);
+  await cutShort();
+  await moveToBeta();
+  await hosts.startBeta();
+  expect([await names(), undoFiles()]).toEqual([[], []]);
+  await expectSetAside(["3.4", "3.3", "3.2"]);
+  expect(await hosts.points.leftOver()).toMatchObject([
+    { reason: expect.stringContaining("points 3.2 to 3.4") },
+  ]);
+  const ends: string[] = [];
+  await hosts.points.pinSetAside(ID, { point: "3.2", onEnd: async (reason) => void ends.push(reason) });
+  await hosts.points.removeLeftOver(ID);
+  expect([ends, await setAsideFolders(hosts.beta.paths, ID)]).toEqual([["the point was purged"], []]);
+});
+
+test("an own end is set aside as plain images, once, however often a migration is tried", async () => {
+  await keepOwnEnd();
+  await send(2, 1);
+  await hosts.points.setAside(ID, new AbortController().signal);
+  const folders = await setAsideFolders(hosts.beta.paths, ID);
+  await send(1, 1);
+  hosts.beta.limits.freeBytesMin = FULL;
+  await moveToBeta();
+  expect(await setAsideFolders(hosts.beta.paths, ID)).toEqual(folders);
+  expect(readdirSync(folders[0]!).sort()).toEqual(["data.raw", "points.json", "root.raw"]);
+  await expectSetAside(["3.1"]);
+});
+
+test("newer points that are set aside replace older ones, and without room the VM is refused", async () => {
+  await send(2, 2);
+  await hosts.points.setAside(ID, new AbortController().signal);
+  await send(2, 2);
+  hosts.beta.limits.freeBytesMin = FULL;
+  await expect(moveToBeta()).rejects.toThrow(/beta keeps an older point of web.*it can spare 0/);
+  hosts.beta.limits.freeBytesMin = 1;
+  await moveToBeta();
+  await expectSetAside(["3.4", "3.3"]);
+});
+
+test("a starting daemon deletes points whose time is over, and what a crash has left of a folder", async () => {
+  await send(2, 2);
+  await moveToBeta();
+  const { paths } = hosts.beta;
+  const [folder] = await setAsideFolders(paths, ID);
+  mkdirSync(join(paths.domainFolder(ID), `points-${randomUUID()}`));
+  await hosts.startBeta();
+  expect(await setAsideFolders(paths, ID)).toEqual([folder]);
+  const manifest = join(folder!, "points.json");
+  writeFileSync(
+    manifest,
+    JSON.stringify({ ...JSON.parse(readFileSync(manifest, "utf8")), untilMs: Date.now() }),
+  );
+  await hosts.startBeta();
+  expect(await setAsideFolders(paths, ID)).toEqual([]);
+});
+
+test("an adoption sets an own end aside, and goes on without room for that, but says so", async () => {
+  await keepOwnEnd();
+  await send(1, 1);
+  hosts.beta.limits.freeBytesMin = FULL;
+  expect(await adopt(undefined, true)).toEqual([
+    expect.stringContaining("could not be set aside, and is lost"),
+  ]);
+  hosts.beta.limits.freeBytesMin = 1;
+  expect(await adopt(undefined, true)).toEqual(["point 3.1 was set aside"]);
 });

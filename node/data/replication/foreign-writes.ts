@@ -1,0 +1,76 @@
+/** Finds out whether another program has written to a replica, which is then not its recovery point any more. */
+
+import { existsSync } from "node:fs";
+import { nameOfState } from "../../../protocol/points/kept.ts";
+import type { HeldState } from "../../../storage/metadata/point-records.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { seemsUnchanged, wasWritten } from "../domains/vbd-identity.ts";
+import type { CopyStateParts } from "./copy-state.ts";
+
+/**
+ * `isWritten` is false if only the file's inode differs, as after `chown`, `ln` or `cp -a`. A program that writes and
+ * then sets the modification time back looks the same.
+ */
+export type ForeignWrite = { path: string; isWritten: boolean };
+
+type Parts = Pick<CopyStateParts, "metadata" | "self" | "domains">;
+
+/**
+ * Returns the replica's file that has changed since this host closed it, if any. Nothing is known, and undefined is
+ * returned, while a point arrives, and if the daemon was killed or the host rebooted during one.
+ */
+export async function foreignWriteOf(parts: Parts, domain: string): Promise<ForeignWrite | undefined> {
+  const { metadata, self } = parts;
+  const records = async (): Promise<string> =>
+    JSON.stringify([await metadata.replicas.get(domain, self), await metadata.points.get(domain)]);
+  for (;;) {
+    const before = await records();
+    const found = await changedFile(parts, domain);
+    // The daemon changes these records before it writes to the files. If they have changed, the write may be its own.
+    if (found === undefined || before === (await records())) return found;
+  }
+}
+
+async function changedFile(
+  { metadata, self, domains }: Parts,
+  domain: string,
+): Promise<ForeignWrite | undefined> {
+  const known = await metadata.domains.get(domain);
+  const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
+  const isKnowable = arriving === undefined || (arriving.left && arriving.bootId === domains.vbds.bootId);
+  if (known === undefined || !isKnowable) return undefined;
+  let found: ForeignWrite | undefined;
+  for (const [index, vbd] of (await domains.vbds.vbdsOf(known)).entries()) {
+    const { path } = vbd;
+    if (!existsSync(path)) return { path, isWritten: true };
+    const identity = arriving === undefined ? vbd.identity : arriving.left?.[index];
+    if (identity === undefined || (await seemsUnchanged({ ...vbd, identity }))) continue;
+    if (await wasWritten({ ...vbd, identity })) return { path, isWritten: true };
+    found ??= { path, isWritten: false };
+  }
+  return found;
+}
+
+/**
+ * Decides whether a state may be read. Throws POINT_CHANGED if another program has written to it, unless the operator
+ * has named a state that exists nowhere else. Returns what the reader must be told, if anything.
+ */
+export function warningOf(
+  state: HeldState,
+  write: ForeignWrite | undefined,
+  { isNamed, ...names }: { domain: string; host: string; isNamed: boolean },
+): string | undefined {
+  const point = nameOfState(state);
+  const what = `point ${point} of ${names.domain} on ${names.host}`;
+  if (!state.isChanged && !write?.isWritten)
+    return (
+      write &&
+      `another program has changed the owner, mode or inode of ${write.path}; if it has written there too, ${what} has its changes`
+    );
+  const isUnique = state.ownEndUntilMs !== undefined;
+  if (isUnique && isNamed)
+    return `another program has written to the disks of ${what}, and they have its changes`;
+  const way = isUnique ? "name" : "repair";
+  throw new NodeError("POINT_CHANGED", { ...names, point, way, ...(write && { path: write.path }) });
+}

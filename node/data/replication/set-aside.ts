@@ -1,0 +1,387 @@
+/**
+ * Keeps a replica's older recovery points when the VM comes to run on it (POINTS.md §22.8). A guest overwrites its disks
+ * without undo logs, so the points get a copy of the disks of their own, in a folder beside them:
+ *
+ *    points-ID/root.raw          the disk at the newest point that is set aside
+ *    points-ID/root.undo-NAME    the undo logs that lead back to the older ones
+ *    points-ID/points.json       which points these are. It is written last: a folder without it is deleted
+ */
+
+import { randomUUID } from "node:crypto";
+import { constants, existsSync, statSync } from "node:fs";
+import { copyFile, mkdir, readdir, readFile, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { setImmediate } from "node:timers/promises";
+import { z } from "zod";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
+import { blockCountOf } from "../../../protocol/units.ts";
+import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import type { SpaceMeter } from "../../../storage/files/free-space.ts";
+import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
+import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
+import {
+  type HeldState,
+  KeptPointsRecord,
+  type OlderState,
+} from "../../../storage/metadata/point-records.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import { DomainRecord } from "../../../storage/metadata/records.ts";
+import { KeyedLock } from "../../../storage/turns.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { LeftOver } from "../../ipc/data-side.ts";
+import { replaceFile } from "../../system/replace-file.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { CopyAttachment, type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
+import { SET_ASIDE_PREFIX, setAsideFolders } from "../domains/undo-files.ts";
+import { copyBlocks } from "../transfer/copy.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import type { CopyStateParts } from "./copy-state.ts";
+import { warningOf } from "./foreign-writes.ts";
+import type { KeptPoints } from "./kept-points.ts";
+import { Pin, type PinnedPoint, type PinnedVbd, type PinWish } from "./point-pins.ts";
+
+export type SetAsideParts = CopyStateParts & {
+  hostName: string;
+  kept: KeptPoints;
+  room: Pick<ReceptionRoom, "meter" | "spareBytes">;
+};
+
+export type SetAsideOptions = {
+  /** Selects among the states that would be lost; by default all are set aside. */
+  only?(state: HeldState): boolean;
+  /** Give up if more than this has to be copied, because the file system cannot clone files. */
+  copyBytesMax?: number;
+  signal?: AbortSignal;
+};
+
+const Manifest = z.object({ untilMs: z.number(), domain: DomainRecord, held: KeptPointsRecord });
+
+/** A folder with points that were set aside. */
+export type Shelf = z.infer<typeof Manifest> & { folder: string };
+
+/** What would be set aside. `skipped`: the states whose logs lead from the replica's files to `held.newest`. */
+type Plan = {
+  domain: DomainRecord;
+  files: (CopyFile & { name: string })[];
+  lost: HeldState[];
+  live: KeptPointsRecord;
+  skipped: OlderState[];
+  held: KeptPointsRecord;
+  bytes: number;
+};
+
+type Copying = { meter: SpaceMeter; copyBytesLeft: number; signal: AbortSignal | undefined };
+
+const MANIFEST = "points.json";
+/** A copy is flushed after this much, so that it leaves the page cache to this host's guests. */
+const FLUSH_BYTES = 64 << 20;
+
+export class SetAsidePoints {
+  readonly #parts: SetAsideParts;
+  readonly #lock = new KeyedLock();
+  /** The readers, with the folder that each one reads. */
+  readonly #pins = new Map<Pin, string>();
+
+  constructor(parts: SetAsideParts) {
+    this.#parts = parts;
+  }
+
+  /** Returns the VM's folders, the one with the newest point first. */
+  async shelves(domain: string): Promise<Shelf[]> {
+    const shelves: Shelf[] = [];
+    for (const folder of await setAsideFolders(this.#parts.paths, domain)) {
+      // A folder whose list cannot be read is left alone: its disks are plain images.
+      const manifest = await readFile(join(folder, MANIFEST), "utf8")
+        .then((text) => Manifest.parse(JSON.parse(text)))
+        .catch(() => undefined);
+      if (manifest !== undefined) shelves.push({ ...manifest, folder });
+    }
+    return shelves.sort((a, b) => b.held.newest.atMs - a.held.newest.atMs);
+  }
+
+  /** Throws POINTS_KEPT if the replica has points that a guest would destroy, and there is no room to set them aside. */
+  async refuseWithoutRoom(domain: string): Promise<void> {
+    const plan = await this.#plan(domain, {});
+    if (plan !== undefined) await this.#refuseWithoutRoom(plan);
+  }
+
+  /**
+   * Sets aside the points that a guest on the replica would destroy, durably, and returns them. Throws POINTS_KEPT. No
+   * point may arrive meanwhile.
+   */
+  add(domain: string, options: SetAsideOptions = {}): Promise<HeldState[]> {
+    const { kept, metadata, self, paths, clock, log } = this.#parts;
+    return this.#lock.run(domain, async () => {
+      if ((await this.#plan(domain, options)) === undefined) return [];
+      await kept.noteForeignWrite(domain);
+      const plan = await this.#plan(domain, options);
+      if (plan === undefined) return [];
+      if ((await presentPoint(metadata, { domain, self }))?.arriving !== undefined)
+        throw this.#refusal(plan, "its replica could not go back to its last complete point");
+      await this.#refuseWithoutRoom(plan);
+      const folder = join(paths.domainFolder(domain), `${SET_ASIDE_PREFIX}${randomUUID()}`);
+      const states = statesOf(plan.held);
+      const weekMs = clock.wallMs() + OWN_END_KEPT_MS;
+      const untilMs = Math.max(...plan.lost.map(({ ownEndUntilMs }) => ownEndUntilMs ?? weekMs));
+      try {
+        await mkdir(folder, { mode: 0o700 });
+        await this.#copy(plan, folder, options);
+        await replaceFile(
+          join(folder, MANIFEST),
+          JSON.stringify({ untilMs, domain: plan.domain, held: plan.held }),
+        );
+        syncDirectoryOf(folder);
+      } catch (error) {
+        await rm(folder, { recursive: true, force: true });
+        throw this.#refusal(plan, messageOf(error));
+      }
+      log.info("recovery points were set aside", { domain, folder, points: states.map(nameOfState) });
+      // A VM that moves back and forth must not fill the disk. Only states that exist nowhere else outlast a newer folder.
+      const isReplaced = (state: HeldState): boolean =>
+        state.ownEndUntilMs === undefined
+          ? options.only === undefined
+          : states.some((each) => isSameState(each, state));
+      for (const shelf of await this.shelves(domain))
+        if (shelf.folder !== folder && statesOf(shelf.held).every(isReplaced))
+          await this.#removeUnread(shelf);
+      return plan.lost;
+    });
+  }
+
+  /** Keeps a point readable until it is released; undefined if none of that name was set aside. Throws POINT_CHANGED. */
+  async pin(domain: string, { point, onEnd }: PinWish): Promise<PinnedPoint | undefined> {
+    const { kept, hostName: host } = this.#parts;
+    const isMeant = (state: HeldState): boolean => nameOfState(state) === point;
+    return this.#lock.run(domain, async () => {
+      const shelf = (await this.shelves(domain)).find(({ held }) => statesOf(held).some(isMeant));
+      if (shelf === undefined) return undefined;
+      const { folder, held, domain: record } = shelf;
+      const state = statesOf(held).find(isMeant)!;
+      const warning = warningOf(state, undefined, { domain: record.name, host, isNamed: true });
+      const vbds = withFormats(record, record.vbds).map((vbd) => ({ ...vbd, path: imageIn(folder, vbd) }));
+      const paths = { undoLog: (_domain: string, vbd: string, undo: string) => logIn(folder, vbd, undo) };
+      for (const { undo, logs } of held.older.slice(0, statesOf(held).indexOf(state)))
+        for (const { vbd, blocks } of logs)
+          await kept.logs.with(logIn(folder, vbd, undo), 0, (log) => log.verify(blocks));
+      const pin = new Pin({ paths, logs: kept.logs, onEnd }, { state, domain: record, vbds, warning });
+      await pin.follow(held, undefined);
+      this.#pins.set(pin, folder);
+      return pin;
+    });
+  }
+
+  /** Lists the folders of all VMs, for `sojourn purge`. */
+  async leftOver(): Promise<LeftOver[]> {
+    const found: LeftOver[] = [];
+    for (const domain of await this.#domains()) {
+      for (const { folder, held, untilMs } of await this.shelves(domain)) {
+        const { point, generation } = held.newest;
+        const names = statesOf(held).map(nameOfState);
+        const points = names.length === 1 ? `point ${names[0]}` : `points ${names.at(-1)} to ${names[0]}`;
+        const files = await readdir(folder).catch(() => []);
+        found.push({
+          domain,
+          path: folder,
+          bytes: bytesIn(files.map((name) => join(folder, name))),
+          generation: point?.generation ?? generation,
+          reason: `${points}, set aside when the VM came here, kept until ${new Date(untilMs).toISOString().slice(0, 10)}`,
+        });
+      }
+    }
+    return found;
+  }
+
+  /** Deletes all of the VM's folders, and ends their readers. */
+  remove(domain: string): Promise<void> {
+    return this.#lock.run(domain, async () => {
+      for (const { folder } of await this.shelves(domain)) {
+        for (const pin of this.#pinsOf(folder)) await pin.end("the point was purged");
+        await removeFolder(folder);
+      }
+    });
+  }
+
+  /** Deletes the folders whose time is over, and those that a crash has left incomplete. */
+  async sweep(): Promise<void> {
+    const { paths, clock } = this.#parts;
+    for (const domain of await this.#domains()) {
+      await this.#lock.run(domain, async () => {
+        for (const folder of await setAsideFolders(paths, domain))
+          if (!existsSync(join(folder, MANIFEST))) await removeFolder(folder);
+        for (const shelf of await this.shelves(domain))
+          if (shelf.untilMs <= clock.wallMs()) await this.#removeUnread(shelf);
+      });
+    }
+  }
+
+  async #domains(): Promise<string[]> {
+    // Only a replica that has got points can have set some aside, and its record stays until the VM is purged.
+    return (await this.#parts.metadata.keptPoints.list()).map(({ domain }) => domain);
+  }
+
+  /** Returns undefined if a guest would destroy nothing that is not set aside already. */
+  async #plan(id: string, { only = () => true }: SetAsideOptions): Promise<Plan | undefined> {
+    const { kept, metadata, domains, paths, clock } = this.#parts;
+    const live = await kept.held(id);
+    if (live === undefined) return undefined;
+    const lost = preciousOf(live, clock.wallMs()).filter(only);
+    if (lost.length === 0) return undefined;
+    const safe = (await this.shelves(id)).flatMap(({ held }) => statesOf(held));
+    if (lost.every((state) => safe.some((each) => isSameState(each, state)))) return undefined;
+    const domain = (await metadata.domains.get(id))!;
+    const files = await domains.vbds.filesOf(domain);
+    if (!files.every(({ path }) => existsSync(path))) return undefined;
+    const all = statesOf(live);
+    // Ordinary points keep the newest one with them. An own end alone becomes plain images, which need no logs.
+    const first = lost.some(({ ownEndUntilMs }) => ownEndUntilMs === undefined) ? 0 : all.indexOf(lost[0]!);
+    const needed = live.older.slice(0, all.indexOf(lost.at(-1)!));
+    const { undo: _undo, logs: _logs, ...newest } = all[first] as OlderState;
+    const logs = needed.flatMap(({ undo, logs }) => logs.map(({ vbd }) => paths.undoLog(id, vbd, undo)));
+    return {
+      domain,
+      files,
+      lost,
+      live,
+      skipped: needed.slice(0, first),
+      held: { domain: id, keep: live.keep, newest, older: needed.slice(first) },
+      bytes: bytesIn([...files.map(({ path }) => path), ...logs]),
+    };
+  }
+
+  async #refuseWithoutRoom(plan: Plan): Promise<void> {
+    const spareBytes = Math.max(0, await this.#parts.room.spareBytes());
+    if (plan.bytes <= spareBytes) return;
+    throw this.#refusal(
+      plan,
+      `that takes ${formatSize(plan.bytes)}, and it can spare ${formatSize(spareBytes)}`,
+    );
+  }
+
+  #refusal({ domain, lost }: Plan, reason: string): NodeError {
+    const older = lost.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length;
+    const later = lost.filter(({ isLaterState }) => isLaterState).length;
+    const what = [
+      ...(older > 0 ? [older === 1 ? "an older point" : `${older} older points`] : []),
+      ...(later > 0 ? ["a later state"] : []),
+      ...(older + later < lost.length ? ["its own last state from before the adoption"] : []),
+    ].join(" and ");
+    return new NodeError("POINTS_KEPT", { domain: domain.name, host: this.#parts.hostName, what, reason });
+  }
+
+  async #copy(
+    { domain, files, live, skipped, held }: Plan,
+    folder: string,
+    { copyBytesMax = Infinity, signal }: SetAsideOptions,
+  ): Promise<void> {
+    const { paths, kept, room } = this.#parts;
+    const copying = { meter: room.meter(), copyBytesLeft: copyBytesMax, signal };
+    for (const { undo, logs } of skipped)
+      for (const { vbd, blocks } of logs)
+        await kept.logs.with(paths.undoLog(domain.id, vbd, undo), 0, (log) => log.verify(blocks));
+    const onEnd = async (): Promise<void> => undefined;
+    const base = new Pin({ paths, logs: kept.logs, onEnd }, { state: held.newest, domain, vbds: files });
+    try {
+      await base.follow(live, undefined);
+      for (const [vbd, file] of files.entries())
+        await copyImage(file, imageIn(folder, file), copying, base.vbds[vbd]!.segments);
+    } finally {
+      await base.release();
+    }
+    for (const { undo, logs } of held.older) {
+      for (const { vbd } of logs) {
+        const path = paths.undoLog(domain.id, vbd, undo);
+        await copyImage({ path, sizeBytes: sizeOfPath(path) }, logIn(folder, vbd, undo), copying);
+      }
+    }
+  }
+
+  /** Deletes the folder, unless a backup or a test boot reads it. */
+  async #removeUnread({ folder }: Shelf): Promise<void> {
+    if (this.#pinsOf(folder).length === 0) await removeFolder(folder);
+  }
+
+  #pinsOf(folder: string): Pin[] {
+    for (const pin of this.#pins.keys()) if (pin.isReleased) this.#pins.delete(pin);
+    return [...this.#pins].flatMap(([pin, read]) => (read === folder ? [pin] : []));
+  }
+}
+
+/** Returns the states, the newest first. */
+export function statesOf({ newest, older }: KeptPointsRecord): HeldState[] {
+  return [newest, ...older];
+}
+
+function imageIn(folder: string, { name, isQcow2 }: { name: string; isQcow2?: true }): string {
+  return join(folder, `${name}.${isQcow2 ? "qcow2" : "raw"}`);
+}
+
+function logIn(folder: string, vbd: string, undo: string): string {
+  return join(folder, `${vbd}.undo-${undo}`);
+}
+
+function bytesIn(paths: readonly string[]): number {
+  return paths.reduce((sum, path) => sum + (existsSync(path) ? occupiedBytes(path) : 0), 0);
+}
+
+async function removeFolder(folder: string): Promise<void> {
+  // Delete the list first, so that a crash cannot leave points that are listed and lack files.
+  await rm(join(folder, MANIFEST), { force: true });
+  await rm(folder, { recursive: true, force: true });
+}
+
+/**
+ * Copies a file or device to a new sparse file, durably, and applies the undo logs `segments` to the copy. Clones the
+ * file where the file system can do that, as XFS and btrfs can.
+ */
+async function copyImage(
+  file: CopyFile,
+  path: string,
+  copying: Copying,
+  segments: PinnedVbd["segments"] = () => [],
+): Promise<void> {
+  const { meter, signal } = copying;
+  const isFile = statSync(file.path).isFile();
+  const isCloned =
+    isFile &&
+    (await copyFile(file.path, path, constants.COPYFILE_FICLONE_FORCE).then(
+      () => true,
+      () => false,
+    ));
+  if (!isCloned) {
+    copying.copyBytesLeft -= occupiedBytes(file.path);
+    if (copying.copyBytesLeft < 0) throw new Error("a copy of its disks would take too long");
+    await rm(path, { force: true });
+    await FileBlockStore.create(path, { sizeBytes: isFile ? sizeOfPath(file.path) : file.sizeBytes }).close();
+  }
+  const source = new PointView(openCopy(file, { readOnly: true }), { segments, rollBacks: () => 0 });
+  let target: CopyAttachment | undefined;
+  try {
+    const copy = CopyAttachment.open([{ ...file, path }]);
+    target = copy;
+    const blocks = isCloned
+      ? changedBlocks(segments(), file.sizeBytes)
+      : BlockBitmap.full(blockCountOf(file.sizeBytes));
+    let unflushedBytes = 0;
+    await copyBlocks([source], [blocks], {
+      piecesAtOnce: 1,
+      holeBlocksMax: blocks.blockCount,
+      beforeRead: () => signal?.throwIfAborted(),
+      write: async (vbd, piece) => {
+        if (!meter.take(piece.data.length)) throw new Error("its disk has no spare space left");
+        await copy.arrive(vbd, isCloned ? piece : { ...piece, zeroes: [] });
+        unflushedBytes += piece.data.length;
+        // Yield to other guests' requests, because reads and writes in the page cache never do.
+        await (unflushedBytes < FLUSH_BYTES ? setImmediate() : copy.flush());
+        unflushedBytes %= FLUSH_BYTES;
+      },
+    });
+    await copy.flush();
+  } finally {
+    await source.close();
+    await target?.close();
+  }
+}
