@@ -87,6 +87,7 @@ export const CLI_MAY_IMPORT = [
   // For `repair`, which works on a folder that no daemon can use.
   "node/control/recovery/repair.ts",
   "node/hypervisors/libvirt/elsewhere.ts",
+  "node/hypervisors/kinds.ts",
   // For `export` and `import`, which have a file and a passphrase that the daemon never sees.
   "node/data/export/file-link.ts",
   "node/data/export/file/file-reader.ts",

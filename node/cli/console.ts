@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import type { Command } from "commander";
 import { NodeError } from "../errors/errors.ts";
+import { traitsOf } from "../hypervisors/kinds.ts";
 import { type ApiOptions, addCommand, addressOption } from "./command.ts";
 import { type GuestHere, guestHere } from "./guest-here.ts";
 import { printable } from "./output.ts";
@@ -27,10 +28,9 @@ export function addConsole(program: Command): void {
         throw new NodeError("DOMAIN_STATE", { domain: guest.name, state: guest.state, wanted: "running" });
       }
       const { hypervisor, knownAs } = guest;
-      if (hypervisor === "xen") await theirConsole("xl", "console", knownAs);
-      else if (hypervisor === "libvirt")
-        await theirConsole("virsh", "--connect", "qemu:///system", "console", knownAs);
-      else await serialConsole(guest);
+      const { consoleCommand } = traitsOf(hypervisor);
+      if (consoleCommand === undefined) await serialConsole(guest);
+      else await theirConsole(...consoleCommand, knownAs);
     });
 }
 

@@ -5,6 +5,7 @@ import { type Command, Option } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { Api, VbdRequest } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { traitsOf } from "../hypervisors/kinds.ts";
 import { collect, integer, memorySize, sizeWithUnit } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
@@ -178,7 +179,7 @@ function wishFrom(name: string | undefined, options: CreateCliOptions): Wish {
 async function testGuestNote(client: ControlClient, { name }: Wish["params"]): Promise<readonly string[]> {
   // The domain exists by now, so a failure here must not look like a failure to create it.
   const { hypervisors } = await client.call("info", {}).catch(() => ({ hypervisors: [] }));
-  const own = hypervisors.filter((kind) => !["wasm", "libvirt"].includes(kind));
+  const own = hypervisors.filter((kind) => traitsOf(kind).creation === "disks");
   const real = own.map((kind) => `--hypervisor ${kind}`);
   if (real.length === 0) return [];
   return [
@@ -216,7 +217,7 @@ function refuseTestOptions(options: CreateCliOptions, disk: VbdRequest | undefin
 async function realHypervisor(client: ControlClient, vbds: readonly VbdRequest[]): Promise<string> {
   const { hypervisors } = await client.call("info", {});
   // Leave out libvirt, too: its domains are only taken over with --from-libvirt, never created from a disk.
-  const [first, ...others] = hypervisors.filter((kind) => !["wasm", "libvirt"].includes(kind));
+  const [first, ...others] = hypervisors.filter((kind) => traitsOf(kind).creation === "disks");
   if (first !== undefined && others.length === 0) return first;
   const path = vbds.find(isThere)?.path;
   throw new UsageError(

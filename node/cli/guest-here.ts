@@ -4,6 +4,7 @@ import { existsSync } from "node:fs";
 import { join } from "node:path";
 import type { DomainRowState } from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
+import { traitsOf } from "../hypervisors/kinds.ts";
 import { type ApiOptions, withClient } from "./command.ts";
 
 export type GuestHere = {
@@ -30,9 +31,10 @@ export function guestHere(options: ApiOptions, domain: string): Promise<GuestHer
     const folder = join(dataDir, "run", id);
     const names = [guest?.xenName, guest?.libvirtUuid];
     const knownAs = names.find((each) => typeof each === "string") ?? name;
+    const { consoleLog } = traitsOf(hypervisor);
     const logs =
-      hypervisor === "xen"
-        ? [`/var/log/xen/console/guest-${knownAs}.log`]
+      consoleLog !== undefined
+        ? [consoleLog.path(knownAs)]
         : [join(folder, "console.log"), join(folder, "guest.log")];
     return {
       name,

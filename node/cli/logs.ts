@@ -3,6 +3,7 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Command } from "commander";
+import { traitsOf } from "../hypervisors/kinds.ts";
 import { integer } from "./arguments.ts";
 import { type ApiOptions, addCommand, addressOption } from "./command.ts";
 import { guestHere } from "./guest-here.ts";
@@ -27,7 +28,8 @@ export function addLogs(program: Command): void {
       if (domain === undefined) throw new UsageError(`which domain? ${DAEMONS_LOG}`);
       const { name, hypervisor, log } = await guestHere(options, domain);
       if (log === undefined) {
-        const how = hypervisor === "xen" ? "; xenconsoled keeps one with XENCONSOLED_TRACE=guest" : "";
+        const { consoleLog } = traitsOf(hypervisor);
+        const how = consoleLog === undefined ? "" : `; ${consoleLog.remedy}`;
         throw new UsageError(`there is no log of ${name}'s console${how}; ${DAEMONS_LOG}`);
       }
       const { tail, follow } = options;

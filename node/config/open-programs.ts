@@ -6,6 +6,7 @@
 
 import { isAbsolute } from "node:path";
 import { NodeError } from "../errors/errors.ts";
+import { traitsOf } from "../hypervisors/kinds.ts";
 import type { NodeConfig } from "./config.ts";
 import type { Doubt } from "./config-doubts.ts";
 import { opennessOf } from "./guarded-folder.ts";
@@ -44,8 +45,8 @@ export async function refuseOpenKernels(
   settings: Settings,
   { hypervisor, config }: { hypervisor: string; config: string },
 ): Promise<void> {
-  const folder =
-    hypervisor === "qemu" || hypervisor === "xen" ? settings[hypervisor].kernelFolder : undefined;
+  const { kernelSettings } = traitsOf(hypervisor);
+  const folder = kernelSettings && settings[kernelSettings].kernelFolder;
   if (folder === undefined) return;
   const { kernel, initrd } = (JSON.parse(config) ?? {}) as { kernel?: unknown; initrd?: unknown };
   if (kernel === undefined && initrd === undefined) return;

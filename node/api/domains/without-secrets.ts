@@ -1,11 +1,6 @@
-/**
- * Returns a domain's settings without secrets, for `show` and for questions to other hosts. The secrets are a libvirt
- * domain's TPM keys and screen passwords.
- */
+import { traitsOf } from "../../hypervisors/kinds.ts";
+
+/** Returns a domain's settings without keys and passwords, for `show` and for requests to other hosts. */
 export function withoutSecrets({ hypervisor, config }: { hypervisor: string; config: string }): string {
-  if (hypervisor !== "libvirt") return config;
-  const { state: _state, ...rest } = JSON.parse(config) as Record<string, unknown>;
-  return JSON.stringify(rest, (_, value) =>
-    typeof value === "string" ? value.replaceAll(/ passwd='[^']*'/g, "") : value,
-  );
+  return traitsOf(hypervisor).withoutSecrets(config);
 }

@@ -7,6 +7,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { NodeConfig } from "../../config/config.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { GuestPlace } from "../../fencing/orders.ts";
+import { traitsOf } from "../../hypervisors/kinds.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
 import { HOOK_PATH } from "../../hypervisors/libvirt/elsewhere.ts";
 import { guardedLines } from "../../hypervisors/libvirt-starts.ts";
@@ -19,11 +20,14 @@ export type HostFacts = { paths: HostPaths; config: Pick<NodeConfig, "restart" |
 const LIBVIRT_PROCESSES = "/run/libvirt/qemu";
 
 export function markOf({ hypervisor, config }: Guardable): Mark {
-  return { hypervisor, ...(hypervisor === "libvirt" && { uuid: parseLibvirtConfig(config).uuid }) };
+  return {
+    hypervisor,
+    ...(traitsOf(hypervisor).fencing === "libvirt" && { uuid: parseLibvirtConfig(config).uuid }),
+  };
 }
 
 export function placeOf(id: string, { hypervisor, uuid }: Mark, { paths, config }: HostFacts): GuestPlace {
-  if (hypervisor === "xen") return { kind: "xen", uuid: id, xl: config.xen.xl };
+  if (traitsOf(hypervisor).fencing === "xen") return { kind: "xen", uuid: id, xl: config.xen.xl };
   if (uuid !== undefined) return { kind: "libvirt", folder: LIBVIRT_PROCESSES, uuid };
   return { kind: "process", file: join(paths.runDir, id, "process.json") };
 }
@@ -39,19 +43,20 @@ export async function obstacleOf(
   { name, hypervisor, isTheirs }: Guardable & { isTheirs: boolean },
   { paths, config }: HostFacts,
 ): Promise<string | undefined> {
-  if (hypervisor === "qemu" && isTheirs)
+  const { fencing } = traitsOf(hypervisor);
+  if (fencing === "process" && isTheirs)
     return `another program starts the QEMU of ${name}, and would start it without a lease; after ${toType`sojourn migrate ${name}`} Sojourn starts it`;
-  if (hypervisor === "libvirt" && !hookOfLibvirt().includes(guardedLines(paths.dataDir)))
+  if (fencing === "libvirt" && !hookOfLibvirt().includes(guardedLines(paths.dataDir)))
     return `libvirt would start ${name} without a lease, because its hook is missing or old; \`sojourn setup --libvirt\` writes it`;
   const watchdog = watchdogOf(config.restart);
   if (watchdog !== undefined && watchdog !== "xen" && !existsSync(watchdog))
     return `restart.watchdog is set, and there is no ${watchdog}; \`modprobe softdog\` makes one on a machine without a watchdog`;
   try {
     const calls = await import("../../fencing/calls.ts");
-    if (hypervisor === "xen") calls.xen();
+    if (fencing === "xen") calls.xen();
     return undefined;
   } catch (error) {
-    const needs = hypervisor === "xen" ? "glibc and Xen's library libxenctrl" : "a system with glibc";
+    const needs = fencing === "xen" ? "glibc and Xen's library libxenctrl" : "a system with glibc";
     return `the fuse could not end ${name} (${messageOf(error)}); it needs ${needs}`;
   }
 }

@@ -3,6 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { DomainFolder } from "../../hypervisors/domain-folder.ts";
+import { traitsOf } from "../../hypervisors/kinds.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
 import { SHUTOFF_REASON, STATE } from "../../hypervisors/libvirt/domain-state.ts";
 import type { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
@@ -17,8 +18,9 @@ export type AgentDomain = Pick<DomainRecord, "id" | "name" | "hypervisor" | "con
 /** Returns a client for the domain's agent; nothing is sent yet. Throws AgentError if the machine has no agent channel. */
 export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentParts): GuestAgent {
   const { id, name, hypervisor, config } = domain;
-  if (hypervisor === "libvirt") return libvirtAgent(libvirt, parseLibvirtConfig(config).uuid);
-  if (hypervisor !== "qemu")
+  const { agent } = traitsOf(hypervisor);
+  if (agent === "libvirt") return libvirtAgent(libvirt, parseLibvirtConfig(config).uuid);
+  if (agent === undefined)
     throw new AgentError(`only domains of qemu and libvirt have a guest agent, and it is of ${hypervisor}`, {
       hasNoChannel: true,
       remedy: "leave out --quiesce: each point is then like the disks after a loss of power",

@@ -1,0 +1,82 @@
+/**
+ * What the command line, the control process and the data process must know of each kind of hypervisor, without its
+ * adapter. Code outside the adapters reads this table instead of testing for a kind.
+ */
+
+import type { HypervisorKind } from "./hypervisor.ts";
+
+export type KindTraits = {
+  /** `test`: Sojourn's own test guest. `disks`: `create` makes a machine from disks. `takeover`: it only registers one. */
+  creation: "test" | "disks" | "takeover";
+  /** The section of `config.json` whose `kernelFolder` holds the kernels that domains boot directly. */
+  kernelSettings: "qemu" | "xen" | undefined;
+  /** Returns a domain's settings as `show` and other hosts may see them. */
+  withoutSecrets(config: string): string;
+  /** How the fencing process finds a guest: by `process.json` in its folder, by libvirt's pid files, or by asking Xen. */
+  fencing: "process" | "libvirt" | "xen";
+  /** How the QEMU guest agent is reached: by a socket in the domain's folder, or through libvirt. */
+  agent: "socket" | "libvirt" | undefined;
+  /** Who runs the guest of `sojourn try`. `adapter`: `Hypervisor.start`, with an id that no record names. */
+  trial: "adapter" | "libvirt" | "xen";
+  /**
+   * The program that connects a terminal to a guest; the guest's name is added. Undefined if `Hypervisor.inspect` reports a
+   * socket as `consolePath`.
+   */
+  consoleCommand: readonly [string, ...string[]] | undefined;
+  /** Where another program keeps the console's output, and how to turn that on. Undefined if it is in the domain's folder. */
+  consoleLog: { path(guestName: string): string; remedy: string } | undefined;
+};
+
+const unchanged = (config: string): string => config;
+
+/** The traits of a kind whose guests are processes that Sojourn starts, and of a kind that this version does not know. */
+const PLAIN: KindTraits = {
+  creation: "disks",
+  kernelSettings: undefined,
+  withoutSecrets: unchanged,
+  fencing: "process",
+  agent: undefined,
+  trial: "adapter",
+  consoleCommand: undefined,
+  consoleLog: undefined,
+};
+
+const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
+  wasm: { ...PLAIN, creation: "test" },
+  qemu: { ...PLAIN, kernelSettings: "qemu", agent: "socket" },
+  libvirt: {
+    creation: "takeover",
+    kernelSettings: undefined,
+    withoutSecrets: withoutLibvirtSecrets,
+    fencing: "libvirt",
+    agent: "libvirt",
+    trial: "libvirt",
+    consoleCommand: ["virsh", "--connect", "qemu:///system", "console"],
+    consoleLog: undefined,
+  },
+  xen: {
+    creation: "disks",
+    kernelSettings: "xen",
+    withoutSecrets: unchanged,
+    fencing: "xen",
+    agent: undefined,
+    trial: "xen",
+    consoleCommand: ["xl", "console"],
+    consoleLog: {
+      path: (guestName) => `/var/log/xen/console/guest-${guestName}.log`,
+      remedy: "xenconsoled keeps one with XENCONSOLED_TRACE=guest",
+    },
+  },
+};
+
+export function traitsOf(kind: string): KindTraits {
+  return Object.hasOwn(KINDS, kind) ? KINDS[kind as HypervisorKind] : PLAIN;
+}
+
+/** Removes the TPM's keys and the screens' passwords. */
+function withoutLibvirtSecrets(config: string): string {
+  const { state: _state, ...rest } = JSON.parse(config) as Record<string, unknown>;
+  return JSON.stringify(rest, (_, value) =>
+    typeof value === "string" ? value.replaceAll(/ passwd='[^']*'/g, "") : value,
+  );
+}
