@@ -23,7 +23,12 @@ const COPIED = [
   "package.json",
 ];
 /** The simulation of points runs the daemon's own parts, which need npm packages. */
-const COPIED_FOR_POINTS = [...COPIED, "node", "test/storage/metadata/memory-metadata.ts"];
+const COPIED_FOR_POINTS = [
+  ...COPIED,
+  "node",
+  "test/storage/metadata/memory-metadata.ts",
+  "test/node/network/memory-network.ts",
+];
 const WORKERS = 2;
 /** The simulation of guards gets this many times the seeds, because its worlds are that much quicker. */
 const GUARD_SEEDS_FACTOR = 50;
