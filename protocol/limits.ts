@@ -23,6 +23,9 @@ export const MEASURE_PROTOCOL = "/sojourn/measure/1.0.0";
 /** The libp2p protocol id on which a domain's host sends points to the hosts that keep a fresh copy of it. */
 export const POINTS_PROTOCOL = "/sojourn/points/1.0.0";
 
+/** The libp2p protocol id on which a VM's host reads a recovery point of another host, to restore the VM. */
+export const RESTORE_PROTOCOL = "/sojourn/restore/1.0.0";
+
 /** The libp2p protocol id of the requests that hosts send each other on their control connection. */
 export const HOSTS_PROTOCOL = "/sojourn/hosts/1.0.0";
 

@@ -94,6 +94,9 @@ export const CLI_MAY_IMPORT = [
   "node/data/export/file/file-writer.ts",
   // For `backup --to`, which writes to a folder that the daemon never sees.
   "node/data/backup/backup-folder.ts",
+  // For `restore --from`, which reads such a folder.
+  "node/data/restore/folder-source.ts",
+  "node/system/closing.ts",
   // For `nbd-serve`, which runs Sojourn's NBD server without a daemon.
   "storage/nbd/serve-file.ts",
   "protocol/units.ts",

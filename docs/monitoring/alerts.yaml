@@ -78,6 +78,20 @@ groups:
         annotations:
           summary: The domain {{ $labels.domain }} would restart from its copy on {{ $labels.host }}, which was never tried
           remedy: "`sojourn try NAME --expect TEXT` on that host boots the copy"
+      - alert: BackupOld
+        expr: sojourn_backup_overdue == 1
+        for: 10m
+        labels: { severity: ticket, code: BACKUP_OLD }
+        annotations:
+          summary: The next backup of {{ $labels.domain }} has not come in the usual time
+          remedy: "`sojourn show NAME` names the host that made the last one"
+      - alert: BackupFailed
+        expr: sojourn_backup_failed == 1
+        for: 10m
+        labels: { severity: ticket, code: BACKUP_FAILED }
+        annotations:
+          summary: The last backup of {{ $labels.domain }} failed
+          remedy: "`sojourn show NAME` says why"
       - alert: CopyMissing
         expr: sojourn_domain_copies == 0
         for: 1d

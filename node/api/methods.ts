@@ -20,6 +20,8 @@ import type { ApiParts } from "./parts.ts";
 import { protectionHandlers } from "./replication/protection-methods.ts";
 import { statusHandlers } from "./status/status-methods.ts";
 import { backupHandlers } from "./trials/backup-methods.ts";
+import { lastBackupHandlers } from "./trials/last-backups.ts";
+import { restoreHandlers } from "./trials/restore-methods.ts";
 import { trialHandlers } from "./trials/trial-methods.ts";
 import { TriedCopies } from "./trials/tried-copies.ts";
 import { withTypedNames } from "./typed-names.ts";
@@ -27,6 +29,7 @@ import { withTypedNames } from "./typed-names.ts";
 export function apiHandlers(parts: ApiParts): ApiHandlers {
   const own = { ...domainHandlers(parts), ...migrationHandlers(parts) };
   const tried = new TriedCopies(parts);
+  const status = statusHandlers(parts, tried);
   return withTypedNames(parts, {
     ...hostHandlers(parts),
     ...memberHandlers(parts),
@@ -40,8 +43,10 @@ export function apiHandlers(parts: ApiParts): ApiHandlers {
     ...restartHandlers(parts),
     ...allowHandlers(parts),
     ...backupHandlers(parts),
+    ...restoreHandlers(parts, protectionHandlers(parts)),
     ...trialHandlers(parts, tried),
-    ...statusHandlers(parts, tried),
+    ...status,
+    ...lastBackupHandlers(parts, { ...own, ...status }),
     ...accessHandlers(parts),
   });
 }

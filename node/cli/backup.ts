@@ -5,12 +5,12 @@ import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { resolve } from "node:path";
 import type { Command } from "commander";
-import type { Backup } from "../contract/api.ts";
+import type { Api, Backup } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
-import { formatFields, printable, UsageError } from "./output.ts";
+import { describeFailure, formatFields, printable, UsageError } from "./output.ts";
 
 type BackupOptions = ApiOptions & {
   point?: string;
@@ -18,8 +18,10 @@ type BackupOptions = ApiOptions & {
   to?: string;
   run?: string;
   replaceNewer?: boolean;
+  forget?: boolean;
 };
 type Wish = { domain: string; point?: string | undefined; since?: string | undefined };
+type Work = (backup: Backup, signal: AbortSignal) => Promise<void>;
 
 export function addBackup(program: Command): void {
   addApiCommand(program, "backup", {
@@ -39,6 +41,7 @@ export function addBackup(program: Command): void {
       "--since <point>",
       "the $POINT_ID of an earlier backup: NBD's context x-sojourn:changed has what was written since",
     )
+    .option("--forget", "make no backup, and stop reporting this VM's backups so far as old or failed")
     .addHelpText("after", "\nWithout --to and --run, it serves the disks over NBD, read-only, until Ctrl-C.")
     .action((domain: string, options: BackupOptions) => {
       const { to, run, point, since } = options;
@@ -47,27 +50,64 @@ export function addBackup(program: Command): void {
         throw new UsageError("--to takes no --since: the folder names its point");
       if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer is for --to");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
-      return withClient(options, async (client) => {
-        if (to !== undefined) return toFolder(client, { domain, point }, { ...options, folder: resolve(to) });
-        const work = run === undefined ? untilInterrupted(options) : forEachDisk(run);
-        const backup = await reading(client, { domain, point, since }, (served, signal) => {
-          warn(served.notes);
-          return work(served, signal);
-        });
-        if (run !== undefined) process.stderr.write(`${pointText(backup)} was read\n`);
-      });
+      if (options.forget && [to, run, point, since].some((each) => each !== undefined))
+        throw new UsageError("--forget makes no backup, so it takes no other option");
+      return withClient(options, (client) => backUp(client, { domain, point, since }, options));
     });
+}
+
+async function backUp(client: ControlClient, wish: Wish, options: BackupOptions): Promise<void> {
+  const { domain } = wish;
+  const { to, run, forget } = options;
+  if (forget) {
+    const done = await client.call("note-backup", { domain, forget });
+    return printResult(
+      options,
+      done,
+      () => `the backups of ${printable(domain)} so far are no longer reported\n`,
+    );
+  }
+  if (to !== undefined) {
+    const folder = resolve(to);
+    return recorded(client, { domain, folder }, () => toFolder(client, wish, { ...options, folder }));
+  }
+  const read = (work: Work): Promise<Backup> =>
+    reading(client, wish, (served, signal) => {
+      warn(served.notes);
+      return work(served, signal);
+    });
+  // Nothing tells whether a program has read the served disks, so that does not count as a backup.
+  if (run === undefined) return void (await read(untilInterrupted(options)));
+  return recorded(client, { domain }, async () => {
+    const backup = await read(forEachDisk(run));
+    process.stderr.write(`${pointText(backup)} was read\n`);
+    return backup;
+  });
+}
+
+/** Runs a backup, and tells the daemon how it has ended, for `show`, `status` and the metrics. */
+async function recorded(
+  client: ControlClient,
+  { domain, folder }: { domain: string; folder?: string },
+  work: () => Promise<Backup>,
+): Promise<void> {
+  // Ignore the error: the daemon is down or of an earlier version, and that does not change the backup's result.
+  const note = (params: Api["note-backup"]["params"]): Promise<unknown> =>
+    client.call("note-backup", params).catch(() => undefined);
+  const beganAt = new Date().toISOString();
+  const { point, takenAt, isCurrent, ...backup } = await work().catch(async (error: unknown) => {
+    await note({ domain, failure: describeFailure(error, "").message.slice(0, 1000) });
+    throw error;
+  });
+  const currentAt = isCurrent && beganAt > takenAt ? beganAt : takenAt;
+  await note({ domain: backup.domain, made: { point, takenAt, currentAt, ...(folder && { folder }) } });
 }
 
 /**
  * Runs `work` while the daemon serves the disks. Resolves when the daemon confirms that all reads were of one instant. If
  * the daemon ends the backup early, `work`'s signal is aborted, and this rejects with the daemon's reason.
  */
-async function reading(
-  client: ControlClient,
-  { domain, point, since }: Wish,
-  work: (backup: Backup, signal: AbortSignal) => Promise<void>,
-): Promise<Backup> {
+async function reading(client: ControlClient, { domain, point, since }: Wish, work: Work): Promise<Backup> {
   const id = randomUUID();
   const served = Promise.withResolvers<Backup>();
   const over = new AbortController();
@@ -94,7 +134,7 @@ async function toFolder(
   client: ControlClient,
   wish: Wish,
   options: BackupOptions & { folder: string },
-): Promise<void> {
+): Promise<Backup> {
   const { BackupFolder } = await import("../data/backup/backup-folder.ts");
   const folder = await BackupFolder.open(options.folder);
   try {
@@ -114,6 +154,7 @@ async function toFolder(
       { ...result, ...(notes.length > 0 && { notes }) },
       () => `${printable(folder.path)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}\n`,
     );
+    return backup;
   } catch (error) {
     throw folder.explained(error);
   } finally {
@@ -130,7 +171,7 @@ function pointId({ point, takenAt }: Pick<Backup, "point" | "takenAt">): string 
   return `${point}@${takenAt}`;
 }
 
-function forEachDisk(command: string): (backup: Backup, signal: AbortSignal) => Promise<void> {
+function forEachDisk(command: string): Work {
   return async ({ name: domain, point, takenAt, vbds }) => {
     for (const { name, format, uri, sizeBytes } of vbds) {
       const env = {
@@ -154,7 +195,7 @@ function forEachDisk(command: string): (backup: Backup, signal: AbortSignal) => 
   };
 }
 
-function untilInterrupted(options: ApiOptions): (backup: Backup, signal: AbortSignal) => Promise<void> {
+function untilInterrupted(options: ApiOptions): Work {
   return async (backup, signal) => {
     const stopped = Promise.race(["SIGINT", "SIGTERM"].map((name) => once(process, name, { signal })));
     const disks = formatFields(backup.vbds.map(({ name, uri }) => [name, uri]));

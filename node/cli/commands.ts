@@ -49,6 +49,7 @@ const COMMANDS: readonly Definition[] = [
   { names: ["export", "import"], load: async () => (await import("./courier.ts")).addCourier },
   { names: ["try"], load: async () => (await import("./try.ts")).addTry },
   { names: ["backup"], load: async () => (await import("./backup.ts")).addBackup },
+  { names: ["restore"], load: async () => (await import("./restore.ts")).addRestore },
   { names: ["recover"], load: async () => (await import("./recover.ts")).addRecover },
   { names: ["replicas"], load: async () => (await import("./replicas.ts")).addReplicas },
   { names: ["purge"], load: async () => (await import("./purge.ts")).addPurge },

@@ -30,7 +30,8 @@ const COLUMNS: readonly Column<DomainRow>[] = [
   {
     title: "VBDS",
     rank: 2,
-    cell: (row) => row.vbds.map((vbd) => `${vbd.name}=${formatSize(vbd.sizeBytes)}`).join(", "),
+    cell: (row) =>
+      row.vbds.map((vbd) => `${vbd.name}=${formatSize(vbd.guestBytes ?? vbd.sizeBytes)}`).join(", "),
   },
   { title: "GENERATION", rank: 5, align: "right", cell: (row) => row.generation.toString() },
   { title: "SEEN BY", rank: 4, cell: formatSeen },

@@ -38,6 +38,7 @@ export const GROUPS: readonly Group[] = [
       protect: "replicate a VM to another host; with --restart, fail over",
       recover: "bring back a VM whose host is dead, or whose migration broke off",
       backup: "back up the disks of a VM, also while it runs",
+      restore: "bring a VM back to a backup or a recovery point",
       points: "list the recovery points of a VM",
       replicas: "list the copies on other hosts, and how far each is behind",
       try: "test a replica by booting a throw-away VM from it",

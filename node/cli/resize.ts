@@ -9,12 +9,12 @@ import { printable } from "./output.ts";
 export function addResize(program: Command): void {
   addApiCommand(program, "resize", {
     summary:
-      "enlarge a vbd; a guest that runs sees it at once. A device, such as an LV, has to be enlarged first. Replicas follow with the next migration",
+      "enlarge a disk, raw or qcow2; a guest that runs sees it at once. A device, such as an LV, has to be enlarged first. Replicas follow with the next migration",
     example: "sojourn resize web root 64GiB",
   })
     .argument("<domain>", "name or id")
     .argument("<vbd>", "the vbd's name, as `sojourn show` has it")
-    .argument("<size>", "what it has afterwards, such as 64GiB; never less than before", size)
+    .argument("<size>", "what the guest sees afterwards, such as 64GiB; never less than before", size)
     .action((domain: string, vbd: string, sizeBytes: number, options: ApiOptions) =>
       withClient(options, async (client) => {
         const done = await client.call("resize", { domain, vbd, sizeBytes });

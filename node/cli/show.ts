@@ -6,6 +6,7 @@ import type { DomainDetail, HistoryRow, HopReport, VbdFile } from "../contract/a
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatDuration, formatSeen } from "./format.ts";
+import { formatLastBackup } from "./last-backup.ts";
 import { formatReplicas } from "./list.ts";
 import { formatFields, printable } from "./output.ts";
 import { formatProtection } from "./points.ts";
@@ -48,6 +49,7 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
     ...restartFields(detail.restart),
     ["migration", migration && `${migration.fromName} to ${migration.toName}: ${formatProgress(migration)}`],
     ["last hop", lastHopOf(detail, last)],
+    ["last backup", detail.backup && formatLastBackup(detail.backup)],
     ["created", detail.createdAt],
     ...Object.entries(guest ?? {}).map(([name, value]): [string, string] => [
       `guest ${name}`,

@@ -7,9 +7,10 @@ import type { Command } from "commander";
 import type { Status } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { formatLastBackups } from "./last-backup.ts";
 import { printable, UsageError } from "./output.ts";
 
-type DomainStatus = Pick<Status, "isFine" | "sentence" | "wants">;
+type DomainStatus = Pick<Status, "isFine" | "sentence" | "wants" | "backups">;
 type StatusOptions = ApiOptions & { putAway?: string; bringBack?: string };
 
 export function addStatus(program: Command): void {
@@ -37,12 +38,17 @@ export function addStatus(program: Command): void {
 }
 
 async function statusOf(client: ControlClient, domain: string): Promise<DomainStatus> {
-  const { name, state, hostName, advice } = await client.call("show", { domain });
+  const { name, state, hostName, advice, backup } = await client.call("show", { domain });
   const wants = (await client.call("status", {})).wants.filter(
     (want) => want.domain === name || want.domains?.includes(name) === true,
   );
   const sentence = `${name} is ${state} on ${hostName}: ${advice}`;
-  return { isFine: !wants.some(({ isUrgent }) => isUrgent), sentence, wants };
+  return {
+    isFine: !wants.some(({ isUrgent }) => isUrgent),
+    sentence,
+    wants,
+    ...(backup && { backups: [backup] }),
+  };
 }
 
 async function remind(options: ApiOptions, wish: { domain: string; back: boolean }): Promise<void> {
@@ -55,10 +61,10 @@ async function remind(options: ApiOptions, wish: { domain: string; back: boolean
   });
 }
 
-export function formatStatus({ sentence, wants }: DomainStatus): string {
+export function formatStatus({ sentence, wants, backups }: DomainStatus): string {
   const lines = wants.flatMap(({ isUrgent, says, remedy }) => [
     `${isUrgent ? "!" : "-"} ${printable(says)}`,
     ...(remedy === undefined ? [] : [`    ${printable(remedy)}`]),
   ]);
-  return `${[printable(sentence), ...(lines.length === 0 ? [] : ["", ...lines])].join("\n")}\n`;
+  return `${[printable(sentence), ...(lines.length === 0 ? [] : ["", ...lines])].join("\n")}\n${formatLastBackups(backups)}`;
 }

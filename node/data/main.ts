@@ -53,6 +53,7 @@ import { Readers } from "./readers.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
 import { IncomingPoints } from "./replication/incoming-points.ts";
 import { Protections } from "./replication/protections.ts";
+import { Restores } from "./restore/restores.ts";
 import { DomainService } from "./services/domain-service.ts";
 import { MigrationService } from "./services/migration-service.ts";
 import { PlanService } from "./services/plan-service.ts";
@@ -107,6 +108,7 @@ type DomainParts = {
   leases: Leases;
   courier: Couriers;
   readers: Readers;
+  restores: Restores;
 };
 
 async function main(): Promise<void> {
@@ -240,12 +242,14 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const points = new IncomingPoints({ ...shared, beforeWhole: (...step) => marks.beforeWhole(...step) });
   const protections = new Protections(shared);
   const courier = new Couriers({ ...shared, points, protections, refuseBusy });
+  const withoutPoints = <T>(domain: string, work: () => Promise<T>): Promise<T> =>
+    courier.without(domain, () => protections.without(domain, work));
   const migrations = new Migrations({
     ...shared,
     limits: config.migration,
     mayRun: (domain) => control.mayRun(domain),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),
-    withoutPoints: (domain, work) => courier.without(domain, () => protections.without(domain, work)),
+    withoutPoints,
     protections,
     points,
   });
@@ -260,6 +264,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     protections,
     points,
     courier,
+    restores: new Restores({ ...shared, hypervisors, points, refuseBusy, withoutPoints }),
     readers: new Readers({
       ...shared,
       exports,
@@ -293,6 +298,7 @@ function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataS
     status: new StatusService({ ...parts, ended: (domain) => void noteEnd(domain, parts) }),
     courier: parts.courier,
     ...parts.readers.served,
+    restores: parts.restores,
     dialBack: (address, nonce) => network.dialBack(address, nonce),
     armFault: (spec) => parts.faults.arm(spec),
     stop: async () => {
@@ -300,6 +306,7 @@ function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataS
       stopMeasuring();
       stopMakingRoom();
       await parts.courier.stop();
+      await parts.restores.stop();
       await parts.readers.stop();
       await protections.stop();
       await points.stop();
@@ -323,6 +330,7 @@ async function startDomains(parts: HostParts & DomainParts): Promise<void> {
   await refuseGuestsLeftBehind(parts);
   await migrations.serve();
   await points.serve(network);
+  await parts.restores.start();
   await answerMeasurements(network);
   await network.start();
   await domains.openOwned();

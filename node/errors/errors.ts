@@ -109,7 +109,8 @@ const DOMAINS_AND_HOSTS = {
     1,
     "Several domains have this name, or an id that begins so.",
     ({ query, matches }) => `"${query}" fits several domains: ${matches.join(", ")}`,
-    () => "give the whole id",
+    () =>
+      "give the whole id; if two VMs have one name, `sojourn set ID --name NEWNAME` on its host renames one",
   ),
   DOMAIN_EXISTS: entry<{ name: string; domain: string; host?: string; isCopy?: boolean }>(
     1,
@@ -122,7 +123,7 @@ const DOMAINS_AND_HOSTS = {
     ({ domain, host, isCopy }) => {
       if (host === undefined) return "choose another name";
       if (isCopy) return `${toType`sojourn destroy ${domain} --purge`} on ${host} deletes that copy`;
-      return `${toType`sojourn migrate ${domain} HOST`} on ${host} moves that one away`;
+      return `${toType`sojourn set ${domain} --name NEWNAME`} on ${host} renames that one`;
     },
   ),
   DOMAIN_ELSEWHERE: entry<{ domain: string; host: string; command?: string }>(

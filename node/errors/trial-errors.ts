@@ -1,4 +1,4 @@
-/** Errors of backups and trials. Neither changes the domain or its copies. */
+/** Errors of backups, restores and trials. After each of them, the VM's disks and its replicas are unchanged. */
 
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";
@@ -21,6 +21,24 @@ export const TRIAL_ERRORS = {
     "The backup cannot be written to this folder.",
     ({ folder, reason }) => `the backup cannot go to ${folder}: ${reason}`,
     ({ remedy }) => remedy,
+  ),
+  RESTORE_FOLDER: entry<{ folder: string; reason: string; remedy: string }>(
+    1,
+    "The folder has no backup that can be restored.",
+    ({ folder, reason }) => `nothing can be restored from ${folder}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  RESTORE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
+    1,
+    "The VM cannot be restored as asked. Its disks are unchanged.",
+    ({ domain, reason }) => `${domain} is not restored: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  RESTORE_FAILED: entry<{ reason: string }>(
+    1,
+    "A restore ended before it changed any disk.",
+    ({ reason }) => `the restore failed: ${reason}; no disk was changed`,
+    () => "remove the cause, and run the same command again",
   ),
   TRIAL_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,

@@ -26,6 +26,7 @@ import type { ProcessUsage } from "../system/process-usage.ts";
 import type { CourierSide } from "./courier-side.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { BackupSide, TrialSide } from "./reader-side.ts";
+import type { RestoreSide } from "./restore-side.ts";
 
 /**
  * A domain that might be migrated to another host. `bytesNeeded` is the disk space that its virtual disks occupy at
@@ -379,6 +380,7 @@ export type DataSide = {
   status: StatusSide;
   readonly courier: CourierSide;
   backups: BackupSide;
+  restores: RestoreSide;
   trials: TrialSide;
   /**
    * Dials another host at its request, because that host cannot dial this one. The nonce is a random text from the

@@ -9,6 +9,7 @@ import { type List, part } from "./client.ts";
 import { CopyHintButton, PowerButton } from "./commands.tsx";
 import { Disk } from "./disk.tsx";
 import { FarMoves, FarPower } from "./far.tsx";
+import { LastBackupFact } from "./last-backup.tsx";
 import { now, useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
 import { Remedy, Waiting } from "./states.tsx";
@@ -166,7 +167,8 @@ function Facts({ domain }: { domain: DomainDetail }) {
           <>
             <dt key={name}>Disk {name}</dt>
             <dd>
-              {size(sizeBytes)} <span class="mono">{vbdFiles?.find((file) => file.name === name)?.path}</span>
+              {size(vbdFiles?.find((file) => file.name === name)?.qcow2Bytes ?? sizeBytes)}{" "}
+              <span class="mono">{vbdFiles?.find((file) => file.name === name)?.path}</span>
             </dd>
           </>
         ))}
@@ -191,6 +193,7 @@ function Facts({ domain }: { domain: DomainDetail }) {
           </>
         ))}
         {domain.restart && <Restarts restart={domain.restart} />}
+        <LastBackupFact backup={domain.backup} />
         <dt>Id</dt>
         <dd class="mono">{id}</dd>
       </dl>

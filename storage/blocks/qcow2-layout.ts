@@ -10,6 +10,7 @@
  */
 
 import { closeSync, fstatSync, ftruncateSync } from "node:fs";
+import { open } from "node:fs/promises";
 import { openFile, readFully } from "../files/byte-file.ts";
 import { linuxCalls } from "../files/linux.ts";
 import type { ByteRange } from "./fd-block-store.ts";
@@ -18,6 +19,7 @@ import type { ByteRange } from "./fd-block-store.ts";
 export const HEAD_BYTES = 64 << 10;
 
 const MAGIC = 0x514649fb;
+const HEADER_BYTES = 104;
 const V2_HEADER_BYTES = 72;
 const FEATURE_DIRTY = 1n;
 const FEATURE_DATA_FILE = 1n << 2n;
@@ -55,6 +57,17 @@ export type Qcow2Layout = {
 /** Reads where a qcow2 image has its tables; undefined if the file is not a qcow2 image. */
 export function readLayout(path: string): Qcow2Layout | undefined {
   return withFile(path, "r", (fd) => layoutOf(headOf(fd)));
+}
+
+/** Returns the size of the disk that the image's guest sees, without blocking; undefined if the file is not a qcow2 image. */
+export async function readDiskBytes(path: string): Promise<number | undefined> {
+  const file = await open(path, "r");
+  try {
+    const { buffer } = await file.read(Buffer.alloc(HEADER_BYTES), 0, HEADER_BYTES, 0);
+    return layoutOf(buffer)?.diskBytes;
+  } finally {
+    await file.close();
+  }
 }
 
 /** Says which other file QEMU or libvirt would open for this image; undefined if there is none. */

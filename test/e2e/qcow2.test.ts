@@ -162,10 +162,10 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     expect(await qemuImg("snapshot", "-l", fileOn(beta))).toContain("installed");
   });
 
-  test("is enlarged by QEMU's own program, and no header arrives that names a file", async () => {
-    const { stderr } = await sojourn(beta, "resize", "vm", "root", "2GiB");
-    expect(stderr).toContain(`qemu-img resize ${fileOn(beta)} 2147483648`);
-    await qemuImg("resize", fileOn(beta), "2147483648");
+  test("is enlarged while it is off, and no header arrives that names a file", async () => {
+    expect((await sojourn(beta, "resize", "vm", "root", "2GiB")).stdout).toBe("root of vm has 2GiB\n");
+    expect((await sojourn(beta, "list")).stdout).toContain("root=2GiB");
+    await expectClean(fileOn(beta));
     // Change the header after the source has checked it, and before it is sent.
     await beta.call("arm-fault", { point: "source-precopy", action: "stall:600000" });
     const moved = migrate(beta, alpha).catch((error: Error) => error.message);

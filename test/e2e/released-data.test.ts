@@ -126,6 +126,9 @@ describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has mad
     expect(sha256(inFolder("older", "root.raw"))).toBe(first.hash);
 
     expect(sha256(inFolder("backup", "root.raw"))).toBe(first.hash);
+    await sojournJson(beta, "restore", "db", "--from", inFolder("backup"), "--as", "db-old");
+    expect(sha256(await vbdPath(beta, "db-old"))).toBe(first.hash);
+    await beta.call("purge", { domain: "db-old", onlyCopy: true });
     const next = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(next.since).toBe(first.backup.point);
     expect(next.readBytes).toBeLessThan(first.backup.readBytes / 2);

@@ -16,7 +16,10 @@ import { type Actor, FaultLog, gone, type Stage, type Workload } from "./stage.t
  * in all other cases the migration continues.
  */
 const EXPECTED: {
-  readonly [P in Exclude<FaultPoint, "restoring" | `${string}-point-${string}`>]: Expected;
+  readonly [P in Exclude<
+    FaultPoint,
+    "restoring" | `restore-${string}` | `${string}-point-${string}`
+  >]: Expected;
 } = {
   "source-reconciling": "rolled back",
   "source-precopy": "rolled back",

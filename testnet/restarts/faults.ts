@@ -22,8 +22,8 @@ const PAUSED: readonly (readonly Part[])[] = [
     ["fuse", "guest"],
   ] as const),
 ];
-/** This point is only reached with a guest agent. */
-const POINTS = Object.keys(FAULT_POINTS).filter((point) => point !== "source-point-frozen");
+/** Leaves out the points that are only reached with a guest agent, or by a restore. */
+const POINTS = Object.keys(FAULT_POINTS).filter((point) => !/^(?:source-point-frozen$|restore-)/.test(point));
 const POINT_WITHIN_MS = 25_000;
 
 export function picker(seed: number): Pick {

@@ -20,7 +20,7 @@ export async function changeDomain(
 }
 
 /** Throws DOMAIN_EXISTS if another domain has this name, in the cluster or as an old copy on this host. */
-async function refuseNamesake(
+export async function refuseNamesake(
   { metadata, placements }: Pick<ApiParts, "metadata" | "placements">,
   domain: string,
   name: string,

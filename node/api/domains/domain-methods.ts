@@ -12,6 +12,7 @@ import { protectNew } from "../replication/protection-methods.ts";
 import { changeDomain } from "./change-domain.ts";
 import { showDomain } from "./domain-detail.ts";
 import { domainRows, withRevocation } from "./domain-rows.ts";
+import { withGuestSizes } from "./guest-size-rows.ts";
 import { leftOver, removeLeftOver } from "./left-over.ts";
 import { settingsOfNew } from "./machines-elsewhere.ts";
 import { purge, release } from "./purge.ts";
@@ -74,7 +75,8 @@ export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     release: async ({ domain }) => release(parts, await domainHere(parts, domain)),
     "left-over": ({ domain }) => leftOver(parts, domain),
     "remove-left-over": ({ domain }) => removeLeftOver(parts, domain),
-    list: async () => (await domainRows(parts)).map((row) => withRevocation(parts, row)),
+    list: async () =>
+      (await withGuestSizes(parts, await domainRows(parts))).map((row) => withRevocation(parts, row)),
     show: ({ domain }) => showDomain(parts, domain),
     replicas: ({ domain }) => replicaRows(parts, domain),
     verify: async ({ domain }) => parts.data().domains.verify(await domainHere(parts, domain)),

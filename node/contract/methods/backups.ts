@@ -1,8 +1,9 @@
-/** The RPC methods around backups. `backup` itself, which reads the disks, is in `trials.ts`. */
+/** The RPC methods around backups and restores. `backup` itself, which reads the disks, is in `trials.ts`. */
 
 import { z } from "zod";
-import { domainParams } from "../fields.ts";
+import { domainParams, name, noParams, path, reference } from "../fields.ts";
 import { question } from "../method.ts";
+import { BackupRecord, Restored, RestoreNews } from "../schemas/backups.ts";
 import { Protection } from "../schemas/protection.ts";
 
 export const backupQuestions = {
@@ -12,5 +13,52 @@ export const backupQuestions = {
     result: z.array(Protection).readonly(),
     audited: false,
     isOpenToMembers: true,
+  }),
+  /** Records how a backup has ended. Only its caller knows whether the data reached its place. */
+  "note-backup": question({
+    params: z.strictObject({
+      domain: reference,
+      made: BackupRecord.shape.last.unwrap().omit({ hostName: true }).exactOptional(),
+      failure: z.string().max(1000).describe("why it failed").exactOptional(),
+      forget: z.boolean().describe("no longer report the VM's backups so far").exactOptional(),
+    }),
+    result: z.strictObject({ domain: z.string() }),
+    audited: ["made", "failure", "forget"],
+  }),
+  /** Lists what this host knows of all VMs' backups, without asking another host. */
+  "backup-records": question({
+    params: noParams,
+    result: z.array(BackupRecord).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+  }),
+  /**
+   * Restores a VM of this host, or creates one. Sends what it is going to do as an event, and waits for `confirm-restore`.
+   * The caller has the folder `from`, and offers it as `sojourn restore` does.
+   */
+  restore: question({
+    params: z
+      .strictObject({
+        id: z.uuid().describe("chosen by the caller, for `confirm-restore`"),
+        domain: reference,
+        from: path.exactOptional(),
+        point: reference.exactOptional(),
+        host: reference.describe("the host that keeps `point`").exactOptional(),
+        as: name.describe("create a new VM of this name").exactOptional(),
+        force: z.boolean().describe("power a running VM off, instead of shutting it down").exactOptional(),
+      })
+      .refine(
+        ({ from, point }) => (from === undefined) !== (point === undefined),
+        "needs either from or point",
+      ),
+    event: RestoreNews,
+    result: Restored,
+    audited: ["id", "from", "point", "host", "as", "force"],
+  }),
+  /** Lets a restore go on, or ends it before it has changed anything. */
+  "confirm-restore": question({
+    params: z.strictObject({ id: z.uuid(), isConfirmed: z.boolean() }),
+    result: z.strictObject({}),
+    audited: ["id", "isConfirmed"],
   }),
 };

@@ -1,6 +1,7 @@
 /** Schemas of domains and of their copies on other hosts. */
 
 import { z } from "zod";
+import { LastBackup } from "./backups.ts";
 import { Revocation } from "./hosts.ts";
 import { HopReport, MigrationSummary } from "./migrations.ts";
 import { Protection } from "./protection.ts";
@@ -40,7 +41,17 @@ export const DomainRow = z.strictObject({
   hostName: z.string(),
   generation: GenerationNumber,
   memoryBytes: Bytes,
-  vbds: z.array(z.strictObject({ name: z.string(), sizeBytes: Bytes })).readonly(),
+  vbds: z
+    .array(
+      z.strictObject({
+        name: z.string(),
+        sizeBytes: Bytes,
+        guestBytes: Bytes.describe(
+          "in `list`, for a qcow2 image on this host: the size that its guest sees; `sizeBytes` is then the room for its file",
+        ).exactOptional(),
+      }),
+    )
+    .readonly(),
   replicas: z.array(ReplicaSummary).readonly(),
   protection: z
     .array(Protection)
@@ -153,6 +164,7 @@ export const DomainDetail = z.strictObject({
     .strictObject({ generation: GenerationNumber, fromName: z.string(), at: Time })
     .exactOptional()
     .describe("how the domain came here, if it is here; the host that it left knows what that cost"),
+  backup: LastBackup.describe("absent if no backup of it is known").exactOptional(),
   isCopyPutAway: z
     .literal(true)
     .describe("one copy is meant: `status` does not remind of it")

@@ -1,6 +1,7 @@
 /** Schemas of `status`: whether all is fine, and what needs attention. */
 
 import { z } from "zod";
+import { LastBackup } from "./backups.ts";
 import { Count, Time } from "./values.ts";
 
 /** The kinds of problems. Alerts of a monitoring system use the same codes. */
@@ -25,6 +26,8 @@ export const WantCode = z.enum([
   "COPY_NEWER",
   "COPY_LATE",
   "COPY_MISSING",
+  "BACKUP_FAILED",
+  "BACKUP_OLD",
   "RESTART_STUCK",
   "RESTART_UNREADY",
   "RESTART_NO_ROOM",
@@ -51,6 +54,7 @@ export const Status = z.strictObject({
   isFine: z.boolean().describe("false while something urgent is in wants"),
   sentence: z.string(),
   wants: z.array(Want).readonly().describe("the most urgent first"),
+  backups: z.array(LastBackup).readonly().describe("of the VMs that have had a backup").exactOptional(),
   counts: z.strictObject({
     hosts: Count.describe("members of the cluster, with this host"),
     hostsAlive: Count,

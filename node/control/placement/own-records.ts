@@ -2,7 +2,8 @@
 
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { ProtectionRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, ProtectionRecord } from "../../../storage/metadata/records.ts";
+import { guestSizesOf } from "./guest-sizes.ts";
 import type { OwnPlacementParts } from "./own-placement.ts";
 
 /**
@@ -16,34 +17,32 @@ export type MeasureReplicas = (
 
 export type OwnRecords = Pick<OwnPlacementParts, "record" | "replicas">;
 
-type Journal = Pick<Metadata, "domains" | "replicas" | "protections">;
+type Journal = Pick<Metadata, "domains" | "vbds" | "replicas" | "protections">;
 
 /** The time of a copy's newest point is rounded down to this unit. Otherwise every point would be gossiped to all hosts. */
 const FRESH_UNIT_MS = 10 * 60_000;
 
 /** Reads what this host's journal has on a domain. */
-export async function ownRecords(
-  { domains, replicas, protections }: Journal,
-  domain: string,
-): Promise<OwnRecords> {
+export async function ownRecords(journal: Journal, domain: string): Promise<OwnRecords> {
+  const { domains, replicas, protections } = journal;
   const record = await domains.get(domain);
   if (record === undefined) return { record, replicas: [] };
   return {
-    record,
+    record: await asPublished(journal, record),
     replicas: copiesOf(await replicas.list(domain), rounded(await protections.list(domain))),
   };
 }
 
 /**
- * Like `ownRecords` for all domains, with only three database queries. Returns the domains' ids, and a function that
+ * Like `ownRecords` for all domains, with three database queries and one for each qcow2 disk. Returns the domains' ids, and a function that
  * returns one domain's records.
  */
-export async function allOwnRecords({
-  domains,
-  replicas,
-  protections,
-}: Journal): Promise<{ ids: readonly string[]; of(id: string): OwnRecords }> {
-  const records = new Map((await domains.list()).map((record) => [record.id, record]));
+export async function allOwnRecords(
+  journal: Journal,
+): Promise<{ ids: readonly string[]; of(id: string): OwnRecords }> {
+  const { domains, replicas, protections } = journal;
+  const records = new Map<string, DomainRecord>();
+  for (const record of await domains.list()) records.set(record.id, await asPublished(journal, record));
   const copies = Map.groupBy(await replicas.list(), ({ domain }) => domain);
   const kept = Map.groupBy(await protections.list(), ({ domain }) => domain);
   return {
@@ -53,6 +52,13 @@ export async function allOwnRecords({
       return { record, replicas: copiesOf(copies.get(id) ?? [], rounded(kept.get(id) ?? [])) };
     },
   };
+}
+
+/** Other hosts only show the disks' sizes to people, so they get the sizes that the guest sees. */
+async function asPublished(journal: Journal, record: DomainRecord): Promise<DomainRecord> {
+  const sizes = await guestSizesOf(journal, record);
+  const vbds = record.vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes: sizes.get(name) ?? sizeBytes }));
+  return { ...record, vbds };
 }
 
 function rounded(protections: readonly ProtectionRecord[]): ProtectionRecord[] {

@@ -146,6 +146,11 @@ export interface Attachment extends Copies {
    */
   grow(sizesBytes: readonly number[]): Promise<void>;
   /**
+   * Lets the running guest's QEMU enlarge the disk inside a qcow2 image. The vbd needs more room afterwards: see `grow`.
+   * Absent if the domain cannot have such images.
+   */
+  resizeImage?(vbd: VbdIndex, sizeBytes: number): Promise<void>;
+  /**
    * Per vbd: the blocks that the domain has written since its present generation began, which is usually when it came
    * to this host.
    */

@@ -53,4 +53,6 @@ export interface VbdHolder {
    * they would keep the old size.
    */
   grow?(): Promise<void>;
+  /** Enlarges the disk inside the vbd's qcow2 image, and tells the guest. */
+  resizeImage?(vbd: number, sizeBytes: number): Promise<void>;
 }

@@ -157,6 +157,14 @@ export abstract class WindowedAttachment implements Attachment {
     });
   }
 
+  resizeImage(vbd: number, sizeBytes: number): Promise<void> {
+    return this.exclusive(async () => {
+      const holder = await this.connect();
+      if (holder?.resizeImage === undefined) throw new Error("its QEMU does not answer");
+      await holder.resizeImage(vbd, sizeBytes);
+    });
+  }
+
   async #growWindow(window: NbdAttachment, sizesBytes: readonly number[]): Promise<void> {
     const holder = await this.connect();
     await this.settleOwed(holder, window);

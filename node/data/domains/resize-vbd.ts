@@ -4,7 +4,6 @@
  */
 
 import { closeSync, fsyncSync, ftruncateSync, openSync, statSync, truncateSync } from "node:fs";
-import { toType } from "../../../protocol/command-text.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -13,11 +12,12 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Resize } from "../../ipc/data-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { HostDomains } from "./host-domains.ts";
+import { guestBytesOf, resizeQcow2 } from "./resize-qcow2.ts";
 import { changeOf, identified } from "./vbd-identity.ts";
 
 /**
- * Enlarges the vbd and returns its new record. The caller holds the domain's lock, and no migration needs the vbds.
- * Throws USAGE, VBD_DEVICE_SMALL, and the errors of `HostDomains.fit`.
+ * Enlarges the disk, and returns its record with the size that the guest sees. The caller holds the VM's lock, and no
+ * migration needs its disks. Throws USAGE, VBD_DEVICE_SMALL, and the errors of `HostDomains.fit`.
  */
 export async function resizeVbd(
   { domains, metadata }: { domains: HostDomains; metadata: Metadata },
@@ -25,13 +25,14 @@ export async function resizeVbd(
   { vbd: name, sizeBytes }: Resize,
 ): Promise<VbdRecord> {
   const before = find(await domains.vbds.vbdsOf(known), { domain: known.name, name });
-  if (qcow2Names(known).includes(name))
-    refuseQcow2Size(before, {
-      sizeBytes,
-      isTheirs: domains.hypervisor(known.hypervisor).manager !== undefined,
-    });
   const record = await domains.fit(known);
   const vbd = find(await domains.vbds.vbdsOf(record), { domain: known.name, name });
+  if (qcow2Names(record).includes(name)) {
+    const guestBytes = guestBytesOf(vbd);
+    refuseSize(record.name, { ...vbd, sizeBytes: guestBytes }, sizeBytes);
+    if (sizeBytes > guestBytes) await resizeQcow2(domains, record, { vbd, sizeBytes });
+    return { ...vbd, sizeBytes: guestBytesOf(vbd) };
+  }
   // Accept a device that has grown beyond the requested size: LVM rounds sizes up.
   const hasGrown = vbd.sizeBytes > before.sizeBytes;
   if (hasGrown && sizeBytes > before.sizeBytes && sizeBytes < vbd.sizeBytes) return vbd;
@@ -39,17 +40,6 @@ export async function resizeVbd(
   refuseSize(record.name, vbd, sizeBytes);
   await enlargeVbds(metadata, [{ vbd, sizeBytes }]);
   return find(await domains.vbds.vbdsOf(await domains.fit(record)), { domain: known.name, name });
-}
-
-/** Throws USAGE: a qcow2 image stores the size that its guest sees, and only QEMU's tools can change that. */
-export function refuseQcow2Size(
-  { name, path }: VbdRecord,
-  { sizeBytes, isTheirs = false }: { sizeBytes: number; isTheirs?: boolean },
-): never {
-  const how = isTheirs
-    ? `${toType`virsh blockresize DOMAIN ${name} ${`${sizeBytes}B`}`} enlarges it while its guest runs`
-    : `${toType`qemu-img resize ${path} ${sizeBytes}`} enlarges it while its guest is off`;
-  throw usage(`${name} is a qcow2 image: ${how}`);
 }
 
 /** Throws USAGE or VBD_DEVICE_SMALL if the vbd cannot get this size. */

@@ -8,7 +8,7 @@ import type { HostPaths } from "../../config/host-paths.ts";
 import type { SetParams, VbdRequest } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isVbdName } from "./copies.ts";
-import { refuseQcow2Size, refuseSize } from "./resize-vbd.ts";
+import { refuseSize } from "./resize-vbd.ts";
 import { wholeBlocks } from "./vbd-size.ts";
 
 export type VbdChanges = {
@@ -59,7 +59,10 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
     }
     if (path !== undefined || image !== undefined || sizeBytes === undefined)
       throw usage(`${domain.name} has a vbd ${name} already: choose another name for the new one`);
-    if (domain.qcow2?.includes(name)) refuseQcow2Size(same, { sizeBytes });
+    if (domain.qcow2?.includes(name))
+      throw usage(
+        `${name} is a qcow2 image: ${toType`sojourn resize ${domain.name} ${name} ${sizeBytes}`} enlarges it`,
+      );
     // Round a new size up to whole blocks, as `create` does. Keep an unchanged size: an image may end within a block.
     const wanted = sizeBytes === same.sizeBytes ? sizeBytes : wholeBlocks(sizeBytes);
     refuseSize(domain.name, same, wanted);

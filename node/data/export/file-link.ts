@@ -39,8 +39,8 @@ export type ImportSource = {
 const LENGTH_BYTES = 4;
 const MESSAGE_BYTES_MAX = 16 << 20;
 
-/** Lets the data process call the methods of `file`. Returns a function that disconnects. */
-export function offerFile(socketPath: string, file: ExportTarget | ImportSource): () => void {
+/** Lets the data process call the methods of `file`: an export's, an import's or a restore's. Returns a function that disconnects. */
+export function offerFile(socketPath: string, file: object): () => void {
   const socket = connect(socketPath);
   new Rpc(portOf(socket), file);
   return () => void socket.destroy();

@@ -16,6 +16,7 @@ import type { Couriers } from "../export/couriers.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { Protections } from "../replication/protections.ts";
+import { removeReplacedStates, replacedStates } from "../restore/replaced-states.ts";
 
 export type DomainServiceParts = PurgeParts & {
   self: string;
@@ -122,7 +123,12 @@ export class DomainService implements DomainSide {
   }
 
   async leftOver(): Promise<readonly LeftOver[]> {
-    return [...(await leftOverOf(this.#parts)), ...(await this.#parts.points.leftOver())];
+    const { points, paths } = this.#parts;
+    return [
+      ...(await leftOverOf(this.#parts)),
+      ...(await points.leftOver()),
+      ...(await replacedStates(paths)),
+    ];
   }
 
   /**
@@ -134,6 +140,7 @@ export class DomainService implements DomainSide {
     return domains.exclusive(id, async () => {
       const record = await metadata.domains.get(id);
       if (record !== undefined) migrations.refuseBusy(record);
+      await removeReplacedStates(this.#parts.paths, id);
       const left = await this.#parts.points.removeLeftOver(id);
       return [...left, ...(await domains.locks.files.run(id, () => removeLeftOver(this.#parts, id)))];
     });

@@ -31,6 +31,13 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   HOST_SHORT: { lacks: "open files", remedy: "raise the limit" },
   BACKUP_REFUSED: { domain: "web", host: "alpha", reason: "the domain migrates", remedy: "try again later" },
   BACKUP_CUT_SHORT: { domain: "web", reason: "the daemon stops" },
+  RESTORE_FOLDER: { folder: "/backup/web", reason: "it has no backup.json", remedy: "name another folder" },
+  RESTORE_REFUSED: {
+    domain: "web",
+    reason: "the backup is of another VM, db",
+    remedy: "name another folder",
+  },
+  RESTORE_FAILED: { reason: "the connection to beta was lost" },
   BACKUP_FOLDER: { folder: "/backup/web", reason: "another backup writes there now", remedy: "wait for it" },
   TRIAL_REFUSED: {
     domain: "web",

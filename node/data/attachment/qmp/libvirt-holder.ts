@@ -116,6 +116,11 @@ class LibvirtHolder implements VbdHolder {
     }
   }
 
+  async resizeImage(vbd: number, size: number): Promise<void> {
+    const { format } = (await this.#disks())[vbd]!;
+    await this.#qmp.execute("block_resize", { "node-name": format!["node-name"], size });
+  }
+
   /**
    * Returns the block nodes of raw disks that are smaller than their vbd. libvirt's node is listed before ours, because it
    * has the dirty bitmaps.

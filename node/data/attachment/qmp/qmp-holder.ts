@@ -219,6 +219,10 @@ export class QmpHolder implements VbdHolder {
       await this.#qmp.execute("block_resize", { "node-name": node, size });
   }
 
+  async resizeImage(vbd: number, size: number): Promise<void> {
+    await this.#qmp.execute("block_resize", { "node-name": this.#nodes[vbd]!, size });
+  }
+
   async #hasQcow2OnExport(): Promise<boolean> {
     const nodes = await nodesOf(this.#qmp, this.#nodes);
     const { vbds } = this.#options;

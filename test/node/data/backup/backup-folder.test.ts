@@ -3,8 +3,10 @@
 import { execFileSync } from "node:child_process";
 import {
   chownSync,
+  closeSync,
   mkdirSync,
   mkdtempSync,
+  openSync,
   readdirSync,
   readFileSync,
   renameSync,
@@ -12,11 +14,16 @@ import {
   statSync,
   symlinkSync,
   writeFileSync,
+  writeSync,
 } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { BackupFolder } from "../../../../node/data/backup/backup-folder.ts";
+import { openFolder } from "../../../../node/data/restore/folder-source.ts";
+import { unpackPiece } from "../../../../node/data/restore/restore-source.ts";
+import { closing } from "../../../../node/system/closing.ts";
+import { digestOf } from "../../../../storage/blocks/digests.ts";
 import { spaceAt } from "../../../../storage/files/free-space.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";
 import { MIB, ServedDisks } from "./served-disks.ts";
@@ -36,6 +43,20 @@ afterEach(() => rmSync(top, { recursive: true }));
 const listOf = (path = folder) => JSON.parse(readFileSync(join(path, "backup.json"), "utf8"));
 const has = (path: string, contents: Buffer): boolean => readFileSync(path).equals(contents);
 
+/** Returns a digest of each disk that a restore reads from the folder. */
+function restored(): Promise<Uint8Array[]> {
+  return closing(async (later) => {
+    const source = await openFolder(folder, later);
+    const disks = (await source.describe()).vbds.map(async ({ sizeBytes }, vbd) => {
+      const disk = Buffer.alloc(sizeBytes);
+      for (const piece of await source.pieces(vbd, 0))
+        disk.set(unpackPiece(await source.read(vbd, piece), MIB, undefined), piece * MIB);
+      return digestOf(disk);
+    });
+    return Promise.all(disks);
+  });
+}
+
 test("the changes take only their own size, even if the whole disk is read; zeroes reach the image", async () => {
   await vm.backUp(folder);
   vm.write("root", 15 * MIB, 8192);
@@ -52,7 +73,7 @@ test("the changes take only their own size, even if the whole disk is read; zero
   expect(readdirSync(folder).sort()).toEqual(["backup.json", "root.raw"]);
 });
 
-test("a backup that is interrupted between two images is finished before the next one", async () => {
+test("a backup that is interrupted between two images can be restored, and is finished before the next one", async () => {
   await vm.backUp(folder);
   vm.write("root", 4 * MIB, MIB);
   vm.add("data", MIB).write("data", 0, 4096);
@@ -64,6 +85,11 @@ test("a backup that is interrupted between two images is finished before the nex
   expect(listOf()).not.toHaveProperty("point");
 
   rmSync(join(folder, "data.raw"), { recursive: true });
+  // As after a power cut, a part of the patch is lost. A restore reads the new backup all the same.
+  const fd = openSync(join(folder, "root.raw"), "r+");
+  writeSync(fd, Buffer.alloc(8192), 0, 8192, 4 * MIB + 4096);
+  closeSync(fd);
+  expect(await restored()).toEqual(["root", "data"].map((name) => digestOf(vm.contents(name))));
   const opened = await BackupFolder.open(folder);
   expect(opened.base?.point).toBe("1.2");
   await opened.close();
@@ -131,7 +157,7 @@ test("an older state does not replace a newer backup; generations count before c
   expect(listOf().generation).toBe(3);
 });
 
-test("a folder of version 5344a258 is continued", async () => {
+test("a folder of version 5344a258 is restored and continued", async () => {
   mkdirSync(folder);
   writeFileSync(join(folder, "root.raw"), vm.contents("root"));
   const { size, mtimeNs } = statSync(join(folder, "root.raw"), { bigint: true });
@@ -149,6 +175,7 @@ test("a folder of version 5344a258 is continued", async () => {
   writeFileSync(join(folder, "backup.json"), JSON.stringify(list));
   // What that version leaves when it is killed while it reads.
   writeFileSync(join(folder, "root.raw.new"), "");
+  expect(await restored()).toEqual([digestOf(vm.contents("root"))]);
   const opened = await BackupFolder.open(folder);
   expect(opened.base).toEqual(taken);
   await opened.close();

@@ -105,7 +105,7 @@ test("a domain is refused if this host has another one of its name, and the erro
   await expect(examineCopies(host, arrivalFrom("B"))).rejects.toMatchObject({
     code: "DOMAIN_EXISTS",
     message: `alpha has another domain called "web", ${other}`,
-    remedy: `\`sojourn migrate ${other} HOST\` on alpha moves that one away`,
+    remedy: `\`sojourn set ${other} --name NEWNAME\` on alpha renames that one`,
   });
   // The domain was here before, and comes back beside an old copy of the other one. A third one is new here.
   await store(2, "C", "away");

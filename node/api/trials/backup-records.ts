@@ -1,0 +1,114 @@
+/** Remembers each VM's last backups in a file: those made on this host, and those that other hosts have told of. */
+
+import { readFile } from "node:fs/promises";
+import { isDeepStrictEqual } from "node:util";
+import { z } from "zod";
+import { messageOf } from "../../../protocol/errors.ts";
+import { errnoOf } from "../../../storage/errors.ts";
+import { Turns } from "../../../storage/turns.ts";
+import type { LastBackup } from "../../contract/api.ts";
+import { BackupRecord } from "../../contract/schemas/backups.ts";
+import type { Log } from "../../system/log.ts";
+import { replaceFile } from "../../system/replace-file.ts";
+
+const HOUR_MS = 3_600_000;
+/** The usual time between backups is taken from this many of them. Those within one hour count as one. */
+const TIMES_MAX = 16;
+/** A backup is overdue after this many times the longest recent gap, but never sooner than `OVERDUE_MS_MIN`. */
+const OVERDUE_GAPS = 1.5;
+const OVERDUE_MS_MIN = 36 * HOUR_MS;
+/** The limit while there is no gap to go by. It allows for weekly backups. */
+const OVERDUE_MS_FIRST = 8 * 24 * HOUR_MS;
+
+const Stored = z.object({ format: z.literal("sojourn-backups-v1"), records: z.array(BackupRecord) });
+
+export class BackupRecords {
+  readonly #path: string;
+  readonly #log: Pick<Log, "warn">;
+  readonly #turns = new Turns();
+  #records: Promise<Map<string, BackupRecord>> | undefined;
+
+  constructor(path: string, log: Pick<Log, "warn">) {
+    this.#path = path;
+    this.#log = log;
+  }
+
+  all(): Promise<ReadonlyMap<string, BackupRecord>> {
+    return this.#loaded();
+  }
+
+  /** Merges the news into the records. Drops the records of VMs for which `exists` is false. Durable when it resolves. */
+  add(news: readonly BackupRecord[], exists: (domain: string) => Promise<boolean>): Promise<void> {
+    return this.#turns.run(async () => {
+      const records = await this.#loaded();
+      let isChanged = false;
+      for (const each of news) {
+        const next = merged(records.get(each.domain), each);
+        isChanged ||= !isDeepStrictEqual(next, records.get(each.domain));
+        records.set(each.domain, next);
+      }
+      if (!isChanged) return;
+      for (const domain of [...records.keys()]) if (!(await exists(domain))) records.delete(domain);
+      const stored: z.infer<typeof Stored> = { format: "sojourn-backups-v1", records: [...records.values()] };
+      await replaceFile(this.#path, `${JSON.stringify(stored, null, 2)}\n`);
+    });
+  }
+
+  #loaded(): Promise<Map<string, BackupRecord>> {
+    this.#records ??= readFile(this.#path, "utf8")
+      .then((text) => new Map(Stored.parse(JSON.parse(text)).records.map((each) => [each.domain, each])))
+      .catch((error: unknown) => {
+        if (errnoOf(error) !== "ENOENT")
+          this.#log.warn("the record of backups is lost", { path: this.#path, reason: messageOf(error) });
+        return new Map<string, BackupRecord>();
+      });
+    return this.#records;
+  }
+}
+
+/** Takes the newer of each fact. At equal times `known` wins, because only it may have the folder. */
+export function merged(known: BackupRecord | undefined, news: BackupRecord): BackupRecord {
+  const newer = <T>(one: T | undefined, other: T | undefined, timeOf: (each: T) => string): T | undefined =>
+    one === undefined || (other !== undefined && msOf(timeOf(other)) > msOf(timeOf(one))) ? other : one;
+  const forgottenAt = newer(known?.forgottenAt, news.forgottenAt, (at) => at);
+  const isKept = (at: string): boolean => forgottenAt === undefined || msOf(at) > msOf(forgottenAt);
+  const sides = [known, news].map((side) => (side?.madeAt.some(isKept) ? side : undefined));
+  const last = newer(sides[0]?.last, sides[1]?.last, ({ currentAt }) => currentAt);
+  const failure = newer(known?.failure, news.failure, ({ at }) => at);
+  const times = [...(known?.madeAt ?? []), ...news.madeAt]
+    .filter(isKept)
+    .toSorted((a, b) => msOf(b) - msOf(a));
+  const hourOf = (at: string | undefined): number => Math.floor(msOf(at ?? "") / HOUR_MS);
+  return {
+    domain: news.domain,
+    ...(last && { last }),
+    madeAt: times.filter((at, index) => hourOf(at) !== hourOf(times[index - 1])).slice(0, TIMES_MAX),
+    ...(failure && isKept(failure.at) && { failure }),
+    ...(forgottenAt !== undefined && { forgottenAt }),
+  };
+}
+
+/** Returns what users are told of the record; undefined if it has no backup. */
+export function lastBackupOf(
+  record: BackupRecord,
+  { name, nowMs }: { name: string; nowMs: number },
+): LastBackup | undefined {
+  const { domain, last, madeAt, failure } = record;
+  if (last === undefined && failure === undefined) return undefined;
+  const gaps = madeAt.slice(1).map((at, index) => msOf(madeAt[index]!) - msOf(at));
+  const gapMs = Math.max(0, ...gaps);
+  const limitMs = gapMs < HOUR_MS ? OVERDUE_MS_FIRST : Math.max(OVERDUE_MS_MIN, OVERDUE_GAPS * gapMs);
+  const ageMs = last && Math.max(0, nowMs - msOf(last.currentAt));
+  const hasFailed = failure !== undefined && madeAt.every((at) => msOf(at) < msOf(failure.at));
+  return {
+    domain,
+    name,
+    ...(last && { last, ageSeconds: ageMs! / 1000 }),
+    isOverdue: ageMs !== undefined && ageMs > limitMs,
+    ...(hasFailed && { failure }),
+  };
+}
+
+function msOf(time: string): number {
+  return Date.parse(time);
+}

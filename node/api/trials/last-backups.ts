@@ -1,0 +1,207 @@
+/**
+ * Reports each VM's last good backup in `show`, `status` and the metrics. A backup is made on the VM's host or on one with a
+ * replica, so those hosts are asked. Their answers are stored, and outlast them.
+ */
+
+import { join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import { toType } from "../../../protocol/command-text.ts";
+import type { Api, ApiHandlers, BackupRecord, LastBackup, MetricFamily, Want } from "../../contract/api.ts";
+import { gauge } from "../metrics/family.ts";
+import { domainHere } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { roughly } from "../status/status-words.ts";
+import { BackupRecords, lastBackupOf } from "./backup-records.ts";
+
+type Reporting = Pick<ApiHandlers, "show" | "status" | "metrics">;
+
+/** A VM, the host that has it, and the hosts with its replicas. */
+type KnownVm = { id: string; name: string; host: string; hosts: readonly string[] };
+
+/** One call asks at most this many hosts. Those with replicas of this host's own VMs come first. */
+const HOSTS_MAX = 32;
+/** An answer is reused for this long, times the number of hosts to ask. That bounds the rate of questions. */
+const KEPT_MS = 1_000;
+/** A caller waits this long for the answers. Later ones serve the next caller. */
+const WAIT_MS = 500;
+const ANSWER_MS = 10_000;
+/** A time that is further ahead than this would hide all later backups, so its record is ignored. */
+const FUTURE_MS_MAX = 10 * 60_000;
+
+/** Returns the handlers about backups, and those of `plain` with the backups added to their results. */
+export function lastBackupHandlers(
+  parts: ApiParts,
+  plain: Reporting,
+): Reporting & Pick<ApiHandlers, "note-backup" | "backup-records"> {
+  const backups = new LastBackups(parts);
+  return {
+    "note-backup": (params) => backups.note(params),
+    "backup-records": () => backups.told(),
+    show: async (params, call) => {
+      const detail = await plain.show(params, call);
+      const [backup] = await backups.of(({ id }) => id === detail.id);
+      return { ...detail, ...(backup && { backup }) };
+    },
+    status: async (params, call) => {
+      const [status, all] = await Promise.all([plain.status(params, call), backups.of(() => true)]);
+      return {
+        ...status,
+        wants: [...status.wants, ...all.flatMap(wantsOf)],
+        ...(all.length > 0 && { backups: all }),
+      };
+    },
+    metrics: async (params, call) => {
+      const own = backups.of(({ host }) => host === parts.self);
+      const [families, all] = await Promise.all([plain.metrics(params, call), own]);
+      return [...families, ...familiesOf(all)];
+    },
+  };
+}
+
+class LastBackups {
+  readonly #parts: ApiParts;
+  readonly #records: BackupRecords;
+  readonly #asked = new Map<string, { atMs: number; answered: Promise<void> }>();
+
+  constructor(parts: ApiParts) {
+    this.#parts = parts;
+    this.#records = new BackupRecords(join(parts.dataDir, "last-backups.json"), parts.log);
+  }
+
+  async note({
+    domain: query,
+    made,
+    failure,
+    forget,
+  }: Api["note-backup"]["params"]): Promise<Api["note-backup"]["result"]> {
+    const { metadata, placements, hostName } = this.#parts;
+    const found = (await metadata.domains.find(query))?.id ?? placements.find(query)?.claim.domain;
+    const domain = found ?? (await domainHere(this.#parts, query));
+    const now = new Date().toISOString();
+    const news: BackupRecord = {
+      domain,
+      ...(made && { last: { ...made, hostName } }),
+      madeAt: made ? [now] : [],
+      ...(failure !== undefined && { failure: { at: now, hostName, reason: failure } }),
+      ...(forget && { forgottenAt: now }),
+    };
+    await this.#add([news]);
+    return { domain };
+  }
+
+  /** Returns the records for another host, which should not learn this host's paths. */
+  async told(): Promise<BackupRecord[]> {
+    return [...(await this.#records.all()).values()].map(({ last, ...record }) => {
+      if (last === undefined) return record;
+      const { folder: _folder, ...open } = last;
+      return { ...record, last: open };
+    });
+  }
+
+  async of(isWanted: (vm: KnownVm) => boolean): Promise<LastBackup[]> {
+    const { self, membership } = this.#parts;
+    const vms = this.#vms().filter(isWanted);
+    const ownFirst = vms.toSorted((one, other) => Number(other.host === self) - Number(one.host === self));
+    const hosts = [...new Set(ownFirst.flatMap(({ hosts }) => hosts))]
+      .filter((host) => host !== self && membership.statusOf(host) === "alive")
+      .slice(0, HOSTS_MAX);
+    const waited = new AbortController();
+    const answers = Promise.all(hosts.map((host) => this.#ask(host, KEPT_MS * hosts.length)));
+    await Promise.race([answers, pause(WAIT_MS, undefined, { signal: waited.signal })]);
+    waited.abort();
+    const [records, nowMs] = [await this.#records.all(), Date.now()];
+    return vms.flatMap(({ id, name }) => {
+      const record = records.get(id);
+      return (record && lastBackupOf(record, { name, nowMs })) ?? [];
+    });
+  }
+
+  /** Returns the VMs that exist, from the placements that their hosts publish. */
+  #vms(): KnownVm[] {
+    return this.#parts.placements
+      .views()
+      .flatMap(({ claim: { domain: id, name, host, state, replicas } }) =>
+        state === "gone"
+          ? []
+          : [{ id, name, host, hosts: [host, ...replicas.map((replica) => replica.host)] }],
+      );
+  }
+
+  /** Never rejects. */
+  #ask(host: string, keptMs: number): Promise<void> {
+    const known = this.#asked.get(host);
+    if (known !== undefined && performance.now() - known.atMs < keptMs) return known.answered;
+    const answered = this.#learn(host).catch(() => undefined);
+    this.#asked.set(host, { atMs: performance.now(), answered });
+    return answered;
+  }
+
+  /** Rejects if the host does not answer, or runs an earlier version. */
+  async #learn(host: string): Promise<void> {
+    const told = await this.#parts.reader.read(host, { method: "backup-records", params: {} }, ANSWER_MS);
+    const known = new Set(this.#vms().map(({ id }) => id));
+    const isCredible = ({ domain, last, madeAt, failure, forgottenAt }: BackupRecord): boolean =>
+      known.has(domain) &&
+      [last?.currentAt, ...madeAt, failure?.at, forgottenAt].every(
+        (at) => at === undefined || Date.parse(at) < Date.now() + FUTURE_MS_MAX,
+      );
+    await this.#add(told.filter(isCredible));
+  }
+
+  #add(news: readonly BackupRecord[]): Promise<void> {
+    const { placements, metadata } = this.#parts;
+    const exists = async (domain: string): Promise<boolean> =>
+      placements.view(domain) !== undefined || (await metadata.domains.get(domain)) !== undefined;
+    return this.#records.add(news, exists);
+  }
+}
+
+function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure }: LastBackup): Want[] {
+  const good =
+    last === undefined ? "it has no good backup" : `its last good backup is ${roughly(ageSeconds)} old`;
+  const forget = `if ${name} needs no backups, ${toType`sojourn backup ${name} --forget`} ends this reminder`;
+  if (failure !== undefined) {
+    const { at, hostName: host, reason } = failure;
+    const says = `The backup of ${name} on ${host} failed on ${at.slice(0, 10)}, and ${good}: ${reason}`;
+    return [
+      { code: "BACKUP_FAILED", isUrgent: false, domain: name, host, says, remedy: `run it again; ${forget}` },
+    ];
+  }
+  if (!isOverdue || last === undefined) return [];
+  const { hostName: host } = last;
+  const says = `The next backup of ${name} is overdue: ${good}`;
+  return [
+    {
+      code: "BACKUP_OLD",
+      isUrgent: false,
+      domain: name,
+      host,
+      says,
+      remedy: `check the backup job on ${host}; ${forget}`,
+    },
+  ];
+}
+
+function familiesOf(backups: readonly LastBackup[]): MetricFamily[] {
+  const each = (
+    name: string,
+    help: string,
+    value: (backup: LastBackup) => number | undefined,
+  ): MetricFamily =>
+    gauge(
+      name,
+      help,
+      backups.map((backup) => [{ domain: backup.name }, value(backup)]),
+    );
+  return [
+    each(
+      "backup_age_seconds",
+      "age of the last good backup, on whichever host it was made",
+      ({ ageSeconds }) => ageSeconds,
+    ),
+    each("backup_overdue", "1 if the next backup has not come in the usual time", ({ isOverdue }) =>
+      Number(isOverdue),
+    ),
+    each("backup_failed", "1 if the last backup has failed", ({ failure }) => Number(failure !== undefined)),
+  ];
+}

@@ -1,0 +1,220 @@
+/** Restores a VM from a backup folder or a recovery point: finds the source and the VM, and shuts that VM down. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { isPlainName } from "../../../protocol/names.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import type { Api, ApiCall, ApiHandlers, Restored } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { nodeErrorOf } from "../../errors/told-errors.ts";
+import type { RestoredState, RestoreOrigin, RestoreSide, RestoreTarget } from "../../ipc/restore-side.ts";
+import { refuseNamesake } from "../domains/change-domain.ts";
+import { toldOff } from "../failover/guarded-commands.ts";
+import { domainHere, hostCalled, hostNameOf } from "../names.ts";
+import type { ApiParts } from "../parts.ts";
+import { protectNew } from "../replication/protection-methods.ts";
+import { roughly } from "../status/status-words.ts";
+import { endingWith } from "./backup-methods.ts";
+
+type Params = Api["restore"]["params"];
+type Run = {
+  params: Params;
+  call: ApiCall<"restore">;
+  restores: RestoreSide;
+  /** Resolves with the user's answer to the plan. */
+  answer: Promise<boolean>;
+  pointsOf(domain: string): Promise<Api["points"]["result"]>;
+};
+
+const PROGRESS_EVERY_MS = 500;
+
+export function restoreHandlers(
+  parts: ApiParts,
+  { points }: Pick<ApiHandlers, "points">,
+): Pick<ApiHandlers, "restore" | "confirm-restore"> {
+  const waiting = new Map<string, (isConfirmed: boolean) => void>();
+  return {
+    restore: async (params, call) => {
+      const { id } = params;
+      if (waiting.has(id)) throw new NodeError("USAGE", { reason: `the id ${id} is in use` });
+      const { restores } = parts.data();
+      const { promise: answer, resolve } = Promise.withResolvers<boolean>();
+      waiting.set(id, resolve);
+      const pointsOf = async (domain: string) => points({ domain }, { ...call, emit: () => undefined });
+      const end = (): Promise<void> => restores.end(id);
+      try {
+        return await endingWith(call.signal, {
+          end,
+          work: () => restore(parts, { params, call, restores, answer, pointsOf }),
+        });
+      } finally {
+        waiting.delete(id);
+        // Ignore the error: the data process has ended, and the next one deletes what is left.
+        await end().catch(() => undefined);
+      }
+    },
+    "confirm-restore": ({ id, isConfirmed }) => {
+      waiting.get(id)?.(isConfirmed);
+      return {};
+    },
+  };
+}
+
+async function restore(parts: ApiParts, run: Run): Promise<Restored> {
+  const { params, call, restores } = run;
+  const { id } = params;
+  const origin = params.point === undefined ? "folder" : await pointOrigin(parts, run, params.point);
+  if (origin === "folder") call.emit({ socket: await restores.listen(id) });
+  const state = await restores.open(id, origin);
+  const { target, name, doubts } = await targetOf(parts, params, state);
+  const { config, losses, notes } = await restores.plan(id, target);
+  await parts.checkKernels({ hypervisor: state.settings.hypervisor, config });
+  const domain = "domain" in target ? target.domain : undefined;
+  const isOn = domain !== undefined && (await isRunning(parts, domain));
+  const takenAt = new Date(state.atMs).toISOString();
+  const age = roughly(Math.max(0, Date.now() - state.atMs) / 1000);
+  const written = `all that it has written since ${takenAt.slice(0, 19).replace("T", " ")} UTC, ${age} ago`;
+  const ending = `it runs now, and is ${params.force ? "powered off" : "shut down"} when the data is here`;
+  const plan: Restored = {
+    ...(domain !== undefined && { domain }),
+    name,
+    point: state.point,
+    takenAt,
+    from: origin === "folder" ? params.from! : hostNameOf(parts, origin.host),
+    isNew: domain === undefined,
+    isDone: false,
+    losses: domain === undefined ? [] : [written, ...losses],
+    notes: [...doubts, ...notes, ...(isOn ? [ending] : [])],
+  };
+  call.emit({ plan });
+  if (!(await untilAborted(run.answer, call.signal))) return plan;
+
+  await fetch(run);
+  call.signal.throwIfAborted();
+  const stopped =
+    domain === undefined ? [] : await stop(parts, { domain, name, force: params.force === true });
+  const outcome = await restores.commit(id).catch((error: unknown) => {
+    // If the data process has died, it is not known whether the commit was written.
+    if (!isOn || nodeErrorOf(error).code === "DATA_PROCESS_DOWN") throw error;
+    const remedy = `it is off now: run the same command again, or ${toType`sojourn start ${name}`} boots it as it was`;
+    throw new NodeError("RESTORE_REFUSED", { domain: name, reason: nodeErrorOf(error).message, remedy });
+  });
+  const record = await parts.metadata.domains.get(outcome.domain);
+  const replicated = domain === undefined && record !== undefined ? await protectNew(parts, record) : [];
+  return {
+    ...plan,
+    ...outcome,
+    isDone: true,
+    notes: [...doubts, ...notes, ...stopped, ...outcome.notes, ...replicated],
+  };
+}
+
+async function fetch({ params: { id }, call, restores }: Run): Promise<void> {
+  // Ignore the error: `fetch` fails with it, too.
+  const tell = (): void => void restores.progress(id).then(call.emit, () => undefined);
+  const timer = setInterval(tell, PROGRESS_EVERY_MS);
+  await restores.fetch(id).finally(() => clearInterval(timer));
+}
+
+async function isRunning({ metadata, data }: ApiParts, domain: string): Promise<boolean> {
+  const record = await metadata.domains.get(domain);
+  const [look] = record === undefined ? [] : await data().status.lookAtAll([{ record, generations: [] }]);
+  return look !== undefined && look.hypervisorState !== "shutoff" && look.hypervisorState !== "crashed";
+}
+
+/** Ends the guest, and tells the voters of automatic failover that it is meant to be off. Returns notes for the user. */
+async function stop(
+  parts: ApiParts,
+  { domain, name, force }: { domain: string; name: string; force: boolean },
+): Promise<string[]> {
+  const { domains } = parts.data();
+  if (!force && (await isRunning(parts, domain)))
+    await domains.halt(domain).catch((error: unknown) => {
+      if (nodeErrorOf(error).code === "MIGRATION_BUSY") throw error;
+      const reason = `it did not shut down: ${messageOf(error)}; its disks are unchanged`;
+      throw new NodeError("RESTORE_REFUSED", { domain: name, reason, remedy: "--force powers it off" });
+    });
+  // A VM that has crashed would be restarted by automatic failover. This makes it one that is meant to be off.
+  else if (force || (await parts.metadata.domains.get(domain))?.state !== "stopped")
+    await domains.destroy(domain);
+  return (await toldOff(parts, domain)).notes ?? [];
+}
+
+/** Finds the host that keeps the point. Throws RESTORE_REFUSED. */
+async function pointOrigin(
+  parts: ApiParts,
+  { params, pointsOf }: Run,
+  point: string,
+): Promise<RestoreOrigin> {
+  const { self, metadata } = parts;
+  const replica = params.as === undefined ? undefined : await metadata.domains.find(params.domain);
+  // A new VM may be made of this host's replica. Other hosts give their points only to the VM's own host.
+  if (replica !== undefined && replica.owner !== self && params.host === undefined)
+    return { host: self, domain: replica.id, point };
+  const wanted = params.host === undefined ? undefined : hostCalled(parts, params.host).host;
+  const domain =
+    wanted === self && replica !== undefined ? replica.id : await domainHere(parts, params.domain);
+  if (wanted !== undefined) return { host: wanted, domain, point };
+  const keepers = (await pointsOf(domain)).flatMap(({ host, hostName, kept = [] }) =>
+    kept.filter(({ name }) => name === point).map(({ at }) => ({ host, hostName, at })),
+  );
+  const refuse = (reason: string, remedy: string): never => {
+    throw new NodeError("RESTORE_REFUSED", { domain: params.domain, reason, remedy });
+  };
+  const first =
+    keepers.find(({ host }) => host === self) ??
+    keepers[0] ??
+    refuse(
+      `no host that answers keeps a point ${point}`,
+      `${toType`sojourn points ${params.domain}`} lists its points`,
+    );
+  if (keepers.some(({ host, at }) => host !== first.host && at !== first.at))
+    refuse(
+      `several points are called ${point}: ${keepers.map(({ hostName, at }) => `of ${at} on ${hostName}`).join(", ")}`,
+      "name the host with --on",
+    );
+  return { host: first.host, domain, point };
+}
+
+/** Decides which VM the state is restored to. `doubts` are for the user. */
+async function targetOf(
+  parts: ApiParts,
+  { domain: query, as }: Params,
+  state: RestoredState,
+): Promise<{ target: RestoreTarget; name: string; doubts: string[] }> {
+  const { metadata, placements } = parts;
+  const here = (await metadata.domains.list()).filter((record) => record.state !== "gone");
+  const placed = placements.views().flatMap(({ claim }) => (claim.state === "gone" ? [] : [claim]));
+  const living = [...here, ...placed.map(({ domain: id, name }) => ({ id, name }))];
+  const named = living.filter(({ id, name }) => name === query || id.startsWith(query));
+  const isMeant = [state.name, state.domain].includes(query) || named.some(({ id }) => id === state.domain);
+  const refuseOther = (): never => {
+    const remedy = `${toType`sojourn restore ${state.name} --from FOLDER`} restores that VM; --as gives it another name`;
+    throw new NodeError("RESTORE_REFUSED", {
+      domain: query,
+      reason: `the backup is of another VM, ${state.name}`,
+      remedy,
+    });
+  };
+  if (
+    as !== undefined ||
+    !living.some(({ id, name }) => name === query || id === query || (isMeant && id.startsWith(query)))
+  ) {
+    if (!isMeant) refuseOther();
+    const name = as ?? state.name;
+    if (!isPlainName(name)) refuseOther();
+    await refuseNamesake(parts, "", name);
+    // The original may also have been restored before, under a new id.
+    const isClone = living.some((each) => each.id === state.domain || each.name === state.name);
+    return { target: { name, isClone }, name, doubts: [] };
+  }
+  const domain = await domainHere(parts, query);
+  const { name } = (await metadata.domains.get(domain))!;
+  if (domain === state.domain) return { target: { domain }, name, doubts: [] };
+  if (name !== state.name) refuseOther();
+  return {
+    target: { domain },
+    name,
+    doubts: [`the backup is of another VM that was called ${name}, ${state.domain}`],
+  };
+}

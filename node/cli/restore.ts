@@ -1,0 +1,122 @@
+/** `sojourn restore`: brings a VM back to a backup or a recovery point, or makes a new VM of one. */
+
+import { randomUUID } from "node:crypto";
+import { resolve } from "node:path";
+import type { Command } from "commander";
+import { toType } from "../../protocol/command-text.ts";
+import type { Api, Restored, RestoreNews } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { NodeError } from "../errors/errors.ts";
+import { type CloseLater, closing } from "../system/closing.ts";
+import { formatSize } from "../system/sizes.ts";
+import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { printable, UsageError } from "./output.ts";
+import { ProgressLine } from "./progress-line.ts";
+import { isTerminal, isYes } from "./question.ts";
+
+type RestoreOptions = ApiOptions & {
+  from?: string;
+  point?: string;
+  on?: string;
+  as?: string;
+  force?: boolean;
+  yes?: boolean;
+  dryRun?: boolean;
+};
+
+export function addRestore(program: Command): void {
+  addApiCommand(program, "restore", {
+    summary: "bring a VM back to a backup or a recovery point, or make a new VM of one",
+    example: "sojourn restore web --from /backup/web",
+  })
+    .argument("<domain>", "name or id of the VM that was backed up; if it no longer exists, it is created")
+    .option("--from <folder>", "a folder that `backup --to` has written")
+    .option("--point <point>", "a recovery point that a host keeps; `sojourn points` lists them")
+    .option("--on <host>", "with --point: the host that keeps it (default: any host that does)")
+    .option("--as <name>", "create a new VM of this name on this host, and leave the VM itself alone")
+    .option("--force", "power a running VM off, instead of shutting it down")
+    .option("--yes", "do not ask before the VM is overwritten")
+    .option("--dry-run", "only say what would be lost")
+    .addHelpText(
+      "after",
+      "\nThe VM is off afterwards. Its state from before is kept on this host until `sojourn purge` deletes it.",
+    )
+    .action((domain: string, options: RestoreOptions) => {
+      const { from, point, on, as, force } = options;
+      if ((from === undefined) === (point === undefined))
+        throw new UsageError("say what to restore: either --from FOLDER, or --point POINT");
+      if (on !== undefined && point === undefined) throw new UsageError("--on is for --point");
+      if (from === "") throw new UsageError("--from is empty");
+      const params = {
+        id: randomUUID(),
+        domain,
+        ...(from !== undefined && { from: resolve(from) }),
+        ...(point !== undefined && { point }),
+        ...(on !== undefined && { host: on }),
+        ...(as !== undefined && { as }),
+        ...(force && { force }),
+      };
+      return withClient(options, (client) => closing((later) => restore(client, { params, options, later })));
+    });
+}
+
+type Restore = { params: Api["restore"]["params"]; options: RestoreOptions; later: CloseLater };
+
+async function restore(client: ControlClient, { params, options, later }: Restore): Promise<void> {
+  const { offerFile } = await import("../data/export/file-link.ts");
+  const { openFolder } = await import("../data/restore/folder-source.ts");
+  const folder = params.from === undefined ? undefined : await openFolder(params.from, later);
+  const line = new ProgressLine(`restore of ${params.domain}`);
+  const planned = Promise.withResolvers<Restored>();
+  const onEvent = (news: RestoreNews): void => {
+    if ("socket" in news) later({ close: offerFile(news.socket, folder!) });
+    else if ("plan" in news) planned.resolve(news.plan);
+    else line.show(() => `${formatSize(news.doneBytes)} of ${formatSize(news.totalBytes)}`);
+  };
+  const done = client.call("restore", params, { onEvent });
+  done.catch(planned.reject);
+  const plan = await planned.promise;
+  if (!options.json) process.stdout.write(planText(plan));
+  const needsConsent = !plan.isNew && !options.yes && !options.dryRun;
+  const canAsk = isTerminal() && !options.json;
+  const isConfirmed = needsConsent
+    ? canAsk && (await isYes(`Overwrite ${printable(plan.name)}?`))
+    : !options.dryRun;
+  await client.call("confirm-restore", { id: params.id, isConfirmed });
+  const result = await done.finally(() => line.end());
+  if (result.isDone || options.dryRun) return printResult(options, result, () => resultText(result, plan));
+  if (!canAsk)
+    throw new UsageError(
+      `${plan.name} would lose ${plan.losses[0]}; nothing was changed, and --yes restores it`,
+    );
+  throw new NodeError("RESTORE_REFUSED", {
+    domain: plan.name,
+    reason: "the answer was no",
+    remedy: "nothing was changed",
+  });
+}
+
+function planText({ name, point, takenAt, from, isNew, losses, notes }: Restored): string {
+  const state = `point ${point} (${takenAt.slice(0, 19).replace("T", " ")} UTC) from ${from}`;
+  const head = isNew ? [`${name} is created from ${state}.`] : [`${name} goes back to ${state}. It loses:`];
+  return linesOf([...head, ...losses.map((loss) => `  - ${loss}`), ...notes.map((note) => `note: ${note}`)]);
+}
+
+function resultText({ name, isDone, notes, replaced }: Restored, plan: Restored): string {
+  if (!isDone) return "nothing was changed\n";
+  const kept =
+    replaced === undefined
+      ? []
+      : [
+          `its state from before is kept: ${toType`sojourn restore ${name} --from ${replaced}`} brings it back, ${toType`sojourn purge ${name}`} deletes it`,
+        ];
+  return linesOf([
+    ...notes.filter((note) => !plan.notes.includes(note)).map((note) => `note: ${note}`),
+    `${name} is restored, and off: ${toType`sojourn start ${name}`} boots it`,
+    ...kept,
+  ]);
+}
+
+function linesOf(lines: readonly string[]): string {
+  return lines.map((line) => `${printable(line)}\n`).join("");
+}

@@ -1,0 +1,63 @@
+/** Schemas of restores, and of what is known of past backups. */
+
+import { z } from "zod";
+import { Bytes, Seconds, Time } from "./values.ts";
+
+const Texts = z.array(z.string()).readonly();
+
+export const Restored = z.strictObject({
+  domain: z.string().describe("the VM's id; absent for a new VM that is not created yet").exactOptional(),
+  name: z.string(),
+  point: z.string().describe("the name of the backup's or the replica's point"),
+  takenAt: Time,
+  from: z.string().describe("the backup folder, or the name of the host that keeps the point"),
+  isNew: z.boolean().describe("true if the restore creates a VM, and overwrites none"),
+  isDone: z.boolean().describe("false if this only says what the restore would do"),
+  losses: Texts.describe("what the VM no longer has afterwards"),
+  notes: Texts.describe("what else the user has to know"),
+  replaced: z.string().describe("the backup folder with the VM's state from before").exactOptional(),
+});
+export type Restored = z.infer<typeof Restored>;
+
+export const RestoreNews = z.union([
+  z.strictObject({ socket: z.string().describe("where the caller has to offer the folder") }),
+  z.strictObject({ plan: Restored.describe("what will happen; the restore waits for `confirm-restore`") }),
+  z.strictObject({ doneBytes: Bytes, totalBytes: Bytes }),
+]);
+export type RestoreNews = z.infer<typeof RestoreNews>;
+
+const Text = z.string().max(4096);
+
+/** What is known of a VM's backups, on whichever host they were made. */
+export const BackupRecord = z.strictObject({
+  domain: z.string().max(256),
+  last: z
+    .strictObject({
+      point: Text,
+      takenAt: Time,
+      currentAt: Time.describe(
+        "when the VM was last known to be as in the backup; later than takenAt if it was off",
+      ),
+      hostName: Text.describe("the host that made it"),
+      folder: Text.describe("only that host reports this").exactOptional(),
+    })
+    .describe("the good backup with the VM's newest state")
+    .exactOptional(),
+  madeAt: z.array(Time).max(64).readonly().describe("when the latest good backups ended, the newest first"),
+  failure: z
+    .strictObject({ at: Time, hostName: Text, reason: Text })
+    .describe("the last backup that failed")
+    .exactOptional(),
+  forgottenAt: Time.describe("backups up to this time are not reported any more").exactOptional(),
+});
+export type BackupRecord = z.infer<typeof BackupRecord>;
+
+export const LastBackup = z.strictObject({
+  domain: z.string(),
+  name: z.string(),
+  last: BackupRecord.shape.last,
+  ageSeconds: Seconds.describe("the time since `last.currentAt`").exactOptional(),
+  isOverdue: z.boolean().describe("true if the next backup has not come in the usual time"),
+  failure: BackupRecord.shape.failure.describe("absent if a good backup has followed"),
+});
+export type LastBackup = z.infer<typeof LastBackup>;

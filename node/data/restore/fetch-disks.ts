@@ -1,0 +1,120 @@
+/** Copies the disks of a restore from their source to new files. */
+
+import { truncate } from "node:fs/promises";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { coverClusters } from "../../../storage/blocks/qcow2-layout.ts";
+import { type Reserve, SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
+import { type CloseLater, closing } from "../../system/closing.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import { contentsOf, createImage, type TakeSpace, writeSparse } from "../backup/image-blocks.ts";
+import { qcow2SizeOf } from "../domains/qcow2-vbds.ts";
+import type { PlannedDisk } from "./restore-plan.ts";
+import {
+  digestsOfPiece,
+  PIECE_BYTES,
+  type RestoreSource,
+  rangeOfPiece,
+  unpackPiece,
+  WINDOW_PIECES,
+} from "./restore-source.ts";
+
+/** Enough to keep a far link busy. */
+const PIECES_AT_ONCE = 16;
+/** The new file is synced after this many pieces, so that unwritten data does not crowd out the guests' page cache. */
+const SYNC_EVERY_PIECES = 256;
+
+export type Fetch = {
+  source: RestoreSource;
+  /** True if the source is on another host. Then the data that the VM's disks have already is taken from them. */
+  isRemote: boolean;
+  reserves: readonly Reserve[];
+  signal: AbortSignal;
+  progress: { doneBytes: number; totalBytes: number };
+};
+
+export async function fetchDisks(disks: readonly PlannedDisk[], fetch: Fetch): Promise<void> {
+  const { source, progress } = fetch;
+  const pieces: number[][] = [];
+  for (const { index, sizeBytes } of disks) {
+    const found: number[] = [];
+    for (let first = 0; first * PIECE_BYTES < sizeBytes; first += WINDOW_PIECES)
+      found.push(...(await source.pieces(index, first)));
+    pieces.push(found);
+    progress.totalBytes += found.length * PIECE_BYTES;
+  }
+  for (const [at, disk] of disks.entries())
+    await closing((later) => fetchDisk(disk, pieces[at]!, fetch, later));
+  await source.confirm();
+}
+
+async function fetchDisk(
+  disk: PlannedDisk,
+  pieces: readonly number[],
+  fetch: Fetch,
+  later: CloseLater,
+): Promise<void> {
+  const { source, signal, progress } = fetch;
+  const { index, staged, format, sizeBytes, isPadded } = disk;
+  const take = meterAt(staged, fetch.reserves);
+  const image = later(await createImage(staged, disk));
+  const present = fetch.isRemote ? openPresent(disk, later) : undefined;
+  const copy = async (piece: number): Promise<void> => {
+    const range = rangeOfPiece(piece, sizeBytes);
+    // The guest may write meanwhile. That does no harm: the bytes that are used are the bytes whose digests were sent.
+    const known = present && (await contentsOf(present, range).catch(() => undefined));
+    const packed = await source.read(index, piece, known && digestsOfPiece(known));
+    await writeSparse(
+      image,
+      { offset: range.offset, contents: unpackPiece(packed, range.length, known) },
+      take,
+    );
+    progress.doneBytes += PIECE_BYTES;
+  };
+  let next = 0;
+  const work = async (): Promise<void> => {
+    try {
+      while (next < pieces.length) {
+        signal.throwIfAborted();
+        const at = next++;
+        await copy(pieces[at]!);
+        if ((at + 1) % SYNC_EVERY_PIECES === 0) await image.flush();
+      }
+    } finally {
+      next = pieces.length;
+    }
+  };
+  for (const result of await Promise.allSettled(Array.from({ length: PIECES_AT_ONCE }, work)))
+    if (result.status === "rejected") throw result.reason;
+  if (format === "qcow2") {
+    if (isPadded) coverClusters(staged, sizeBytes);
+    else await truncate(staged, sizeBytes);
+    // Throws if the file is no qcow2 image, or names another file.
+    qcow2SizeOf(staged);
+  }
+  await image.flush();
+}
+
+/** Returns undefined if the VM has no such disk, or its file is missing or damaged. */
+function openPresent({ present, format }: PlannedDisk, later: CloseLater): BlockStore | undefined {
+  try {
+    return (
+      present &&
+      later(openCopy({ ...present, ...(format === "qcow2" && { isQcow2: true }) }, { readOnly: true }))
+    );
+  } catch {
+    return undefined;
+  }
+}
+
+/** Keeps the writes to `path` out of the space that has to stay free for the guests. */
+export function meterAt(path: string, reserves: readonly Reserve[]): TakeSpace {
+  const meter = new SpaceMeter(() => spaceAt(path, reserves).spareBytes);
+  return (bytes) => {
+    if (meter.take(bytes)) return;
+    const reserve = formatSize(spaceAt(path, reserves).reserveBytes);
+    throw new Error(
+      `there is no room for ${path}: a restore needs space for the restored data beside the present disks, and ${reserve} stay free for the guests`,
+    );
+  };
+}

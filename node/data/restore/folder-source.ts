@@ -1,0 +1,121 @@
+/** Reads a backup folder for a restore, and changes nothing in it. This runs in the command's process. */
+
+import { existsSync, statSync } from "node:fs";
+import { join } from "node:path";
+import { messageOf } from "../../../protocol/errors.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
+import { lastChangeOf } from "../../../storage/files/file-identity.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { RestoredState } from "../../ipc/restore-side.ts";
+import type { CloseLater } from "../../system/closing.ts";
+import {
+  type BackupList,
+  formatOf,
+  LIST,
+  lockFolder,
+  type NextBackup,
+  readList,
+  stampOf,
+} from "../backup/backup-list.ts";
+import { ChangedImage, Changes } from "../backup/changes-file.ts";
+import { temporaryFilesOf } from "../backup/folder-image.ts";
+import { readImage } from "../backup/image-blocks.ts";
+import { type RestoreSource, sourceOf } from "./restore-source.ts";
+
+type OpenImage = { vbd: RestoredState["vbds"][number]; path: string; store: BlockStore; note?: string };
+
+const OTHER_BACKUP = "restore another backup";
+
+/** No backup can write to the folder until `later` closes it. Throws RESTORE_FOLDER. */
+export async function openFolder(folder: string, later: CloseLater): Promise<RestoreSource> {
+  try {
+    return await open(folder, later);
+  } catch (error) {
+    if (error instanceof NodeError) throw error;
+    return refuse(folder, messageOf(error), `check the folder's disk and permissions, or ${OTHER_BACKUP}`);
+  }
+}
+
+async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
+  const nameIt = `name the folder that \`sojourn backup --to\` wrote, with ${LIST} in it`;
+  if (!existsSync(folder))
+    refuse(folder, "it does not exist", "check the name, and that its disk is mounted");
+  if (!statSync(folder).isDirectory()) refuse(folder, "it is not a folder", nameIt);
+  const unlock =
+    (await lockFolder(folder)) ?? refuse(folder, "a backup or another restore uses it now", "wait for that");
+  later({ close: unlock });
+  const list = (await readList(folder)) ?? refuse(folder, `it has no ${LIST}`, nameIt);
+  if (list === "damaged") refuse(folder, `its ${LIST} is not Sojourn's, or is damaged`, OTHER_BACKUP);
+  const { point, takenAt, hypervisor, memoryBytes, config } = list.next ?? list;
+  if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
+    refuse(folder, "its backup was interrupted, and the images may be a mixture of two states", OTHER_BACKUP);
+  const images =
+    list.next?.vbds.map((image) => openUnfinished(folder, image, later)) ??
+    list.vbds.flatMap(({ name, ...image }) => (name ? [openImage(folder, { ...image, name }, later)] : []));
+  const state: RestoredState = {
+    domain: list.domain,
+    name: list.name,
+    point,
+    atMs: Date.parse(takenAt),
+    settings: { hypervisor, memoryBytes, config },
+    vbds: images.map(({ vbd }) => vbd),
+    notes: images.flatMap(({ note }) => note ?? []),
+  };
+  const asOpened = await Promise.all(images.map(({ path }) => lastChangeOf(path)));
+  const confirm = async (): Promise<void> => {
+    for (const [index, { path }] of images.entries())
+      if ((await lastChangeOf(path)) !== asOpened[index])
+        throw new Error(`another program changed ${path} while it was read`);
+  };
+  return sourceOf(state, { stores: images.map(({ store }) => store), confirm });
+}
+
+function openImage(
+  folder: string,
+  { name, file, asWritten }: BackupList["vbds"][number] & { name: string },
+  later: CloseLater,
+): OpenImage {
+  const path = join(folder, file);
+  if (!existsSync(path)) refuse(folder, `${file} is missing`, `copy it there, or ${OTHER_BACKUP}`);
+  const sizeBytes = sizeOfPath(path);
+  const writtenBytes = Math.max(BLOCK_SIZE_BYTES, Number.parseInt(asWritten ?? "0", 10));
+  if (sizeBytes < writtenBytes)
+    refuse(
+      folder,
+      `${file} has only ${sizeBytes} of ${writtenBytes} bytes`,
+      `copy it again, or ${OTHER_BACKUP}`,
+    );
+  // The state that a restore has replaced may include a device that the VM no longer uses.
+  const isDevice = statSync(path).isBlockDevice();
+  const store = later(
+    isDevice ? DeviceBlockStore.open(path, { sizeBytes, readOnly: true }) : readImage(path, sizeBytes),
+  );
+  const isChanged = asWritten !== undefined && asWritten !== stampOf(path);
+  const note = `${file} has another time or size than the backup gave it: it is a copy, or another program has changed it`;
+  return {
+    vbd: { name, format: formatOf(file), sizeBytes, isPadded: false },
+    path,
+    store,
+    ...(isChanged && { note }),
+  };
+}
+
+/** Opens a disk of a backup that was interrupted while it updated the images. */
+function openUnfinished(
+  folder: string,
+  { name, file, sizeBytes, how }: NextBackup["vbds"][number],
+  later: CloseLater,
+): OpenImage {
+  const [newFile, changesFile] = temporaryFilesOf(join(folder, file));
+  const path = how === "new" && existsSync(newFile) ? newFile : join(folder, file);
+  const image = later(readImage(path, sizeBytes));
+  const store = how === "new" ? image : new ChangedImage(image, later(new Changes(changesFile)));
+  return { vbd: { name, format: formatOf(file), sizeBytes, isPadded: true }, path, store };
+}
+
+function refuse(folder: string, reason: string, remedy: string): never {
+  throw new NodeError("RESTORE_FOLDER", { folder, reason, remedy });
+}

@@ -1,0 +1,214 @@
+/**
+ * Notes each restore's files before they are made, and finishes or undoes a restore, also after a crash.
+ *
+ * One commit of the journal decides a restore: it gives the VM all its new files at once, under their temporary names.
+ * Before it, the VM is untouched, and the new files are deleted. After it, the VM is wholly restored, and what remains is
+ * to put the old files aside and the new ones in their places. Each of those steps may be repeated.
+ */
+
+import { existsSync, statSync } from "node:fs";
+import { chmod, chown, mkdir, readdir, readFile, rename, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { z } from "zod";
+import { messageOf } from "../../../protocol/errors.ts";
+import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import { closing } from "../../system/closing.ts";
+import type { Log } from "../../system/log.ts";
+import { replaceFile } from "../../system/replace-file.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import { readImage } from "../backup/image-blocks.ts";
+import { enlarge } from "../domains/resize-vbd.ts";
+import { identified } from "../domains/vbd-identity.ts";
+import { differences } from "./differences.ts";
+import { removeReplaced, replacedFolder } from "./replaced-states.ts";
+import type { Plan, PlanParts } from "./restore-plan.ts";
+
+const Move = z.object({
+  name: z.string(),
+  staged: z.string(),
+  path: z.string(),
+  place: z.string(),
+  isFixed: z.boolean(),
+});
+type Move = z.infer<typeof Move>;
+
+const PendingRestore = z.object({
+  domain: z.string(),
+  stamp: z.string(),
+  isNew: z.boolean(),
+  moves: z.array(Move),
+  /** Set just before the commit. The records of the VM's disks have these export tokens if the commit was written. */
+  switching: z
+    .object({ tokens: z.array(z.string()), renames: z.array(z.object({ from: z.string(), to: z.string() })) })
+    .optional(),
+});
+export type PendingRestore = z.infer<typeof PendingRestore>;
+
+export type PendingParts = PlanParts & { log: Log };
+
+export function pendingOf({ record, stamp, before, disks }: Plan): PendingRestore {
+  return {
+    domain: record.id,
+    stamp,
+    isNew: before === undefined,
+    moves: disks.map((disk) => Move.parse(disk)),
+  };
+}
+
+export class PendingRestores {
+  readonly #parts: PendingParts;
+  readonly #folder: string;
+
+  constructor(parts: PendingParts) {
+    this.#parts = parts;
+    this.#folder = join(parts.paths.dataDir, "restores");
+  }
+
+  async note(pending: PendingRestore): Promise<void> {
+    await mkdir(this.#folder, { recursive: true, mode: 0o700 });
+    syncDirectoryOf(this.#folder);
+    await replaceFile(this.#fileOf(pending), JSON.stringify(pending));
+  }
+
+  /** Settles the restores that the last daemon has left. Call this before any VM's disks are opened. Never rejects. */
+  async settleAll(): Promise<void> {
+    const { log } = this.#parts;
+    for (const name of await readdir(this.#folder).catch(() => [])) {
+      const file = join(this.#folder, name);
+      try {
+        if (!name.endsWith(".json")) await rm(file, { force: true });
+        else
+          for (const note of await this.settle(
+            PendingRestore.parse(JSON.parse(await readFile(file, "utf8"))),
+          ))
+            log.warn("an interrupted restore was finished with a problem", { file, note });
+      } catch (error) {
+        log.error("an interrupted restore could not be cleaned up", { file, reason: messageOf(error) });
+      }
+    }
+  }
+
+  /** Finishes the restore if it was committed, and else deletes its files. Returns notes for the user. */
+  async settle(pending: PendingRestore): Promise<string[]> {
+    const { metadata, self } = this.#parts;
+    const record = await metadata.domains.get(pending.domain);
+    const vbds = await metadata.vbds.list(pending.domain);
+    const { switching, moves } = pending;
+    const isCommitted = switching?.tokens.every((token) =>
+      vbds.some(({ exportToken }) => exportToken === token),
+    );
+    const isUnused = ({ staged }: Move): boolean =>
+      existsSync(staged) && vbds.every(({ path }) => path !== staged);
+    // If an error has left the note behind, the VM may have run or migrated since. Then its files stay where they are.
+    if (!isCommitted && (switching === undefined || moves.every(isUnused))) await this.#undo(pending, record);
+    const isWaiting = isCommitted && record?.owner === self && (await this.#isOff(record));
+    const notes = isWaiting ? await this.#finish(pending, record) : [];
+    await rm(this.#fileOf(pending), { force: true });
+    // Sync the removal: after the VM has started, its files must not be moved again.
+    if (existsSync(this.#folder)) syncDirectoryOf(this.#fileOf(pending));
+    return notes;
+  }
+
+  async #isOff({ id, hypervisor, state }: DomainRecord): Promise<boolean> {
+    return state === "stopped" && isOff((await this.#parts.domains.hypervisor(hypervisor).status(id)).state);
+  }
+
+  async #undo(
+    { domain, stamp, isNew, moves, switching }: PendingRestore,
+    record: DomainRecord | undefined,
+  ): Promise<void> {
+    const { domains, paths, self } = this.#parts;
+    for (const { staged } of moves) await rm(staged, { force: true });
+    await removeReplaced(replacedFolder(paths, domain, stamp));
+    if (isNew && record === undefined) await rm(paths.domainFolder(domain), { recursive: true, force: true });
+    if (switching === undefined || record?.owner !== self) return;
+    const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
+    await domains.hypervisor(record.hypervisor).manager?.resting.stays(spec);
+  }
+
+  async #finish({ moves, switching, isNew }: PendingRestore, committed: DomainRecord): Promise<string[]> {
+    const { domains } = this.#parts;
+    const notes: string[] = [];
+    const renames = switching!.renames;
+    for (const { from, to } of renames) {
+      if (existsSync(to) || !existsSync(from)) continue;
+      await renameDurably(from, to).catch((error: unknown) =>
+        notes.push(`the replaced disk stays in ${from}: ${messageOf(error)}`),
+      );
+    }
+    for (const vbd of await domains.vbds.vbdsOf(committed)) {
+      const move = moves.find(({ name }) => name === vbd.name)!;
+      const former = renames.find(({ from }) => from === move.place)?.to;
+      await this.#move(vbd, move, former).catch((error: unknown) =>
+        notes.push(
+          `${vbd.name} is restored, but stays in ${move.staged} instead of ${move.path}: ${messageOf(error)}`,
+        ),
+      );
+    }
+    const record = await domains.fitIfPossible(committed);
+    const vbds = await Promise.all((await domains.vbds.vbdsOf(record)).map(identified));
+    const hypervisor = domains.hypervisor(record.hypervisor);
+    try {
+      // The manager forgets the VM as when it leaves this host, and gets the restored definition as when it arrives.
+      if (hypervisor.manager !== undefined && !isNew) await hypervisor.destroy(record.id);
+      await hypervisor.manager?.resting.arrives(domains.vbds.spec(record, vbds));
+    } catch (error) {
+      notes.push(
+        `${hypervisor.kind} has not taken the VM's definition: ${messageOf(error)}; \`sojourn start\` tries again`,
+      );
+    }
+    await domains.store({ domain: record, vbds });
+    return notes;
+  }
+
+  /** Moves a disk from its temporary file to its place. `former`: where the file from that place is now. */
+  async #move(
+    vbd: VbdRecord,
+    { staged, path, place, isFixed }: Move,
+    former: string | undefined,
+  ): Promise<void> {
+    if (vbd.path === staged && existsSync(staged)) {
+      if (isFixed) await copyInto(place, staged);
+      else if (existsSync(place)) throw new Error("another file is there");
+      else {
+        if (former !== undefined && existsSync(former)) await copyPermissions(former, staged);
+        await renameDurably(staged, place);
+      }
+    }
+    if (vbd.path === staged) await this.#parts.metadata.journal.commit({ vbds: [{ ...vbd, path }] });
+    await rm(staged, { force: true });
+  }
+
+  #fileOf({ domain, stamp }: PendingRestore): string {
+    return join(this.#folder, `${domain}-${stamp}.json`);
+  }
+}
+
+async function renameDurably(from: string, to: string): Promise<void> {
+  await rename(from, to);
+  syncDirectoryOf(to);
+  syncDirectoryOf(from);
+}
+
+/** Another program, such as libvirt, may need the file to have its former owner. */
+async function copyPermissions(from: string, to: string): Promise<void> {
+  const { uid, gid, mode } = statSync(from);
+  // Ignore the errors: only root may give a file away, and some file systems have no owners.
+  await chown(to, uid, gid).catch(() => undefined);
+  await chmod(to, mode & 0o777).catch(() => undefined);
+}
+
+/** Makes the device or file at `place` equal to `staged`, followed by zeroes. Writes only the blocks that differ. */
+function copyInto(place: string, staged: string): Promise<void> {
+  return closing(async (later) => {
+    if (sizeOfPath(place) < sizeOfPath(staged)) enlarge(place, sizeOfPath(staged));
+    const sizeBytes = sizeOfPath(place);
+    const target = later(openCopy({ path: place, sizeBytes }));
+    for await (const { offset, contents } of differences(target, later(readImage(staged, sizeBytes))))
+      await target.write(offset, contents);
+    await target.flush();
+  });
+}

@@ -1,0 +1,163 @@
+/**
+ * Reads a recovery point for a restore, on this host or on the host that keeps it (POINTS.md §22.9).
+ *
+ * A request is one frame of JSON. Requests are answered in order, each with one frame: the byte 0 and the result, or the
+ * byte 1 and the reason of a failure. Only the VM's own host is answered.
+ */
+
+import { z } from "zod";
+import { messageOf } from "../../../protocol/errors.ts";
+import { RESTORE_PROTOCOL } from "../../../protocol/limits.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { RestoredState } from "../../ipc/restore-side.ts";
+import type { Channel, Network } from "../../network/network.ts";
+import { type CloseLater, closing } from "../../system/closing.ts";
+import { type CopyInstantParts, copyInstant } from "../backup/copy-instant.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
+import { DescribedState, type RestoreSource, sourceOf, WINDOW_PIECES } from "./restore-source.ts";
+
+type Wanted = { domain: string; point: string };
+
+const Index = z.int().min(0);
+const Request = z.discriminatedUnion("type", [
+  z.object({ type: z.literal("open"), domain: z.string().max(256), point: z.string().max(256) }),
+  z.object({ type: z.literal("pieces"), vbd: Index, first: Index }),
+  z.object({ type: z.literal("read"), vbd: Index, piece: Index, digests: z.base64().max(4096).optional() }),
+  z.object({ type: z.literal("confirm") }),
+]);
+type Request = z.infer<typeof Request>;
+
+const Pieces = z.array(Index).max(WINDOW_PIECES);
+
+const [DONE, FAILED] = [0, 1];
+const DIAL_MS = 45_000;
+/** A channel ends after this long without a frame. That is also how long the user has to confirm the restore. */
+const SILENCE_MS = 10 * 60_000;
+
+/** Opens a point of this host. Later points cannot displace it until `later` closes it. Throws POINT_UNKNOWN. */
+export async function openPoint(
+  parts: CopyInstantParts,
+  { domain: id, point }: Wanted,
+  later: CloseLater,
+): Promise<RestoreSource> {
+  let ended: string | undefined;
+  const onEnd = async (reason: string): Promise<void> => {
+    ended = reason;
+  };
+  const instant = later(await copyInstant(parts, id, { point, onEnd }));
+  const { name, hypervisor, memoryBytes, config } = instant.domain;
+  const state: RestoredState = {
+    domain: id,
+    name,
+    point: instant.name,
+    atMs: instant.atMs,
+    settings: { hypervisor, memoryBytes, config },
+    vbds: withFormats(instant.domain, instant.vbds).map(({ name, isQcow2, store: { sizeBytes } }) => {
+      return { name, format: isQcow2 ? "qcow2" : "raw", sizeBytes, isPadded: true };
+    }),
+    notes: instant.warning === undefined ? [] : [instant.warning],
+  };
+  const confirm = async (): Promise<void> => {
+    if (ended !== undefined) throw new Error(ended);
+    await instant.refuseChanged?.();
+  };
+  return sourceOf(state, { stores: instant.vbds.map(({ store }) => store), confirm });
+}
+
+/** Answers the hosts that restore their VMs from this host's points. Call this before the network starts. */
+export function servePoints(
+  parts: CopyInstantParts & { metadata: Pick<Metadata, "domains">; network: Pick<Network, "handle"> },
+): Promise<void> {
+  return parts.network.handle(RESTORE_PROTOCOL, (channel) =>
+    closing(async (later) => {
+      let source: RestoreSource | undefined;
+      const answer = async (request: Request): Promise<Uint8Array> => {
+        if (source !== undefined) return answerFrom(source, request);
+        if (request.type !== "open") throw new Error("no point is open");
+        if ((await parts.metadata.domains.get(request.domain))?.owner !== channel.peer)
+          throw new Error("it has no replica of the VM that comes from this host");
+        source = await openPoint(parts, request, later);
+        const state = await source.describe();
+        // The VM's host keeps its own settings, and they may be too long for a frame.
+        return jsonOf({ ...state, settings: { ...state.settings, config: "" } });
+      };
+      try {
+        for await (const frame of framesOf(channel)) {
+          const answered = await answer(Request.parse(parsed(frame))).then(
+            (result) => [Uint8Array.of(DONE), result],
+            (error: unknown) => [Uint8Array.of(FAILED), Buffer.from(messageOf(error))],
+          );
+          await channel.send(answered);
+        }
+        await channel.close();
+      } catch (error) {
+        // The other host closes the connection when it has what it needs.
+        if ((error as { code?: string }).code !== "NETWORK_LOST") throw error;
+      }
+    }),
+  );
+}
+
+async function answerFrom(source: RestoreSource, request: Request): Promise<Uint8Array> {
+  switch (request.type) {
+    case "pieces":
+      return jsonOf(await source.pieces(request.vbd, request.first));
+    case "read": {
+      const { vbd, piece, digests } = request;
+      return source.read(vbd, piece, digests === undefined ? undefined : Buffer.from(digests, "base64"));
+    }
+    case "confirm":
+      await source.confirm();
+      return new Uint8Array();
+    case "open":
+      throw new Error("a point is open already");
+  }
+}
+
+/** Opens a point on another host. Its description has no settings. Rejects with NETWORK_NO_PROTOCOL for an older version. */
+export async function openRemotePoint(
+  network: Pick<Network, "dial">,
+  { address, hostName, ...wanted }: Wanted & { address: string; hostName: string },
+  later: CloseLater,
+): Promise<RestoreSource> {
+  const signal = AbortSignal.timeout(DIAL_MS);
+  const connection = await network.dial(address, signal);
+  later({ close: () => connection.close().catch(() => undefined) });
+  const channel = await connection.open(RESTORE_PROTOCOL, signal);
+  const answers = framesOf(channel);
+  const ask = async (request: Request): Promise<Uint8Array> => {
+    // Both calls keep their order among concurrent callers.
+    const [, answer] = await Promise.all([channel.send(jsonOf(request)), answers.next()]);
+    if (answer.done) throw new Error(`the connection to ${hostName} was lost`);
+    const body = answer.value.subarray(1);
+    if (answer.value[0] === DONE) return body;
+    throw new Error(`${hostName} says: ${Buffer.from(body.subarray(0, 1000)).toString()}`);
+  };
+  const state = DescribedState.parse(parsed(await ask({ type: "open", ...wanted })));
+  return {
+    describe: async () => state,
+    pieces: async (vbd, first) => Pieces.parse(parsed(await ask({ type: "pieces", vbd, first }))),
+    read: (vbd, piece, digests) =>
+      ask({ type: "read", vbd, piece, ...(digests && { digests: Buffer.from(digests).toString("base64") }) }),
+    confirm: async () => void (await ask({ type: "confirm" })),
+  };
+}
+
+/** Returns the channel's frames. Aborts the channel if the next one is awaited for too long. */
+async function* framesOf(channel: Channel): AsyncGenerator<Uint8Array> {
+  const frames = channel.frames();
+  for (;;) {
+    const timer = setTimeout(() => channel.abort(new Error("the other host is silent")), SILENCE_MS).unref();
+    const next = await frames.next().finally(() => clearTimeout(timer));
+    if (next.done) return;
+    yield next.value;
+  }
+}
+
+function jsonOf(value: unknown): Uint8Array {
+  return Buffer.from(JSON.stringify(value));
+}
+
+function parsed(frame: Uint8Array): unknown {
+  return JSON.parse(new TextDecoder().decode(frame));
+}

@@ -1,0 +1,145 @@
+/**
+ * Keeps the state that a restore replaces, until `sojourn purge`. It is an ordinary backup folder, so another restore
+ * brings it back:
+ *
+ *    vbds/replaced/<the VM's id>/<when>/backup.json, root.raw, …
+ *
+ * A file outside the VM's folder may be on another file system. It is renamed where it is, and the backup folder has a
+ * symbolic link to it.
+ */
+
+import { existsSync, readdirSync, readlinkSync, statSync } from "node:fs";
+import { mkdir, rm, rmdir, symlink } from "node:fs/promises";
+import { basename, dirname, join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
+import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import type { Reserve } from "../../../storage/files/free-space.ts";
+import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../config/host-paths.ts";
+import type { LeftOver } from "../../ipc/data-side.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import { type BackupList, readList, stampOf, writeList } from "../backup/backup-list.ts";
+import { copyToFile } from "../backup/image-blocks.ts";
+import { isOwnFile, type PurgeParts } from "../domains/purge.ts";
+import { withFormats } from "../domains/qcow2-vbds.ts";
+import { meterAt } from "./fetch-disks.ts";
+import type { Plan } from "./restore-plan.ts";
+
+export type Rename = { from: string; to: string };
+
+export function replacedFolder(paths: HostPaths, domain: string, stamp: string): string {
+  return join(topOf(paths), domain, stamp);
+}
+
+function topOf(paths: HostPaths): string {
+  return join(paths.vbds, "replaced");
+}
+
+type Keeping = {
+  plan: Plan;
+  record: DomainRecord;
+  vbds: readonly VbdRecord[];
+  reserves: readonly Reserve[];
+  atMs: number;
+};
+
+/**
+ * Makes the backup folder for the VM's present state. Changes nothing of the VM: the folder is complete only after the
+ * returned renames. Leaves out disks whose files are missing, and makes no folder if all are.
+ */
+export async function prepareReplaced(
+  parts: PurgeParts,
+  { plan, record, vbds, reserves, atMs }: Keeping,
+): Promise<Rename[]> {
+  const { paths } = parts;
+  const { id, name, generation, hypervisor, memoryBytes, config } = record;
+  const folder = replacedFolder(paths, id, plan.stamp);
+  if (!vbds.some(({ path }) => existsSync(path))) return [];
+  await mkdir(folder, { recursive: true, mode: 0o700 });
+  const renames: Rename[] = [];
+  const images: BackupList["vbds"] = [];
+  for (const vbd of withFormats(record, vbds).filter(({ path }) => existsSync(path))) {
+    const file = `${vbd.name}.${vbd.isQcow2 ? "qcow2" : "raw"}`;
+    const image = join(folder, file);
+    const disk = plan.disks.find(({ present }) => present?.name === vbd.name);
+    const from = disk?.place ?? vbd.path;
+    if (disk?.isFixed) {
+      const store = openCopy({ path: from, sizeBytes: sizeOfPath(from) }, { readOnly: true });
+      await copyToFile(store, image, meterAt(image, reserves)).finally(() => store.close());
+    } else if (disk === undefined && !isOwnFile(parts, vbd)) {
+      // The VM loses this disk. The user's own file or device stays as it is.
+      await symlink(from, image);
+    } else if (dirname(from) === paths.domainFolder(id)) renames.push({ from, to: image });
+    else {
+      renames.push({ from, to: `${from}.replaced-${plan.stamp}` });
+      await symlink(renames.at(-1)!.to, image);
+    }
+    const holder = disk?.isFixed ? image : from;
+    images.push({ name: vbd.name, file, ...(statSync(holder).isFile() && { asWritten: stampOf(holder) }) });
+  }
+  const taken = { point: `before-restore-${plan.stamp}`, takenAt: new Date(atMs).toISOString(), generation };
+  await writeList(folder, { domain: id, name, ...taken, hypervisor, memoryBytes, config, vbds: images });
+  for (const path of [folder, dirname(folder), topOf(paths)]) syncDirectoryOf(path);
+  return renames;
+}
+
+/** Lists the replaced states on this host, for `sojourn purge`. */
+export async function replacedStates(paths: HostPaths): Promise<LeftOver[]> {
+  const found: LeftOver[] = [];
+  for (const domain of namesIn(topOf(paths))) {
+    for (const path of foldersOf(paths, domain)) {
+      const list = await readList(path).catch(() => undefined);
+      const {
+        name = "VM",
+        takenAt = "an unknown time",
+        generation = 0,
+      } = list === "damaged" ? {} : (list ?? {});
+      const bytes = filesOf(path).reduce((sum, file) => sum + occupiedBytes(file), 0);
+      const undo = toType`sojourn restore ${name} --from ${path}`;
+      found.push({
+        domain,
+        path,
+        bytes,
+        generation,
+        reason: `a restore replaced it at ${takenAt}; ${undo} brings it back`,
+      });
+    }
+  }
+  return found;
+}
+
+/** Deletes the VM's replaced states. The caller holds the VM's lock. */
+export async function removeReplacedStates(paths: HostPaths, domain: string): Promise<void> {
+  for (const folder of foldersOf(paths, domain)) await removeReplaced(folder);
+}
+
+export async function removeReplaced(folder: string): Promise<void> {
+  for (const file of filesOf(folder)) await rm(file, { force: true });
+  await rm(folder, { recursive: true, force: true });
+  // Ignore the error: the VM has other replaced states.
+  await rmdir(dirname(folder)).catch(() => undefined);
+}
+
+function foldersOf(paths: HostPaths, domain: string): string[] {
+  return namesIn(join(topOf(paths), domain)).map((stamp) => replacedFolder(paths, domain, stamp));
+}
+
+/** Returns the files that belong to the state: those in the folder, and those that its restore has renamed elsewhere. */
+function filesOf(folder: string): string[] {
+  const entries = existsSync(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
+  return entries.flatMap((entry) => {
+    const path = join(folder, entry.name);
+    if (!entry.isSymbolicLink()) return entry.isFile() ? [path] : [];
+    const target = readlinkSync(path);
+    return target.endsWith(`.replaced-${basename(folder)}`) && existsSync(target) ? [target] : [];
+  });
+}
+
+function namesIn(folder: string): string[] {
+  const entries = existsSync(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
+  return entries
+    .filter((entry) => entry.isDirectory())
+    .map(({ name }) => name)
+    .toSorted();
+}

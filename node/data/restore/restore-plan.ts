@@ -1,0 +1,267 @@
+/** Decides which files a restore writes and replaces, and says what the VM loses. Changes nothing. */
+
+import { randomBytes, randomUUID } from "node:crypto";
+import { accessSync, constants, existsSync, realpathSync, statSync } from "node:fs";
+import { dirname, join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../config/host-paths.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { RestoredState, RestorePlan, RestoreTarget } from "../../ipc/restore-side.ts";
+import type { Clock } from "../../system/clock.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { isTheirs } from "../domains/boot.ts";
+import { isVbdName, newFileOf } from "../domains/copies.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { restoredSettings } from "./restored-settings.ts";
+
+export type PlanParts = {
+  self: string;
+  metadata: Metadata;
+  domains: HostDomains;
+  paths: HostPaths;
+  clock: Clock;
+};
+
+type SavedDisk = RestoredState["vbds"][number];
+
+export type PlannedDisk = SavedDisk & {
+  /** The disk's number in the source. */
+  index: number;
+  /** The new file, until it is moved to `place`. */
+  staged: string;
+  /** The disk's path in the end, and the file or device that this path leads to. */
+  path: string;
+  place: string;
+  /** True if `place` cannot be replaced by another file, as a device cannot. The data is copied into it. */
+  isFixed: boolean;
+  /** The disk of this name and format that the VM has now. */
+  present: VbdRecord | undefined;
+};
+
+export type Plan = RestorePlan & {
+  /** The VM afterwards, with the disks that it has now. */
+  record: DomainRecord;
+  /** Undefined for a new VM. */
+  before: { record: DomainRecord; vbds: readonly VbdRecord[] } | undefined;
+  /** True if the VM keeps the settings that it has when it is off. */
+  keepsSettings: boolean;
+  disks: readonly PlannedDisk[];
+  /** Makes the names of this restore's files unique, and tells when it began. */
+  stamp: string;
+};
+
+/** `isPoint`: the state is a recovery point. A replica has only the VM's newest settings, so those are not restored. */
+type Wish = { state: RestoredState; target: RestoreTarget; isPoint: boolean };
+
+/** Throws RESTORE_REFUSED, DOMAIN_ELSEWHERE, HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
+export async function planRestore(parts: PlanParts, { state, target, isPoint }: Wish): Promise<Plan> {
+  const time = new Date(parts.clock.wallMs()).toISOString().slice(0, 19).replaceAll(/[-:]/g, "");
+  const stamp = `${time}-${randomBytes(2).toString("hex")}`;
+  const names = state.vbds.map(({ name }) => name);
+  const bad = names.find((name, index) => !isVbdName(name) || names.indexOf(name) !== index);
+  if (bad !== undefined)
+    refuse(state.name, `"${bad}" cannot be the name of its disk`, "restore another backup");
+  const plan =
+    "domain" in target
+      ? await planOver(parts, { state, stamp, isPoint, id: target.domain })
+      : await planNew(parts, { state, stamp, isPoint, ...target });
+  parts.domains.hypervisorFor(plan.record);
+  const images = plan.disks.filter(({ format }) => format === "qcow2").map(({ name }) => name);
+  if (images.toSorted().join() !== qcow2Names(plan.record).toSorted().join())
+    refuse(
+      plan.record.name,
+      "the settings give its disks other formats than they have",
+      "restore another backup",
+    );
+  return plan;
+}
+
+type Common = { state: RestoredState; stamp: string; isPoint: boolean };
+
+async function planNew(
+  parts: PlanParts,
+  { state, stamp, isPoint, name, isClone }: Common & { name: string; isClone: boolean },
+): Promise<Plan> {
+  const { self, metadata, domains, clock } = parts;
+  const original = isPoint ? await metadata.domains.get(state.domain) : undefined;
+  const { hypervisor, memoryBytes, config: saved } = original ?? state.settings;
+  domains.hypervisor(hypervisor);
+  const { config, notes } = restoredSettings(
+    { hypervisor, config: saved },
+    { name, present: undefined, isClone },
+  );
+  const record: DomainRecord = {
+    id: randomUUID(),
+    name,
+    hypervisor,
+    memoryBytes,
+    config,
+    vbds: [],
+    generation: 1,
+    owner: self,
+    state: "stopped",
+    createdAt: clock.wallMs(),
+  };
+  if (original !== undefined) refuseOtherDisks(original, state);
+  const disks = state.vbds.map((vbd, index) => newDisk(parts, { record, stamp }, { ...vbd, index }));
+  return { record, before: undefined, keepsSettings: false, disks, stamp, config, losses: [], notes };
+}
+
+async function planOver(
+  parts: PlanParts,
+  { state, stamp, isPoint, id }: Common & { id: string },
+): Promise<Plan> {
+  const { domains, metadata } = parts;
+  const losses: string[] = [];
+  const known = await domains.mine(id);
+  const { name } = known;
+  const asNew = `${toType`--as ${`${name}-restored`}`} restores it as a new VM`;
+  if (state.settings.hypervisor !== known.hypervisor)
+    refuse(
+      name,
+      `it is a VM of ${known.hypervisor}, and the backup is of ${state.settings.hypervisor}`,
+      asNew,
+    );
+  const hypervisor = domains.hypervisor(known.hypervisor);
+  const before = await surveyed(parts, known, (reason) =>
+    losses.push(`its present definition in ${hypervisor.kind} is replaced, and cannot be kept: ${reason}`),
+  );
+  const keepsSettings = isPoint || (hypervisor.manager === undefined && isTheirs(hypervisor, before));
+  if (keepsSettings) refuseOtherDisks(before, state, isPoint ? undefined : asNew);
+  const { config } = keepsSettings
+    ? before
+    : restoredSettings(state.settings, { name, present: before.config, isClone: false });
+  const { memoryBytes } = keepsSettings ? before : state.settings;
+  const record: DomainRecord = { ...before, memoryBytes, config, state: "stopped" };
+  if (memoryBytes !== before.memoryBytes)
+    losses.push(`its memory goes from ${formatSize(before.memoryBytes)} to ${formatSize(memoryBytes)}`);
+  if (config !== before.config) losses.push("its settings become those in the backup");
+
+  const vbds = await domains.vbds.vbdsOf(before);
+  const formatOf = (vbd: VbdRecord): string => (qcow2Names(before).includes(vbd.name) ? "qcow2" : "raw");
+  const notes: string[] = [];
+  const disks = state.vbds.map((saved, index) => {
+    const present = vbds.find((vbd) => vbd.name === saved.name && formatOf(vbd) === saved.format);
+    if (present !== undefined)
+      return presentDisk(parts, { record, stamp, notes }, { ...saved, index, present });
+    notes.push(`it gets the disk ${saved.name} back`);
+    return newDisk(parts, { record, stamp }, { ...saved, index });
+  });
+  if (keepsSettings) disks.sort((one, other) => vbds.indexOf(one.present!) - vbds.indexOf(other.present!));
+  const removed = vbds.filter((vbd) => disks.every(({ present }) => present !== vbd));
+  for (const vbd of removed)
+    losses.push(`its disk ${vbd.name} is removed, because the backup does not have it`);
+
+  const former = (await metadata.vbds.list(id)).filter((each) => vbds.every((vbd) => vbd.name !== each.name));
+  const inTheWay =
+    removed.find(({ kept }) => kept !== undefined) ??
+    former.find((each) => disks.some((disk) => disk.name === each.name));
+  if (inTheWay !== undefined)
+    refuse(
+      name,
+      `an older copy of its disk ${inTheWay.name} is in the way`,
+      `${toType`sojourn purge ${name}`} deletes it`,
+    );
+  for (const { path, present } of disks)
+    if (present === undefined && existsSync(path) && removed.every((vbd) => vbd.path !== path))
+      refuse(name, `${path} is in the way`, "move that file away");
+  return { record, before: { record: before, vbds }, keepsSettings, disks, stamp, config, losses, notes };
+}
+
+/** Returns the record with the settings that the VM's manager has now. A broken VM must not prevent its own restore. */
+export async function surveyed(
+  { domains }: Pick<PlanParts, "domains">,
+  record: DomainRecord,
+  onFailure: (reason: string) => void = () => undefined,
+): Promise<DomainRecord> {
+  if (domains.hypervisor(record.hypervisor).manager === undefined) return record;
+  return domains.survey(record).catch((error: unknown) => {
+    onFailure(messageOf(error));
+    return record;
+  });
+}
+
+/** Throws RESTORE_REFUSED unless the state has the disks that the VM's settings describe. */
+function refuseOtherDisks(record: DomainRecord, state: RestoredState, remedy?: string): void {
+  const ours = record.vbds.map(
+    ({ name }) => `${name}.${qcow2Names(record).includes(name) ? "qcow2" : "raw"}`,
+  );
+  const theirs = state.vbds.map(({ name, format }) => `${name}.${format}`);
+  if (ours.toSorted().join() === theirs.toSorted().join()) return;
+  const backUp = toType`sojourn backup ${record.name} --point ${state.point} --to FOLDER`;
+  refuse(
+    record.name,
+    `it has the disks ${ours.join(", ")}, and point ${state.point} has ${theirs.join(", ")}`,
+    remedy ?? `type ${backUp} on the host with the point, and restore from that folder`,
+  );
+}
+
+type Naming = { record: DomainRecord; stamp: string };
+
+function newDisk(
+  { domains, paths }: PlanParts,
+  { record, stamp }: Naming,
+  disk: SavedDisk & { index: number },
+): PlannedDisk {
+  const path = newFileOf({ hypervisor: domains.hypervisor(record.hypervisor), paths }, record, disk.name);
+  return {
+    ...disk,
+    staged: `${path}.restore-${stamp}`,
+    path,
+    place: path,
+    isFixed: false,
+    present: undefined,
+  };
+}
+
+function presentDisk(
+  parts: PlanParts,
+  { record, stamp, notes }: Naming & { notes: string[] },
+  disk: SavedDisk & { index: number; present: VbdRecord },
+): PlannedDisk {
+  const { name, format, sizeBytes, present } = disk;
+  const { path } = present;
+  // Never make a disk smaller: the replicas on other hosts would no longer fit it.
+  if (format === "raw" && sizeBytes < present.sizeBytes)
+    notes.push(
+      `${name} keeps its size of ${formatSize(present.sizeBytes)}; it has zeroes after the ${formatSize(sizeBytes)} that are restored`,
+    );
+  const place = existsSync(path) ? realpathSync(path) : path;
+  if (isReplaceable(place) || dirname(path) === parts.paths.domainFolder(record.id))
+    return { ...disk, staged: `${place}.restore-${stamp}`, path, place, isFixed: false };
+  // The disk's device or folder is gone.
+  if (!existsSync(place)) {
+    notes.push(`${path} is gone, so ${name} gets a new file`);
+    return { ...newDisk(parts, { record, stamp }, disk), present };
+  }
+  if (statSync(place).isBlockDevice() && sizeOfPath(place) < sizeBytes)
+    refuse(
+      record.name,
+      `${name} has ${sizeBytes} bytes in the backup, and ${path} only ${sizeOfPath(place)}`,
+      "enlarge that device first",
+    );
+  const staged = join(parts.paths.domainFolder(record.id), `${name}.restore-${stamp}`);
+  return { ...disk, staged, path, place, isFixed: true };
+}
+
+/** Whether a new file can be renamed to `place`. */
+function isReplaceable(place: string): boolean {
+  try {
+    accessSync(dirname(place), constants.W_OK);
+    const found = statSync(place, { throwIfNoEntry: false });
+    if (found === undefined) return !place.startsWith("/dev/");
+    // A file on another file system than its folder is a mount point.
+    return found.isFile() && found.dev === statSync(dirname(place)).dev;
+  } catch {
+    return false;
+  }
+}
+
+function refuse(domain: string, reason: string, remedy: string): never {
+  throw new NodeError("RESTORE_REFUSED", { domain, reason, remedy });
+}

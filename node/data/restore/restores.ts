@@ -1,0 +1,255 @@
+/**
+ * Runs this host's restores: from a backup folder or a recovery point, over a VM or as a new one.
+ *
+ *    open ──▶ plan ──▶ fetch the disks into new files ──▶ (the VM is shut down) ──▶ commit
+ *
+ * The VM is untouched until the commit. So it may run while its disks are fetched, and a recovery point is not displaced by
+ * the last point that a shutdown sends.
+ */
+
+import { existsSync } from "node:fs";
+import { dirname } from "node:path";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Reserve } from "../../../storage/files/free-space.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { Turns } from "../../../storage/turns.ts";
+import { makeDomainFolder } from "../../config/host-paths.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { HypervisorError } from "../../hypervisors/errors.ts";
+import type {
+  RestoredState,
+  RestoreOrigin,
+  RestoreOutcome,
+  RestorePlan,
+  RestoreSide,
+  RestoreTarget,
+} from "../../ipc/restore-side.ts";
+import type { Network } from "../../network/network.ts";
+import type { CloseLater } from "../../system/closing.ts";
+import type { CopyInstantParts } from "../backup/copy-instant.ts";
+import { FileSocket } from "../export/file-socket.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { fetchDisks } from "./fetch-disks.ts";
+import { type PendingParts, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
+import { openPoint, openRemotePoint, servePoints } from "./point-source.ts";
+import { replacedFolder } from "./replaced-states.ts";
+import { type Plan, planRestore } from "./restore-plan.ts";
+import { DescribedState, type RestoreSource } from "./restore-source.ts";
+import { commitNew, commitOver, type SwitchParts } from "./switch-disks.ts";
+
+export type RestoresParts = SwitchParts &
+  PendingParts &
+  CopyInstantParts & {
+    network: Pick<Network, "dial" | "handle">;
+    room: Pick<ReceptionRoom, "reserves">;
+    addressOf(host: string): Promise<string>;
+    nameOf(host: string): Promise<string>;
+    /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
+    refuseBusy(domain: DomainRecord): void;
+    /** Ends the VM's snapshots, and lets none begin until `work` has ended. */
+    withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
+  };
+
+/** One restore. Its steps run one at a time, so that `end` can wait for the present one. */
+class Run {
+  readonly turns = new Turns();
+  readonly stop = new AbortController();
+  readonly progress = { doneBytes: 0, totalBytes: 0 };
+  readonly #open: { close(): unknown }[] = [];
+  link?: FileSocket;
+  opened?: { origin: RestoreOrigin; source: RestoreSource; state: RestoredState };
+  plan?: Plan;
+  pending?: PendingRestore | undefined;
+
+  readonly later: CloseLater = (resource) => {
+    this.#open.push(resource);
+    return resource;
+  };
+
+  async closeSource(): Promise<void> {
+    this.link?.end("it is over");
+    for (const resource of this.#open.splice(0).reverse()) await resource.close();
+  }
+}
+
+export class Restores implements RestoreSide {
+  readonly #parts: RestoresParts;
+  readonly #pending: PendingRestores;
+  readonly #runs = new Map<string, Run>();
+
+  constructor(parts: RestoresParts) {
+    this.#parts = parts;
+    this.#pending = new PendingRestores(parts);
+  }
+
+  /** Call this before the network starts, and before any VM's disks are opened. */
+  async start(): Promise<void> {
+    await servePoints(this.#parts);
+    await this.#pending.settleAll();
+  }
+
+  async stop(): Promise<void> {
+    await Promise.allSettled([...this.#runs.keys()].map((id) => this.end(id)));
+  }
+
+  listen(id: string): Promise<string> {
+    this.#runs.set(id, new Run());
+    return this.#step(id, async (run) => {
+      run.link = await FileSocket.listen(this.#parts.paths.runDir);
+      return run.link.path;
+    });
+  }
+
+  open(id: string, origin: RestoreOrigin): Promise<RestoredState> {
+    if (origin !== "folder") this.#runs.set(id, new Run());
+    return this.#step(id, async (run) => {
+      const source =
+        origin === "folder" ? await run.link!.file<RestoreSource>() : await this.#point(origin, run.later);
+      const state = DescribedState.parse(await source.describe());
+      run.opened = { origin, source, state };
+      return state;
+    });
+  }
+
+  async #point(
+    { host, ...wanted }: Exclude<RestoreOrigin, "folder">,
+    later: CloseLater,
+  ): Promise<RestoreSource> {
+    const { self, network, addressOf, nameOf } = this.#parts;
+    if (host === self) return openPoint(this.#parts, wanted, later);
+    const hostName = await nameOf(host);
+    const remote = { ...wanted, hostName, address: await addressOf(host) };
+    return openRemotePoint(network, remote, later).catch((error: unknown) => {
+      if ((error as { code?: string }).code !== "NETWORK_NO_PROTOCOL") throw error;
+      throw new Error(
+        `${hostName} runs an earlier version; back the point up there, and restore from that folder`,
+      );
+    });
+  }
+
+  plan(id: string, target: RestoreTarget): Promise<RestorePlan> {
+    return this.#step(id, async (run) => {
+      const { origin, state } = run.opened!;
+      const { domains, refuseBusy } = this.#parts;
+      const planned = (): Promise<Plan> =>
+        planRestore(this.#parts, { state, target, isPoint: origin !== "folder" });
+      const known = "domain" in target ? await domains.mine(target.domain) : undefined;
+      if (known !== undefined) refuseBusy(known);
+      const plan = await (known === undefined ? planned() : domains.promptly(known, planned));
+      const { id: domain, name } = plan.record;
+      if ([...this.#runs.values()].some((other) => other.plan?.record.id === domain))
+        throw new NodeError("RESTORE_REFUSED", {
+          domain: name,
+          reason: "another restore of it is in progress",
+          remedy: "wait for that",
+        });
+      run.plan = plan;
+      return { config: plan.config, losses: plan.losses, notes: [...state.notes, ...plan.notes] };
+    });
+  }
+
+  fetch(id: string): Promise<void> {
+    return this.#step(id, async (run) => {
+      const { self, paths } = this.#parts;
+      const [{ origin, source }, plan] = [run.opened!, run.plan!];
+      await this.#note(run, pendingOf(plan));
+      makeDomainFolder(paths, plan.record.id);
+      await fetchDisks(plan.disks, {
+        source,
+        isRemote: origin !== "folder" && origin.host !== self,
+        reserves: await this.#reserves(plan),
+        signal: run.stop.signal,
+        progress: run.progress,
+      });
+      await run.closeSource();
+    });
+  }
+
+  async progress(id: string): Promise<{ doneBytes: number; totalBytes: number }> {
+    return this.#runs.get(id)?.progress ?? { doneBytes: 0, totalBytes: 0 };
+  }
+
+  commit(id: string): Promise<RestoreOutcome> {
+    return this.#step(id, async (run) => {
+      const { domains, paths, withoutPoints } = this.#parts;
+      const plan = run.plan!;
+      const { id: domain } = plan.record;
+      const step = {
+        plan,
+        reserves: await this.#reserves(plan),
+        note: (next: PendingRestore) => this.#note(run, next),
+      };
+      const work = async (): Promise<string[]> => {
+        try {
+          if (plan.before === undefined) await commitNew(this.#parts, step);
+          else {
+            await this.#refuseUnsettled(plan.record);
+            await commitOver(this.#parts, step);
+          }
+        } catch (error) {
+          await this.#settle(run);
+          throw error;
+        }
+        return this.#settle(run).catch((error: unknown) => [
+          `the restore is done, but its files were not all put in their places: ${messageOf(error)}`,
+        ]);
+      };
+      const notes = await withoutPoints(domain, () => domains.exclusive(domain, work));
+      const replaced = replacedFolder(paths, domain, plan.stamp);
+      return { domain, notes, ...(existsSync(replaced) && { replaced }) };
+    });
+  }
+
+  async end(id: string): Promise<void> {
+    const run = this.#runs.get(id);
+    if (run === undefined) return;
+    run.stop.abort(new Error("it was interrupted"));
+    // This ends a step that waits for the source.
+    await run.closeSource();
+    await run.turns.run(async () => {
+      await run.closeSource();
+      await this.#settle(run).finally(() => this.#runs.delete(id));
+    });
+  }
+
+  /** Throws MIGRATION_BUSY while a migration may still need the VM's disks as they are. */
+  async #refuseUnsettled(record: DomainRecord): Promise<void> {
+    this.#parts.refuseBusy(record);
+    for (const { domain, role, record: entry } of await this.#parts.metadata.journal.list())
+      if (domain === record.id && !(role === "destination" && entry.phase === "aborted"))
+        throw new NodeError("MIGRATION_BUSY", { domain: record.name, migration: entry.migration });
+  }
+
+  async #reserves({ disks }: Plan): Promise<Reserve[]> {
+    const { room, metadata } = this.#parts;
+    const folders = disks.map(({ staged }) => ({ path: dirname(staged) }));
+    return room.reserves([...(await metadata.vbds.list()), ...folders]);
+  }
+
+  #note(run: Run, pending: PendingRestore): Promise<void> {
+    run.pending = pending;
+    return this.#pending.note(pending);
+  }
+
+  async #settle(run: Run): Promise<string[]> {
+    const { pending } = run;
+    run.pending = undefined;
+    return pending === undefined ? [] : this.#pending.settle(pending);
+  }
+
+  /** Turns errors without a remedy of their own into RESTORE_FAILED. */
+  async #step<T>(id: string, work: (run: Run) => Promise<T>): Promise<T> {
+    const run = this.#runs.get(id);
+    if (run === undefined) throw new NodeError("RESTORE_FAILED", { reason: "it was interrupted" });
+    try {
+      return await run.turns.run(async () => {
+        run.stop.signal.throwIfAborted();
+        return work(run);
+      });
+    } catch (error) {
+      if (error instanceof NodeError || error instanceof HypervisorError) throw error;
+      const reason = messageOf(run.stop.signal.aborted ? run.stop.signal.reason : error);
+      throw new NodeError("RESTORE_FAILED", { reason }, { cause: error });
+    }
+  }
+}

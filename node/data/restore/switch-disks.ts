@@ -1,0 +1,202 @@
+/**
+ * Gives a VM that is off the files and settings of a restore, in one commit of the journal.
+ *
+ * The restore counts as writes of the present generation: each block that it changes is added to the disk's log of written
+ * blocks. So the copies on other hosts stay as useful as before, and get just these blocks.
+ */
+
+import { randomBytes } from "node:crypto";
+import { existsSync } from "node:fs";
+import { rm } from "node:fs/promises";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import { FdByteFile } from "../../../storage/files/byte-file.ts";
+import type { Reserve } from "../../../storage/files/free-space.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
+import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { hasEnded } from "../../hypervisors/hypervisor.ts";
+import { closing } from "../../system/closing.ts";
+import type { FaultPoints } from "../../system/fault-points.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import { readImage } from "../backup/image-blocks.ts";
+import type { PurgeParts } from "../domains/purge.ts";
+import { qcow2SizeOf } from "../domains/qcow2-vbds.ts";
+import { enlarge } from "../domains/resize-vbd.ts";
+import { readGenerationLog, storedEntries } from "../domains/stored-log.ts";
+import { changeOf } from "../domains/vbd-identity.ts";
+import { refuseOpenElsewhere } from "../domains/vbd-users.ts";
+import { differences } from "./differences.ts";
+import { type PendingRestore, pendingOf } from "./pending-restores.ts";
+import { prepareReplaced } from "./replaced-states.ts";
+import { type Plan, type PlannedDisk, type PlanParts, surveyed } from "./restore-plan.ts";
+
+export type SwitchParts = PlanParts & PurgeParts & { faults: FaultPoints };
+
+/** `note` stores the restore's state durably. It is called before the commit. */
+type Switch = { plan: Plan; reserves: readonly Reserve[]; note(pending: PendingRestore): Promise<void> };
+
+/** Stores a new VM. The caller holds its lock, and settles the pending restore afterwards. Throws DOMAIN_EXISTS. */
+export async function commitNew(parts: SwitchParts, { plan, note }: Switch): Promise<void> {
+  const { metadata, domains } = parts;
+  const vbds = plan.disks.map((disk) => stagedVbd(plan, disk, undefined));
+  const record = { ...plan.record, vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })) };
+  const namesake = await metadata.domains.find(record.name);
+  if (namesake?.name === record.name && namesake.state !== "gone")
+    throw new NodeError("DOMAIN_EXISTS", { name: record.name, domain: namesake.id });
+  await domains.vbds.startGeneration(record, vbds);
+  await note({
+    ...pendingOf(plan),
+    switching: { tokens: vbds.map(({ exportToken }) => exportToken), renames: [] },
+  });
+  await metadata.journal.commit({ domain: record, vbds });
+}
+
+/**
+ * Replaces the VM's disks and settings. The caller holds the VM's lock, no migration needs the VM, and the caller settles
+ * the pending restore afterwards.
+ */
+export async function commitOver(parts: SwitchParts, { plan, reserves, note }: Switch): Promise<void> {
+  const { metadata, domains, paths, clock, faults } = parts;
+  const { record: before, vbds: present } = await closedAsPlanned(parts, plan);
+  const renames = await prepareReplaced(parts, {
+    plan,
+    record: before,
+    vbds: present,
+    reserves,
+    atMs: clock.wallMs(),
+  });
+  const vbds: VbdRecord[] = [];
+  for (const disk of plan.disks) {
+    const old = disk.present && present.find(({ name }) => name === disk.name);
+    if (old !== undefined && disk.format === "raw" && sizeOfPath(disk.staged) < old.sizeBytes)
+      enlarge(disk.staged, old.sizeBytes);
+    const vbd = stagedVbd(plan, disk, old);
+    await logWrites(parts, before, vbd, old && (await changedBlocks(old, disk)));
+    vbds.push(vbd);
+  }
+  const { memoryBytes, config } = plan.keepsSettings ? before : plan.record;
+  const shapes = vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes }));
+  const after: DomainRecord = { ...before, memoryBytes, config, vbds: shapes, state: "stopped" };
+  const removed = present.filter((old) => vbds.every(({ name }) => name !== old.name));
+  const log = await rearrangedLog(parts, { before, after, disks: plan.disks });
+
+  await note({
+    ...pendingOf(plan),
+    switching: { tokens: vbds.map(({ exportToken }) => exportToken), renames },
+  });
+  const hypervisor = domains.hypervisor(before.hypervisor);
+  // From here on, the VM's manager cannot start it. Before, it may have done so.
+  await hypervisor.manager?.resting.leaves(domains.vbds.spec(before, present));
+  await refuseUnlessEnded(parts, before);
+  await faults.point("restore-before-commit");
+  await metadata.journal.commit({ domain: after, vbds, vbdsRemoved: removed, log });
+  await faults.point("restore-committed");
+  // Ignore the error: the restore is decided, and a later disk of this name gets a new log.
+  for (const { name } of removed) await rm(paths.dirtyLog(before.id, name)).catch(() => undefined);
+}
+
+/** Closes the VM's disks. Throws if the VM runs, or has other disks than when the restore was planned. */
+async function closedAsPlanned(
+  parts: SwitchParts,
+  plan: Plan,
+): Promise<{ record: DomainRecord; vbds: VbdRecord[] }> {
+  const { domains } = parts;
+  const known = await domains.mine(plan.record.id);
+  await refuseUnlessEnded(parts, known);
+  const hypervisor = domains.hypervisor(known.hypervisor);
+  if (domains.vbds.attachment(known.id) !== undefined) {
+    await domains.closeLeft(known);
+    // End the guest's process, which may still have the files open.
+    await hypervisor.destroy(known.id);
+  }
+  const record = await surveyed(parts, await domains.fitIfPossible(known));
+  const vbds = await domains.vbds.vbdsOf(record);
+  const places = (all: readonly VbdRecord[]): string =>
+    JSON.stringify(all.map(({ name, path }) => [name, path]));
+  if (record.generation !== plan.record.generation || places(vbds) !== places(plan.before!.vbds))
+    throw new Error("the VM has migrated or got other disks meanwhile");
+  for (const { path } of vbds) if (existsSync(path)) await refuseOpenElsewhere(path);
+  return { record, vbds };
+}
+
+async function refuseUnlessEnded({ domains }: SwitchParts, { id, hypervisor }: DomainRecord): Promise<void> {
+  const status = await domains.hypervisor(hypervisor).status(id);
+  if (!hasEnded(status) || status.isRebooting)
+    throw new Error("the VM is not off, or its hypervisor does not say so");
+}
+
+/** A disk that the VM has already keeps its size in the records: `HostDomains.fit` finds out later if it has grown. */
+function stagedVbd(
+  { record }: Plan,
+  { name, staged, format }: PlannedDisk,
+  old: VbdRecord | undefined,
+): VbdRecord {
+  const sizeBytes = old?.sizeBytes ?? (format === "qcow2" ? qcow2SizeOf(staged) : sizeOfPath(staged));
+  const exportToken = randomBytes(16).toString("hex");
+  return {
+    domain: record.id,
+    name,
+    path: staged,
+    sizeBytes,
+    exportToken,
+    ...(old?.kept && { kept: old.kept }),
+  };
+}
+
+/** Returns undefined if the present disk cannot be read, or its log may lack writes of another program. */
+async function changedBlocks(
+  old: VbdRecord,
+  { staged, format }: PlannedDisk,
+): Promise<BlockBitmap | undefined> {
+  const compare = closing(async (later) => {
+    if ((await changeOf(old)) !== undefined) return undefined;
+    const present = later(
+      openCopy({ ...old, ...(format === "qcow2" && { isQcow2: true }) }, { readOnly: true }),
+    );
+    const blocks = new BlockBitmap(blockCountOf(old.sizeBytes));
+    for await (const { offset, contents } of differences(present, later(readImage(staged, old.sizeBytes))))
+      blocks.addRange(offset / BLOCK_SIZE_BYTES, blockCountOf(contents.length));
+    return blocks;
+  });
+  return compare.catch(() => undefined);
+}
+
+/** Adds the blocks to the disk's log of written blocks. Without `blocks`, every block counts as written. */
+async function logWrites(
+  { paths, domains }: SwitchParts,
+  { id, generation }: DomainRecord,
+  { name, sizeBytes }: VbdRecord,
+  blocks?: BlockBitmap,
+): Promise<void> {
+  const path = paths.dirtyLog(id, name);
+  const options = { generation, bootId: domains.vbds.bootId, blockCount: blockCountOf(sizeBytes) };
+  const file = existsSync(path) ? FdByteFile.open(path) : FdByteFile.create(path);
+  const opened = blocks && (await DirtyLog.open(file, options));
+  const log = opened?.trusted
+    ? opened.log
+    : await DirtyLog.create(file, options, BlockBitmap.full(options.blockCount));
+  try {
+    if (opened?.trusted) await log.add(blocks!);
+  } finally {
+    await log.close({ clean: true });
+  }
+}
+
+/** Returns the log of earlier generations for the new list of disks. A disk that the VM gets back has empty bitmaps. */
+async function rearrangedLog(
+  { metadata }: SwitchParts,
+  { before, after, disks }: { before: DomainRecord; after: DomainRecord; disks: readonly PlannedDisk[] },
+): Promise<NonNullable<Commit["log"]>> {
+  const places = disks.map(({ present }) => before.vbds.findIndex(({ name }) => name === present?.name));
+  const entries = storedEntries((await readGenerationLog(metadata, before)).entries).map((entry) => {
+    const written = after.vbds.map(
+      ({ sizeBytes }, index) =>
+        entry.written[places[index]!] ?? new BlockBitmap(blockCountOf(sizeBytes)).encode(),
+    );
+    return { ...entry, written };
+  });
+  return { domain: before.id, entries };
+}

@@ -1,0 +1,46 @@
+/** Gives the settings from a backup the identity of the libvirt domain that they are restored to. */
+
+import { randomBytes, randomUUID } from "node:crypto";
+import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
+import { changedAt, parseXml, textAt, writeXml, type XmlTree } from "./xml.ts";
+
+/** The elements of a snapshot that describe a machine. */
+const MACHINES = ["domain", "inactiveDomain"];
+
+/**
+ * `present`: the settings of the domain that is overwritten; it keeps its name and UUID in libvirt. Without them, the domain
+ * is new. It gets `name` and a new UUID, because libvirt may still know the old one.
+ */
+export function restoredLibvirtSettings(
+  config: string,
+  { name: newName, present }: { name: string; present: string | undefined },
+): string {
+  const saved = parseLibvirtConfig(config);
+  const now = present === undefined ? undefined : parseLibvirtConfig(present);
+  const uuid = now?.uuid ?? randomUUID();
+  const name = now?.definition ? textAt(parseXml(now.definition), "name") : newName;
+  const renamed = (xml: string): string => withName(xml.replaceAll(saved.uuid, uuid), name);
+  const restored: LibvirtConfig = {
+    ...saved,
+    uuid,
+    xml: renamed(saved.xml),
+    definition: renamed(saved.definition),
+    autostart: now?.autostart ?? false,
+    ...(saved.snapshots && {
+      snapshots: saved.snapshots.map((each) => ({ ...each, xml: renamed(each.xml) })),
+    }),
+    // A host overwrites its UEFI variables and TPM state only with a state whose mark is not its own.
+    ...(saved.state && { state: { ...saved.state, mark: randomBytes(8).toString("hex") } }),
+  };
+  return JSON.stringify(restored);
+}
+
+/** Renames the machine in a domain's XML, or the machines in a snapshot's. */
+function withName(xml: string, name: string): string {
+  if (xml === "") return xml;
+  const top = parseXml(xml);
+  const paths = top.name === "domain" ? [["name"]] : MACHINES.map((machine) => [machine, "name"]);
+  const rename = (tree: XmlTree, path: readonly string[]): XmlTree =>
+    changedAt(tree, path, (element) => ({ ...element, text: name }));
+  return writeXml(paths.reduce<XmlTree>(rename, top));
+}

@@ -1,0 +1,42 @@
+/** What the control process asks the data process about restores. The caller chooses each restore's id. */
+
+/** The backup or recovery point that a restore reads. `domain` and `name`: the VM that it was made of. */
+export type RestoredState = {
+  domain: string;
+  name: string;
+  point: string;
+  atMs: number;
+  settings: { hypervisor: string; memoryBytes: number; config: string };
+  /** `isPadded`: a qcow2 image is followed by zeroes up to `sizeBytes`. */
+  vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; isPadded: boolean }[];
+  /** Doubts about the state that the user has to know. */
+  notes: readonly string[];
+};
+
+/** A backup folder, which the command offers at the socket of `listen`; or a recovery point that a host keeps. */
+export type RestoreOrigin = "folder" | { host: string; domain: string; point: string };
+
+/** One of this host's VMs by its id, or a new VM. `isClone`: the VM that the state was made of still exists. */
+export type RestoreTarget = { domain: string } | { name: string; isClone: boolean };
+
+/** What a restore is going to do. `losses`: what the VM will no longer have. `config`: its settings afterwards. */
+export type RestorePlan = { config: string; losses: readonly string[]; notes: readonly string[] };
+
+/** `replaced`: the backup folder with the VM's state from before. */
+export type RestoreOutcome = { domain: string; replaced?: string; notes: readonly string[] };
+
+/** The methods of one restore, in the order of their calls. Nothing of a VM changes before `commit`. */
+export type RestoreSide = {
+  /** For a restore from a folder: returns the socket at which the command has to offer it. */
+  listen(id: string): Promise<string>;
+  open(id: string, origin: RestoreOrigin): Promise<RestoredState>;
+  /** Throws RESTORE_REFUSED, MIGRATION_BUSY, HYPERVISOR_BAD_SPEC. */
+  plan(id: string, target: RestoreTarget): Promise<RestorePlan>;
+  /** Copies the disks to new files. The VM may run meanwhile. */
+  fetch(id: string): Promise<void>;
+  progress(id: string): Promise<{ doneBytes: number; totalBytes: number }>;
+  /** Gives the VM the new files and settings, all at once. The VM must be off. */
+  commit(id: string): Promise<RestoreOutcome>;
+  /** Ends the restore, and deletes its files unless it was committed. Does nothing if there is no such restore. */
+  end(id: string): Promise<void>;
+};

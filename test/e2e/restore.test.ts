@@ -1,0 +1,371 @@
+/** Tests `sojourn restore` with real daemons, and what backups, replicas and migrations do around it. */
+
+import { execFileSync } from "node:child_process";
+import { randomBytes } from "node:crypto";
+import {
+  chmodSync,
+  closeSync,
+  cpSync,
+  existsSync,
+  mkdirSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  statSync,
+  truncateSync,
+  writeFileSync,
+  writeSync,
+} from "node:fs";
+import { dirname, join } from "node:path";
+import { afterAll, beforeAll, expect, test } from "vitest";
+import type { LastBackup, Restored } from "../../node/contract/api.ts";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { isInstalled } from "../../testnet/is-installed.ts";
+import { until } from "../../testnet/waiting.ts";
+import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
+import { lackFor } from "../small-disk.ts";
+import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
+import { DISK_BYTES, makeImage, qemuImg } from "./qcow2-images.ts";
+import { CAN_RUN_QEMU } from "./sector-stage.ts";
+
+const MIB = 1 << 20;
+
+let cluster: Cluster;
+let alpha: ClusterHost;
+let beta: ClusterHost;
+
+beforeAll(async () => {
+  const qemu = CAN_RUN_QEMU ? { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } } : {};
+  cluster = await Cluster.start({ names: ["alpha", "beta"], config: { ...qemu, faults: true } });
+  [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+}, 180_000);
+afterAll(() => cluster?.stop());
+
+const inFolder = (...names: string[]): string => join(cluster.folder, ...names);
+
+function write(path: string, atMebibytes: number, bytes = MIB): string {
+  const fd = openSync(path, "r+");
+  writeSync(fd, randomBytes(bytes), 0, bytes, atMebibytes * MIB);
+  closeSync(fd);
+  return sha256(path);
+}
+
+/** Creates a VM on alpha that is off. Its guest only reads its disks, so the test decides what they contain. */
+async function createOff(name: string, paths: Record<string, string>): Promise<void> {
+  const vbds = Object.entries(paths).map(([name, path]) => ({ name, path }));
+  await alpha.call("create", { name, hypervisor: "wasm", memoryBytes: 4 * MIB, vbds, config: "{}" });
+  await alpha.call("destroy", { domain: name });
+}
+
+function newDisk(name: string, mebibytes = 8): string {
+  const path = inFolder("disks", name);
+  mkdirSync(dirname(path), { recursive: true });
+  writeFileSync(path, randomBytes(2 * MIB));
+  truncateSync(path, mebibytes * MIB);
+  return path;
+}
+
+/** Makes alpha send a point of a VM that is off, and returns its name. */
+async function sendPoint(domain: string, keep = 1): Promise<string> {
+  const after = Date.now();
+  await alpha.call("protect", { domain, host: "beta", everyMs: 3_600_000, keep });
+  return untilPoint(domain, after);
+}
+
+function untilPoint(domain: string, after: number): Promise<string> {
+  return until(`a point of ${domain}`, async () => {
+    const [{ point } = { point: undefined }] = await alpha.call("points", { domain });
+    return point !== undefined && Date.parse(point.at) >= after ? point.name : undefined;
+  });
+}
+
+const restore = (host: ClusterHost, ...args: string[]) =>
+  sojournJson<Restored>(host, "restore", ...args, "--yes");
+
+test("a running VM goes back to a backup; the replaced state is kept, and a migration sends what changed", async () => {
+  const folder = inFolder("of-web");
+  await createDomain(beta, "web", { fillBytes: 2 * MIB, vbdBytes: 16 * MIB });
+  await beta.call("stop", { domain: "web" });
+  await sojournJson(beta, "backup", "web", "--to", folder);
+  await beta.call("start", { domain: "web" });
+  await beta.call("migrate", { domain: "web", to: "alpha" });
+  const disk = await vbdPath(alpha, "web");
+
+  const unasked = await sojourn(alpha, "restore", "web", "--from", folder);
+  expect(unasked).toMatchObject({
+    code: 2,
+    stdout: expect.stringMatching(/It loses:\n {2}- all that it has written/),
+  });
+  const dry = await sojournJson<Restored>(alpha, "restore", "web", "--from", folder, "--dry-run");
+  expect(dry).toMatchObject({
+    isDone: false,
+    isNew: false,
+    notes: [expect.stringContaining("is shut down")],
+  });
+  await expectUnharmed(alpha, "web");
+  await refusal(beta, ["restore", "web", "--from", folder, "--yes"], "DOMAIN_ELSEWHERE");
+
+  // The copy that the migration has left is no backup of the VM, and must not replace a newer one either.
+  expect((await refusal(beta, ["backup", "web", "--to", folder], "BACKUP_REFUSED")).remedy).toContain(
+    "--point 1.end",
+  );
+  await sojournJson(alpha, "backup", "web", "--to", inFolder("newer"));
+  const old = ["backup", "web", "--to", inFolder("newer"), "--point", "1.end"];
+  expect((await refusal(beta, old, "BACKUP_FOLDER")).message).toContain("is newer than");
+  expect((await sojourn(beta, ...old, "--replace-newer")).code).toBe(0);
+
+  const { replaced } = await restore(alpha, "web", "--from", folder);
+  expect(await alpha.call("show", { domain: "web" })).toMatchObject({ state: "shutoff" });
+  const [restored, before] = [sha256(join(folder, "root.raw")), sha256(join(replaced!, "root.raw"))];
+  expect([sha256(disk), readdirSync(dirname(disk)).sort()]).toEqual([restored, ["root.raw", "root.written"]]);
+  expect(before).not.toBe(restored);
+
+  const hop = await alpha.call("migrate", { domain: "web", to: "beta" });
+  expect(hop).toMatchObject({ rung: "bitmaps" });
+  expect(sha256(await vbdPath(beta, "web"))).toBe(restored);
+  await beta.call("migrate", { domain: "web", to: "alpha" });
+
+  await restore(alpha, "web", "--from", replaced!);
+  expect(sha256(disk)).toBe(before);
+  await alpha.call("start", { domain: "web" });
+  await expectUnharmed(alpha, "web");
+  expect(await alpha.call("left-over", { domain: "web" })).toMatchObject([{ path: replaced }, {}]);
+  await alpha.call("remove-left-over", { domain: "web" });
+  expect(existsSync(dirname(replaced!))).toBe(false);
+  await alpha.call("destroy", { domain: "web" });
+}, 120_000);
+
+test("after a resize and changes of disks and memory, the VM is as in the backup; the user's file keeps its place", async () => {
+  const [root, data, folder] = [newDisk("db-root"), newDisk("db-data"), inFolder("of-db")];
+  chmodSync(root, 0o640);
+  await createOff("db", { root, data });
+  await sojournJson(alpha, "backup", "db", "--to", folder);
+  const [rootWas, dataWas] = [readFileSync(root), sha256(data)];
+  await alpha.call("resize", { domain: "db", vbd: "root", sizeBytes: 12 * MIB });
+  const vbds = [{ name: "logs", sizeBytes: MIB }];
+  await alpha.call("set", { domain: "db", removedVbds: ["data"], vbds, memoryBytes: 8 * MIB });
+  const written = write(root, 10);
+  await sendPoint("db");
+
+  const after = Date.now();
+  const { losses, replaced } = await restore(alpha, "db", "--from", folder);
+  expect(losses.join("\n")).toMatch(/memory goes from 8MiB to 4MiB.*disk logs is removed/s);
+  const shown = await alpha.call("show", { domain: "db" });
+  expect(shown).toMatchObject({
+    memoryBytes: 4 * MIB,
+    vbds: [{ name: "root", sizeBytes: 12 * MIB }, { name: "data" }],
+  });
+  expect(readFileSync(root).equals(Buffer.concat([rootWas], 12 * MIB))).toBe(true);
+  expect(statSync(root).mode & 0o777).toBe(0o640);
+  expect(sha256(shown.vbdFiles!.find(({ name }) => name === "data")!.path)).toBe(dataWas);
+  expect([sha256(join(replaced!, "root.raw")), existsSync(join(replaced!, "logs.raw"))]).toEqual([
+    written,
+    true,
+  ]);
+
+  await untilPoint("db", after);
+  expect((await sojourn(beta, "backup", "db", "--to", folder)).code).toBe(0);
+  expect([sha256(join(folder, "root.raw")), sha256(join(folder, "data.raw"))]).toEqual([
+    sha256(root),
+    dataWas,
+  ]);
+  await alpha.call("remove-left-over", { domain: "db" });
+  expect(readdirSync(dirname(root)).filter((name) => name.startsWith("db-"))).toEqual(["db-data", "db-root"]);
+
+  await alpha.call("unprotect", { domain: "db" });
+  const stale = await refusal(beta, ["backup", "db", "--to", folder], "BACKUP_REFUSED");
+  expect(stale.message).toContain("gets no more points");
+}, 120_000);
+
+test("a VM goes back to a point that another host keeps; replica and incremental backup follow", async () => {
+  const [disk, folder] = [newDisk("mail"), inFolder("of-mail")];
+  await createOff("mail", { root: disk });
+  const [good, point] = [sha256(disk), await sendPoint("mail", 2)];
+  write(disk, 1, 3 * MIB);
+  await sendPoint("mail", 2);
+  await sojournJson(beta, "backup", "mail", "--to", folder);
+  await refusal(alpha, ["restore", "mail", "--point", "1.99", "--yes"], "RESTORE_REFUSED");
+
+  await restore(beta, "mail", "--point", point, "--as", "mail-old");
+  expect(sha256(await vbdPath(beta, "mail-old"))).toBe(good);
+  await alpha.call("start", { domain: "mail" });
+  const after = Date.now();
+  expect(await restore(alpha, "mail", "--point", point, "--force")).toMatchObject({ from: "beta", point });
+  expect(sha256(disk)).toBe(good);
+  await until("the replica has the restored state", async () => {
+    const [replica] = await alpha.call("points", { domain: "mail" });
+    return replica?.isLast &&
+      Date.parse(replica.point!.at) > after &&
+      sha256(await vbdPath(beta, "mail")) === good
+      ? true
+      : undefined;
+  });
+  expect(await sojournJson(beta, "backup", "mail", "--to", folder)).toHaveProperty("since");
+  expect(sha256(join(folder, "root.raw"))).toBe(good);
+}, 120_000);
+
+test("a lost disk file and a lost VM are restored; wrong folders change nothing", async () => {
+  const [disk, folder, copy] = [newDisk("wiki"), inFolder("of-wiki"), inFolder("copy-of-wiki")];
+  await createOff("wiki", { root: disk });
+  await sojournJson(alpha, "backup", "wiki", "--to", folder);
+  const good = sha256(disk);
+  await refusal(alpha, ["restore", "mail", "--from", folder, "--yes"], "RESTORE_REFUSED");
+  await refusal(alpha, ["restore", "wikki", "--from", folder, "--yes"], "RESTORE_REFUSED");
+  await refusal(alpha, ["restore", "wiki", "--from", folder, "--as", "mail"], "DOMAIN_EXISTS");
+  await refusal(alpha, ["restore", "wiki", "--from", dirname(disk), "--yes"], "RESTORE_FOLDER");
+  cpSync(folder, copy, { recursive: true });
+  truncateSync(join(copy, "root.raw"), MIB);
+  expect((await refusal(alpha, ["restore", "wiki", "--from", copy], "RESTORE_FOLDER")).message).toContain(
+    "has only",
+  );
+
+  rmSync(disk);
+  expect(await restore(alpha, "wiki", "--from", folder)).not.toHaveProperty("replaced");
+  expect(sha256(disk)).toBe(good);
+  await alpha.call("purge", { domain: "wiki", onlyCopy: true });
+  await until("beta knows that wiki is gone", async () =>
+    (await beta.call("list", {})).some(({ name, state }) => name === "wiki" && state !== "gone")
+      ? undefined
+      : true,
+  );
+  expect(await sojournJson(beta, "restore", "wiki", "--from", folder)).toMatchObject({
+    isNew: true,
+    isDone: true,
+  });
+  await beta.call("start", { domain: "wiki" });
+  await beta.call("migrate", { domain: "wiki", to: "alpha" });
+  expect(sha256(await vbdPath(alpha, "wiki"))).toBe(good);
+  await alpha.call("destroy", { domain: "wiki" });
+}, 120_000);
+
+test("the VM's host reports the backups that another host has made, also a failed one", async () => {
+  const folder = inFolder("of-shop");
+  await createOff("shop", { root: newDisk("shop") });
+  const point = await sendPoint("shop");
+  expect(await alpha.call("show", { domain: "shop" })).not.toHaveProperty("backup");
+  await sojournJson(beta, "backup", "shop", "--to", folder);
+  const untilBackup = (fits: (backup: LastBackup | undefined) => boolean) =>
+    until(
+      "alpha knows of it",
+      async () => fits((await alpha.call("show", { domain: "shop" })).backup) || undefined,
+    );
+  await untilBackup((backup) => backup?.last?.point === point && backup.last.folder === undefined);
+  expect((await sojourn(beta, "show", "shop")).stdout).toMatch(`, point ${point}, on beta in ${folder}`);
+  expect((await sojourn(alpha, "status")).stdout).toMatch(
+    /last backup of shop: .* old, point 1\.\d+, on beta/,
+  );
+
+  await refusal(beta, ["backup", "shop", "--run", "false"], "BACKUP_CUT_SHORT");
+  await untilBackup((backup) => backup?.failure !== undefined);
+  expect((await alpha.call("status", {})).wants).toContainEqual(
+    expect.objectContaining({ code: "BACKUP_FAILED", domain: "shop", host: "beta" }),
+  );
+  const values = (await alpha.call("metrics", {}))
+    .filter(({ name }) => name.startsWith("sojourn_backup_"))
+    .map(({ name, samples }) => [name, samples.find(({ labels }) => labels.domain === "shop")?.value]);
+  expect(Object.fromEntries(values)).toEqual({
+    sojourn_backup_age_seconds: expect.any(Number),
+    sojourn_backup_overdue: 0,
+    sojourn_backup_failed: 1,
+  });
+  await sojournJson(beta, "backup", "shop", "--forget");
+  await untilBackup((backup) => backup === undefined);
+}, 60_000);
+
+test("a crash leaves all disks as they were, or all restored", async () => {
+  const [paths, folder] = [{ root: newDisk("two-root"), data: newDisk("two-data") }, inFolder("of-two")];
+  const hashes = (): string[] => Object.values(paths).map(sha256);
+  await createOff("two", paths);
+  await sojournJson(alpha, "backup", "two", "--to", folder);
+  const [saved, written] = [hashes(), Object.values(paths).map((path) => write(path, 3))];
+  for (const [point, expected, kept] of [
+    ["restore-before-commit", written, 0],
+    ["restore-committed", saved, 1],
+  ] as const) {
+    await alpha.call("arm-fault", { point, action: "kill" });
+    expect((await sojourn(alpha, "restore", "two", "--from", folder, "--yes")).code).not.toBe(0);
+    await alpha.kill9();
+    await alpha.start();
+    expect(hashes()).toEqual(expected);
+    expect(readdirSync(dirname(paths.root)).filter((name) => name.includes(".restore-"))).toEqual([]);
+    expect(await alpha.call("left-over", { domain: "two" })).toHaveLength(kept);
+    expect(await vbdPath(alpha, "two")).toMatch(/two-(?:root|data)$/);
+  }
+  await cluster.formed();
+}, 120_000);
+
+test.skipIf(lackFor("ext4") !== undefined)(
+  "a device gets the backup's contents, and its own are kept in a file",
+  async () => {
+    const folder = inFolder("of-lv");
+    const device = execFileSync("losetup", ["--find", "--show", newDisk("lv")], { encoding: "utf8" }).trim();
+    try {
+      await createOff("lv", { root: device });
+      await sojournJson(alpha, "backup", "lv", "--to", folder);
+      const [saved, written] = [sha256(device), write(device, 5)];
+      const { replaced } = await restore(alpha, "lv", "--from", folder);
+      expect([sha256(device), sha256(join(replaced!, "root.raw"))]).toEqual([saved, written]);
+      expect(await vbdPath(alpha, "lv")).toBe(device);
+      await alpha.call("purge", { domain: "lv", onlyCopy: true });
+    } finally {
+      execFileSync("losetup", ["--detach", device]);
+    }
+  },
+  60_000,
+);
+
+test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
+  "a qcow2 image is enlarged, then restored over its VM and as a clone, which gets another MAC address",
+  async () => {
+    const [image, folder, mac] = [inFolder("pc.qcow2"), inFolder("of-pc"), "52:54:00:12:34:56"];
+    await makeImage(image);
+    const config = JSON.stringify({ nics: [{ mac, backend: { type: "user" } }] });
+    const vbds = [{ name: "root", path: image }];
+    const { domain } = await alpha.call("create", {
+      name: "pc",
+      hypervisor: "qemu",
+      memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+      config,
+      vbds,
+    });
+    await sojournJson(alpha, "backup", "pc", "--to", folder);
+    const saved = sha256(join(folder, "root.qcow2"));
+
+    await sojournJson(alpha, "resize", "pc", "root", `${2 * DISK_BYTES}`);
+    const enlarged = JSON.parse(await qemuImg("info", "-U", "--output=json", image));
+    expect(enlarged).toMatchObject({ "virtual-size": 2 * DISK_BYTES });
+    const rowOn = async (host: ClusterHost) =>
+      (await host.call("list", {})).find(({ name }) => name === "pc")?.vbds[0];
+    expect(await rowOn(alpha)).toMatchObject({ guestBytes: 2 * DISK_BYTES });
+    expect((await rowOn(alpha))!.sizeBytes).toBeGreaterThan(2 * DISK_BYTES);
+    await until(
+      "beta lists the guest's size",
+      async () => (await rowOn(beta))?.sizeBytes === 2 * DISK_BYTES || undefined,
+    );
+    expect((await sojourn(alpha, "resize", "pc", "root", `${DISK_BYTES}`)).stderr).toContain(
+      "is not made smaller",
+    );
+    await alpha.call("migrate", { domain, to: "beta" });
+    await beta.call("migrate", { domain, to: "alpha" });
+
+    await restore(alpha, "pc", "--from", folder, "--force");
+    expect(sha256(image)).toBe(saved);
+    expect(JSON.parse(await qemuImg("info", "--output=json", image))).toMatchObject({
+      "virtual-size": DISK_BYTES,
+    });
+    expect(await alpha.call("migrate", { domain, to: "beta" })).toMatchObject({ rung: "bitmaps" });
+    await qemuImg("compare", image, await vbdPath(beta, "pc"));
+    await beta.call("migrate", { domain, to: "alpha" });
+    await alpha.call("start", { domain: "pc" });
+    await alpha.call("destroy", { domain: "pc" });
+
+    await restore(beta, "pc", "--from", folder, "--as", "pc2");
+    const clone = await beta.call("show", { domain: "pc2" });
+    expect(sha256(clone.vbdFiles![0]!.path)).toBe(saved);
+    expect(clone.config).toMatch(/"mac":"52:54:00:(?!12:34:56)/);
+    expect(await beta.call("start", { domain: "pc2" })).toMatchObject({ state: "running" });
+    await beta.call("destroy", { domain: "pc2" });
+  },
+  120_000,
+);
