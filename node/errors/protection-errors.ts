@@ -17,7 +17,11 @@ export const PROTECTION_ERRORS = {
       points.length === 0
         ? `${host} has no whole copy of ${domain}`
         : `${host} has no point ${point} of ${domain}; it has ${points.slice(0, 5).join(", ")}${points.length > 5 ? " and older ones" : ""}`,
-    ({ domain }) => `${toType`sojourn points ${domain}`} lists the points of all hosts`,
+    // Without any recovery point, only the VM's own host answers `points`. A copy that a migration has left is none.
+    ({ domain, points }) =>
+      points.some((point) => !point.endsWith(".end"))
+        ? `${toType`sojourn points ${domain}`} lists the points of all hosts`
+        : `${toType`sojourn show ${domain}`} names its host and its copies`,
   ),
   POINT_CHANGED: entry<{
     domain: string;
