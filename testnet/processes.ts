@@ -126,7 +126,7 @@ function pids(): number[] {
 }
 
 /** Returns the process's command line. Empty for a process that has ended, and for threads of the kernel. */
-function argumentsOf(pid: number): string[] {
+export function argumentsOf(pid: number): string[] {
   return read(`/proc/${pid}/cmdline`)?.split("\0") ?? [];
 }
 

@@ -1,0 +1,90 @@
+/** Tests the parts of `npm run week` that decide whether it finds a fault, and how it reports one. */
+
+import { afterEach, describe, expect, it, vi } from "vitest";
+import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
+import { bytesOf, type Contents, differenceOf, stampsOf } from "../../testnet/week/contents.ts";
+import { History, includes } from "../../testnet/week/history.ts";
+import { remediesIn } from "../../testnet/week/remedies.ts";
+import { shrink } from "../../testnet/week/shrink.ts";
+import { lineOf, parseSteps } from "../../testnet/week/steps.ts";
+
+function root(...stamps: number[]): Contents {
+  return new Map([["root", Uint32Array.from(stamps)]]);
+}
+
+afterEach(() => void vi.useRealTimers());
+
+describe("the contents of disks", () => {
+  it("notices one changed byte anywhere in a block, and a short block", () => {
+    const stamps = Uint32Array.of(0, 7, 8);
+    expect(stampsOf(bytesOf(stamps))).toEqual(stamps);
+    for (const offset of [0, 3, 4, BLOCK_SIZE_BYTES - 1, BLOCK_SIZE_BYTES, 3 * BLOCK_SIZE_BYTES - 1]) {
+      const image = bytesOf(stamps);
+      image[offset]! ^= 0x80;
+      expect(stampsOf(image), `byte ${offset}`).not.toEqual(stamps);
+    }
+    expect(stampsOf(bytesOf(stamps).subarray(0, -1))).not.toEqual(stamps);
+  });
+
+  it("counts added disks and added blocks as equal only if they are empty", () => {
+    expect(differenceOf(new Map([...root(1, 0), ["data", new Uint32Array(4)]]), root(1))).toBeUndefined();
+    expect(differenceOf(root(1), root(1, 2))).toBe("block 1 of root has zeroes, not stamp 2");
+    expect(differenceOf(new Map(), root(1))).toBe("block 0 of root has zeroes, not stamp 1");
+  });
+});
+
+describe("the history", () => {
+  it("knows which state the disks had at a time, also after an adoption of an older one", () => {
+    vi.useFakeTimers();
+    const history = new History();
+    const at = (second: number): string => new Date(second * 1000).toISOString();
+    const [first, second] = [root(1, 0), root(1, 2)].map((contents, index) => {
+      vi.setSystemTime((index + 1) * 10_000);
+      history.wrote(contents, Date.now());
+      return history.present;
+    });
+    vi.setSystemTime(30_000);
+    history.continueFrom(first!, Date.now());
+    history.wrote(root(3, 0), Date.now());
+
+    expect(history.at(at(15))).toEqual([first]);
+    expect(history.at(at(25))).toEqual([second]);
+    expect([includes(history.present, first!), includes(history.present, second!)]).toEqual([true, false]);
+    expect(() => history.expect("it", root(1, 0), history.at(at(25)))).toThrow("has the disks after write 1");
+    expect(() => history.expect("it", root(3, 2), history.at(at(35)))).toThrow("never had");
+  });
+});
+
+describe("remedies", () => {
+  it.each([
+    ["`sojourn start web` on gamma", ["gamma: sojourn start web"]],
+    ["it is on beta; `sojourn start web` runs it", ["alpha: sojourn start web"]],
+    ["on beta, `sojourn stop web` or `sojourn list`", ["beta: sojourn stop web", "beta: sojourn list"]],
+    ["`sojourn list` on beta; `sojourn purge web` there", ["beta: sojourn list", "beta: sojourn purge web"]],
+    ["`--adopt --reason TEXT` runs it here", ["alpha: sojourn recover web --adopt --reason TEXT"]],
+    ["to give them up, add --drop-points", ["alpha: sojourn migrate web beta --drop-points"]],
+    ["`timedatectl set-ntp true`; only then add --although-alive", []],
+  ])("in %s", (text, lines) => {
+    const context = { host: "alpha", name: "web", typed: ["sojourn", "migrate", "web", "beta"] };
+    expect(remediesIn(text, context).map(lineOf)).toEqual(lines);
+  });
+});
+
+describe("a failure's list", () => {
+  it("is read again with its indentation, comments and CRLF", () => {
+    const steps = parseSteps(
+      "\ufeff# why\r\n    owner: lose power\r\n\r\n    beta: remedy recover  # exit code 2\r\n",
+    );
+    expect(steps.map(lineOf)).toEqual(["owner: lose power", "beta: remedy recover"]);
+    expect(() => parseSteps("sojourn stop web")).toThrow("HOST: COMMAND");
+  });
+
+  it.each([1, 4])("shrinks to the steps that the fault needs, with %i attempts at a time", async (atOnce) => {
+    const needed = [2, 9, 10, 17];
+    const attempt = async (steps: readonly number[]): Promise<readonly number[] | undefined> =>
+      needed.every((step) => steps.includes(step)) ? steps : undefined;
+    const steps = Array.from({ length: 20 }, (_, index) => index);
+    expect(await shrink(steps, { attempt, atOnce, isTimeOver: () => false })).toEqual(needed);
+    expect(await shrink(steps, { attempt, atOnce, isTimeOver: () => true })).toEqual(steps);
+  });
+});

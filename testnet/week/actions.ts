@@ -1,0 +1,18 @@
+/** Every action of a week. A new feature adds its commands to a file in `actions/`, or a new file to this list. */
+
+import type { Action } from "./action.ts";
+import { BACKUP_ACTIONS } from "./actions/backups.ts";
+import { FAILOVER_ACTIONS } from "./actions/failover.ts";
+import { HOST_ACTIONS } from "./actions/hosts.ts";
+import { REPLICATION_ACTIONS } from "./actions/replication.ts";
+import { RESTORE_ACTIONS } from "./actions/restore.ts";
+import { VM_ACTIONS } from "./actions/vm.ts";
+
+export const ACTIONS: readonly Action[] = [
+  ...VM_ACTIONS,
+  ...REPLICATION_ACTIONS,
+  ...BACKUP_ACTIONS,
+  ...RESTORE_ACTIONS,
+  ...FAILOVER_ACTIONS,
+  ...HOST_ACTIONS,
+];

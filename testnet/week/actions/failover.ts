@@ -1,0 +1,153 @@
+/** A host is lost, the VM goes on from a replica, and the host comes back. */
+
+import type { Action } from "../action.ts";
+import { adoptSettings, filesOn, statesOn } from "../copies.ts";
+import { eventually, Fault } from "../fault.ts";
+import { includes, type State } from "../history.ts";
+import { HOSTS } from "../model.ts";
+import type { Operator } from "../operator.ts";
+import { textOf } from "../report-checks.ts";
+import { command, OWNER, step } from "../steps.ts";
+import { withPoint } from "./backups.ts";
+
+/** A failover takes about 30 s. */
+const FAILOVER_WITHIN_MS = 90_000;
+const EXIT_UNDECIDED = 4;
+
+const lose: Action = {
+  verb: "lose",
+  weight: (model) => (model.down !== undefined ? 0 : model.vm.schedules.size > 0 ? 6 : 2),
+  draw: (_, dice) => step(dice.chance(0.8) ? OWNER : dice.pick(HOSTS), "lose power"),
+  isPossible: (model) =>
+    model.down === undefined &&
+    !model.isInDoubt &&
+    (!model.vm.hasFailover || (model.tampered.size === 0 && model.full.size === 0)),
+  async run(operator, { host }) {
+    const { model, site } = operator;
+    const { vm } = model;
+    const wasRunning = model.isRunning && host === vm.owner;
+    const restart = wasRunning ? (await operator.show(host)).restart : undefined;
+    await site.cutPower(host);
+    model.down = host;
+    if (wasRunning) vm.state = "crashed";
+    if (restart !== undefined) await followFailover(operator, { isPromised: restart.state === "ready" });
+  },
+};
+
+/** Waits until another host runs the VM, or all say that none can. */
+async function followFailover(operator: Operator, { isPromised }: { isPromised: boolean }): Promise<void> {
+  const { model, site } = operator;
+  const lost = model.vm.owner;
+  const sinceMs = Date.now();
+  const held = new Map<string, State[]>();
+  for (const host of model.up) held.set(host, await statesOn(operator, host));
+  let advice: string | undefined;
+  const winner = await eventually(async () => {
+    const details = await Promise.all(model.up.map((host) => operator.show(host)));
+    const running = model.up.find(
+      (host, index) => details[index]!.hostName === host && details[index]!.state === "running",
+    );
+    if (running !== undefined) return running;
+    for (const [index, host] of model.up.entries()) {
+      if (details[index]!.restart?.state !== "electing") continue;
+      const text = textOf(await site.call(host, "status", {}));
+      if (text.includes("sojourn recover")) advice = `${host} says: ${text}`;
+    }
+    if (!isPromised && details.every(({ restart }) => restart?.state === "waits")) return undefined;
+    throw new Fault(
+      "not-done",
+      `no host takes over: ${details.map(({ restart }) => restart?.says).join(" | ")}`,
+    );
+  }, FAILOVER_WITHIN_MS);
+  if (winner === undefined) return;
+  await goOnFrom(operator, { host: winner, candidates: held.get(winner)!, sinceMs });
+  operator.expect(
+    advice === undefined,
+    "failover-advice",
+    `the VM was about to restart by itself, and ${advice}`,
+  );
+  await eventually(async () => {
+    const text = textOf(await site.call(winner, "status", {}));
+    const isTold = text.includes(`restarted on ${winner}`) && !text.includes("no domain was there");
+    operator.expect(isTold, "failover-untold", `${winner} has taken over from ${lost}, and says: ${text}`);
+  });
+}
+
+/** Checks the disks with which `host` has started the VM, and makes it the owner. Returns their state. */
+async function goOnFrom(
+  operator: Operator,
+  { host, candidates, sinceMs }: { host: string; candidates: readonly State[]; sinceMs: number },
+): Promise<State> {
+  const { model } = operator;
+  const { history, vm } = model;
+  const state = history.expect(`the VM on ${host}`, (await filesOn(operator, host)) ?? new Map(), candidates);
+  if (!model.isInDoubt && !includes(state, history.present))
+    model.rescued.push({
+      host: vm.owner,
+      state: history.present,
+      why: `its last writes before ${host} took over`,
+    });
+  history.continueFrom(state, sinceMs);
+  // Writes that the VM has again need no rescue.
+  model.rescued = model.rescued.filter((each) => !includes(state, each.state));
+  model.movedTo(host);
+  model.isInDoubt = false;
+  vm.state = "running";
+  await adoptSettings(operator);
+  return state;
+}
+
+const recover: Action = {
+  verb: "sojourn recover",
+  weight: (model) => (model.hasOwner ? 0.5 : 40),
+  draw(model, dice) {
+    const host = dice.pick(model.isInDoubt ? model.up : model.others);
+    const option = dice.chance(0.7) ? "" : dice.pick(["--although-older", `--point @${dice.below(3)}`]);
+    return command(host, `recover ${model.vm.name} --adopt --reason lost ${option}`);
+  },
+  isPossible: (model, { host }) => host !== model.down && !model.tampered.has(host),
+  async run(operator, given) {
+    const { model } = operator;
+    const { history, vm } = model;
+    const { host } = given;
+    if (!given.words.includes("--adopt"))
+      return void (await operator.type(given, { codes: [0, EXIT_UNDECIDED] }));
+    const { step, times } = await withPoint(operator, given, host);
+    const held = new Map<string, State[]>();
+    for (const each of model.up)
+      if (!model.tampered.has(each)) held.set(each, await statesOn(operator, each));
+    const [hasPoint, insists] = [step.words.includes("--point"), step.words.includes("--although-older")];
+    const hasReplica = (await operator.replicaOn(host)) !== undefined;
+    const mustWork =
+      insists && hasReplica && model.down === vm.owner && model.isWell(host) && !vm.hasFailover;
+    const sinceMs = Date.now();
+    if (!(await operator.succeeds(step, { mustWork }))) return;
+    if (model.hasOwner)
+      return operator.expect(host === vm.owner, "runs-twice", `${host} has adopted a VM whose host is up`);
+
+    const present = history.present;
+    const candidates = hasPoint ? times.flatMap((at) => history.at(at)) : held.get(host)!;
+    const state = await goOnFrom(operator, { host, candidates, sinceMs });
+    if (hasPoint) model.giveUp(host);
+    for (const [other, states] of hasPoint || insists ? [] : held) {
+      const isNewer =
+        states.length > 0 && states.every((each) => includes(present, each) && !includes(state, each));
+      const message = `${host} has adopted the disks after write ${state.number}, and ${other} has write ${states[0]?.number}`;
+      operator.expect(!isNewer, "old-result", message);
+    }
+  },
+};
+
+const boot: Action = {
+  verb: "boot",
+  weight: (model) => (model.down === undefined ? 0 : 14),
+  draw: (model) => step(model.down!, "boot"),
+  isPossible: (model, { host }) => host === model.down,
+  async run({ model, site }, { host }) {
+    await site.powerOn(host);
+    model.down = undefined;
+    if (model.vm.hasFailover && model.vm.state === "crashed") model.vm.state = "running";
+  },
+};
+
+export const FAILOVER_ACTIONS: readonly Action[] = [lose, recover, boot];

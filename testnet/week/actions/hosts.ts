@@ -1,0 +1,235 @@
+/** The operator drains, reboots and restores hosts, and disks fill. */
+
+import type { Action } from "../action.ts";
+import { adoptSettings, statesOn } from "../copies.ts";
+import { HOST_LEFT_BYTES } from "../data-checks.ts";
+import { eventually, Fault } from "../fault.ts";
+import { includes } from "../history.ts";
+import { HOSTS, type Model } from "../model.ts";
+import type { Operator } from "../operator.ts";
+import { BACKUP_DISK } from "../site.ts";
+import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
+
+/** systemd sets this for the `drain` of a shutdown. */
+const AT_SHUTDOWN = { SERVICE_RESULT: "success" };
+const SHUTDOWN_WITHIN_MS = 60_000;
+
+function isAllUp(model: Model): boolean {
+  return model.down === undefined && !model.isInDoubt;
+}
+
+/** Types `drain`, and follows the VM. A VM that has a well host to go to must move, and not be shut down. */
+async function drainHost(operator: Operator, step: Step, env: Record<string, string> = {}): Promise<void> {
+  const { model } = operator;
+  const { vm } = model;
+  const { host } = step;
+  if (!model.isRunning || host !== vm.owner) return void (await operator.type(step, { mustWork: true, env }));
+  const takesOver = (await operator.show(host)).restart?.takesOver;
+  const goals = step.words.includes("--nearest") ? model.others : [optionOf(step, "--to") ?? takesOver];
+  const mustMove =
+    model.isWell(host) && goals.some((goal) => goal !== undefined && goal !== host && model.isWell(goal));
+  const { code, text } = await operator.type(step, { mustWork: mustMove, env });
+  const { hostName, state } = await operator.show(host);
+  operator.expect(
+    hostName !== host || !mustMove,
+    "not-done",
+    `${goals.join(" or ")} could take the VM, and drain says: ${text}`,
+  );
+  if (hostName !== host) return model.movedTo(hostName);
+  if (code !== 0 && state === "running") return;
+  vm.state = "shutoff";
+  vm.isDrained = true;
+}
+
+/** Types `undrain`, which starts what `drain` has shut down. */
+async function undrainHost(operator: Operator, step: Step): Promise<void> {
+  const { model } = operator;
+  const { vm } = model;
+  if (!(await operator.succeeds(step, { mustWork: model.isWell(step.host) })) || step.host !== vm.owner)
+    return;
+  if (vm.isDrained || (vm.state === "crashed" && step.words.includes("--crashed"))) vm.state = "running";
+  vm.isDrained = false;
+}
+
+const drain: Action = {
+  verb: "sojourn drain",
+  weight: (model) => (model.isRunning ? 3 : 0),
+  draw: (model, dice) =>
+    command(OWNER, `drain ${dice.pick(["", "--nearest", `--to ${dice.pick(model.others)}`])}`),
+  run: drainHost,
+};
+
+const undrain: Action = {
+  verb: "sojourn undrain",
+  weight: (model) => (model.vm.isDrained ? 25 : 0),
+  draw: () => command(OWNER, "undrain"),
+  run: undrainHost,
+};
+
+/** A reboot as systemd does it. */
+const reboot: Action = {
+  verb: "reboot",
+  weight: (model) => (model.vm.hasFailover ? 4 : 1.5),
+  draw: (_, dice) => step(dice.chance(0.6) ? OWNER : dice.pick(HOSTS), "reboot"),
+  isPossible: isAllUp,
+  async run(operator, { host }) {
+    await drainHost(operator, command(host, "drain"), AT_SHUTDOWN);
+    await operator.site.powerOff(host);
+    await operator.site.powerOn(host);
+    await undrainHost(operator, command(host, "undrain --crashed"));
+    await untilAllAlive(operator);
+  },
+};
+
+/** A UPS shuts all hosts down at once, and they boot again. The VM runs again if it ran before. */
+const outage: Action = {
+  verb: "shut",
+  weight: (model) => (model.vm.hasFailover ? 2 : 0.5),
+  draw: () => step(OWNER, "shut all hosts down"),
+  isPossible: (model) => isAllUp(model) && model.full.size === 0,
+  async run(operator) {
+    const { model, site } = operator;
+    const { vm } = model;
+    const sinceMs = Date.now();
+    await Promise.all(
+      HOSTS.map(async (host) => {
+        const { text } = await operator.type(command(host, "drain"), { env: AT_SHUTDOWN });
+        operator.expect(
+          Date.now() - sinceMs < SHUTDOWN_WITHIN_MS,
+          "hangs",
+          `drain on ${host} took over a minute: ${text}`,
+        );
+        const hasGuest = async (): Promise<void> =>
+          operator.expect(
+            !site.hostsWithGuest().includes(host),
+            "not-done",
+            `${host} goes off with a guest, after: ${text}`,
+          );
+        await eventually(hasGuest, 2000);
+        await site.powerOff(host);
+      }),
+    );
+    await Promise.all(
+      HOSTS.map(async (host) => {
+        await site.powerOn(host);
+        await operator.type(command(host, "undrain --crashed"));
+      }),
+    );
+    await untilAllAlive(operator);
+    if (vm.isDrained || vm.state === "crashed") vm.state = "running";
+    vm.isDrained = false;
+    if (vm.state !== "running") return;
+    const owner = await eventually(async () => {
+      const [found] = site.hostsWithGuest();
+      if (found === undefined) throw new Fault("not-done", "all hosts are back, and the VM does not run");
+      return found;
+    });
+    if (owner !== vm.owner) model.movedTo(owner);
+  },
+};
+
+async function untilAllAlive({ site }: Operator): Promise<void> {
+  await eventually(async () => {
+    for (const host of HOSTS) {
+      const missed = (await site.call(host, "members", {})).find(({ state }) => state !== "alive");
+      if (missed !== undefined)
+        throw new Fault("false-status", `${host} takes ${missed.hostName} for ${missed.state}`);
+    }
+  });
+}
+
+const saveFolder: Action = {
+  verb: "save",
+  weight: (model) => (model.savedFolders.size === 0 ? 3 : 0.5),
+  draw: (_, dice) => step(dice.chance(0.7) ? OWNER : dice.pick(HOSTS), "save data folder"),
+  isPossible: (model, { host }) => isAllUp(model) && !model.vm.hasFailover && !model.tampered.has(host),
+  async run({ model, site }, { host }) {
+    site.saveFolder(host);
+    model.savedFolders.set(host, { vm: structuredClone(model.vm), state: model.history.present });
+  },
+};
+
+const restoreFolder: Action = {
+  verb: "restore",
+  weight: (model) => (model.savedFolders.size > 0 ? 3 : 0),
+  draw: (model, dice) => step(dice.pick([...model.savedFolders.keys()]), "restore data folder"),
+  isPossible: (model, { host }) =>
+    isAllUp(model) &&
+    model.savedFolders.has(host) &&
+    !model.vm.hasFailover &&
+    model.full.size === 0 &&
+    model.tampered.size === 0,
+  async run(operator, { host }) {
+    const { model, site } = operator;
+    const { history } = model;
+    const saved = model.savedFolders.get(host)!;
+    const isOwner = host === model.vm.owner;
+    await site.cutPower(host);
+    site.restoreFolder(host);
+    model.wasFolderRestored = true;
+    model.giveUp(host);
+    model.isInDoubt = isOwner && saved.vm.stay !== model.vm.stay;
+    if (isOwner && !model.isInDoubt) {
+      for (const other of model.others) {
+        const [state, ...more] = await statesOn(operator, other);
+        if (
+          state !== undefined &&
+          more.length === 0 &&
+          !includes(saved.state, state) &&
+          includes(history.present, state)
+        )
+          model.rescued.push({ host: other, state, why: `later than the restored data folder of ${host}` });
+      }
+      history.continueFrom(saved.state, Date.now());
+      model.vm = structuredClone(saved.vm);
+      if (model.vm.state === "running") model.vm.state = "crashed";
+    }
+    await site.powerOn(host);
+    await untilAllAlive(operator);
+    if (isOwner && !model.isInDoubt) await eventually(() => adoptSettings(operator));
+  },
+};
+
+const fill: Action = {
+  verb: "fill",
+  weight: (model) => (model.full.size === 0 ? 3 : 0),
+  draw: (model, dice) =>
+    model.backups.size > 0 && dice.chance(0.6)
+      ? step(OWNER, `fill ${BACKUP_DISK} up to ${dice.pick([0, 64, 128, 256])} KiB`)
+      : step(dice.pick(model.up), "fill disk"),
+  isPossible: (model, step) =>
+    !model.full.has(diskOf(step)) && !model.isInDoubt && (model.down === undefined || !model.vm.hasFailover),
+  async run({ model, site }, step) {
+    if (!site.canFill) return;
+    const disk = diskOf(step);
+    site.fill(disk, disk === BACKUP_DISK ? Number(optionOf(step, "to")) * 1024 : HOST_LEFT_BYTES);
+    model.full.add(disk);
+  },
+};
+
+const free: Action = {
+  verb: "free",
+  weight: (model) => (model.full.size > 0 ? 10 : 0),
+  draw: ({ full }) =>
+    full.has(BACKUP_DISK) ? step(OWNER, `free ${BACKUP_DISK}`) : step([...full][0]!, "free disk"),
+  isPossible: (model, step) => model.full.has(diskOf(step)),
+  async run({ model, site }, step) {
+    site.makeRoom(diskOf(step));
+    model.full.delete(diskOf(step));
+  },
+};
+
+function diskOf({ host, words }: Step): string {
+  return words[1] === BACKUP_DISK ? BACKUP_DISK : host;
+}
+
+export const HOST_ACTIONS: readonly Action[] = [
+  drain,
+  undrain,
+  reboot,
+  outage,
+  saveFolder,
+  restoreFolder,
+  fill,
+  free,
+];

@@ -1,0 +1,89 @@
+/** The operator brings the VM back to a backup or a recovery point, or makes a second VM of one. */
+
+import { existsSync } from "node:fs";
+import { resolve } from "node:path";
+import { type Action, isUsuallyPossible } from "../action.ts";
+import { adoptSettings, filesOn } from "../copies.ts";
+import { includes, type State } from "../history.ts";
+import type { Operator } from "../operator.ts";
+import { readBackup, readImages } from "../saved-files.ts";
+import { command, OWNER, optionOf, type Step } from "../steps.ts";
+import { withPoint } from "./backups.ts";
+
+const SECOND_NAME = "second";
+
+const restore: Action = {
+  verb: "sojourn restore",
+  weight: ({ hasOwner, backups, vm }) => (hasOwner && backups.size + vm.schedules.size > 0 ? 5 : 0),
+  draw({ backups, vm, up }, dice) {
+    const source = dice.pick([
+      ...[...backups.keys()].map((folder) => `--from ${folder}`),
+      ...[...vm.schedules.keys()].map((host) => `--point @${dice.below(3)} --on ${host}`),
+    ]);
+    if (dice.chance(0.2)) return command(dice.pick(up), `restore ${vm.name} ${source} --as ${SECOND_NAME}`);
+    return command(OWNER, `restore ${vm.name} ${source} ${dice.chance(0.9) ? "--yes" : ""}`);
+  },
+  isPossible: (model, step) =>
+    isUsuallyPossible(model, step) &&
+    model.hasOwner &&
+    (step.words.includes("--from") || step.words.includes("--on")),
+  async run(operator, given) {
+    const { model } = operator;
+    const { history, vm } = model;
+    const keeper = optionOf(given, "--on");
+    if (keeper !== undefined && keeper === model.down) return;
+    // An operator who follows a remedy answers the question with yes.
+    const agreed = "source" in given ? { ...given, words: [...given.words, "--yes"] } : given;
+    const { step, times } = await withPoint(operator, agreed, keeper ?? vm.owner);
+    const candidates =
+      keeper === undefined ? statesInFolder(operator, step) : times.flatMap((at) => history.at(at));
+    // The next recovery point may replace the wanted one at any moment.
+    const isSteady =
+      keeper === undefined ||
+      (vm.schedules.get(keeper)?.everySeconds === 3600 && !model.tampered.has(keeper));
+    const isSound = candidates.length > 0 && isSteady && model.isWell(step.host);
+    if (step.words.includes("--as")) return restoreAsNew(operator, step, { candidates, mustWork: isSound });
+
+    const isAgreed = step.words.includes("--yes");
+    const sinceMs = Date.now();
+    if (!(await operator.succeeds(step, { mustWork: isSound && isAgreed && step.host === vm.owner }))) return;
+    operator.expect(isAgreed, "newer-destroyed", "restore has overwritten the VM without --yes");
+    const state = history.expect(
+      "the restored VM",
+      (await filesOn(operator, vm.owner)) ?? new Map(),
+      candidates,
+    );
+    if (!includes(state, history.present))
+      model.rescued.push({ host: vm.owner, state: history.present, why: "what a restore has replaced" });
+    history.continueFrom(state, sinceMs);
+    vm.state = "shutoff";
+    vm.isDrained = false;
+    const { name, schedules, hasFailover } = vm;
+    await adoptSettings(operator);
+    // These settings do not come from the backup.
+    Object.assign(vm, { name, schedules, hasFailover });
+  },
+};
+
+function statesInFolder({ site, model }: Operator, step: Step): State[] {
+  const name = optionOf(step, "--from")!;
+  const folder = resolve(site.folder, name);
+  const isBackup = model.backups.has(name) || ("source" in step && existsSync(folder));
+  const state = isBackup ? model.history.find(readBackup(folder).contents) : undefined;
+  return state === undefined ? [] : [state];
+}
+
+/** Checks the new VM's disks, and removes it again. */
+async function restoreAsNew(
+  operator: Operator,
+  step: Step,
+  { candidates, mustWork }: { candidates: readonly State[]; mustWork: boolean },
+): Promise<void> {
+  if (!(await operator.succeeds(step, { mustWork }))) return;
+  const { vbdFiles = [] } = await operator.site.call(step.host, "show", { domain: SECOND_NAME });
+  operator.model.history.expect("the new VM", readImages(vbdFiles), candidates);
+  await operator.type(command(step.host, `destroy ${SECOND_NAME} --purge --only-copy`), { mustWork: true });
+  operator.remedies = [];
+}
+
+export const RESTORE_ACTIONS: readonly Action[] = [restore];

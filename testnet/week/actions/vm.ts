@@ -1,0 +1,119 @@
+/** The operator starts, stops, moves and changes the VM. */
+
+import { parseSize } from "../../../node/system/sizes.ts";
+import { type Action, isUsuallyPossible } from "../action.ts";
+import { receivers, untilPoint } from "../copies.ts";
+import { HOSTS, type Model, NAMES } from "../model.ts";
+import { command, OWNER, optionOf } from "../steps.ts";
+
+const DISKS_MAX = 3;
+const GROWTH_BYTES = 256 << 10;
+
+function isOff(model: Model): boolean {
+  return model.hasOwner && !model.isRunning;
+}
+
+const start: Action = {
+  verb: "sojourn start",
+  weight: (model) => (isOff(model) ? 25 : 0),
+  draw: ({ vm }) => command(OWNER, `start ${vm.name}`),
+  async run(operator, step) {
+    const { model } = operator;
+    if (!(await operator.succeeds(step, { mustWork: isOff(model) && model.isWellOwner(step.host) }))) return;
+    model.vm.state = "running";
+    model.vm.isDrained = false;
+  },
+};
+
+/** `stop` and `destroy` differ only for the guest. Afterwards each replica gets a last recovery point. */
+function ending(verb: string, weight: number): Action {
+  return {
+    verb: `sojourn ${verb}`,
+    weight: (model) => (model.isRunning ? weight : 0),
+    draw: ({ vm }) => command(OWNER, `${verb} ${vm.name}`),
+    isPossible: (model, step) => isUsuallyPossible(model, step) && !step.words.includes("--purge"),
+    async run(operator, step) {
+      const { model } = operator;
+      const wasRunning = model.isRunning;
+      if (!(await operator.succeeds(step, { mustWork: wasRunning && model.isWellOwner(step.host) }))) return;
+      model.vm.state = "shutoff";
+      model.vm.isDrained = false;
+      if (wasRunning) for (const host of receivers(operator)) await untilPoint(operator, host, 0);
+    },
+  };
+}
+
+const migrate: Action = {
+  verb: "sojourn migrate",
+  weight: (model) => (model.hasOwner ? 8 : 0),
+  draw(model, dice) {
+    const to = dice.pick(dice.chance(0.9) ? model.others : HOSTS);
+    return command(OWNER, `migrate ${model.vm.name} ${to} ${dice.chance(0.1) ? "--drop-points" : ""}`);
+  },
+  async run(operator, step) {
+    const { model } = operator;
+    const to = optionOf(step, "--to") ?? step.words[3]!;
+    const mustWork = model.isWellOwner(step.host) && model.isWell(to) && to !== step.host;
+    if (!(await operator.succeeds(step, { mustWork }))) return;
+    if (step.words.includes("--drop-points")) model.giveUp(to);
+    model.movedTo(to);
+  },
+};
+
+const resize: Action = {
+  verb: "sojourn resize",
+  weight: (model) => (model.hasOwner ? 3 : 0),
+  draw({ vm }, dice) {
+    const [disk, bytes] = dice.pick([...vm.disks]);
+    return command(OWNER, `resize ${vm.name} ${disk} ${(bytes + GROWTH_BYTES) / 1024}KiB`);
+  },
+  async run(operator, step) {
+    const { model } = operator;
+    const [disk = "", size = ""] = step.words.slice(3);
+    const bytes = parseSize(size)!;
+    const mustWork = model.isWellOwner(step.host) && bytes > (model.vm.disks.get(disk) ?? Infinity);
+    if (await operator.succeeds(step, { mustWork })) model.vm.disks.set(disk, bytes);
+  },
+};
+
+/** Renames the VM, adds a disk, or changes the memory. */
+const set: Action = {
+  verb: "sojourn set",
+  weight: (model) => (isOff(model) ? 14 : model.hasOwner ? 2 : 0),
+  draw(model, dice) {
+    const { name, disks, memoryBytes } = model.vm;
+    const rename = `--name ${NAMES.find((other) => other !== name)}`;
+    const memory = `--memory ${memoryBytes / 2 ** 20 + 1}MiB`;
+    const disk = disks.size < DISKS_MAX ? `--vbd data${disks.size}=512KiB` : memory;
+    return command(OWNER, `set ${name} ${dice.pick(isOff(model) ? [disk, disk, memory, rename] : [rename])}`);
+  },
+  async run(operator, step) {
+    const { model } = operator;
+    const { vm } = model;
+    const [name, memory, disk] = ["--name", "--memory", "--vbd"].map((option) => optionOf(step, option));
+    const [diskName = "", size = ""] = disk?.split("=") ?? [];
+    const isAllowed = name === undefined ? isOff(model) && !vm.disks.has(diskName) : name !== vm.name;
+    if (!(await operator.succeeds(step, { mustWork: isAllowed && model.isWellOwner(step.host) }))) return;
+    if (name !== undefined) vm.name = name;
+    if (memory !== undefined) vm.memoryBytes = parseSize(memory)!;
+    if (disk !== undefined) vm.disks.set(diskName, parseSize(size)!);
+  },
+};
+
+/** Puts a reminder away, or acknowledges an event. It is typed only as a remedy. */
+const status: Action = {
+  verb: "sojourn status",
+  weight: () => 0,
+  draw: () => command(OWNER, "status"),
+  run: async (operator, step) => void (await operator.type(step)),
+};
+
+export const VM_ACTIONS: readonly Action[] = [
+  start,
+  ending("stop", 6),
+  ending("destroy", 1),
+  migrate,
+  resize,
+  set,
+  status,
+];

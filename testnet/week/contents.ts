@@ -1,0 +1,58 @@
+/**
+ * The contents of disks. The guest makes each block that it writes from a number of its own, a stamp. So a list of
+ * stamps describes a disk byte for byte.
+ */
+
+import { hash } from "node:crypto";
+import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
+
+/** The stamps of each disk, by the disk's name. Stamp 0 is a block of zeroes. */
+export type Contents = ReadonlyMap<string, Uint32Array>;
+
+/** Stands for a block that the guest cannot have written. */
+const GARBAGE = 0xffff_ffff;
+/** Word n of a block is the stamp times factor n. The first factor is 1, and the others keep it from being compressed. */
+const FACTORS = Uint32Array.from({ length: BLOCK_SIZE_BYTES / 4 }, (_, word) =>
+  word === 0 ? 1 : hash("sha256", String(word), "buffer").readUInt32BE() | 1,
+);
+
+export function bytesOf(stamps: Uint32Array): Buffer {
+  const words = new Uint32Array(stamps.length * FACTORS.length);
+  for (let at = 0; at < words.length; at++)
+    words[at] = Math.imul(stamps[Math.floor(at / FACTORS.length)]!, FACTORS[at % FACTORS.length]!);
+  return Buffer.from(words.buffer);
+}
+
+export function stampsOf(image: Buffer): Uint32Array {
+  const words = new Int32Array(image.buffer, image.byteOffset, Math.floor(image.length / 4));
+  return Uint32Array.from({ length: Math.ceil(image.length / BLOCK_SIZE_BYTES) }, (_, block) => {
+    const first = block * FACTORS.length;
+    const stamp = words[first] ?? GARBAGE;
+    for (let word = 0; word < FACTORS.length; word++)
+      if (words[first + word] !== Math.imul(stamp, FACTORS[word]!)) return GARBAGE;
+    return stamp;
+  });
+}
+
+/**
+ * Names the first block that differs; undefined if none does. A missing disk and the blocks beyond a disk's end count
+ * as zeroes, because an old recovery point gets the VM's newest disks and sizes.
+ */
+export function differenceOf(found: Contents, expected: Contents): string | undefined {
+  for (const name of new Set([...found.keys(), ...expected.keys()])) {
+    const [is, should] = [found.get(name) ?? [], expected.get(name) ?? []];
+    for (let block = 0; block < Math.max(is.length, should.length); block++) {
+      const [stamp = 0, wanted = 0] = [is[block], should[block]];
+      if (stamp !== wanted) return `block ${block} of ${name} has ${nameOf(stamp)}, not ${nameOf(wanted)}`;
+    }
+  }
+  return undefined;
+}
+
+export function isSame(one: Contents, other: Contents): boolean {
+  return differenceOf(one, other) === undefined;
+}
+
+function nameOf(stamp: number): string {
+  return stamp === 0 ? "zeroes" : stamp === GARBAGE ? "garbage" : `stamp ${stamp}`;
+}

@@ -1,0 +1,80 @@
+/** Finds out what a host's copy of the VM contains. */
+
+import { existsSync, rmSync } from "node:fs";
+import type { DomainDetail } from "../../node/contract/api.ts";
+import type { Contents } from "./contents.ts";
+import { eventually, Fault } from "./fault.ts";
+import type { State } from "./history.ts";
+import type { Operator } from "./operator.ts";
+import { readBackup, readImages } from "./saved-files.ts";
+import { command } from "./steps.ts";
+
+/** A failed recovery point is tried again after up to 15 s, and the next regular one comes after 10 s. */
+const POINT_WITHIN_MS = 45_000;
+
+/** Returns the contents of the files that `show` names on this host; undefined if it has none. */
+export async function filesOn(operator: Operator, host: string): Promise<Contents | undefined> {
+  return filesOf(await operator.show(host));
+}
+
+export function filesOf({ vbdFiles = [] }: DomainDetail): Contents | undefined {
+  const files = vbdFiles.filter(({ path }) => existsSync(path));
+  return files.length === 0 ? undefined : readImages(files);
+}
+
+/** Reads a recovery point with `sojourn backup`. */
+export async function readPoint(operator: Operator, host: string, point: string): Promise<Contents> {
+  const { site, model } = operator;
+  const folder = site.path("scratch");
+  rmSync(folder, { recursive: true, force: true });
+  await operator.type(command(host, `backup ${model.vm.name} --point ${point} --to scratch`), {
+    mustWork: true,
+  });
+  return readBackup(folder).contents;
+}
+
+/** Returns the states that the host's newest copy may have: by its recovery point's time, or else by its files. */
+export async function statesOn(operator: Operator, host: string): Promise<State[]> {
+  const { history } = operator.model;
+  const point = (await operator.replicaOn(host))?.point;
+  const contents = await filesOn(operator, host);
+  const found = contents && history.find(contents);
+  if (point === undefined) return found === undefined ? [] : [found];
+  const named = history.at(point.at);
+  return found !== undefined && named.includes(found) ? [found] : named;
+}
+
+/** Returns the hosts that have to get recovery points now. */
+export function receivers({ model }: Operator): string[] {
+  if (!model.isWellOwner(model.vm.owner)) return [];
+  return [...model.vm.schedules]
+    .filter(([host, { isThrottled }]) => model.isWell(host) && !isThrottled)
+    .map(([host]) => host);
+}
+
+/** Waits until the host has a recovery point of `sinceMs` or later, or the last one of a VM that is off. */
+export async function untilPoint(operator: Operator, host: string, sinceMs: number): Promise<void> {
+  const { vm } = operator.model;
+  await eventually(async () => {
+    const copy = (await operator.show(vm.owner)).protection?.find(({ hostName }) => hostName === host);
+    const isNew = copy?.point !== undefined && Date.parse(copy.point.at) >= sinceMs;
+    if (vm.state === "running" ? isNew : copy?.isLast) return;
+    throw new Fault("no-point", `${host} gets no recovery point; ${vm.owner} says ${JSON.stringify(copy)}`);
+  }, POINT_WITHIN_MS);
+}
+
+/** Takes the VM's settings from its host, after they have come from a copy or from a restored folder. */
+export async function adoptSettings(operator: Operator): Promise<void> {
+  const { vm, wasThrottled } = operator.model;
+  const { name, memoryBytes, vbds, protection = [], restart } = await operator.show(vm.owner);
+  vm.name = name;
+  vm.memoryBytes = memoryBytes;
+  vm.disks = new Map(vbds.map((vbd) => [vbd.name, vbd.sizeBytes]));
+  vm.schedules = new Map(
+    protection.map(({ hostName, everySeconds }) => [
+      hostName,
+      { everySeconds: everySeconds!, isThrottled: wasThrottled },
+    ]),
+  );
+  vm.hasFailover = restart !== undefined;
+}

@@ -1,0 +1,115 @@
+/** What the operator may believe after each step. The actions keep it up to date; the checks compare the hosts with it. */
+
+import { History, type State } from "./history.ts";
+
+export const HOSTS: readonly string[] = ["alpha", "beta", "gamma"];
+/** The VM has one of these names at a time. */
+export const NAMES: readonly string[] = ["web", "shop"];
+
+/** `isThrottled`: its bandwidth is so low that no recovery point need arrive. */
+export type Schedule = { everySeconds: number; isThrottled: boolean };
+
+/** Whether the next recovery point comes soon enough to wait for it. */
+export function isFast({ everySeconds }: Schedule): boolean {
+  return everySeconds <= 10;
+}
+
+export type Vm = {
+  name: string;
+  /** The host that has the VM. */
+  owner: string;
+  state: "running" | "shutoff" | "crashed";
+  memoryBytes: number;
+  /** The size of each disk in bytes. */
+  disks: Map<string, number>;
+  /** By the host with the replica. */
+  schedules: Map<string, Schedule>;
+  hasFailover: boolean;
+  /** `drain` has shut it down, so `undrain` has to start it. */
+  isDrained: boolean;
+  /** Rises whenever the VM changes hosts. */
+  stay: number;
+};
+
+/** A backup folder or an export file, and the instant that it names. */
+export type Saved = { state: State; at: string };
+
+/** Writes that the VM has lost, and that a host has to keep until the operator gives them up. */
+export type Rescued = {
+  host: string;
+  state: State;
+  why: string;
+  /** The points that the host had when the writes were last read from one of them. */
+  foundAmong?: string;
+};
+
+export class Model {
+  readonly history: History = new History();
+  vm: Vm;
+  /** The owner's data folder is older than the VM's arrival there. No host may run the VM until one adopts it. */
+  isInDoubt = false;
+  /** The host that has no power. There is at most one, so that a majority is always up. */
+  down: string | undefined;
+  /** The hosts whose disk is nearly full, and `usb` for the backup disk. */
+  readonly full: Set<string> = new Set();
+  /** The hosts whose replica another program has written to. */
+  readonly tampered: Set<string> = new Set();
+  readonly backups: Map<string, Saved> = new Map();
+  readonly exports: Map<string, Saved> = new Map();
+  /** What was true when a host's data folder was saved. */
+  readonly savedFolders: Map<string, { vm: Vm; state: State }> = new Map();
+  /** A restored host may have forgotten its votes, which the manual lists as a limit of automatic failover. */
+  wasFolderRestored = false;
+  /** Some schedule has had a bandwidth limit. `show` does not say which one has it after an adoption. */
+  wasThrottled = false;
+  rescued: Rescued[] = [];
+
+  constructor(vm: Vm) {
+    this.vm = vm;
+  }
+
+  get up(): string[] {
+    return HOSTS.filter((host) => host !== this.down);
+  }
+
+  /** The hosts that are up and do not have the VM. */
+  get others(): string[] {
+    return this.up.filter((host) => host !== this.vm.owner);
+  }
+
+  /** Whether a host that is up has the VM. */
+  get hasOwner(): boolean {
+    return !this.isInDoubt && this.down !== this.vm.owner;
+  }
+
+  get isRunning(): boolean {
+    return this.hasOwner && this.vm.state === "running";
+  }
+
+  /** Whether the host is up and has space. */
+  isWell(host: string): boolean {
+    return host !== this.down && !this.full.has(host);
+  }
+
+  /** Whether this host has the VM, and nothing excuses it from carrying out a command. */
+  isWellOwner(host: string): boolean {
+    return this.hasOwner && host === this.vm.owner && this.isWell(host);
+  }
+
+  /** Notes that the VM is on `host` now. If that host had a replica, the former owner takes its place. */
+  movedTo(host: string): void {
+    const { vm } = this;
+    const schedule = vm.schedules.get(host);
+    if (schedule !== undefined && host !== vm.owner) vm.schedules.set(vm.owner, schedule);
+    vm.schedules.delete(host);
+    vm.owner = host;
+    vm.isDrained = false;
+    vm.stay++;
+    this.tampered.delete(host);
+  }
+
+  /** Notes that the operator has given up what this host keeps. */
+  giveUp(host: string): void {
+    this.rescued = this.rescued.filter((each) => each.host !== host);
+  }
+}

@@ -1,0 +1,50 @@
+/** Finds the commands that a message tells the operator to type, and the host on which to type them. */
+
+import { HOSTS } from "./model.ts";
+import type { Step } from "./steps.ts";
+
+/** `source` is the message. */
+export type Remedy = Step & { source: string };
+
+export type RemedyContext = {
+  /** The host that printed the message. */
+  host: string;
+  /** The VM's name. */
+  name: string;
+  /** The command that printed the message, if it may name only the options to add. */
+  typed?: readonly string[];
+};
+
+const HOST = `(${HOSTS.join("|")})\\b`;
+
+export function remediesIn(text: string, context: RemedyContext): Remedy[] {
+  const { host, name, typed } = context;
+  const quoted = [...text.matchAll(/`([^`]+)`/g)].flatMap((match): Remedy[] => {
+    const words = wordsOf(match[1]!, name);
+    if (words === undefined) return [];
+    const [before, after] = [text.slice(0, match.index), text.slice(match.index + match[0].length)];
+    return [{ host: hostOf(before, after) ?? host, words, source: text }];
+  });
+  // --although-alive is left out: the message asks the operator to end the guest by hand first.
+  const option = /\badd (--(?!although-alive)[a-z-]+)(?![a-z-]| [A-Z])/.exec(text)?.[1];
+  if (typed === undefined || option === undefined) return quoted;
+  return [...quoted, { host, words: [...typed, option], source: text }];
+}
+
+/** Completes the short forms that `recover` prints. Returns undefined for a text that is no `sojourn` command. */
+function wordsOf(quoted: string, name: string): string[] | undefined {
+  const words = quoted.split(" ");
+  if (words[0] === "sojourn") return words;
+  if (words[0] === "--adopt" && words.length > 1) return ["sojourn", "recover", name, ...words];
+  if (words[0] === "recover" && words[1] === "--adopt" && words.length > 2)
+    return ["sojourn", "recover", name, ...words.slice(1)];
+  return undefined;
+}
+
+/** Understands "`…` on beta", "on beta, `…`" and "`…` there". */
+function hostOf(before: string, after: string): string | undefined {
+  const clause = before.split(/[;.] |remedy: |\n/).at(-1)!;
+  const named = new RegExp(`^,? on ${HOST}`).exec(after) ?? new RegExp(`^[Oo]n ${HOST}`).exec(clause);
+  if (named !== null) return named[1];
+  return /^ there\b/.test(after) ? [...before.matchAll(new RegExp(HOST, "g"))].at(-1)?.[1] : undefined;
+}

@@ -1,0 +1,148 @@
+/** The checks of every step that look at reports: `list`, `show`, `points`, `status` and the page are true on every host. */
+
+import type { DomainDetail, DomainRow, Protection, Status } from "../../node/contract/api.ts";
+import { eventually } from "./fault.ts";
+import type { Operator } from "./operator.ts";
+
+/** An age is computed a moment before this process looks at its own clock. */
+const AGE_SLACK_SECONDS = 3;
+
+/** What each host that is up has said. */
+export type Reports = ReadonlyMap<string, { detail: DomainDetail; points: readonly Protection[] }>;
+
+/** Waits until each host tells the truth, and remembers the remedies that it prints then. */
+export async function checkReports(operator: Operator): Promise<Reports> {
+  const { site, model } = operator;
+  const reports = new Map<string, { detail: DomainDetail; points: readonly Protection[] }>();
+  for (const host of model.up) {
+    // Each report has its own wait, so that waiting for news repeats one call only.
+    await eventually(async () => checkList(operator, `list on ${host}`, await site.call(host, "list", {})));
+    const { wants } = await eventually(async () =>
+      checkStatus(operator, `status on ${host}`, await site.call(host, "status", {})),
+    );
+    const report = await eventually(() => checkDetail(operator, host));
+    await eventually(() => checkPage(operator, host));
+    reports.set(host, report);
+    for (const text of [
+      report.detail.advice,
+      report.detail.restart?.remedy,
+      ...wants.map(({ remedy }) => remedy),
+    ])
+      if (text !== undefined) operator.read(host, text);
+  }
+  return reports;
+}
+
+async function checkDetail(
+  operator: Operator,
+  host: string,
+): Promise<{ detail: DomainDetail; points: readonly Protection[] }> {
+  const askedAtMs = Date.now();
+  const [detail, points] = await Promise.all([operator.show(host), operator.points(host)]);
+  checkList(operator, `show on ${host}`, [detail]);
+  checkAdvice(operator, host, detail);
+  if (operator.model.hasOwner && host === operator.model.vm.owner) checkSchedules(operator, detail);
+  checkAges(operator, { host, detail, points, askedAtMs });
+  return { detail, points };
+}
+
+/** Checks what the page's overview is drawn from. */
+async function checkPage(operator: Operator, host: string): Promise<void> {
+  const [{ items }, status] = await Promise.all([
+    operator.site.page<{ items: readonly DomainRow[] }>(host, "/domains"),
+    operator.site.page<Status>(host, "/status"),
+  ]);
+  checkList(operator, `the page of ${host}`, items);
+  checkStatus(operator, `the page of ${host}`, status);
+}
+
+function checkList(operator: Operator, where: string, rows: readonly DomainRow[]): void {
+  const { vm, hasOwner, isInDoubt } = operator.model;
+  const [row] = rows;
+  operator.expect(rows.length === 1, "false-place", `${where} has ${rows.length} VMs`);
+  if (row === undefined) return;
+  const says = `${where} says ${row.state} on ${row.hostName}${row.conflict ? ", in conflict" : ""}`;
+  if (isInDoubt) {
+    operator.expect(row.state !== "running", "false-place", `${says}, and it runs nowhere`);
+    return;
+  }
+  const state = hasOwner ? vm.state : "unknown";
+  const isPlaced = row.state === state && row.hostName === vm.owner && row.conflict === undefined;
+  operator.expect(isPlaced, "false-place", `${says}; the truth is ${state} on ${vm.owner}`);
+  // The state `unknown` marks the whole row as old.
+  if (!hasOwner) return;
+  const shown = [
+    row.name,
+    row.memoryBytes,
+    ...row.vbds.map(({ name, sizeBytes }) => `${name}=${sizeBytes}`),
+  ].join(" ");
+  const real = [vm.name, vm.memoryBytes, ...[...vm.disks].map(([name, bytes]) => `${name}=${bytes}`)].join(
+    " ",
+  );
+  operator.expect(shown === real, "false-settings", `${where} says "${shown}"; the truth is "${real}"`);
+}
+
+function checkAdvice(operator: Operator, host: string, { advice }: DomainDetail): void {
+  const { vm, hasOwner } = operator.model;
+  if (!hasOwner) return;
+  const place = /\bis on (\w+)/.exec(advice)?.[1] ?? vm.owner;
+  const alarms = host === vm.owner ? /FENCED|CONFLICT|OLDER STATE/ : /CONFLICT|OLDER STATE/;
+  const message = `the VM is ${vm.state} on ${vm.owner}, and show on ${host} says: ${advice}`;
+  operator.expect(place === vm.owner && !alarms.test(advice), "false-advice", message);
+}
+
+function checkSchedules(operator: Operator, { protection = [], restart }: DomainDetail): void {
+  const { schedules, hasFailover, owner } = operator.model.vm;
+  const shown = protection
+    .map(({ hostName, everySeconds }) => `${hostName} every ${everySeconds} s`)
+    .toSorted();
+  const real = [...schedules].map(([host, { everySeconds }]) => `${host} every ${everySeconds} s`).toSorted();
+  if (restart !== undefined) shown.push("failover");
+  if (hasFailover) real.push("failover");
+  const message = `show on ${owner} says [${shown.join(", ")}]; the truth is [${real.join(", ")}]`;
+  operator.expect(shown.join() === real.join(), "false-settings", message);
+}
+
+type Ages = { host: string; detail: DomainDetail; points: readonly Protection[]; askedAtMs: number };
+
+/** No recovery point seems younger than it is, and a host knows the age of its own one. */
+function checkAges(operator: Operator, { host, detail, points, askedAtMs }: Ages): void {
+  const secondsOf = (at: string, nowMs: number): number => (nowMs - Date.parse(at)) / 1000;
+  for (const { hostName, point } of [...points, ...(detail.protection ?? [])]) {
+    if (point === undefined) continue;
+    const least = secondsOf(point.at, askedAtMs) - AGE_SLACK_SECONDS;
+    const message = `${host} says that the point of ${point.at} on ${hostName} is ${point.ageSeconds} s old`;
+    operator.expect(point.ageSeconds >= least, "false-age", message);
+  }
+  const own = points.find(({ hostName }) => hostName === host)?.point;
+  const listed = detail.replicas.find(({ hostName }) => hostName === host);
+  if (own === undefined || listed?.ageSeconds === undefined || listed.dirtyBlocks !== undefined) return;
+  const seconds = secondsOf(own.at, Date.now());
+  const message = `${host} has a point of ${seconds} s ago, and lists its copy as ${listed.ageSeconds} s old`;
+  operator.expect(listed.ageSeconds <= seconds + AGE_SLACK_SECONDS, "false-age", message);
+}
+
+function checkStatus(operator: Operator, where: string, status: Status): Status {
+  const { model } = operator;
+  const { counts, wants, isFine } = status;
+  const has = (code: string): boolean => wants.some((want) => want.code === code);
+  const expect = (isTrue: boolean, truth: string): void =>
+    operator.expect(isTrue, "false-status", `${truth}, and ${where} says: ${textOf(status)}`);
+  expect(counts.hostsAlive === model.up.length, `${model.up.length} hosts are up`);
+  expect(
+    counts.domainsRunning === Number(model.isRunning),
+    `the VM ${model.isRunning ? "runs" : "does not run"}`,
+  );
+  const silent = wants.filter(({ code }) => code === "HOST_SILENT").map(({ host }) => host);
+  expect(silent.join() === (model.down ?? ""), `${model.down ?? "no host"} is down`);
+  if (model.isInDoubt) expect(status.hostName !== model.vm.owner || !isFine, "the VM is in doubt");
+  if (model.down === model.vm.owner) expect(!isFine, "the VM's host is down");
+  if (!model.hasOwner) return status;
+  expect(has("DOMAIN_CRASHED") === (model.vm.state === "crashed"), `the VM is ${model.vm.state}`);
+  expect(!has("DOMAIN_CONFLICT") && !has("DOMAIN_IN_DOUBT"), `the VM is on ${model.vm.owner}`);
+  return status;
+}
+
+export function textOf({ sentence, wants }: Status): string {
+  return [sentence, ...wants.map(({ says, remedy }) => (remedy ? `${says} (${remedy})` : says))].join(" | ");
+}

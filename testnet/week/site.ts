@@ -1,0 +1,232 @@
+/**
+ * The machines of a week: three hosts, and a backup disk that all of them can write to. One site serves many weeks,
+ * because starting daemons costs more than a week's commands. With root, each disk is a small tmpfs that can be filled.
+ */
+
+import { execFileSync, spawnSync } from "node:child_process";
+import {
+  cpSync,
+  existsSync,
+  lstatSync,
+  mkdirSync,
+  mkdtempSync,
+  readdirSync,
+  rmSync,
+  statfsSync,
+  writeFileSync,
+} from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import type { Api, ApiMethod } from "../../node/contract/api.ts";
+import { ControlClient } from "../../node/contract/client.ts";
+import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { Cluster, type Place } from "../cluster.ts";
+import { environmentOf } from "../executable.ts";
+import { argumentsOf, isRunning, killQuietly, processesOf } from "../processes.ts";
+import { removeDeadlines, removeFuse } from "../restarts/fuses.ts";
+import { until } from "../waiting.ts";
+import { HOSTS } from "./model.ts";
+import { type Output, Terminal } from "./terminal.ts";
+
+export const BACKUP_DISK = "usb";
+/** The folder of a host's own disk in which the operator has forgotten to mount the backup disk. */
+export const UNMOUNTED = "unmounted";
+
+const DISK_SIZE = "40m";
+const BALLAST = "ballast";
+const CALL_TIMEOUT_MS = 30_000;
+const CONFIG = {
+  http: { listen: "127.0.0.1:0" },
+  restart: { afterBootMs: 0 },
+  membership: { placementExchangeMs: 2000 },
+};
+
+export class Site {
+  /** Paths in commands are relative to this folder. It has a folder for each host, and one for the backup disk. */
+  folder = "";
+  readonly #within = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "w"));
+  readonly #mounts: string[] = [];
+  readonly #tokens = new Map<string, string>();
+  readonly #clients = new Map<string, Promise<ControlClient>>();
+  readonly #pages = new Map<string, string>();
+  readonly #unmountAtExit = (): void => this.#unmount();
+  readonly #removeAtExit = (): void => rmSync(this.#within, { recursive: true, force: true });
+  #cluster: Cluster | undefined;
+  #terminal: Terminal | undefined;
+
+  /** `executable` is the `bin.js` of a bundle. */
+  async start(executable: string): Promise<void> {
+    process.prependOnceListener("exit", this.#unmountAtExit);
+    const place = (name: string): Place => {
+      this.folder = join(this.#within, readdirSync(this.#within)[0]!);
+      this.#makeDisk(name);
+      return { ip: "127.0.0.1", within: [] };
+    };
+    const env = environmentOf("sources");
+    const starting = Cluster.start({
+      names: HOSTS,
+      within: this.#within,
+      build: { executable },
+      config: CONFIG,
+      env,
+      place,
+    });
+    // This handler has to come after the cluster's own one, which needs the folder.
+    process.once("exit", this.#removeAtExit);
+    this.#cluster = await starting;
+    this.#makeDisk(BACKUP_DISK);
+    this.#terminal = new Terminal({ executable, cwd: this.folder, env });
+    for (const host of HOSTS)
+      this.#tokens.set(host, (await this.call(host, "token-create", { name: "week", role: "view" })).token);
+  }
+
+  get canFill(): boolean {
+    return this.#mounts.length > 0;
+  }
+
+  path(...parts: string[]): string {
+    return join(this.folder, ...parts);
+  }
+
+  type(host: string, args: readonly string[], env?: Record<string, string>): Promise<Output> {
+    return this.#terminal!.type({ args, address: this.#cluster!.host(host).socketPath }, env);
+  }
+
+  /** Returns what the command of this name prints with `--json`. The answer of an older version may lack new fields. */
+  async call<M extends ApiMethod>(
+    host: string,
+    method: M,
+    params: Api[M]["params"],
+  ): Promise<Api[M]["result"]> {
+    const { socketPath } = this.#cluster!.host(host);
+    if (!this.#clients.has(host)) this.#clients.set(host, ControlClient.connect({ socketPath }));
+    return (await this.#clients.get(host)!).call(method, params, {
+      signal: AbortSignal.timeout(CALL_TIMEOUT_MS),
+    });
+  }
+
+  /** Returns what the host's page fetches from this route. */
+  async page<T>(host: string, route: string): Promise<T> {
+    if (!this.#pages.has(host)) this.#pages.set(host, (await this.call(host, "page-link", {})).url);
+    const answer = await fetch(new URL(`/api/v1${route}`, this.#pages.get(host)), {
+      headers: { authorization: `Bearer ${this.#tokens.get(host)}` },
+      signal: AbortSignal.timeout(CALL_TIMEOUT_MS),
+    });
+    if (!answer.ok) throw new Error(`${host} answers ${route} with ${answer.status}: ${await answer.text()}`);
+    return (await answer.json()) as T;
+  }
+
+  /** Returns the hosts on which a guest process runs. It asks the kernel, not the daemons. */
+  hostsWithGuest(): string[] {
+    const lines = processesOf(this.folder).map((pid) => argumentsOf(pid).join(" "));
+    return HOSTS.filter((host) => lines.some((line) => line.includes(this.path(host, "run/"))));
+  }
+
+  async cutPower(name: string): Promise<void> {
+    const host = this.#cluster!.host(name);
+    await host.kill9();
+    const guests = processesOf(host.runDir);
+    for (const pid of guests) killQuietly(pid);
+    await removeFuse(fuseFolder(host.dataDir));
+    await until("the end of the guests", () => (guests.some(isRunning) ? undefined : true));
+  }
+
+  /** Ends the daemon in order, then all other processes of the host. */
+  async powerOff(host: string): Promise<void> {
+    await this.#cluster!.host(host).stop();
+    await this.cutPower(host);
+  }
+
+  async powerOn(host: string): Promise<void> {
+    await this.#cluster!.host(host).start();
+    this.#pages.delete(host);
+    this.#clients.delete(host);
+  }
+
+  /** Copies the data folder while the daemon stands still, as a backup from a snapshot of the file system does. */
+  saveFolder(host: string): void {
+    const pids = this.#cluster!.host(host).pids();
+    for (const pid of pids) process.kill(pid, "SIGSTOP");
+    try {
+      rmSync(this.path(`${host}.saved`), { recursive: true, force: true });
+      copyFolder(this.path(host), this.path(`${host}.saved`));
+    } finally {
+      for (const pid of pids) process.kill(pid, "SIGCONT");
+    }
+  }
+
+  /** The host must be off. */
+  restoreFolder(host: string): void {
+    for (const entry of readdirSync(this.path(host)))
+      if (isOfDaemon(entry)) rmSync(this.path(host, entry), { recursive: true });
+    copyFolder(this.path(`${host}.saved`), this.path(host));
+  }
+
+  freeBytes(disk: string): number {
+    const { bavail, bsize } = statfsSync(this.path(disk));
+    return bavail * bsize;
+  }
+
+  fill(disk: string, leftBytes: number): void {
+    const bytes = this.freeBytes(disk) - leftBytes;
+    if (bytes > 0) execFileSync("fallocate", ["-l", String(bytes), this.path(disk, BALLAST)]);
+  }
+
+  makeRoom(disk: string): void {
+    rmSync(this.path(disk, BALLAST), { force: true });
+  }
+
+  /** Removes what a week has left beside the VM. */
+  clear(): void {
+    for (const entry of readdirSync(this.path(BACKUP_DISK)))
+      rmSync(this.path(BACKUP_DISK, entry), { recursive: true });
+    for (const host of HOSTS) {
+      this.makeRoom(host);
+      for (const path of [this.path(host, UNMOUNTED), this.path(`${host}.saved`)])
+        rmSync(path, { recursive: true, force: true });
+    }
+  }
+
+  /** Copies the daemons' logs and the transcript to a new folder, and returns its path. */
+  keepLogs(transcript: string): string {
+    const folder = mkdtempSync(join(tmpdir(), "sojourn-week-"));
+    for (const { name, logPath } of this.#cluster?.hosts ?? []) cpSync(logPath, join(folder, `${name}.log`));
+    writeFileSync(join(folder, "transcript.txt"), transcript);
+    return folder;
+  }
+
+  async stop(): Promise<void> {
+    this.#terminal?.close();
+    if (this.#cluster !== undefined) for (const host of HOSTS) await this.cutPower(host);
+    process.off("exit", this.#unmountAtExit).off("exit", this.#removeAtExit);
+    this.#unmount();
+    await this.#cluster?.stop();
+    this.#removeAtExit();
+  }
+
+  #makeDisk(name: string): void {
+    const path = this.path(name);
+    mkdirSync(path, { mode: 0o700 });
+    const { status } = spawnSync("mount", ["-t", "tmpfs", "-o", `size=${DISK_SIZE},mode=700`, "tmpfs", path]);
+    if (status === 0) this.#mounts.push(path);
+  }
+
+  #unmount(): void {
+    for (const path of this.#mounts.splice(0)) {
+      removeDeadlines(path);
+      spawnSync("umount", ["--lazy", path]);
+    }
+  }
+}
+
+function isOfDaemon(entry: string): boolean {
+  return entry !== BALLAST && entry !== UNMOUNTED;
+}
+
+function copyFolder(from: string, to: string): void {
+  mkdirSync(to, { recursive: true, mode: 0o700 });
+  const entries = readdirSync(from).filter(
+    (entry) => isOfDaemon(entry) && !lstatSync(join(from, entry)).isSocket(),
+  );
+  execFileSync("cp", ["-a", "--sparse=always", ...entries, to], { cwd: from });
+}
