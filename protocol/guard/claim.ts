@@ -36,7 +36,7 @@ export type Claim = {
    * election began, or else the one in which the guard began.
    */
   readonly since: Generation;
-  /** `off`: the domain was shut down, and is not restarted. `ended`: the guard is over. */
+  /** `off`: no host takes over, because the domain was shut down or its failover is paused. `ended`: the guard is over. */
   readonly wish: "on" | "off" | "ended";
 };
 

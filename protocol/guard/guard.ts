@@ -11,7 +11,18 @@ import type { HostId } from "../messages.ts";
 import type { Generation } from "../units.ts";
 import { type Claim, compareGuards, type Guard, partiesOf, TIMES, type Times, timesOf } from "./claim.ts";
 import { counted, goOn, watch } from "./election.ts";
-import { ask, begun, ending, follow, granted, isConfirmed, isHolder, isPresent, renew } from "./owner.ts";
+import {
+  ask,
+  begun,
+  ending,
+  follow,
+  granted,
+  isConfirmed,
+  isHolder,
+  isPresent,
+  pausing,
+  renew,
+} from "./owner.ts";
 import {
   type Answer,
   type Election,
@@ -55,6 +66,8 @@ export function start(
     record,
     startedAtMs: nowMs,
     leaseFromMs: undefined,
+    isDisarmed: false,
+    pausedAtMs: undefined,
     grants: {},
     askedAtMs: undefined,
     refusedFor: 0,
@@ -89,9 +102,10 @@ export function step(state: GuardState, event: GuardEvent, moment: Moment): Step
 
 function tick(before: Guarded, moment: Moment): Step {
   const { nowMs, facts } = moment;
-  const state = follow(before, facts);
-  if (!isHolder(state, facts)) return isActive(state) ? watch(state, moment) : idle(state);
-  if (!facts.isFit) return idle(state);
+  const followed = follow(before, facts);
+  if (!isHolder(followed, facts)) return isActive(followed) ? watch(followed, moment) : idle(followed);
+  if (!facts.isFit) return idle(followed);
+  const state = pausing(followed, moment);
   const renewed = renew(state, nowMs);
   if (renewed.sends.length > 0 || nowMs < state.quietUntilMs) return renewed;
   if (state.refusedFor > 0) return goOn(state, moment);
@@ -182,9 +196,10 @@ export function nextGuardOf({ record }: GuardState, born: Generation): Pick<Guar
 
 /** Returns this process's latest lease, which may have expired; undefined if it never had one. */
 export function leaseOf(state: GuardState): Lease | undefined {
-  if (!isGuarded(state) || state.leaseFromMs === undefined) return undefined;
+  const fromMs = Math.max(state.leaseFromMs ?? -Infinity, state.pausedAtMs ?? -Infinity);
+  if (!isGuarded(state) || fromMs === -Infinity) return undefined;
   const { suspendMs, endMs } = timesIn(state);
-  return { suspendAtMs: state.leaseFromMs + suspendMs, endAtMs: state.leaseFromMs + endMs };
+  return { suspendAtMs: fromMs + suspendMs, endAtMs: fromMs + endMs };
 }
 
 /** Returns the election that this host has won, if it has its lease and has yet to adopt the domain; else undefined. */

@@ -34,7 +34,8 @@ export function follow(state: Guarded, facts: Facts): Guarded {
   if (!inherits && !(isHolder(state, facts) && journal.generation >= claim.generation)) return state;
   const { heir: _heir, ...rest } = claim;
   const heir = claim.wish === "ended" ? undefined : facts.movingTo;
-  const wish = claim.wish === "ended" ? claim.wish : wishOf(facts);
+  const wish =
+    claim.wish === "ended" || (claim.wish === "off" && !mayArm(state)) ? claim.wish : wishOf(facts);
   const { copies } = facts;
   const isSame = heir === claim.heir && wish === claim.wish && copies.join() === claim.copies.join();
   if (isSame && journal.generation === claim.generation) return state;
@@ -49,8 +50,21 @@ export function follow(state: Guarded, facts: Facts): Guarded {
   return withClaim(state, { ...record, claim: heir === undefined ? next : { ...next, heir } });
 }
 
-function wishOf({ isStopped }: Facts): Claim["wish"] {
-  return isStopped ? "off" : "on";
+function wishOf({ isStopped, wantsPause }: Facts): Claim["wish"] {
+  return isStopped || wantsPause ? "off" : "on";
+}
+
+/**
+ * Whether the wish may change from `off` to `on`. The voters must be bound for longer than the last lease that this host
+ * gave itself, also if an earlier process of the daemon gave it.
+ */
+function mayArm({ leaseFromMs, pausedAtMs = -Infinity }: Guarded): boolean {
+  return leaseFromMs !== undefined && leaseFromMs >= pausedAtMs;
+}
+
+/** Renews the lease without the voters while the failover is paused. */
+export function pausing(state: Guarded, { nowMs, facts }: Moment): Guarded {
+  return facts.wantsPause && state.isDisarmed ? { ...state, pausedAtMs: nowMs } : state;
 }
 
 /** Asks for a lease once per `renewMs`. All domains ask at the same instants, so that their requests share a message. */
@@ -84,7 +98,8 @@ export function granted(
   const newestFirst = claim.guard.voters.flatMap((voter) => grants[voter] ?? []).toSorted((a, b) => b - a);
   const fromMs = newestFirst[majorityOf(claim.guard) - 1];
   if (fromMs === undefined) return { ...state, grants };
-  const leased = { ...state, grants, leaseFromMs: Math.max(state.leaseFromMs ?? fromMs, fromMs) };
+  const isDisarmed = claim.wish === "off" && claim.owner === state.self;
+  const leased = { ...state, grants, isDisarmed, leaseFromMs: Math.max(state.leaseFromMs ?? fromMs, fromMs) };
   if (claim.wish !== "ended" || !isHolder(state, moment.facts)) return leased;
   if (next !== undefined) return begun(state, { ...claim, guard: next }, moment);
   return { ...leased, record: { ...state.record, isReleased: true } };

@@ -64,6 +64,13 @@ export type GuardState = {
   readonly boundUntilMs: number;
   /** The start of this host's lease: when it sent the last lease request that a majority has granted. */
   readonly leaseFromMs: number | undefined;
+  /**
+   * A majority has granted a claim of this host with the wish `off`, and this host has made no other wish since. So no
+   * host can be elected.
+   */
+  readonly isDisarmed: boolean;
+  /** When this host last renewed its lease by itself, during a pause of the failover (GUARD.md §23.11). */
+  readonly pausedAtMs: number | undefined;
   /** For each host that has granted a lease for the present claim: when we sent the newest request that it granted. */
   readonly grants: Readonly<Record<HostId, number>>;
   /** When this host last asked for a lease with the present claim. */
@@ -86,6 +93,8 @@ export type Facts = {
   readonly journal: { readonly owner: HostId; readonly generation: Generation } | undefined;
   /** The domain was shut down on purpose. */
   readonly isStopped: boolean;
+  /** So many voters are shutting down that no majority is left. The guest is to run on, and no host is to take over. */
+  readonly wantsPause: boolean;
   /** The hosts on which this host keeps a fresh copy of the domain, in the order in which they should take over. */
   readonly copies: readonly HostId[];
   /** The destination of a migration from here, from just before the guest is frozen until the migration is over. */
@@ -123,7 +132,10 @@ export function timesIn({ record, times }: Guarded): Times {
 
 /** Stores a record with a new claim. Forgets the lease grants and the poll or election that belonged to the old claim. */
 export function withClaim(state: GuardState, record: GuardRecord): Guarded {
-  return { ...state, record, grants: {}, askedAtMs: undefined, refusedFor: 0, round: undefined };
+  const { owner, wish, guard } = record.claim;
+  const isSameGuard = state.record !== undefined && compareGuards(guard, state.record.claim.guard) === 0;
+  const isDisarmed = state.isDisarmed && isSameGuard && owner === state.self && wish === "off";
+  return { ...state, record, isDisarmed, grants: {}, askedAtMs: undefined, refusedFor: 0, round: undefined };
 }
 
 /** Keeps another host's claim if it is newer than the one that this host has. */
@@ -144,5 +156,6 @@ export function learn(state: GuardState, claim: Claim, { nowMs, facts: { invited
     // The owner of a new guard takes its first lease without a grant, so wait as if this host had granted it.
     boundUntilMs: nowMs + timesOf(claim.guard, times).promiseMs,
     leaseFromMs: undefined,
+    pausedAtMs: undefined,
   };
 }

@@ -3,7 +3,7 @@
  * host the operator runs the command.
  */
 
-import { afterAll, beforeAll, expect, test } from "vitest";
+import { afterAll, beforeAll, expect, onTestFinished, test } from "vitest";
 import type { RecoverReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
@@ -63,3 +63,29 @@ test("recover --adopt is refused on a host with an older copy, and names the hos
     wants: [{ says: expect.stringMatching(/^beta was revoked; web was there/) }, { host: "gamma" }],
   });
 }, 240_000);
+
+test("recover --adopt compares the recovery points of two replicas of one generation", async () => {
+  const three = await Cluster.start({ names: ["alpha", "beta", "gamma"] });
+  onTestFinished(() => three.stop());
+  const [alpha, beta, gamma] = three.hosts as [ClusterHost, ClusterHost, ClusterHost];
+  await createDomain(alpha, "web", { fillBytes: 2 ** 20 });
+  const replicateTo = async (host: string): Promise<string> => {
+    await alpha.call("protect", { domain: "web", host, everyMs: 3_600_000 });
+    return until(`a point on ${host}`, async () => {
+      const { protection } = await alpha.call("show", { domain: "web" });
+      return protection?.find(({ hostName }) => hostName === host)?.point?.name;
+    });
+  };
+  const [older, newer] = [await replicateTo("beta"), await replicateTo("gamma")];
+  await alpha.kill9();
+  for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
+
+  const word = ["recover", "web", "--adopt", "--reason", "alpha burnt down"];
+  const { code, stderr } = await sojourn(beta, ...word);
+  expect(code).toBe(2);
+  expect(stderr).toMatch(
+    new RegExp(`gamma has .* point ${newer} .* point ${older} .* adopt the domain on gamma`),
+  );
+  await sojournJson(gamma, ...word);
+  await expectUnharmed(gamma, "web");
+});

@@ -132,9 +132,9 @@ function atWatcher({ self, membership }: Parts, look: WatcherLook, { row, claim,
   const silent = `${owner} has asked for no lease for ${roughly(silentMs / 1000)}`;
   const obstacle =
     successors.includes(self) && copy !== undefined && "obstacle" in copy ? copy.obstacle : undefined;
-  const next = successors.find((host) =>
-    host === self ? obstacle === undefined : membership.statusOf(host) === "alive",
-  );
+  const mayWin = (host: string): boolean =>
+    host === self ? obstacle === undefined : membership.statusOf(host) === "alive";
+  const next = (copy !== undefined && "obstacle" in copy && copy.yieldsTo) || successors.find(mayWin);
   // An election takes a few seconds. If the owner has been silent much longer, the election is blocked.
   if (next !== undefined && (freeInMs > 0 || silentMs < 60_000 * claim.guard.patience)) {
     const when = freeInMs > 0 ? `in about ${roughly(freeInMs / 1000)}` : "now";

@@ -1,6 +1,13 @@
 /** Makes the answers of the HTTP interface that differ from the results of the control API. */
 
-import type { DomainDetail, DomainRow, HostDetail, MemberRow, SeenDomain } from "../../contract/api.ts";
+import type {
+  DomainDetail,
+  DomainRow,
+  HostDetail,
+  MemberRow,
+  ReplicaSummary,
+  SeenDomain,
+} from "../../contract/api.ts";
 
 export function seenDomain({ config: _, vbdFiles, ...rest }: DomainDetail): SeenDomain {
   if (vbdFiles === undefined) return rest;
@@ -28,10 +35,15 @@ export function hostDetail(member: MemberRow, domains: readonly DomainRow[]): Ho
   };
 }
 
-function lossOf({ id, name, state, replicas }: DomainRow, hostName: string): HostDetail["ifItDied"][number] {
+function lossOf(row: DomainRow, hostName: string): HostDetail["ifItDied"][number] {
+  const { id, name, state, replicas, protection = [] } = row;
+  const ageOf = (replica: ReplicaSummary): number =>
+    protection.find((copy) => copy.hostName === replica.hostName)?.point?.ageSeconds ??
+    replica.ageSeconds ??
+    0;
   const [newest] = replicas
     .filter((replica) => replica.hostName !== hostName)
-    .toSorted((a, b) => b.generation - a.generation);
+    .toSorted((a, b) => b.generation - a.generation || ageOf(a) - ageOf(b));
   const lost = { domain: id, name, state };
   if (newest === undefined) return lost;
   const { generation, dirtyBlocks, ageSeconds } = newest;

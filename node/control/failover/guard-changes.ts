@@ -116,7 +116,7 @@ function refuseUnsettled(
     });
   if (!mayChange(state, { journal: record, movingTo }))
     throw new NodeError("DOMAIN_GUARDED", { ...facts, reason: "it is being handed over" });
-  if (!feed.hasLease(record.id, TIMES.renewMs))
+  if (domain.isPaused || !feed.hasLease(record.id, TIMES.renewMs))
     throw unanswered(record, "this host reaches no majority of its voters");
 }
 

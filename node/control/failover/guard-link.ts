@@ -49,6 +49,7 @@ const Question = z.discriminatedUnion("ask", [
   }),
   z.strictObject({ ask: z.literal("leased"), domain: IdText }),
   z.strictObject({ ask: z.literal("outlook"), domain: IdText }),
+  z.strictObject({ ask: z.literal("farewell") }),
 ]);
 
 /** `obstacle`: why the host could not run the domain under a lease. `freeMemoryBytes` is absent if the host sets no limit. */
@@ -79,6 +80,8 @@ export type GuardAnswers = {
   /** Resolves when this host, the destination of the domain's migration, has got a lease and passed it to its fuse. */
   leased(domain: string): Promise<void>;
   outlook(domain: string): Promise<Outlook>;
+  /** `peer` shuts down. Resolves when this host's guests can run on without its vote. */
+  farewell(peer: string): Promise<void>;
 };
 
 export function answerGuards(network: Pick<Network, "handle">, answers: GuardAnswers): Promise<void> {
@@ -99,6 +102,8 @@ export function answerGuards(network: Pick<Network, "handle">, answers: GuardAns
         return answers.leased(question.domain);
       case "outlook":
         return answers.outlook(question.domain);
+      case "farewell":
+        return answers.farewell(peer);
     }
   });
 }
@@ -150,6 +155,11 @@ export class GuardLink {
 
   async outlook(host: string, domain: string, timeoutMs: number): Promise<Outlook> {
     return Outlook.parse(await this.#ask(host, { ask: "outlook", domain }, timeoutMs));
+  }
+
+  /** Rejects if the host runs an earlier version, which refuses this question. */
+  async farewell(host: string, timeoutMs: number): Promise<void> {
+    await this.#ask(host, { ask: "farewell" }, timeoutMs);
   }
 
   #flush(host: string): void {

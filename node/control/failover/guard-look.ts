@@ -19,6 +19,8 @@ export type HolderLook = {
   leaseMs: number;
   /** The guest is suspended because it has no lease. */
   isHeld: boolean;
+  /** The guest runs without its voters, which have shut down. */
+  isPaused: boolean;
   /** This host was elected, and has not adopted the domain yet. */
   isElected: boolean;
   /** The domain has been booted too often to be booted again now. */
@@ -82,6 +84,7 @@ export function lookAt(
     problem,
     isExhausted,
     isHeld: fuse?.isHeld === true,
+    isPaused: domain.isPaused,
     givesWayTo: givesWayTo({ restarts, upkeep }, domain),
     fastClocks: claim.guard.voters
       .map((host) => ({ host, rate: link.clocks.of(host) }))

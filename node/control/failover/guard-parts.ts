@@ -1,5 +1,6 @@
 /** The parts of a running daemon that the guard uses. */
 
+import type { Published } from "../../../protocol/guard/trust.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
 import type { LeaseSide } from "../../ipc/lease-side.ts";
@@ -9,8 +10,11 @@ import type { Log } from "../../system/log.ts";
 import { uptimeMs } from "../../system/uptime.ts";
 import type { ClusterView } from "../cluster-view.ts";
 import type { Links } from "../peers/links.ts";
+import { type PointsParts, pointsAsker } from "../recovery/copies.ts";
+import { RecoveryAsker } from "../recovery/questions.ts";
+import { PublishedOwners } from "./published-owners.ts";
 
-export type GuardParts = {
+export type GuardParts = PointsParts & {
   self: string;
   metadata: Metadata;
   links: Pick<Links, "connect" | "revive" | "watch">;
@@ -20,13 +24,17 @@ export type GuardParts = {
   nowMs(): number;
   /** This host takes over no domain until it has been up for so long. */
   afterBootMs: number;
-  data(): Pick<DataSide, "domains" | "migrations" | "recovery">;
+  data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
   leases(): LeaseSide;
   nameOf(host: string): string;
+  /** Asks another host for the generation of its complete copy of the domain; undefined if it has none. */
+  replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
   /** The other members that are alive. */
   living(): readonly string[];
   /** Returns the hosts that announce to the cluster that they own the domain. */
   claimants(domain: string): readonly { host: string; generation: number }[];
+  /** Returns the domain's host by the cluster's placement records; undefined if no host has published the domain. */
+  published(domain: string): Published | undefined;
   /** Throws if another host has adopted the domain. */
   mayRun(domain: string): Promise<unknown>;
 };
@@ -45,6 +53,7 @@ export function guardParts(
   }: Pick<ClusterView, "links" | "peers" | "placements" | "membership">,
   { identity: { hostId: self, privateKey }, hostName, ...parts }: LocalParts,
 ): GuardParts {
+  const owners = new PublishedOwners(placements, uptimeMs);
   return {
     ...parts,
     self,
@@ -52,6 +61,10 @@ export function guardParts(
     sign: hostSigner(privateKey),
     nowMs: uptimeMs,
     nameOf: (host) => (host === self ? hostName : peers.nameOf(host)),
+    pointsOf: pointsAsker({ self, links, data: parts.data }),
+    replicaOn: async (host, domain, signal) =>
+      (await new RecoveryAsker(links).custody(host, domain, signal)).testimony.replica,
+    published: (domain) => owners.of(domain),
     living: () => membership.active().filter((host) => host !== self),
     claimants: (domain) => {
       const view = placements.view(domain);

@@ -1,7 +1,7 @@
 /** Drives the state machine of one guarded domain: gives it facts and time, syncs its record, and sends its requests. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { partiesOf } from "../../../protocol/guard/claim.ts";
+import { type Claim, compareGuards, isMajority } from "../../../protocol/guard/claim.ts";
 import { isOwnerSilent } from "../../../protocol/guard/election.ts";
 import { type GuardEvent, isActive, isGuarded, step } from "../../../protocol/guard/guard.ts";
 import { isHolder } from "../../../protocol/guard/owner.ts";
@@ -13,6 +13,13 @@ import {
   type Send,
   timesIn,
 } from "../../../protocol/guard/state.ts";
+import {
+  isUnguardedOwner,
+  isVouchedFor,
+  type Knowledge,
+  mayBeginGuard,
+  mayTell,
+} from "../../../protocol/guard/trust.ts";
 import type { Invitation } from "../../../storage/metadata/guard-repository.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { GuardLink } from "./guard-link.ts";
@@ -32,6 +39,8 @@ export type GuardedDomainParts = GuardParts & {
 /** Facts from the journal are cached only this long, because changes of schedules and migrations are not reported. */
 const FACTS_VALID_MS = 1_000;
 const CHECK_EVERY_MS = 50;
+/** A voter that shuts down waits this long at most for the owner's answer, and grants leases until then. */
+export const FAREWELL_MS = 4_000;
 
 export class GuardedDomain {
   readonly id: string;
@@ -39,6 +48,11 @@ export class GuardedDomain {
   readonly #turns = new Turns();
   /** For each host: when it last granted this host's request for a lease. */
   readonly #grantedAtMs = new Map<string, number>();
+  /** For each voter that has announced its shutdown: when it did. */
+  readonly #farewellAtMs = new Map<string, number>();
+  #wantsPause = false;
+  /** The hosts that have told this owner of a guard that it does not know. */
+  #vouchers: { guard: Claim["guard"]; hosts: Set<string> } | undefined;
   #state: GuardState;
   #read: JournalFacts | undefined;
   #readAtMs = -Infinity;
@@ -75,6 +89,11 @@ export class GuardedDomain {
     return this.#state.record?.claim.heir === this.#parts.self;
   }
 
+  /** The guest runs without its voters, because they have shut down. No host would take over (GUARD.md §23.11). */
+  get isPaused(): boolean {
+    return this.#wantsPause && this.#state.isDisarmed;
+  }
+
   /** The journal still gives the domain to this host, but another host has got it by an election or an adoption. */
   get isDeposed(): boolean {
     const { self } = this.#parts;
@@ -87,6 +106,27 @@ export class GuardedDomain {
   silenceOf(host: string): { ms: number; hasGranted: boolean } {
     const atMs = this.#grantedAtMs.get(host);
     return { ms: this.#parts.nowMs() - (atMs ?? this.#state.startedAtMs), hasGranted: atMs !== undefined };
+  }
+
+  /**
+   * Notes that a voter shuts down. If no majority is left without it, pauses the failover, and resolves when the voters
+   * have agreed to that.
+   */
+  async farewell(voter: string): Promise<void> {
+    if (!this.isHolder || this.#state.record?.claim.guard.voters.includes(voter) !== true) return;
+    this.#farewellAtMs.set(voter, this.#parts.nowMs());
+    if (this.#hasMajority()) return;
+    this.#wantsPause = true;
+    await this.act();
+    await this.askNow();
+    await this.until(() => this.isPaused, FAREWELL_MS);
+  }
+
+  /** Whether `host` may invite this host to vote in a new guard. */
+  async mayInvite(host: string): Promise<boolean> {
+    return this.#turns.run(async () =>
+      mayBeginGuard(this.#state, host, this.#knowledge(await this.#facts())),
+    );
   }
 
   /** Tells the state machine that time has passed. A voter skips this as long as the owner keeps asking for leases. */
@@ -155,7 +195,7 @@ export class GuardedDomain {
     const { metadata, nowMs, log, leased } = this.#parts;
     if (this.#isStopped) return undefined;
     const facts = await this.#facts();
-    if (event.type === "asked" && !this.#maySpeak(event.from, facts)) return undefined;
+    if (event.type === "asked" && !this.#mayTell(event.from, event.request.claim, facts)) return undefined;
     const before = this.#state;
     const { state, sends, answer } = step(before, event, { nowMs: nowMs(), chance: Math.random(), facts });
     if (state.record !== undefined && state.record !== before.record) {
@@ -175,19 +215,51 @@ export class GuardedDomain {
     }
     const wasDeposed = this.isDeposed;
     this.#state = state;
-    if (state.leaseFromMs !== before.leaseFromMs || this.isDeposed !== wasDeposed) leased();
+    if (
+      state.leaseFromMs !== before.leaseFromMs ||
+      state.pausedAtMs !== before.pausedAtMs ||
+      this.isDeposed !== wasDeposed
+    )
+      leased();
     for (const send of sends) void this.#send(send);
     return answer;
   }
 
   /**
-   * Whether this host answers requests from `host`. It ignores hosts that have no part in the guard. If it has missed that
-   * a host joined the guard, it learns that from the answers to its own polls.
+   * Whether this host answers the request. If it has missed that a host joined the guard, it learns that from the answers
+   * to its own polls.
    */
-  #maySpeak(host: string, { journal }: Facts): boolean {
-    const claim = this.#state.record?.claim;
-    if (claim === undefined || claim.wish === "ended" || host === this.#parts.self) return true;
-    return partiesOf(claim).includes(host) || host === this.invitation?.by || host === journal?.owner;
+  #mayTell(from: string, claim: Claim, facts: Facts): boolean {
+    const [state, knows] = [this.#state, this.#knowledge(facts)];
+    if (mayTell(state, { from, claim }, knows)) return true;
+    if (!isUnguardedOwner(state, facts) || !claim.guard.voters.includes(from)) return false;
+    const { guard } = claim;
+    const known = this.#vouchers?.guard;
+    if (
+      known === undefined ||
+      compareGuards(known, guard) !== 0 ||
+      known.voters.join() !== guard.voters.join()
+    )
+      this.#vouchers = { guard, hosts: new Set() };
+    return isVouchedFor(state, { claim, hosts: [...this.#vouchers!.hosts.add(from)] }, knows);
+  }
+
+  #knowledge({ journal, copies }: Facts): Knowledge {
+    const { nowMs, published } = this.#parts;
+    return { journal, copies, nowMs: nowMs(), published: published(this.id), invitation: this.invitation };
+  }
+
+  /** Whether a majority of the voters grants leases, without those that have announced their shutdown. */
+  #hasMajority(): boolean {
+    const state = this.#state;
+    if (!isGuarded(state)) return true;
+    const { guard } = state.record.claim;
+    const staying = guard.voters.filter((voter) => {
+      const grantedAtMs = this.#grantedAtMs.get(voter) ?? -Infinity;
+      const isLeaving = grantedAtMs < (this.#farewellAtMs.get(voter) ?? -Infinity) + 2 * FAREWELL_MS;
+      return !isLeaving && this.#parts.nowMs() - grantedAtMs < 3 * timesIn(state).renewMs;
+    });
+    return isMajority(guard, staying);
   }
 
   async #facts(): Promise<Facts> {
@@ -198,6 +270,7 @@ export class GuardedDomain {
     }
     const { record: _record, pointsOf: _pointsOf, leavingFor, ...read } = this.#read;
     const state = this.#state;
+    if (!this.isHolder || this.#hasMajority()) this.#wantsPause = false;
     const isNamed = leavingFor === this.lendingTo || leavingFor === state.record?.claim.heir;
     const isNeeded = isGuarded(state) && this.isActive && !this.isHolder && isOwnerSilent(state, nowMs());
     const copy = isNeeded ? copies.lately(this.id, state.record.claim) : undefined;
@@ -205,6 +278,7 @@ export class GuardedDomain {
       ...read,
       movingTo: isNamed ? leavingFor : undefined,
       isFit: isFit(this),
+      wantsPause: this.#wantsPause,
       invited: this.invitation?.guard,
       copy: copy !== undefined && "generation" in copy ? copy.generation : undefined,
     };

@@ -3,6 +3,7 @@
  * has no such part, it sends nothing, writes nothing and has no timer.
  */
 
+import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import { isMajority, partiesOf, TIMES } from "../../../protocol/guard/claim.ts";
 import { mayTakeOver } from "../../../protocol/guard/election.ts";
@@ -29,9 +30,10 @@ import { answerGuards, type Fitness, GuardLink, type Outlook } from "./guard-lin
 import { type GuardLook, lookAt } from "./guard-look.ts";
 import type { GuardParts } from "./guard-parts.ts";
 import { GuardUpkeep } from "./guard-upkeep.ts";
-import { GuardedDomain } from "./guarded-domain.ts";
+import { FAREWELL_MS, GuardedDomain } from "./guarded-domain.ts";
 import { LeaseFeed } from "./lease-feed.ts";
 import { adopterOf, OwnCopies } from "./own-copies.ts";
+import { OBJECTION_MS } from "./published-owners.ts";
 import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
 
 const TICK_MS = 500;
@@ -40,6 +42,7 @@ const TICK_MAX_MS = 2_000;
 /** How long a command waits for the voters. */
 const ANSWER_WITHIN_MS = 8_000;
 const OUTLOOK_WITHIN_MS = 3_000;
+const INVITER_CHECK_MS = 250;
 /** Most domains for which this host stores a guard's record at the request of other members. */
 const DOMAINS_MAX = 50_000;
 
@@ -89,6 +92,7 @@ export class Guards {
       fitness: (domain) => copies.fitness(domain),
       leased: (domain) => this.#leased(domain),
       outlook: (domain) => this.#outlook(domain),
+      farewell: async (peer) => void (await Promise.all(this.#active.map((domain) => domain.farewell(peer)))),
     });
   }
 
@@ -99,6 +103,7 @@ export class Guards {
   }
 
   async stop(): Promise<void> {
+    if (this.#isRunning) await this.#sayFarewell();
     this.#isRunning = false;
     clearTimeout(this.#timer);
     const all = [...this.#domains.values()];
@@ -179,7 +184,9 @@ export class Guards {
     if (!domain?.isHolder) return true;
     this.#parts.restarts.reset(id);
     await domain.act();
-    return domain.until(() => isGuarded(domain.state) && isConfirmed(domain.state), ANSWER_WITHIN_MS);
+    const isHeard = (): boolean =>
+      isGuarded(domain.state) && (isConfirmed(domain.state) || domain.state.isDisarmed);
+    return domain.until(isHeard, ANSWER_WITHIN_MS);
   }
 
   /** Resolves when the destination of the domain's migration has a lease of its own. */
@@ -287,6 +294,17 @@ export class Guards {
     );
   }
 
+  /** Tells the owners for which this host votes that it shuts down, so that their guests are not suspended for that. */
+  async #sayFarewell(): Promise<void> {
+    const { self, link, living } = this.#parts;
+    const claims = this.#active.flatMap(({ state }) => state.record?.claim ?? []);
+    const owners = new Set(
+      claims.filter(({ guard }) => guard.voters.includes(self)).map(({ owner }) => owner),
+    );
+    const reached = living().filter((host) => owners.has(host));
+    await Promise.allSettled(reached.map((host) => link.farewell(host, FAREWELL_MS)));
+  }
+
   /**
    * Renews the lease before this daemon stops, so that the next one has as long as possible to start. Waits only briefly.
    */
@@ -379,14 +397,21 @@ export class Guards {
   }
 
   async #invited(by: string, id: string, guard: GuardName): Promise<void> {
-    const { metadata, self, claimants, nameOf } = this.#parts;
+    const { metadata, self, claimants, nameOf, nowMs } = this.#parts;
     const record = await metadata.domains.get(id);
     const [claimant] = claimants(id);
-    const isOwn = record?.owner === self && record.generation >= guard.born;
+    const isOwn = record?.owner === self;
     const isOthers = claimant !== undefined && claimant.host !== by && claimant.generation >= guard.born;
     if (isOwn || isOthers)
       throw new Error(`it knows that ${nameOf(isOwn ? self : claimant!.host)} has the domain`);
     const [domain, invitation] = [this.#of(id), { domain: id, guard, by }];
+    // The domain may have come to the inviting host a moment ago.
+    const endMs = nowMs() + OBJECTION_MS + OUTLOOK_WITHIN_MS;
+    while (!(await domain.mayInvite(by))) {
+      if (!this.#isRunning || nowMs() >= endMs)
+        throw new Error(`it is not certain that ${nameOf(by)} has the domain`);
+      await pause(INVITER_CHECK_MS);
+    }
     await metadata.guards.invite(invitation);
     domain.invitation = invitation;
   }

@@ -15,6 +15,8 @@ export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
 
 /** A host whose copy is more than this many points behind the newest copy comes last in the order of takeover. */
 const MISSED_MAX = 3;
+/** Intervals up to this length count as equally short, so a host without older points is preferred among them. */
+const SHORT_INTERVAL_MS = 60_000;
 
 export async function readFacts({ metadata, self }: GuardParts, domain: string): Promise<JournalFacts> {
   // Read the migrations first: if one ends between the two reads, the domain's record already shows its result.
@@ -46,9 +48,10 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
 }
 
 /**
- * Sorts the hosts with a copy in the order in which they take over. Hosts in `archives` keep older points, which a takeover
- * may destroy, so they come late. The order ignores which host has the newest point, because every change of the order
- * costs a synced write on all voters.
+ * Sorts the hosts with a copy in the order in which they take over: the shortest interval first. Hosts in `archives` keep
+ * older points, which a takeover may destroy, so they come after others that lose about as few writes. The order ignores
+ * which host has the newest point, because every change of the order costs a synced write on all voters. `OwnCopies`
+ * compares the points when the owner is lost.
  */
 export function bestFirst(protections: readonly ProtectionRecord[], archives: readonly string[]): string[] {
   const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));
@@ -58,12 +61,13 @@ export function bestFirst(protections: readonly ProtectionRecord[], archives: re
       {
         host,
         everyMs,
+        lossMs: Math.max(everyMs, SHORT_INTERVAL_MS),
         keeps: Number(archives.includes(host)),
         late: newestMs - (point?.atMs ?? 0) > MISSED_MAX * everyMs ? 1 : 0,
       },
     ];
   });
   return ranked
-    .toSorted((a, b) => a.late - b.late || a.keeps - b.keeps || a.everyMs - b.everyMs)
+    .toSorted((a, b) => a.late - b.late || a.lossMs - b.lossMs || a.keeps - b.keeps || a.everyMs - b.everyMs)
     .map(({ host }) => host);
 }

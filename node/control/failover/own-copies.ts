@@ -1,15 +1,19 @@
 /** Finds out whether this host could start a domain whose owner is silent. A voter's answers never wait for that. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Claim } from "../../../protocol/guard/claim.ts";
+import { type Claim, timesOf } from "../../../protocol/guard/claim.ts";
 import { adoptionOf } from "../../../protocol/recovery.ts";
 import type { Guardable } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";
+import { type Copy, compareCopies, datedCopy } from "../recovery/copies.ts";
 import type { Fitness, GuardLink } from "./guard-link.ts";
 import type { GuardParts } from "./guard-parts.ts";
 
-/** The generation of the state that this host would start, or why it would start none. */
-export type OwnCopy = { generation: number } | { obstacle: string };
+/**
+ * The generation of the state that this host would start, or why it would start none. `yieldsTo`: the host that takes over
+ * instead.
+ */
+export type OwnCopy = { generation: number } | { obstacle: string; yieldsTo?: string };
 
 type OwnCopiesParts = GuardParts & {
   link: Pick<GuardLink, "outlook">;
@@ -17,14 +21,22 @@ type OwnCopiesParts = GuardParts & {
 };
 
 const OWNER_WITHIN_MS = 1_500;
+const OTHER_WITHIN_MS = 2_000;
 const LOOK_EVERY_MS = 2_000;
 /** A check of the copy is valid for this long. A data process that takes longer to answer could not start the domain. */
 const VALID_MS = 10_000;
+/**
+ * A host lets another one take over if that one's recovery point is newer by more than this. Smaller differences are
+ * normal between two replicas, and would make it a matter of chance which host takes over.
+ */
+export const NEWER_BY_MS = 30_000;
 
 export class OwnCopies {
   readonly #parts: OwnCopiesParts;
   readonly #found = new Map<string, { copy: OwnCopy; atMs: number }>();
   readonly #looking = new Set<string>();
+  /** Since when, and in which term, this host has left each domain to a host with a newer replica. */
+  readonly #yielding = new Map<string, { term: number; sinceMs: number; atMs: number }>();
 
   constructor(parts: OwnCopiesParts) {
     this.#parts = parts;
@@ -96,8 +108,46 @@ export class OwnCopies {
     if (fitness.obstacle !== undefined) return { obstacle: fitness.obstacle };
     // Check the free memory only for a boot: a guest that exists on this host has its memory already.
     const lack = mine.guest === "none" ? lackOfMemory(fitness, found.description) : undefined;
-    return lack === undefined ? { generation } : { obstacle: `it ${lack}` };
+    if (lack !== undefined) return { obstacle: `it ${lack}` };
+    if (adoption.from !== "replica") return { generation };
+    const own = await datedCopy(this.#parts, domain, { host: mine.host, generation });
+    if (own === undefined) return { obstacle: "another program has changed its copy" };
+    const better = await this.#betterHost(domain, claim, own);
+    if (better === undefined) return { generation };
+    return { obstacle: `${nameOf(better)} has a newer recovery point`, yieldsTo: better };
   }
+
+  /**
+   * Returns a host that would take over from a much newer recovery point than `own`. This host yields to such a host for
+   * twice as long as a voter's promise lasts. If no election has taken place by then, that host cannot win one.
+   */
+  async #betterHost(domain: string, claim: Claim, own: Copy): Promise<string | undefined> {
+    const { link, living, nowMs, replicaOn } = this.#parts;
+    const isBetter = async (host: string): Promise<boolean> => {
+      const signal = AbortSignal.timeout(OTHER_WITHIN_MS);
+      const generation = await replicaOn(host, domain, signal).catch(() => undefined);
+      const copy =
+        generation === undefined ? undefined : await datedCopy(this.#parts, domain, { host, generation });
+      if (copy === undefined || !isMuchNewer(copy, own)) return false;
+      // That host makes the same check, but never asks back: each question goes to a newer replica.
+      return (await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined))?.mayTakeOver === true;
+    };
+    const others = claim.copies.filter((host) => host !== own.host && living().includes(host));
+    const better = others[(await Promise.all(others.map(isBetter))).indexOf(true)];
+    if (better === undefined) return undefined;
+    const before = this.#yielding.get(domain);
+    const isSameLoss = before?.term === claim.term && nowMs() - before.atMs < VALID_MS;
+    const sinceMs = isSameLoss ? before.sinceMs : nowMs();
+    this.#yielding.set(domain, { term: claim.term, sinceMs, atMs: nowMs() });
+    return nowMs() - sinceMs < 2 * timesOf(claim.guard).promiseMs ? better : undefined;
+  }
+}
+
+/** Whether `other` is newer than `own`, and not only by NEWER_BY_MS or less. */
+function isMuchNewer(other: Copy, own: Copy): boolean {
+  const { point } = other;
+  const earlier = typeof point === "object" ? { point: { ...point, atMs: point.atMs - NEWER_BY_MS } } : {};
+  return compareCopies({ ...other, ...earlier }, own) > 0;
 }
 
 /** Returns the words that follow a host's name if it has too little memory to boot the domain; undefined if it has enough. */

@@ -7,7 +7,14 @@ import { setTimeout as pause } from "node:timers/promises";
 import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
-import { type CopiesParts, type Copy, findCopies } from "./copies.ts";
+import {
+  type CopiesParts,
+  type Copy,
+  compareCopies,
+  datedCopy,
+  describeCopy,
+  surveyCopies,
+} from "./copies.ts";
 
 /** Longest time until a dead host is noticed: one or two probes, of up to five seconds each. */
 const DOUBTED_WITHIN_MS = 15_000;
@@ -39,17 +46,32 @@ export async function refuseAlive(parts: AdoptionParts, peer: string): Promise<v
 }
 
 /**
- * Refuses the adoption if another host has a newer copy of the domain. That copy contains writes that this host's
- * copy lacks, and the next migration to the other host would overwrite them.
+ * Refuses the adoption if another host has a newer copy of the domain. That copy contains writes that this host's copy
+ * lacks, and the next recovery point or migration would overwrite them. With `althoughOlder` it refuses nothing. Returns
+ * what the operator has to know: the newer copy that is given up, and the copies that could not be compared.
  */
-export async function refuseOlder(parts: AdoptionParts, id: string, mine: Testimony): Promise<void> {
-  const newer = await newerCopy(parts, id, mine);
-  if (newer === undefined) return;
+export async function refuseOlder(
+  parts: AdoptionParts,
+  id: string,
+  { mine, althoughOlder }: { mine: Testimony; althoughOlder: boolean },
+): Promise<string[]> {
+  const { newer, own, silent } = await compareWithOthers(parts, id, mine);
+  const notes = silent.length === 0 ? [] : [unheardText(silent.map(parts.nameOf))];
+  if (newer === undefined) return notes;
   const host = parts.nameOf(newer.host);
-  const own = isOlderOwner(mine) ? mine.claim?.generation : mine.replica;
-  const here = own === undefined ? "there is none here" : `the one here is of ${own}`;
-  const reason = `${host} has a copy of generation ${newer.generation}, and ${here}: adopt the domain on ${host}. Where this copy is to go on nevertheless, add --although-older`;
+  if (althoughOlder) return [`${host} has a newer copy, ${describeCopy(newer)}, which is given up`, ...notes];
+  const here = own === undefined ? "there is none here" : `the one here is ${describeOwn(own, newer)}`;
+  const reason = `${host} has a copy ${describeCopy(newer)}, and ${here}: adopt the domain on ${host}. Where this copy is to go on nevertheless, add --although-older`;
   throw new NodeError("USAGE", { reason });
+}
+
+function describeOwn(own: Copy, newer: Copy): string {
+  const isToldByPoint = own.generation === newer.generation && typeof own.point === "object";
+  return isToldByPoint ? describeCopy(own) : `of ${own.generation}`;
+}
+
+function unheardText(hosts: readonly string[]): string {
+  return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here, and will be overwritten`;
 }
 
 /** Whether this host's journal owns the domain, but is older than a record that this host has published. */
@@ -63,14 +85,28 @@ export async function newerCopy(
   domain: string,
   mine: Testimony,
 ): Promise<Copy | undefined> {
-  const { claim, outgoing, incoming, replica = 0 } = mine;
-  // A journal from a backup has a state from the middle of a generation. So a copy from that generation's end is newer.
-  if (claim !== undefined && isOlderOwner(mine)) {
-    const [copy] = await findCopies(parts, domain);
-    return copy !== undefined && copy.generation >= claim.generation ? copy : undefined;
+  return (await compareWithOthers(parts, domain, mine)).newer;
+}
+
+/** `newer`: the newest copy elsewhere, if it is newer than `own`. `silent`: the hosts whose copies could not be compared. */
+type Comparison = { newer: Copy | undefined; own: Copy | undefined; silent: string[] };
+
+async function compareWithOthers(parts: CopiesParts, domain: string, mine: Testimony): Promise<Comparison> {
+  const { host, claim, outgoing, incoming, replica } = mine;
+  const isRestored = claim !== undefined && isOlderOwner(mine);
+  const hasMore = claim?.owner === host || incoming !== undefined || outgoing?.phase === "handed-over";
+  if (!isRestored && (hasMore || claim?.owner === NOBODY))
+    return { newer: undefined, own: undefined, silent: [] };
+  const survey = await surveyCopies(parts, domain);
+  const [newest] = survey.copies;
+  const silent = survey.silent.filter((other) => other !== host);
+  // A journal from a backup has a state from the middle of a generation. So any copy of that generation may be newer.
+  if (isRestored) {
+    const isNewer = newest !== undefined && newest.generation >= claim.generation;
+    return { newer: isNewer ? newest : undefined, own: { host, generation: claim.generation }, silent };
   }
-  const hasMore = claim?.owner === mine.host || incoming !== undefined || outgoing?.phase === "handed-over";
-  if (hasMore || claim?.owner === NOBODY) return undefined;
-  const [newest] = await findCopies(parts, domain);
-  return newest !== undefined && newest.generation > replica ? newest : undefined;
+  const own =
+    replica === undefined ? undefined : await datedCopy(parts, domain, { host, generation: replica });
+  const isNewer = newest !== undefined && (own === undefined || compareCopies(newest, own) > 0);
+  return { newer: isNewer ? newest : undefined, own, silent };
 }

@@ -1,14 +1,28 @@
 /**
- * Finds the hosts that have a copy of a domain. It asks all live members. The domain's last published record is not
- * enough: it may be old, and it does not list copies from before an adoption (when a host took the domain over
- * without a migration).
+ * Finds the hosts that have a copy of a domain, and orders the copies by age. It asks all live members. The domain's last
+ * published record is not enough: it may be old, and it does not list copies from before an adoption (when a host took the
+ * domain over without a migration).
  */
 
+import type { DataSide } from "../../ipc/data-side.ts";
+import type { HeldPoints } from "../../ipc/held-points.ts";
+import { HostAsker } from "../peers/host-questions.ts";
+import type { Links } from "../peers/links.ts";
 import type { RecoveryAsker } from "./questions.ts";
 
-export type Copy = { host: string; generation: number };
+export type Copy = {
+  host: string;
+  generation: number;
+  /** The copy's newest recovery point. `end`: a migration left the copy behind. Absent if the host does not say. */
+  point?: { name: string; atMs: number } | "end";
+};
 
-export type CopiesParts = {
+export type PointsParts = {
+  /** Asks a host, which may be this one, for its recovery points of the domain. */
+  pointsOf(host: string, domain: string, signal: AbortSignal): Promise<HeldPoints>;
+};
+
+export type CopiesParts = PointsParts & {
   asker: Pick<RecoveryAsker, "custody">;
   /** The live members, without this host. */
   living(): readonly string[];
@@ -20,18 +34,75 @@ const ANSWER_WITHIN_MS = 3_000;
 /** Maximum number of hosts asked; those with a known copy come first. */
 const ASKED_MAX = 64;
 
+/** Makes `pointsOf` for a running daemon. */
+export function pointsAsker(parts: {
+  self: string;
+  links: Links;
+  data(): { replication: Pick<DataSide["replication"], "heldPoints"> };
+}): PointsParts["pointsOf"] {
+  return async (host, domain, signal) =>
+    host === parts.self
+      ? parts.data().replication.heldPoints(domain)
+      : new HostAsker(parts.links, host).points(domain, signal);
+}
+
 /** Returns the complete copies of the hosts that answer, the newest first. */
-export async function findCopies({ asker, living, copiesOf }: CopiesParts, domain: string): Promise<Copy[]> {
-  const alive = new Set(living());
-  const known = copiesOf(domain).filter((host) => alive.has(host));
-  const asked = [...new Set([...known, ...alive])].slice(0, ASKED_MAX);
+export async function findCopies(parts: CopiesParts, domain: string): Promise<Copy[]> {
+  return (await surveyCopies(parts, domain)).copies;
+}
+
+/** Like `findCopies`. `silent`: the hosts that are known to have a copy, and are down or do not answer. */
+export async function surveyCopies(
+  parts: CopiesParts,
+  domain: string,
+): Promise<{ copies: Copy[]; silent: string[] }> {
+  const alive = new Set(parts.living());
+  const known = parts.copiesOf(domain);
+  const asked = [...new Set([...known.filter((host) => alive.has(host)), ...alive])].slice(0, ASKED_MAX);
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
+  const answered = new Set<string>();
   const copies = await Promise.all(
     asked.map(async (host) => {
-      const answer = await asker.custody(host, domain, signal).catch(() => undefined);
+      const answer = await parts.asker.custody(host, domain, signal).catch(() => undefined);
+      if (answer !== undefined) answered.add(host);
       const generation = answer?.testimony.replica;
-      return generation === undefined ? [] : [{ host, generation }];
+      return generation === undefined ? [] : ((await datedCopy(parts, domain, { host, generation })) ?? []);
     }),
   );
-  return copies.flat().toSorted((a, b) => b.generation - a.generation);
+  return {
+    copies: copies.flat().toSorted((a, b) => compareCopies(b, a)),
+    silent: known.filter((host) => !answered.has(host)),
+  };
+}
+
+/** Adds the newest recovery point to a copy. Returns undefined if another program has changed the copy. */
+export async function datedCopy(parts: PointsParts, domain: string, copy: Copy): Promise<Copy | undefined> {
+  const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
+  const held = await parts.pointsOf(copy.host, domain, signal).catch(() => undefined);
+  if (held === undefined) return copy;
+  const [newest] = held.points;
+  if (newest !== undefined && "isChanged" in newest) return undefined;
+  if (newest === undefined || newest.name.endsWith(".end")) return { ...copy, point: "end" };
+  return { ...copy, point: { name: newest.name, atMs: newest.atMs } };
+}
+
+/**
+ * Positive if `a` is newer than `b`. The points of one generation are ordered by time, and not by number: one host's clock
+ * has dated them all, and that host repeats numbers after a restore of its data folder.
+ */
+export function compareCopies(a: Copy, b: Copy): number {
+  if (a.generation !== b.generation) return a.generation - b.generation;
+  if (a.point === undefined || b.point === undefined) return 0;
+  if (a.point === "end" || b.point === "end") return Number(a.point === "end") - Number(b.point === "end");
+  return a.point.atMs - b.point.atMs;
+}
+
+/** Says how new a copy is: "of generation 7", or "of generation 7, at point 7.412 of 2026-03-01 03:12:05 UTC". */
+export function describeCopy({ generation, point }: Copy): string {
+  const at = typeof point === "object" ? `, at point ${point.name} of ${timeOf(point.atMs)}` : "";
+  return `of generation ${generation}${at}`;
+}
+
+export function timeOf(ms: number): string {
+  return `${new Date(ms).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 }

@@ -10,6 +10,7 @@ import { stat } from "node:fs/promises";
 import type { PlacedReplica, Placement } from "../../../protocol/placement.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { timeOf } from "./copies.ts";
 
 export type OlderStateParts = {
   self: string;
@@ -81,8 +82,4 @@ export function describeStates(
       ? "no newer copy is known"
       : `${nameOf(newest.host)} has a copy of generation ${newest.generation}, of ${timeOf(newest.atMs)}`;
   return `${here}, but this host had generation ${had} later; ${there}`;
-}
-
-function timeOf(ms: number): string {
-  return `${new Date(ms).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 }

@@ -3,7 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { Adoption, Decision, Testimony } from "../../../protocol/recovery.ts";
 import type { RecoverReport } from "../../contract/api.ts";
-import type { Copy } from "./copies.ts";
+import { type Copy, describeCopy } from "./copies.ts";
 
 type Names = { self: string; hostName: string; nameOf(host: string): string };
 
@@ -54,7 +54,7 @@ export function outcomeOf(
       }
       if (newer !== undefined) {
         const host = nameOf(newer.host);
-        const advice = `${because}; it stays as it is here. ${host} has a newer copy, of generation ${newer.generation}: if the host that does not answer is certainly off, \`recover --adopt --reason TEXT\` on ${host} runs it there, and loses the fewest writes`;
+        const advice = `${because}; it stays as it is here. ${host} has a newer copy, ${describeCopy(newer)}: if the host that does not answer is certainly off, \`recover --adopt --reason TEXT\` on ${host} runs it there, and loses the fewest writes`;
         return { where, advice };
       }
       if ("refused" in adoption)

@@ -1,7 +1,7 @@
 /** Connects `Recovery` with the parts of a running daemon, over which it asks other hosts. */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { RecoverySide, StatusSide } from "../../ipc/data-side.ts";
+import type { DataSide, RecoverySide, StatusSide } from "../../ipc/data-side.ts";
 import { hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
 import type { Log } from "../../system/log.ts";
@@ -9,6 +9,7 @@ import type { ClusterView } from "../cluster-view.ts";
 import type { Guards } from "../failover/guards.ts";
 import { FirstAnswers } from "../placement/first-answers.ts";
 import type { AdoptionParts } from "./adoption-checks.ts";
+import { pointsAsker } from "./copies.ts";
 import { CustodyKeeper } from "./custody-keeper.ts";
 import { RecoveryAsker } from "./questions.ts";
 import type { RivalsParts } from "./rivals.ts";
@@ -38,11 +39,9 @@ export type RecoveryParts = AdoptionParts & {
 };
 
 /** The parts of a running daemon that `Recovery` uses, besides the connections with other hosts. */
-export type LocalParts = Pick<
-  RecoveryParts,
-  "hostName" | "metadata" | "clock" | "log" | "data" | "guards"
-> & {
+export type LocalParts = Pick<RecoveryParts, "hostName" | "metadata" | "clock" | "log" | "guards"> & {
   identity: Identity;
+  data(): Pick<DataSide, "replication" | "recovery" | "status">;
 };
 
 export function recoveryParts(
@@ -73,6 +72,7 @@ export function recoveryParts(
     isTwice: (host) => membership.isTwice(host),
     isAlive: (host) => membership.statusOf(host) === "alive",
     living: () => membership.active(),
+    pointsOf: pointsAsker({ self, links, data: parts.data }),
     claimants: (domain) => {
       const view = placements.view(domain);
       return view === undefined ? [] : [view.claim, ...view.others];

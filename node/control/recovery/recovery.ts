@@ -363,7 +363,8 @@ export class Recovery {
       const adopted = adopt === undefined ? undefined : await this.#adopt(id, ends, adopt);
       adopt = undefined;
       if (adopted !== undefined) {
-        did.push(adopted);
+        found.push(...adopted.found);
+        did.push(adopted.did);
         continue;
       }
       if (!("at" in decision) || turn >= TURNS_MAX || (only ?? decision.do) !== decision.do) return end;
@@ -394,8 +395,8 @@ export class Recovery {
   async #adopt(
     id: string,
     ends: Ends,
-    { althoughAlive, althoughOlder, ...word }: AdoptWish,
-  ): Promise<string | undefined> {
+    { althoughAlive, althoughOlder = false, ...word }: AdoptWish,
+  ): Promise<{ found: string[]; did: string } | undefined> {
     const { nameOf, hostName } = this.#parts;
     const { peer, mine, theirs, decision } = ends;
     const guards = this.#parts.guards?.();
@@ -412,11 +413,11 @@ export class Recovery {
     if (!isNeeded) return undefined;
     if (rival === undefined && peer !== undefined && althoughAlive !== true)
       await refuseAlive(this.#parts, peer);
-    if (althoughOlder !== true) await refuseOlder(this.#parts, id, mine);
+    const found = await refuseOlder(this.#parts, id, { mine, althoughOlder });
     const known = Math.max(heard, mine.had ?? 0);
     const adopt = () => this.#parts.data().recovery.adopt(id, { ...word, heard: known, rival });
     const { did } = await (guards?.adopting(id, adopt) ?? adopt());
-    return `${hostName} ${did}`;
+    return { found, did: `${hostName} ${did}` };
   }
 
   async #carryOut(id: string, { mine, theirs, decision }: Ends): Promise<string[]> {

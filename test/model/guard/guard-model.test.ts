@@ -7,9 +7,19 @@ import { load, MUTANTS } from "./mutants.ts";
 import { SCENARIOS } from "./scenarios.ts";
 
 const STATES_MAX = 300_000;
-const { election, restart, copies, end, adoption, change, loss } = SCENARIOS;
+const { election, restart, copies, end, adoption, change, loss, pause } = SCENARIOS;
 
-it.each([election, restart, copies, end, adoption, change, loss, { ...SCENARIOS.handover, termMax: 1 }])(
+it.each([
+  election,
+  restart,
+  copies,
+  end,
+  adoption,
+  change,
+  loss,
+  pause,
+  { ...SCENARIOS.handover, termMax: 1 },
+])(
   "the domain never runs twice, and never from a copy that was left behind: $name",
   (scenario) => {
     const { violation, isComplete, generations } = explore(machine, scenario, STATES_MAX);

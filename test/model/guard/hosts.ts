@@ -88,7 +88,7 @@ export class Hosts {
     return remembered(this.#settled, 2 * number + ticks, () => {
       const state = this.states.get(number);
       const older = (ms: number, least = LONG_AGO): number => Math.max(least, ms - ticks);
-      const { record, round, leaseFromMs = LONG_AGO } = state;
+      const { record, round, leaseFromMs = LONG_AGO, pausedAtMs = LONG_AGO } = state;
       const isOpen = round?.request.type === "stand" && older(round.request.sentAtMs) > LONG_AGO;
       const isLeased = older(leaseFromMs) > NOW - MODEL_TIMES.suspendMs;
       const isKnown = this.machine.isGuarded(state) && isConfirmed(state);
@@ -106,6 +106,7 @@ export class Hosts {
         startedAtMs: record === undefined || record.isBlank ? older(state.startedAtMs) : LONG_AGO,
         boundUntilMs: older(state.boundUntilMs, NOW),
         leaseFromMs: isLeased ? older(leaseFromMs) : undefined,
+        pausedAtMs: older(pausedAtMs) > LONG_AGO ? older(pausedAtMs) : undefined,
         round: isOpen
           ? { ...round, request: { ...round.request, sentAtMs: older(round.request.sentAtMs) } }
           : undefined,

@@ -21,6 +21,7 @@ import {
   NAMES,
   NOBODY,
   OWNER,
+  PAUSE,
   REQUEST,
   STATE,
   World,
@@ -68,6 +69,7 @@ export function moves(world: World, offer: Offer): void {
     orders(world, host, offer);
   }
   handover(world, offer);
+  pause(world, offer);
   const [from, to, request, answer] = [LATE_FROM, LATE_TO, LATE_REQUEST, LATE_ANSWER].map(
     (at) => world.values[at]!,
   ) as [number, number, number, number];
@@ -302,6 +304,24 @@ function orders(world: World, host: number, offer: Offer): void {
           generation,
         }));
         if (request !== 0) next.ask(host, voter, request);
+      },
+    );
+  }
+}
+
+/** alpha may want a pause at any time, whether or not a voter has shut down, and may end it at any time. */
+function pause(world: World, offer: Offer): void {
+  if (world.wantsPause(ALPHA)) {
+    offer(
+      () => "alpha ends the pause",
+      (next) => void (next.values[PAUSE] = 0),
+    );
+  } else if (world.has("pauses")) {
+    offer(
+      () => "alpha wants a pause",
+      (next) => {
+        next.spend("pauses");
+        next.values[PAUSE] = 1;
       },
     );
   }

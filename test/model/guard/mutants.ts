@@ -11,13 +11,23 @@ import type { Scenario } from "./world.ts";
 export type Mutant = { rule: string; file: string; find: string; replace: string; scenario: Scenario };
 
 const SOURCES = fileURLToPath(new URL("../../../protocol/guard", import.meta.url));
-const { election, restart, delay, copies, loss, end, change, five } = SCENARIOS;
+const { election, restart, delay, copies, loss, end, change, five, pause } = SCENARIOS;
 
 function mutant(rule: string, scenario: Scenario, [file, find, replace]: [string, string, string]): Mutant {
   return { rule, scenario, file, find, replace };
 }
 
 export const MUTANTS: readonly Mutant[] = [
+  mutant("a pause begins only when a majority has granted it", pause, [
+    "owner.ts",
+    "facts.wantsPause && state.isDisarmed",
+    "facts.wantsPause",
+  ]),
+  mutant("a pause ends only with a lease from the voters", pause, [
+    "owner.ts",
+    "leaseFromMs !== undefined && leaseFromMs >= pausedAtMs",
+    "true",
+  ]),
   mutant("a voter waits longer than the owner may run", election, [
     "voter.ts",
     "timesIn(state).promiseMs",

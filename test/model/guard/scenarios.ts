@@ -14,6 +14,7 @@ export const SCENARIOS = {
   loss: { ...three, name: "a lost or repaired journal", budgets: { losses: 1 } },
   end: { ...three, name: "--no-restart", budgets: { ends: 1 } },
   adoption: { ...three, name: "--adopt", budgets: { adoptions: 1 } },
+  pause: { ...three, name: "a pause of the failover", budgets: { pauses: 1 } },
   change: { ...three, name: "a change of voters", hosts: 4, nextVoters: [0, 1, 3], budgets: { changes: 1 } },
   outsider: { ...three, name: "an owner that does not vote", hosts: 4, voters: [1, 2, 3] },
   five: {
@@ -27,6 +28,9 @@ export const SCENARIOS = {
 
 /** These take minutes. */
 export const LARGE: readonly Scenario[] = [
+  { ...three, name: "a pause and a restarted daemon", budgets: { pauses: 1, restarts: 1 } },
+  { ...three, name: "a pause and a migration", termMax: 1, budgets: { pauses: 1, handovers: 1 } },
+  { ...SCENARIOS.outsider, name: "a pause by an owner that does not vote", budgets: { pauses: 1 } },
   {
     ...three,
     name: "two faults: a migration and a restarted daemon",

@@ -25,14 +25,18 @@ export const BUDGETS = [
   "ends",
   "adoptions",
   "points",
+  "pauses",
 ] as const;
 export type Budget = (typeof BUDGETS)[number];
 /**
  * `TOP`: the highest generation that has run. `MOVE`: 0, or 1 while beta is to get the domain, 2 once it is handed over,
  * and 3 if alpha has adopted it since.
+ * `PAUSE`: 1 while alpha wants to pause the failover.
  * `LATE_…`: a delayed request, or its delayed answer.
  */
-export const [TOP, MOVE, LATE_FROM, LATE_TO, LATE_REQUEST, LATE_ANSWER, LEFT] = [0, 1, 2, 3, 4, 5, 6];
+export const [TOP, MOVE, PAUSE, LATE_FROM, LATE_TO, LATE_REQUEST, LATE_ANSWER, LEFT] = [
+  0, 1, 2, 3, 4, 5, 6, 7,
+];
 const FIRST_HOST = LEFT + BUDGETS.length;
 
 export type Scenario = {
@@ -92,6 +96,10 @@ export class World {
     return host === 0 && (this.values[MOVE] === 1 || this.values[MOVE] === 2);
   }
 
+  wantsPause(host: number): boolean {
+    return host === 0 && this.values[PAUSE] === 1;
+  }
+
   runs(host: number): boolean {
     if (!this.owns(host)) return false;
     if (this.get(host, FUSE) > 0) return true;
@@ -117,6 +125,7 @@ export class World {
       copy: copy === 0 || this.owns(host) ? undefined : copy,
       invited: invited === 0 ? undefined : { born: invited >> 4, number: invited & 15 },
       isStopped: false,
+      wantsPause: this.wantsPause(host),
       isFit: true,
     };
   }
@@ -130,7 +139,7 @@ export class World {
     const input = () => ({ event: event(), facts: this.facts(host) });
     const { state, request, answer } = hosts.step(
       this.get(host, STATE),
-      `${key} ${facts} ${this.isLeaving(host)}`,
+      `${key} ${facts} ${this.isLeaving(host)} ${this.wantsPause(host)}`,
       input,
     );
     this.set(host, STATE, state);

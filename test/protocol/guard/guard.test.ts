@@ -45,6 +45,7 @@ class Hosts {
       copies: [],
       movingTo: undefined,
       isFit: true,
+      wantsPause: false,
       copy: undefined,
       invited: GUARD,
     };
@@ -256,5 +257,39 @@ describe("after a fault", () => {
         .state.record?.claim.term;
     };
     expect([termAfter(TIMES.suspendMs), termAfter(TIMES.suspendMs + 1)]).toEqual([2, 1]);
+  });
+});
+
+describe("while the failover is paused", () => {
+  function pausedHosts(): Hosts {
+    const hosts = new Hosts();
+    hosts.facts.alpha = { ...hosts.facts.alpha, wantsPause: true };
+    hosts.pass(500);
+    hosts.cutOff.add("alpha");
+    return hosts;
+  }
+
+  it("the owner keeps its lease without the voters, and they elect no other host", () => {
+    const hosts = pausedHosts();
+    expect(hosts.pass(600_000, () => !hosts.hasLease("alpha") || hosts.isElected("beta"))).toBeUndefined();
+  });
+
+  it("the wish is on again only after the voters have granted a lease", () => {
+    const hosts = pausedHosts();
+    hosts.pass(60_000);
+    hosts.facts.alpha = { ...hosts.facts.alpha, wantsPause: false };
+    hosts.pass(4_000);
+    expect(hosts.of("alpha").record.claim.wish).toBe("off");
+    hosts.cutOff.clear();
+    expect(hosts.pass(4_000, () => hosts.of("beta").record.claim.wish === "on")).toBeDefined();
+    hosts.cutOff.add("alpha");
+    expect(hosts.pass(60_000, () => hosts.isElected("beta"))).toBeDefined();
+  });
+
+  it("a pause that no majority has granted gives no lease", () => {
+    const hosts = new Hosts();
+    hosts.cutOff.add("alpha");
+    hosts.facts.alpha = { ...hosts.facts.alpha, wantsPause: true };
+    expect(hosts.pass(13_000, () => !hosts.hasLease("alpha"))).toBeDefined();
   });
 });

@@ -46,6 +46,8 @@ export class Host {
   /** Undefined while the daemon is down. */
   state: GuardState | undefined;
   hasPower = true;
+  /** The daemon wants to pause the failover. */
+  wantsPause = false;
   pausedUntilMs = 0;
   diskFullUntilMs = 0;
   /** Until then the daemon's suspension of the guest does not work. */
@@ -101,6 +103,7 @@ export class Host {
     this.#process++;
     this.#tickAtMs = Infinity;
     this.#isBooting = false;
+    this.wantsPause = false;
     this.pausedUntilMs = 0;
     // A migration that has not handed the domain over is given up.
     if (this.isOwner) this.movingTo = undefined;
@@ -189,6 +192,7 @@ export class Host {
       movingTo,
       invited,
       isFit: true,
+      wantsPause: this.wantsPause,
       copy: disk?.generation,
       copies: this.#copies,
     };

@@ -55,6 +55,7 @@ export class Incidents {
       "sees all messages come late": () => this.#spoilWeather(ms),
       [`sees ${other.name} lose its journal`]: () => this.#loseJournal(other),
       "sees the domain migrate": () => this.#migrate(),
+      "sees the voters shut down": () => this.#shutDownVoters(ms),
       "sees the guard change": () => this.#changeGuard(),
     };
     const [kind, happen] = prng.pick(Object.entries(kinds));
@@ -116,6 +117,22 @@ export class Incidents {
       Object.assign(host, { journal: undefined, invited: undefined, disk: undefined, movingTo: undefined });
       host.record = old && repaired(old, host.name);
       if (hadPower) host.powerOn();
+    });
+  }
+
+  /** The owner pauses the failover. The other hosts may be gone before they have agreed, and are back at different times. */
+  #shutDownVoters(ms: number): void {
+    const { hosts, prng, clock, running: owner } = this.#world;
+    if (owner === undefined || !owner.isAwake) return;
+    owner.wantsPause = true;
+    owner.act({ type: "tick" });
+    for (const host of hosts.filter((each) => each !== owner)) {
+      clock.after(prng.pick([0, 20, 200]), () => host.cutPower());
+      clock.after(prng.between(300, ms), () => host.powerOn());
+    }
+    owner.later(prng.between(300, ms), () => {
+      owner.wantsPause = false;
+      if (prng.chance(50)) this.cutOff(owner, prng.pick(LENGTHS_MS));
     });
   }
 

@@ -133,7 +133,7 @@ it("a chain of custody names who voted, and a vote for another host makes it uns
   });
 });
 
-it("the copy with the shortest interval takes over first; an archive comes later, and a late copy last", () => {
+it("the copy with the shortest interval takes over first; an archive comes after its equals, and a late copy last", () => {
   const copy = (host: string, everyMs: number, ageMs: number) => ({
     domain: "web",
     host,
@@ -148,8 +148,8 @@ it("the copy with the shortest interval takes over first; an archive comes later
   ];
   expect(bestFirst([...copies, { domain: "web", host: "ended" }], ["archive"])).toEqual([
     "fresh",
-    "hourly",
     "archive",
+    "hourly",
     "late",
   ]);
 });

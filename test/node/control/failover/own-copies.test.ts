@@ -28,15 +28,12 @@ type Facts = {
   freeBytes?: number;
 };
 
-function copyWith({
-  upMs = 300_000,
-  mine,
-  alpha,
-  adopter,
-  isUnable = false,
-  leaseObstacle,
-  freeBytes,
-}: Facts): Promise<OwnCopy> {
+function copyWith(facts: Facts): Promise<OwnCopy> {
+  return copiesWith(facts).now("web", CLAIM);
+}
+
+function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
+  const { upMs = 300_000, mine, alpha, adopter, isUnable = false, leaseObstacle, freeBytes } = facts;
   const testimony: Testimony = {
     host: "beta",
     claim: { owner: "alpha", generation: 3 },
@@ -67,8 +64,10 @@ function copyWith({
       },
       migrations: { freeMemory: async () => freeBytes },
     }),
+    pointsOf: async () => ({ points: [] }),
+    ...otherParts,
   };
-  return new OwnCopies(parts as unknown as ConstructorParameters<typeof OwnCopies>[0]).now("web", CLAIM);
+  return new OwnCopies(parts as unknown as ConstructorParameters<typeof OwnCopies>[0]);
 }
 
 const FROZEN: Partial<Testimony> = {
@@ -99,4 +98,38 @@ test.each<[string, Facts]>([
   ["it has 1GiB of memory free, and the domain needs 2GiB", { freeBytes: GIB }],
 ])("a host does not start its copy, and says: %s", async (obstacle, facts) => {
   expect(await copyWith(facts)).toEqual({ obstacle: expect.stringContaining(obstacle) });
+});
+
+/** beta's point is of second 100. gamma has a replica, too. */
+function betaBeside(gamma: { name: string; atMs: number; mayTakeOver: boolean }, clock = { nowMs: 300_000 }) {
+  const points = { beta: { name: "3.4", atMs: 100_000 }, gamma };
+  const copies = copiesWith(
+    {},
+    {
+      nowMs: () => clock.nowMs,
+      living: () => ["gamma"],
+      replicaOn: async () => Number.parseInt(gamma.name, 10),
+      link: { outlook: async () => ({ isBound: false, mayTakeOver: gamma.mayTakeOver }) },
+      pointsOf: async (host: "beta" | "gamma") => ({ points: [points[host]] }),
+    },
+  );
+  return (): Promise<OwnCopy> => copies.now("web", { ...CLAIM, copies: ["beta", "gamma"] });
+}
+
+test.each([
+  ["a much newer point", { name: "3.9", atMs: 131_000, mayTakeOver: true }, true],
+  ["a point of a later generation", { name: "4.1", atMs: 100_000, mayTakeOver: true }, true],
+  ["the end of the generation", { name: "3.end", atMs: 100_000, mayTakeOver: true }, true],
+  ["a slightly newer point", { name: "3.5", atMs: 130_000, mayTakeOver: true }, false],
+  ["a much newer point that it cannot start", { name: "3.9", atMs: 900_000, mayTakeOver: false }, false],
+])("a host compares its replica with that of another host, which has %s", async (_, gamma, yields) => {
+  const obstacle = { obstacle: "gamma has a newer recovery point", yieldsTo: "gamma" };
+  expect(await betaBeside(gamma)()).toEqual(yields ? obstacle : { generation: 3 });
+});
+
+test("a host takes over after 50 s if the one with the newer point is not elected", async () => {
+  const clock = { nowMs: 300_000 };
+  const look = betaBeside({ name: "3.9", atMs: 900_000, mayTakeOver: true }, clock);
+  for (; clock.nowMs < 350_000; clock.nowMs += 2_000) expect(await look()).toHaveProperty("yieldsTo");
+  expect(await look()).toEqual({ generation: 3 });
 });

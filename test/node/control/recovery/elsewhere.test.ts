@@ -25,6 +25,7 @@ function partsWith(
     asker: { recover: () => Promise.reject(failure), custody },
     nameOf: (host) => names[host]!,
     living: () => Object.keys(held),
+    pointsOf: async () => ({ points: [] }),
     copiesOf: () => copies,
   };
 }

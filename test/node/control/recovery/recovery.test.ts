@@ -26,6 +26,10 @@ let theirs: Testimony | undefined;
  */
 let copyOfC: number | undefined;
 let placed: { host: string; generation: number }[];
+/** The newest recovery point of each host that has one. */
+let points: Record<string, { name: string; atMs: number }>;
+/** The hosts with a copy, as the domain's host has published them. */
+let published: string[];
 let did: string[];
 let aliveFor: number;
 let recovery: Recovery;
@@ -35,6 +39,7 @@ let later: Placement | undefined;
 beforeEach(async () => {
   [theirs, copyOfC, placed, did, aliveFor] = [undefined, undefined, [], [], 0];
   later = undefined;
+  [points, published] = [{}, []];
   const metadata = new MemoryMetadata();
   const vbds = { vbds: [], memoryBytes: 1, config: "{}", hypervisor: "wasm", createdAt: 0 };
   await metadata.domains.put(
@@ -89,7 +94,10 @@ beforeEach(async () => {
     isAlive: () => aliveFor-- > 0,
     living: () => ["C"],
     claimants: () => placed,
-    copiesOf: () => [],
+    copiesOf: () => published,
+    pointsOf: async (host) => ({
+      points: points[host] ? [{ ...points[host], isFrozen: false, bytes: 0 }] : [],
+    }),
     heardOf: () => undefined,
     ownPast: async () => {},
     laterStay: () => later,
@@ -141,6 +149,34 @@ describe("if a domain was handed over to a host that does not answer", () => {
     copyOfC = 1;
     expect(await recovery.recover("web", {})).toMatchObject({ adoption: { from: "replica" } });
     await recovery.recover("web", { adopt: word });
+    expect(did).toEqual(["adopted above 0"]);
+  });
+
+  const [EARLY, LATE] = [Date.UTC(2026, 2, 1, 2, 12), Date.UTC(2026, 2, 1, 3, 12)];
+  test.each([
+    ["a later point", { name: "1.7", atMs: LATE }, "at point 1.7 of 2026-03-01 03:12:00 UTC"],
+    ["a later point with a lower number", { name: "1.2", atMs: LATE }, "at point 1.2"],
+    ["the end of the generation", undefined, "of generation 1, and"],
+  ])("a recovery point is not adopted if another host has %s", async (_, point, words) => {
+    copyOfC = 1;
+    points = { A: { name: "1.5", atMs: EARLY }, ...(point && { C: point }) };
+    expect((await recovery.recover("web", {})).advice).toContain("C has a newer copy");
+    await expect(recovery.recover("web", { adopt: word })).rejects.toMatchObject({
+      message: expect.stringMatching(
+        new RegExp(`${words}.* point 1.5 of 2026-03-01 02:12:00 UTC: adopt .* on C`),
+      ),
+    });
+    expect(did).toEqual([]);
+    const { found } = await recovery.recover("web", { adopt: { ...word, althoughOlder: true } });
+    expect(found.join()).toMatch(/C has a newer copy, .* which is given up/);
+  });
+
+  test("the newest recovery point is adopted, and a replica that could not be compared is named", async () => {
+    copyOfC = 1;
+    points = { A: { name: "1.7", atMs: LATE }, C: { name: "1.5", atMs: EARLY } };
+    published = ["A", "C", "D"];
+    const { found } = await recovery.recover("web", { adopt: word });
+    expect(found.at(-1)).toMatch(/^D: no answer; a copy there may be newer/);
     expect(did).toEqual(["adopted above 0"]);
   });
 

@@ -1,0 +1,405 @@
+/**
+ * Empties a host, for `sojourn drain` and for `POST /drains`. It only calls RPC methods, so it runs in the command and in
+ * the daemon alike.
+ *
+ * Each running VM is migrated or shut down. The daemon notes the VMs that it has shut down, and `undrain` starts them again.
+ * If no destination is named, a VM with automatic failover moves to the host that would take it over: once it is shut down,
+ * no other host restarts it. Every VM that does not end as the caller asked gets a `reason`.
+ */
+
+import { setTimeout as pause } from "node:timers/promises";
+import { Lanes } from "../../storage/turns.ts";
+import type { ApiError } from "../errors/control-errors.ts";
+import { NodeError } from "../errors/errors.ts";
+import { nodeErrorOf } from "../errors/told-errors.ts";
+import type { Api, ApiEvent, ApiMethod, DomainRow, Drain, MigrationSummary } from "./api.ts";
+import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst, planNearest } from "./nearest-host.ts";
+
+/** Calls an RPC method of the daemon. Rejects with an ApiError. */
+export type Call = <M extends ApiMethod>(
+  method: M,
+  params: Api[M]["params"],
+  options?: { onEvent?: (event: ApiEvent<M>) => void },
+) => Promise<Api[M]["result"]>;
+
+export type DrainedHost = { host: string; hostName: string; self: boolean };
+
+export type DrainPlan = {
+  call: Call;
+  from: DrainedHost;
+  /** The destination of all VMs: as the user named it, and its name. */
+  to: { query: string; hostName: string } | undefined;
+  /** Each VM goes to the host that lacks least of it. */
+  nearest: boolean;
+  /** The VMs that are off move, too. */
+  all: boolean;
+  /** A VM that cannot move to `to` or to the nearest host is shut down. Otherwise it runs on. */
+  stopsUnmovable: boolean;
+  /** Suspended VMs are moved or shut down, too. Otherwise they are reported as failed. */
+  includesSuspended: boolean;
+  /** The host is shutting down, so a VM that runs on would lose its power. */
+  isHostStopping: boolean;
+  movesAtOnce: number;
+  /** Notes a VM for `undrain`. Only called if the daemon is too old to do that itself. */
+  noteStopped?(row: DomainRow): Promise<void>;
+};
+
+/** What has become of one VM. */
+export type DrainedVm = Drain["domains"][number];
+
+const POLL_MS = 500;
+/**
+ * Most VMs that are shut down at a time. One after the other, they would take longer than systemd lets a shutdown of the
+ * host last. All at once, they would write to the host's disks at the same moment.
+ */
+const STOPS_AT_ONCE = 16;
+/** A drain that gives a migration up does so when its link has been down for this long. */
+const LINK_DOWN_MS = 60_000;
+/** The same for a VM with failover. Its destination is a voter, and the guest must shut down before its lease is over. */
+const LEASED_LINK_DOWN_MS = 3_000;
+/** How long a migration without a link may take to be cancelled. After its handover it cannot be. */
+const CANCEL_MS = 30_000;
+/** VMs may arrive during a drain, so it lists the host's VMs again. After this many rounds it only reports new ones. */
+const ROUNDS_MAX = 3;
+/** With these errors the daemon says that the VM is on another host by now. */
+const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", "MIGRATION_TO_SELF"]);
+/** With these errors the daemon says that the user has named no host that it knows. */
+const NO_SUCH_HOST = new Set(["HOST_UNKNOWN", "HOST_AMBIGUOUS"]);
+/** Exit codes of a failed migration. 3: the VM has arrived, but still needs its old host. 4: its host is not known yet. */
+const [EXIT_UNFINISHED, EXIT_UNDECIDED] = [3, 4];
+
+type Job = { row: DomainRow; vm: DrainedVm; hasArrived: boolean };
+type Result = { outcome: "moved" | "stopped" | "failed"; reasons: readonly (string | undefined)[] };
+
+export class HostDrain {
+  /** The VMs of this drain. The list and its entries change while `run` works. */
+  readonly vms: DrainedVm[] = [];
+  readonly #plan: DrainPlan;
+  readonly #jobs: Job[] = [];
+  readonly #moves: Lanes;
+  readonly #stops = new Lanes(STOPS_AT_ONCE);
+  /** For each host: how many VMs this drain has sent there. */
+  readonly #given = new Map<string, number>();
+  #isCancelled = false;
+
+  /** `rows`: the result of `list`. */
+  constructor(plan: DrainPlan, rows: readonly DomainRow[]) {
+    this.#plan = plan;
+    this.#moves = new Lanes(plan.movesAtOnce);
+    this.#addJobs(rows, { hasArrived: false });
+  }
+
+  /** Resolves when no VM is `waiting` any more. Rejects only if the daemon does not list its VMs. */
+  async run(): Promise<void> {
+    let jobs: readonly Job[] = [...this.#jobs];
+    for (let round = 1; jobs.length > 0 && round <= ROUNDS_MAX; round++) {
+      await Promise.all(jobs.map(async (job) => finish(job, await this.#empty(job))));
+      if (this.#isCancelled) return;
+      jobs = this.#addJobs(await this.#plan.call("list", {}), { hasArrived: true });
+    }
+    for (const job of jobs) finish(job, failed("it has arrived during the drain, and runs on"));
+  }
+
+  /** Begins no further migration or shutdown, and cancels the migrations that can be. */
+  async cancel(): Promise<void> {
+    this.#isCancelled = true;
+    const moving = this.#jobs.filter(({ vm }) => vm.outcome === "waiting" && vm.migration !== undefined);
+    await Promise.allSettled(moving.map(({ row }) => this.#plan.call("cancel", this.#target(row))));
+  }
+
+  #addJobs(rows: readonly DomainRow[], { hasArrived }: { hasArrived: boolean }): Job[] {
+    const { from, all } = this.#plan;
+    const known = new Set(this.#jobs.map(({ row }) => `${row.id} ${row.generation}`));
+    const jobs = rows
+      .filter((row) => row.host === from.host && row.state !== "gone" && (all || !isOff(row)))
+      .filter(({ id, generation }) => !known.has(`${id} ${generation}`))
+      .map((row): Job => ({ row, vm: { domain: row.id, name: row.name, outcome: "waiting" }, hasArrived }));
+    this.#jobs.push(...jobs);
+    this.vms.push(...jobs.map(({ vm }) => vm));
+    return jobs;
+  }
+
+  #target(row: DomainRow): Target {
+    return targetOf(this.#plan.from, row);
+  }
+
+  async #empty(job: Job): Promise<Result> {
+    const { nearest, all, isHostStopping } = this.#plan;
+    const { row } = job;
+    const obstacle = this.#obstacleOf(row);
+    if (obstacle !== undefined) return failed(obstacle);
+    // Hosts that shut down together must not pass a VM round and round.
+    if (job.hasArrived && isHostStopping && !isOff(row))
+      return this.#stop(job, "it arrived while this host was shutting down");
+    if (!nearest && this.#destinationOf(row) === undefined) return this.#stop(job, row.restart?.says);
+    const first = await this.#tryToMove(job);
+    if ("outcome" in first) return first;
+    if (isOff(row) || !this.#mayStop(first)) return failed(first.message);
+    const stopped = await this.#stop(job, first.message);
+    if (!all || stopped.outcome !== "stopped" || isHostStopping) return stopped;
+    // Try again now that the VM is off: obstacles such as too little memory at the destination no longer apply.
+    const second = await this.#tryToMove(job);
+    if (!("outcome" in second)) return { ...stopped, reasons: [...stopped.reasons, second.message] };
+    const why = `it was shut down, and stays off, because it could not move while it ran: ${first.message}`;
+    return { outcome: "moved", reasons: [why, ...second.reasons] };
+  }
+
+  /** Returns why the drain can neither move the VM nor shut it down; undefined if it can try. */
+  #obstacleOf(row: DomainRow): string | undefined {
+    const { from, includesSuspended, isHostStopping } = this.#plan;
+    if (row.state === "suspended" && !includesSuspended) return "it is suspended";
+    if (row.state === "undecided") return "it is not decided on which host it is";
+    if (row.state === "incoming") return "it is still arriving";
+    // A host that shuts down tries to stop its VMs, even if it could not find out their states.
+    if (row.state !== "unknown" || (from.self && isHostStopping)) return undefined;
+    return `${from.hostName} does not say whether it runs`;
+  }
+
+  /** Returns the host that the user has named, or else the one that would restart the VM. Undefined with `nearest`. */
+  #destinationOf({ restart }: DomainRow): DrainPlan["to"] {
+    const { nearest, to } = this.#plan;
+    if (nearest || to !== undefined) return to;
+    return restart?.takesOver === undefined ? undefined : { query: restart.takesOver, hostName: restart.takesOver };
+  }
+
+  /** Whether the caller has asked for migrations. Otherwise a migration only spares a VM its shutdown. */
+  get #isMoveAskedFor(): boolean {
+    return this.#plan.nearest || this.#plan.to !== undefined;
+  }
+
+  /**
+   * Whether to shut down a VM whose migration has failed. Never if it runs at the destination already. Unless the host is
+   * shutting down, also not if the user has named a wrong destination or the VM's host is undecided.
+   */
+  #mayStop({ code, exitCode }: ApiError): boolean {
+    const { to, stopsUnmovable, isHostStopping } = this.#plan;
+    if (this.#isCancelled || exitCode === EXIT_UNFINISHED) return false;
+    if (this.#isMoveAskedFor && !stopsUnmovable) return false;
+    const isMistyped = to !== undefined && NO_SUCH_HOST.has(code);
+    return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped);
+  }
+
+  /** Returns the result if the VM has left the host, and else the error. */
+  async #tryToMove(job: Job): Promise<Result | ApiError> {
+    try {
+      return { outcome: "moved", reasons: [await this.#moves.run(() => this.#moveAway(job))] };
+    } catch (error) {
+      delete job.vm.to;
+      delete job.vm.migration;
+      return nodeErrorOf(error);
+    }
+  }
+
+  /** Moves the VM away, or waits for a migration that an earlier command has begun. Returns a remark on where it went. */
+  async #moveAway(job: Job): Promise<string | undefined> {
+    const { call, from, to } = this.#plan;
+    const { row } = job;
+    // If the VM already waits for a migration to a different host, cancel that migration.
+    if (to !== undefined && row.migration?.phase === "waiting" && row.migration.toName !== to.hostName)
+      await call("cancel", this.#target(row));
+    try {
+      await this.#move(job, row);
+      return undefined;
+    } catch (error) {
+      const { code } = nodeErrorOf(error);
+      if (code !== "MIGRATION_BUSY" && !HAS_LEFT.has(code)) throw error;
+      const settled = await this.#untilSettled(row);
+      if (settled.host !== from.host) return this.#noteArrival(job, settled);
+      if (code !== "MIGRATION_BUSY") throw error;
+      await this.#move(job, settled);
+      return undefined;
+    }
+  }
+
+  /** Notes where another command has taken the VM. Returns a remark if the user has named a different host. */
+  #noteArrival({ vm }: Job, { hostName }: DomainRow): string | undefined {
+    const { to } = this.#plan;
+    vm.to = hostName;
+    return to === undefined || to.hostName === hostName ? undefined : `another command took it to ${hostName}`;
+  }
+
+  async #move(job: Job, row: DomainRow): Promise<void> {
+    const to = this.#destinationOf(row);
+    if (to !== undefined) return this.#migrate(job, row, to);
+    if (row.migration !== undefined)
+      throw new NodeError("MIGRATION_BUSY", { domain: row.name, migration: row.migration.migration });
+    let refusal: unknown = new NodeError("USAGE", { reason: `no other host would take ${row.name}` });
+    const plan = await planNearest(this.#plan, { domain: row.id, nearest: HOSTS_ASKED_MAX });
+    for (const { host, hostName } of nearestFirst(plan, this.#given)) {
+      this.#given.set(host, (this.#given.get(host) ?? 0) + 1);
+      try {
+        return await this.#migrate(job, row, { query: host, hostName });
+      } catch (error) {
+        if (!isOfOneHost(nodeErrorOf(error).code)) throw error;
+        refusal = error;
+      }
+    }
+    throw refusal;
+  }
+
+  /**
+   * Migrates the VM. A migration waits for a lost link without a limit. That is right only if the user has asked for the
+   * migration and the host stays up. Otherwise the drain cancels it: the destination may have shut down, too.
+   */
+  async #migrate({ vm }: Job, row: DomainRow, to: NonNullable<DrainPlan["to"]>): Promise<void> {
+    const { call, isHostStopping } = this.#plan;
+    this.#refuseCancelled();
+    vm.to = to.hostName;
+    const isPatient = this.#isMoveAskedFor && !isHostStopping;
+    const watch = new LinkWatch(row, to.hostName, () => call("cancel", this.#target(row)));
+    const onEvent = (progress: MigrationSummary): void => {
+      vm.migration = progress.migration;
+      if (!isPatient) watch.see(progress);
+    };
+    await watch.around(call("migrate", { ...this.#target(row), to: to.query }, { onEvent }));
+  }
+
+  /**
+   * Waits until no migration of the VM needs this host any more, and returns where the VM is then. Throws MIGRATION_BUSY or
+   * MIGRATION_UNFINISHED if the link to the destination stays down.
+   */
+  async #untilSettled(before: DomainRow): Promise<DomainRow> {
+    const limitMs = this.#plan.isHostStopping ? linkDownMsOf(before) : LINK_DOWN_MS;
+    let connectedAtMs = performance.now();
+    for (;;) {
+      const row = await this.#plan.call("show", { domain: before.id });
+      const { migration, name, hostName } = row;
+      if (migration === undefined) return row;
+      if (migration.connected) connectedAtMs = performance.now();
+      if (performance.now() - connectedAtMs > limitMs) {
+        if (hostName === migration.fromName)
+          throw new NodeError("MIGRATION_BUSY", { domain: name, migration: migration.migration });
+        throw new NodeError("MIGRATION_UNFINISHED", { domain: name, host: hostName, reason: "the link is down" });
+      }
+      await pause(POLL_MS);
+    }
+  }
+
+  /** Shuts the VM down. `why`: the reason why it does not move. */
+  async #stop(job: Job, why: string | undefined): Promise<Result> {
+    const result = await this.#stops
+      .run(() => this.#shutDown(job, { mayCancel: this.#plan.isHostStopping }))
+      .catch((error: unknown) => failed(nodeErrorOf(error).message));
+    return { ...result, reasons: [why, ...result.reasons] };
+  }
+
+  /** Succeeds, too, if the VM is off by now, or has left the host. */
+  async #shutDown(job: Job, { mayCancel }: { mayCancel: boolean }): Promise<Result> {
+    const { row } = job;
+    this.#refuseCancelled();
+    try {
+      return { outcome: "stopped", reasons: await this.#callStop(row) };
+    } catch (error) {
+      const { code, detail } = nodeErrorOf(error);
+      const stays = "`undrain` does not start it";
+      if (code === "DOMAIN_DESTROYED")
+        return { outcome: "stopped", reasons: [`another command powered it off; ${stays}`] };
+      if (code === "DOMAIN_STATE" && detail?.state === "shutoff")
+        return { outcome: "stopped", reasons: [`it was off already; ${stays}`] };
+      if (code === "DOMAIN_STATE" && detail?.state === "crashed")
+        return { outcome: "stopped", reasons: ["it had crashed; `undrain --crashed` starts it"] };
+      if (HAS_LEFT.has(code)) {
+        const settled = await this.#untilSettled(row);
+        if (settled.host === this.#plan.from.host) throw error;
+        return { outcome: "moved", reasons: [this.#noteArrival(job, settled)] };
+      }
+      if (code !== "MIGRATION_BUSY" || !mayCancel) throw error;
+      // Cancel the migration: it may take longer than the host's shutdown allows. Blocks already sent are kept.
+      const cancelled = this.#plan.call("cancel", this.#target(row)).catch(() => undefined);
+      await Promise.race([cancelled, pause(CANCEL_MS, undefined, { ref: false })]);
+      return this.#shutDown(job, { mayCancel: false });
+    }
+  }
+
+  /** Shuts a VM down, and has it noted for `undrain`. Returns the daemon's warnings. */
+  async #callStop(row: DomainRow): Promise<readonly string[]> {
+    const { call, from, noteStopped } = this.#plan;
+    try {
+      return (await call("stop", { ...this.#target(row), drain: true })).notes ?? [];
+    } catch (error) {
+      if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS" || !from.self || noteStopped === undefined) throw error;
+      // Write the note before the shutdown, so that no VM is forgotten. If the drain is interrupted in between, `undrain`
+      // tries to start a VM that still runs, which does no harm.
+      await noteStopped(row);
+      await call("stop", { domain: row.id });
+      return [];
+    }
+  }
+
+  #refuseCancelled(): void {
+    if (this.#isCancelled) throw new NodeError("USAGE", { reason: "the drain was cancelled" });
+  }
+}
+
+/** Cancels a migration whose link stays down, and ends the wait for it. */
+class LinkWatch {
+  readonly #row: DomainRow;
+  readonly #destination: string;
+  readonly #cancel: () => Promise<unknown>;
+  readonly #abandoned = Promise.withResolvers<never>();
+  #timer: NodeJS.Timeout | undefined;
+  #hasCancelled = false;
+
+  constructor(row: DomainRow, destination: string, cancel: () => Promise<unknown>) {
+    this.#row = row;
+    this.#destination = destination;
+    this.#cancel = cancel;
+  }
+
+  see({ connected, phase }: MigrationSummary): void {
+    if (connected || phase === "waiting") this.#clear();
+    else this.#timer ??= setTimeout(() => this.#giveUp(), linkDownMsOf(this.#row));
+  }
+
+  /** Waits for the migration. Throws PEER_UNREACHABLE if it was cancelled, and MIGRATION_UNFINISHED if it cannot be. */
+  async around(migration: Promise<unknown>): Promise<void> {
+    try {
+      await Promise.race([migration, this.#abandoned.promise]);
+    } catch (error) {
+      if (!this.#hasCancelled || nodeErrorOf(error).code !== "MIGRATION_CANCELLED") throw error;
+      const reason = `the link was down for ${linkDownMsOf(this.#row) / 1000} s, so the migration was cancelled`;
+      throw new NodeError("PEER_UNREACHABLE", { host: this.#destination, reason });
+    } finally {
+      this.#clear();
+    }
+  }
+
+  #giveUp(): void {
+    this.#hasCancelled = true;
+    // A failure shows in the migration's own result, or in its silence.
+    this.#cancel().catch(() => undefined);
+    const facts = { domain: this.#row.name, host: this.#destination, reason: "the link is down" };
+    this.#timer = setTimeout(() => this.#abandoned.reject(new NodeError("MIGRATION_UNFINISHED", facts)), CANCEL_MS);
+  }
+
+  #clear(): void {
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+  }
+}
+
+/** The parameters that identify a VM in `start`, `stop`, `migrate` and `cancel`. */
+export type Target = { domain: string; generation?: number; anywhere?: boolean };
+
+/** A command for another host's VM names its generation, so it does nothing if the VM has left that host meanwhile. */
+export function targetOf({ self }: Pick<DrainedHost, "self">, { id, generation }: DomainRow): Target {
+  return self ? { domain: id } : { domain: id, generation, anywhere: true };
+}
+
+function linkDownMsOf({ restart }: DomainRow): number {
+  return restart === undefined ? LINK_DOWN_MS : LEASED_LINK_DOWN_MS * restart.patience;
+}
+
+function isOff({ state }: DomainRow): boolean {
+  return state === "shutoff" || state === "crashed";
+}
+
+function failed(reason: string): Result {
+  return { outcome: "failed", reasons: [reason] };
+}
+
+function finish({ vm }: Job, { outcome, reasons }: Result): void {
+  const texts = [...new Set(reasons.filter((reason) => reason !== undefined))];
+  vm.outcome = outcome;
+  if (texts.length > 0) vm.reason = texts.join("; ");
+}

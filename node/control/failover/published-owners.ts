@@ -1,0 +1,34 @@
+/** Says which host has a domain according to the cluster's placement records, and whether that can be relied on. */
+
+import type { Published } from "../../../protocol/guard/trust.ts";
+import type { HostPlacements } from "../placement/host-placements.ts";
+
+/** A host objects to a false claim of its domain after 3 s (`disputes.ts`). The rest is for gossip. */
+export const OBJECTION_MS = 5_000;
+
+export class PublishedOwners {
+  readonly #placements: Pick<HostPlacements, "view">;
+  readonly #nowMs: () => number;
+  /** For each domain whose record has changed since the daemon started: its host, and since when that one has it. */
+  readonly #seen = new Map<string, { host: string; sinceMs: number }>();
+
+  constructor(placements: Pick<HostPlacements, "view" | "onChange">, nowMs: () => number) {
+    this.#placements = placements;
+    this.#nowMs = nowMs;
+    placements.onChange((domain) => {
+      const host = placements.view(domain)?.claim.host;
+      if (host === undefined) this.#seen.delete(domain);
+      else if (host !== this.#seen.get(domain)?.host) this.#seen.set(domain, { host, sinceMs: nowMs() });
+    });
+  }
+
+  of(domain: string): Published | undefined {
+    const view = this.#placements.view(domain);
+    if (view === undefined) return undefined;
+    const { host, generation, replicas } = view.claim;
+    const seenMs = this.#nowMs() - (this.#seen.get(domain)?.sinceMs ?? -Infinity);
+    // A claim of the first generation displaces no other record, so a rival would be listed beside it.
+    const isUndisputed = view.others.length === 0 && (generation === 1 || seenMs >= OBJECTION_MS);
+    return { host, replicas: replicas.map((replica) => replica.host), isUndisputed };
+  }
+}

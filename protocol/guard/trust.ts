@@ -1,0 +1,80 @@
+/**
+ * Whose word about a guard a host takes (GUARD.md §23.10). The state machine believes every claim that it is given. So
+ * the driver drops the requests and invitations that these rules refuse, as if the network had lost them.
+ */
+
+import type { HostId } from "../messages.ts";
+import { type Claim, compareClaims, compareGuards, type Guard, isMajority, partiesOf } from "./claim.ts";
+import { isGuarded, isOver } from "./guard.ts";
+import type { Facts, GuardState } from "./state.ts";
+
+/** The domain's host, as that host has published it to the cluster. */
+export type Published = {
+  readonly host: HostId;
+  readonly replicas: readonly HostId[];
+  /** No other host claims the domain, and its former host has had time to object. */
+  readonly isUndisputed: boolean;
+};
+
+export type Knowledge = Pick<Facts, "journal" | "copies"> & {
+  readonly nowMs: number;
+  readonly published: Published | undefined;
+  readonly invitation: { readonly guard: Pick<Guard, "born" | "number">; readonly by: HostId } | undefined;
+};
+
+/** Whether this host answers a request of `from` that carries `claim`, and takes up that claim if it is newer. */
+export function mayTell(
+  state: GuardState,
+  { from, claim }: { from: HostId; claim: Claim },
+  knows: Knowledge,
+): boolean {
+  if (from === state.self) return true;
+  const known = state.record?.claim;
+  // Any host may learn that a guard has ended. A claim that is not newer changes nothing here.
+  if (known?.wish === "ended" && compareClaims(claim, known) <= 0) return true;
+  if (isUnguardedOwner(state, knows)) return false;
+  // An election may overtake an end that no majority has granted, so the parties of an ended guard still speak for it.
+  if (known !== undefined && compareGuards(claim.guard, known.guard) === 0 && partiesOf(known).includes(from))
+    return true;
+  const { invitation, published } = knows;
+  const isInvited = invitation !== undefined && compareGuards(invitation.guard, claim.guard) === 0;
+  // A host with a replica polls if the owner is lost before its first request has reached this voter.
+  if (isInvited && (from === invitation.by || published?.replicas.includes(from) === true)) return true;
+  return mayBeginGuard(state, from, knows);
+}
+
+/** Whether `from` may invite this host to a guard, or tell it of a guard that it does not know yet. */
+export function mayBeginGuard(state: GuardState, from: HostId, knows: Knowledge): boolean {
+  const { journal, published, nowMs } = knows;
+  const known = state.record?.claim;
+  if (isUnguardedOwner(state, knows)) return false;
+  if (from === journal?.owner || from === known?.owner) return true;
+  if (known !== undefined && known.wish !== "ended") {
+    if (partiesOf(known).includes(from)) return true;
+    // While the owner asks for leases, no host outside the guard can have the domain.
+    if (journal?.owner === state.self || nowMs < state.boundUntilMs) return false;
+  }
+  if (published === undefined) return journal === undefined && known === undefined;
+  return published.host === from && published.isUndisputed;
+}
+
+/**
+ * Whether an owner without a guard takes up `claim` nevertheless, because `hosts` have all sent it. That is how an owner
+ * whose data folder is from before the guard gets back under its lease. The senders must be a majority of the voters, and
+ * one of them must keep a replica by this host's own journal.
+ */
+export function isVouchedFor(
+  state: GuardState,
+  { claim, hosts }: { claim: Claim; hosts: readonly HostId[] },
+  knows: Knowledge,
+): boolean {
+  const known = state.record?.claim;
+  if (!isUnguardedOwner(state, knows) || claim.owner !== state.self) return false;
+  if (known !== undefined && compareGuards(claim.guard, known.guard) <= 0) return false;
+  return isMajority(claim.guard, hosts) && hosts.some((host) => knows.copies.includes(host));
+}
+
+/** Whether this host owns the domain and runs it without a lease. Only this host itself can begin a guard then. */
+export function isUnguardedOwner(state: GuardState, facts: Pick<Facts, "journal">): boolean {
+  return facts.journal?.owner === state.self && (!isGuarded(state) || isOver(state, facts));
+}
