@@ -44,6 +44,7 @@ import { CommandTaker } from "./control/commands/command-taker.ts";
 import { DataProcess } from "./control/data-process.ts";
 import { guardParts } from "./control/failover/guard-parts.ts";
 import { Guards } from "./control/failover/guards.ts";
+import { HostShutdown } from "./control/host-shutdown.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
 import { heardBy } from "./control/membership/heard.ts";
 import { answerReading, FarReader } from "./control/peers/far-reading.ts";
@@ -78,6 +79,7 @@ type Host = {
   past: readonly Happening[];
   putAway: SingleCopyDomains;
   allowed: AllowedHosts;
+  shutdown: HostShutdown;
   /** A promise that resolves when the daemon is asked to stop, and rejects when the daemon cannot go on. */
   stopped: PromiseWithResolvers<void>;
 };
@@ -128,7 +130,7 @@ async function openHost(config: NodeConfig): Promise<Host> {
   const [past, putAway] = [await events.load(), await SingleCopyDomains.load(paths.putAway, log)];
   const stopped = Promise.withResolvers<void>();
   const allowed = await AllowedHosts.load(allowedHostsFile(dataDir), log);
-  const kept = { clock, events, past, putAway, allowed };
+  const kept = { clock, events, past, putAway, allowed, shutdown: new HostShutdown() };
   return { config, names, paths, log, identity, metadata, cluster, audit, visitors, ...kept, stopped };
 }
 
@@ -210,14 +212,14 @@ function buildParts(host: Host): DaemonParts {
 
 /** Builds the two parts that take over a lost host's domains: `recovery` for operators, and `guards` by election. */
 function buildOwnership(
-  { config, names, identity, metadata, clock, log }: Host,
+  { config, names, identity, metadata, clock, log, shutdown }: Host,
   { gossip, data }: Pick<DaemonParts, "gossip" | "data">,
 ): Pick<DaemonParts, "recovery" | "guards"> {
   const local = { ...names, identity, metadata, log, data: () => data.service() };
   const recovery = Recovery.over(gossip, { ...local, clock, guards: () => guards });
   const leasing = { afterBootMs: config.restart.afterBootMs, leases: () => data.leases() };
   const guards: Guards = new Guards(
-    guardParts(gossip, { ...local, ...leasing, mayRun: (id) => recovery.mayRun(id) }),
+    guardParts(gossip, { ...local, ...leasing, shutdown, mayRun: (id) => recovery.mayRun(id) }),
   );
   return { recovery, guards };
 }
@@ -268,6 +270,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
     freeBytes,
     domainCount,
     guards,
+    shutdown: host.shutdown,
     audit: host.audit,
     log,
     hypervisors: usableKinds,
@@ -326,7 +329,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
 
 /** Builds the handlers of other hosts' questions, such as whether a domain would fit on this host. */
 function buildAnswers(
-  { names: { hostName }, identity: { hostId } }: Host,
+  { names: { hostName }, identity: { hostId }, shutdown }: Host,
   { gossip, data, freeBytes, domainCount }: DaemonParts,
 ): HostAnswers {
   return {
@@ -341,9 +344,14 @@ function buildAnswers(
     }),
     hears: () => heardBy(gossip.membership),
     moves: (peer) => data.service().plans.movesTo(peer),
-    probe: (peer, { domain, generation, bytesNeeded }) =>
-      data.service().migrations.probe({ domain, generation, bytesNeeded, source: peer }),
-    differences: (needy) => data.service().migrations.differences(needy),
+    probe: async (peer, { domain, generation, bytesNeeded }) =>
+      shutdown.obstacle !== undefined
+        ? { refusal: shutdown.obstacle }
+        : data.service().migrations.probe({ domain, generation, bytesNeeded, source: peer }),
+    differences: async (needy) =>
+      shutdown.obstacle !== undefined
+        ? [{ text: shutdown.obstacle, isFatal: true }]
+        : data.service().migrations.differences(needy),
     machines: () => data.service().domains.machines(),
     points: (domain) => data.service().replication.heldPoints(domain),
     dialBack: gossip.dialBack.answer,

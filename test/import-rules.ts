@@ -45,6 +45,7 @@ export const CLI_MAY_IMPORT = [
   "protocol/guard/claim.ts",
   "node/contract/caller-name.ts",
   "node/contract/client.ts",
+  "node/contract/drain.ts",
   "node/contract/named-host.ts",
   "node/contract/nearest-host.ts",
   "node/config/socket-path.ts",

@@ -12,6 +12,7 @@ import type { HostCluster } from "../control/cluster/host-cluster.ts";
 import type { AllowedHosts } from "../control/commands/allowed-hosts.ts";
 import type { CommandSender } from "../control/commands/command-sender.ts";
 import type { Guards } from "../control/failover/guards.ts";
+import type { HostShutdown } from "../control/host-shutdown.ts";
 import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
 import type { FarReader } from "../control/peers/far-reading.ts";
@@ -42,6 +43,7 @@ export type ApiParts = {
   placements: HostPlacements;
   recovery: Pick<Recovery, "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun">;
   guards: Guards;
+  shutdown: HostShutdown;
   audit: Pick<AuditLog, "read">;
   /** The list of hosts that may command this one. */
   allowed: AllowedHosts;

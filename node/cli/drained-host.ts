@@ -5,6 +5,7 @@ import { Turns } from "../../storage/turns.ts";
 import { changeDrainNotes, type DrainNote, readDrainNotes } from "../config/drained-file.ts";
 import type { DomainRow, HostRow } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import type { DrainedVm } from "../contract/drain.ts";
 import { namedHost } from "../contract/named-host.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
@@ -14,18 +15,14 @@ import { printable } from "./output.ts";
 export type Row = {
   domain: string;
   name: string;
-  outcome: "stopped" | "moved" | "started" | "left" | "failed";
+  outcome: DrainedVm["outcome"] | "started" | "left";
   reason?: string;
 };
-
-/** The parameters that identify a domain in `stop`, `start` and `migrate`. */
-export type Wish = { domain: string; generation?: number; anywhere?: boolean };
 
 export type DrainedHost = Pick<HostRow, "host" | "hostName" | "self"> & {
   own: readonly DomainRow[];
   notes: Notes;
   hasQueue: boolean;
-  wish(row: DomainRow): Wish;
   /** The message if no domain runs on the host. */
   none: string;
 };
@@ -40,7 +37,7 @@ export async function drainedHost(client: ControlClient, query: string | undefin
   const found = { host, hostName: there.hostName, self, own, hasQueue: migrationsAtOnceMax !== undefined };
   if (self) {
     const notes = notesIn(join(dataDir, "drained.json"));
-    return { ...found, notes, wish: ({ id: domain }) => ({ domain }), none: "no domain runs here\n" };
+    return { ...found, notes, none: "no domain runs here\n" };
   }
   return {
     ...found,
@@ -52,9 +49,6 @@ export async function drainedHost(client: ControlClient, query: string | undefin
       add: async () => undefined,
       remove: async () => undefined,
     },
-    // The command contains the domain's generation, which grows with each move. So the command does nothing if the
-    // domain has left that host meanwhile.
-    wish: ({ id: domain, generation }) => ({ domain, generation, anywhere: true }),
     none: `no domain runs on ${printable(there.hostName)}\n`,
   };
 }

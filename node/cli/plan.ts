@@ -5,11 +5,11 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { HostDifference, PlanRow, PlanVbd } from "../contract/api.ts";
+import { planNearest } from "../contract/nearest-host.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount, formatExpected } from "./format.ts";
-import { planNearest } from "./nearest-plan.ts";
 import { type Column, printable } from "./output.ts";
 import { formatProtection } from "./points.ts";
 

@@ -79,6 +79,8 @@ export function formatRestartState({ state, hostName, restart }: DomainRow): str
       return "restarting";
     case "waits":
       return `waits for ${hostName}`;
+    case "paused":
+      return `${state}, failover paused`;
     case "gave-up":
       return `${state} too often`;
     default: {

@@ -8,6 +8,7 @@ import type { Command } from "commander";
 import type { DrainNote } from "../config/drained-file.ts";
 import { findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
+import { targetOf } from "../contract/drain.ts";
 import { duration } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
 import { attempt, type DrainedHost, drainedHost, printRows, type Row } from "./drained-host.ts";
@@ -37,7 +38,7 @@ async function undrain(
   host: string | undefined,
   options: UndrainOptions,
 ): Promise<void> {
-  const { own, notes, wish } = await drainedHost(client, host);
+  const { own, notes, self } = await drainedHost(client, host);
   const crashed = own.filter(({ state }) => options.crashed === true && state === "crashed");
   const wanted = new Map<string, DrainNote>();
   for (const note of await notes.all()) {
@@ -53,7 +54,7 @@ async function undrain(
   await tellingWhatGoesOn(
     () => "the domain whose turn it was is still being started; the same `sojourn undrain` starts the others",
     async () => {
-      for (const note of wanted.values()) rows.push(await startAgain(client, { note, own, notes, wish }));
+      for (const note of wanted.values()) rows.push(await startAgain(client, { note, own, notes, self }));
     },
   );
   printRows(options, rows, "no domain is to be started\n");
@@ -62,14 +63,17 @@ async function undrain(
 /** Starts a domain that `drain` has shut down, and removes the note about it. */
 async function startAgain(
   client: ControlClient,
-  { note, own, notes, wish }: { note: DrainNote } & Pick<DrainedHost, "own" | "notes" | "wish">,
+  { note, own, notes, self }: { note: DrainNote } & Pick<DrainedHost, "own" | "notes" | "self">,
 ): Promise<Row> {
   const { domain, name } = note;
   let unheard: readonly string[] = [];
   let replaced: readonly string[] = [];
   const failure = await attempt(async () => {
     const row = own.find(({ id }) => id === domain);
-    ({ unheard = [], notes: replaced = [] } = await client.call("start", row ? wish(row) : { domain }));
+    ({ unheard = [], notes: replaced = [] } = await client.call(
+      "start",
+      row ? targetOf({ self }, row) : { domain },
+    ));
   });
   const risks = [
     ...(unheard.length > 0 ? [`look whether it runs on ${unheard.join(" or ")}, too: no answer`] : []),

@@ -1,6 +1,6 @@
 /** When a host is emptied, chooses to which other host each of its domains goes. */
 
-import type { HostDifference, PlanRow } from "./api.ts";
+import type { Api, HostDifference, PlanRow } from "./api.ts";
 
 /**
  * At most this many hosts are asked to take a domain. A single host may refuse because its disk is full. If this many
@@ -37,4 +37,21 @@ export function nearestFirst(plan: readonly PlanRow[], given: ReadonlyMap<string
     )
     .sort((a, b) => a.bytes - b.bytes || (given.get(a.host) ?? 0) - (given.get(b.host) ?? 0))
     .slice(0, HOSTS_ASKED_MAX);
+}
+
+/**
+ * Asks the daemon for the plan of a migration to the nearest hosts only: in a large cluster, a plan for all is slow.
+ * Daemons of earlier versions refuse the parameter `nearest`, and are asked for the whole plan.
+ */
+export async function planNearest(
+  client: { call(method: "plan", params: Api["plan"]["params"]): Promise<readonly PlanRow[]> },
+  { nearest, ...params }: Api["plan"]["params"],
+): Promise<readonly PlanRow[]> {
+  if (nearest === undefined) return client.call("plan", params);
+  try {
+    return await client.call("plan", { ...params, nearest });
+  } catch (error) {
+    if ((error as { code?: string }).code !== "CONTROL_BAD_PARAMS") throw error;
+    return client.call("plan", params);
+  }
 }

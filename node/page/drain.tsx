@@ -128,6 +128,7 @@ export function LastDrain({ hostName }: { hostName: string }) {
     <>
       <h2>{title[state]}</h2>
       {state === "running" && <CancelDrain drain={drain} />}
+      {drain.problem && <p class="warn">{drain.problem}</p>}
       <table class="stack">
         <tbody>
           {domains.map((moved) => (
@@ -149,7 +150,13 @@ export function LastDrain({ hostName }: { hostName: string }) {
 function Outcome({ moved: { outcome, to, migration, reason } }: { moved: Drain["domains"][number] }) {
   if (outcome === "failed") return <>stays: {reason}</>;
   if (outcome === "stopped") return <>shut down{reason === undefined ? "" : `: ${reason}`}</>;
-  if (outcome === "moved") return <>moved to {to}</>;
+  if (outcome === "moved")
+    return (
+      <>
+        moved to {to}
+        {reason === undefined ? "" : `: ${reason}`}
+      </>
+    );
   if (migration === undefined) return <>waits</>;
   return <a href={linkTo("migrations", migration)}>on its way to {to}</a>;
 }

@@ -8,7 +8,7 @@ import type { ApiParts } from "../parts.ts";
 /** How many entries of the audit log `audit` returns if the user does not say. */
 const LAST_CHANGES = 50;
 
-type Methods = "info" | "audit" | "arm-fault" | "stop-daemon";
+type Methods = "info" | "audit" | "arm-fault" | "stop-daemon" | "host-stopping";
 
 export function hostHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
   return {
@@ -17,6 +17,10 @@ export function hostHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     "arm-fault": async ({ point, action }) => {
       await parts.data().armFault(action === "" ? point : `${point}:${action}`);
       return { armed: true };
+    },
+    "host-stopping": (_, { signal }) => {
+      parts.shutdown.lastsUntil(signal);
+      return {};
     },
     "stop-daemon": () => {
       parts.stop();

@@ -11,9 +11,15 @@ import type { ApiParts } from "../parts.ts";
 import { named, roughly } from "../status/status-words.ts";
 
 type Parts = Pick<ApiParts, "self" | "hostName" | "peers" | "guards" | "membership">;
-type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;
+type Row = Pick<DomainRow, "id" | "name" | "state" | "lastState" | "memoryBytes" | "protection">;
 type Told = Omit<Restart, "voters" | "patience" | "term">;
 type About = { row: Row; claim: Claim; nameOf(host: string): string };
+
+const STOPPED: Told = { state: "stopped", says: "it was shut down, and stays off if its host is lost" };
+const PAUSED: Told = {
+  state: "paused",
+  says: "failover is paused, because its voters have shut down; it resumes when a majority of them is back",
+};
 
 /**
  * Adds `restart` to the row of a domain that restarts by itself, if this host is a voter or has a copy; others cannot tell.
@@ -39,8 +45,8 @@ function atHolder(look: HolderLook, about: About): Told {
   const silent = claim.guard.voters.filter((host) => !answering.includes(host)).map(nameOf);
   const here = nameOf(claim.owner);
   if (look.isElected) return { ...known, state: "restarting", says: `${here} was elected, and boots it` };
-  if (claim.wish === "off")
-    return { ...known, state: "stopped", says: "it was shut down, and stays off if its host is lost" };
+  if (claim.wish === "off" && row.state === "shutoff") return { ...known, ...STOPPED };
+  if (look.isPaused) return { ...known, ...PAUSED };
   if (look.givesWayTo !== undefined) {
     const takesOver = nameOf(look.givesWayTo);
     const says = `${here} has failed to boot it ${BOOTS_MAX} times, and lets ${takesOver} take over`;
@@ -121,8 +127,13 @@ function atWatcher({ self, membership }: Parts, look: WatcherLook, { row, claim,
   const { silentMs, freeInMs, copy, reachesVoters } = look;
   const owner = nameOf(claim.owner);
   const successors = successorsOf(claim);
-  if (claim.wish !== "on")
-    return { state: "stopped", says: "it was shut down, and stays off if its host is lost" };
+  const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;
+  const remedy = `${membership.statusOf(claim.owner) === "alive" ? `look at ${owner}` : `bring ${owner} up`}; if the domain is certainly off there, ${adopt} on a host with a copy runs that copy`;
+  if (claim.wish !== "on") {
+    if ((row.lastState ?? row.state) !== "running") return STOPPED;
+    if (silentMs === undefined) return PAUSED;
+    return { state: "waits", says: `${owner} fell silent while failover was paused`, remedy };
+  }
   if (silentMs === undefined) {
     const [first] = claim.copies.map(nameOf);
     if (first === undefined)
@@ -152,10 +163,5 @@ function atWatcher({ self, membership }: Parts, look: WatcherLook, { row, claim,
         : reachesVoters
           ? `${nameOf(next)} has not been elected: it cannot start its copy, or other voters still hear ${owner}`
           : "no majority of the voters answers";
-  const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;
-  return {
-    state: "waits",
-    says: `${silent}, and ${why}`,
-    remedy: `${membership.statusOf(claim.owner) === "alive" ? `look at ${owner}` : `bring ${owner} up`}; if the domain is certainly off there, ${adopt} on a host with a copy runs that copy`,
-  };
+  return { state: "waits", says: `${silent}, and ${why}`, remedy };
 }

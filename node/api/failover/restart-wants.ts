@@ -31,15 +31,15 @@ export function unreadyRestarts({ domains }: Facts): Want[] {
 }
 
 function unready({ name, hostName, restart }: DomainRow): Want[] {
-  if (restart === undefined || (restart.state !== "ready" && restart.state !== "no-copy")) return [];
+  if (restart === undefined || !["ready", "no-copy", "paused"].includes(restart.state)) return [];
   const { state, says, remedy, voters, problem } = restart;
   const want = { code: "RESTART_UNREADY", isUrgent: false, domain: name, host: hostName } as const;
   const silent = voters.filter(({ answers }) => answers === false).map((voter) => voter.hostName);
   const wants: Want[] = [];
-  if (state === "no-copy")
+  if (state !== "ready")
     wants.push({ ...want, says: `${name} would not restart: ${says}`, ...(remedy && { remedy }) });
   if (problem !== undefined) wants.push({ ...want, says: `The guard of ${name} has a problem: ${problem}` });
-  if (silent.length > 0) {
+  if (silent.length > 0 && state !== "paused") {
     const answering = voters.length - silent.length;
     const risk = 2 * (answering - 1) < voters.length ? ", so one more loss suspends it" : "";
     wants.push({

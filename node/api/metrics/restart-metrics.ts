@@ -44,8 +44,9 @@ async function untried(parts: ApiParts, domains: readonly DomainRow[], tried: Tr
 function waitingNames(parts: ApiParts): Set<string> {
   const names = new Set<string>();
   for (const id of parts.guards.domains) {
-    const { name = id, memoryBytes = 0 } = parts.placements.view(id)?.claim ?? {};
-    const { restart } = withRestart(parts, { id, name, memoryBytes, state: "unknown" });
+    const { name = id, memoryBytes = 0, state } = parts.placements.view(id)?.claim ?? {};
+    const last = state === "running" ? { lastState: state } : {};
+    const { restart } = withRestart(parts, { id, name, memoryBytes, state: "unknown", ...last });
     if (restart?.state === "waits") names.add(name);
   }
   return names;

@@ -35,6 +35,8 @@ export const hostQuestions = {
     result: z.strictObject({ stopping: z.literal(true) }),
     audited: [],
   }),
+  /** Says that the host is shutting down. It takes no VM from other hosts until the caller disconnects. */
+  "host-stopping": question({ params: noParams, result: z.strictObject({}), audited: [] }),
   /** Allows another host to command this one. `only` lists the allowed commands; without it, all are allowed. */
   allow: question({
     params: z.strictObject({ host: reference, only: z.array(HostCommand).min(1).exactOptional() }),

@@ -37,6 +37,9 @@ export const DomainRow = z.strictObject({
   id: z.string(),
   name: z.string(),
   state: DomainRowState,
+  lastState: DomainRowState.describe(
+    "if the state is unknown: the last one that its host reported",
+  ).exactOptional(),
   host: z.string(),
   hostName: z.string(),
   generation: GenerationNumber,

@@ -60,6 +60,7 @@ export const Drain = z.strictObject({
   hostName: z.string().describe("the host that is emptied"),
   to: z.string().describe("the host to which all domains go").exactOptional(),
   nearest: z.literal(true).describe("each domain goes to the host that lacks least of it").exactOptional(),
+  problem: z.string().describe("why `domains` may be incomplete").exactOptional(),
   domains: z.array(
     z.strictObject({
       domain: z.string().describe("the domain's id"),
@@ -69,7 +70,7 @@ export const Drain = z.strictObject({
       migration: z.string().exactOptional(),
       reason: z
         .string()
-        .describe("why it failed, and the domain runs on; with `stopped`, why it could not move")
+        .describe("why it failed, and the domain runs on; otherwise, what did not go as asked")
         .exactOptional(),
     }),
   ),

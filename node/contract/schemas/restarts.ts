@@ -4,11 +4,12 @@ import { z } from "zod";
 import { Bytes, Count, Seconds } from "./values.ts";
 
 export const RestartState = z
-  .enum(["ready", "no-copy", "stopped", "cut-off", "electing", "restarting", "waits", "gave-up"])
+  .enum(["ready", "no-copy", "stopped", "cut-off", "electing", "restarting", "waits", "gave-up", "paused"])
   .describe(
     "ready: another host would take over; no-copy: none could; stopped: the domain was shut down, and is not restarted; " +
       "cut-off: its host has no lease; electing: its host is silent; restarting: it is about to boot; waits: its host is " +
-      "silent, and no other one may take over; gave-up: it has crashed too often",
+      "silent, and no other one may take over; gave-up: it has crashed too often; paused: its voters have shut down, so " +
+      "it runs without them, and no host would take over",
   );
 export type RestartState = z.infer<typeof RestartState>;
 

@@ -9,6 +9,7 @@ import type { Identity } from "../../network/identity.ts";
 import type { Log } from "../../system/log.ts";
 import { uptimeMs } from "../../system/uptime.ts";
 import type { ClusterView } from "../cluster-view.ts";
+import type { HostShutdown } from "../host-shutdown.ts";
 import type { Links } from "../peers/links.ts";
 import { type PointsParts, pointsAsker } from "../recovery/copies.ts";
 import { RecoveryAsker } from "../recovery/questions.ts";
@@ -24,6 +25,7 @@ export type GuardParts = PointsParts & {
   nowMs(): number;
   /** This host takes over no domain until it has been up for so long. */
   afterBootMs: number;
+  shutdown: Pick<HostShutdown, "obstacle">;
   data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
   leases(): LeaseSide;
   nameOf(host: string): string;
@@ -39,7 +41,10 @@ export type GuardParts = PointsParts & {
   mayRun(domain: string): Promise<unknown>;
 };
 
-type LocalParts = Pick<GuardParts, "metadata" | "log" | "afterBootMs" | "data" | "leases" | "mayRun"> & {
+type LocalParts = Pick<
+  GuardParts,
+  "metadata" | "log" | "afterBootMs" | "shutdown" | "data" | "leases" | "mayRun"
+> & {
   identity: Identity;
   hostName: string;
 };

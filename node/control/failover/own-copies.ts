@@ -62,9 +62,9 @@ export class OwnCopies {
   }
 
   async fitness(domain: Guardable): Promise<Fitness> {
-    const { leases, data, restarts } = this.#parts;
+    const { leases, data, restarts, shutdown } = this.#parts;
     if (restarts.look(domain.id).isUnable) return { obstacle: "it has lately failed to boot the domain" };
-    const obstacle = await leases().obstacle(domain);
+    const obstacle = shutdown.obstacle ?? (await leases().obstacle(domain));
     if (obstacle !== undefined) return { obstacle };
     const freeMemoryBytes = await data().migrations.freeMemory(domain.hypervisor);
     return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };

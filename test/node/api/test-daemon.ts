@@ -83,6 +83,7 @@ const METHODS: { [M in ApiMethod]: true } = {
   map: true,
   "arm-fault": true,
   "stop-daemon": true,
+  "host-stopping": true,
   status: true,
   "put-away": true,
   events: true,

@@ -41,6 +41,12 @@ let whenStopped: (domain: string) => void;
 let endTogether: boolean;
 /** If true, `web` restarts by itself, and beta would take over. */
 let isGuarded: boolean;
+/** Rows that `list` has besides OWN. */
+let more: DomainRow[];
+/** If set, a migration loses its link, and ends only when `cancel` rejects this. */
+let linkLost: PromiseWithResolvers<never> | undefined;
+/** The warnings with which `stop` answers. */
+let warnings: string[];
 
 const record: DomainRecord = {
   id: domainRow.id,
@@ -56,7 +62,7 @@ const record: DomainRecord = {
 };
 
 function nameOf(domain: string): string {
-  return OWN.find(({ id }) => id === domain)!.name;
+  return [...OWN, ...more].find(({ id }) => id === domain)!.name;
 }
 
 function badParams(method: string): Error {
@@ -68,6 +74,7 @@ beforeEach(async () => {
   hasQueue = false;
   endTogether = false;
   isGuarded = false;
+  [more, linkLost, warnings] = [[], undefined, []];
   whenStopped = () => undefined;
   bothWait = Promise.withResolvers();
   asked = [];
@@ -94,7 +101,10 @@ beforeEach(async () => {
       domains: 4,
       ...(hasQueue && { migrationsAtOnceMax: 1 }),
     }),
-    list: () => OWN.map((row) => (isGuarded && row === domainRow ? { ...row, restart: readyRestart } : row)),
+    list: () =>
+      [...OWN, ...more].map((row) =>
+        isGuarded && row === domainRow ? { ...row, restart: readyRestart } : row,
+      ),
     stop: async ({ domain, drain }) => {
       if (drain !== undefined && isOld) throw badParams("stop");
       const done = act("stop", domain);
@@ -107,7 +117,7 @@ beforeEach(async () => {
       }
       if (asked.length === 2) bothWait.resolve();
       if (endTogether) await bothWait.promise;
-      return done;
+      return { ...done, ...(warnings.length > 0 && { notes: warnings }) };
     },
     start: ({ domain }) => act("start", domain),
     // A domain that is looked at still migrates at the first time, and has arrived at the second.
@@ -118,6 +128,7 @@ beforeEach(async () => {
       return isMoving ? { ...there, migration: progress } : there;
     },
     cancel: ({ domain }) => {
+      linkLost?.reject(new NodeError("MIGRATION_CANCELLED", { domain, host: "alpha", reason: "asked" }));
       refusals.delete(`stop ${domain}`);
       return { domain, name: nameOf(domain), migration: "m-1", hostName: "alpha" };
     },
@@ -132,8 +143,12 @@ beforeEach(async () => {
         ...(hostName === "unfit" && { differences: [{ text: "its processor lacks avx2", isFatal: true }] }),
       }));
     },
-    migrate: async ({ domain, to }) => {
+    migrate: async ({ domain, to }, { emit }) => {
       act(`migrate to ${to}`, domain);
+      if (linkLost !== undefined) {
+        emit({ ...progress, connected: false });
+        await linkLost.promise;
+      }
       if (hasQueue && asked.length === 2) bothWait.resolve();
       if (hasQueue) await bothWait.promise;
       return {} as never;
@@ -290,6 +305,45 @@ describe("with `sojourn drain`", () => {
     const { code, stdout } = await runSojourn(["drain"], daemon);
     expect(code).toBe(1);
     expect(stdout).toContain("stopped mail\n");
+  });
+
+  test("`drain` cancels the move of a VM with failover whose destination has gone, and shuts the VM down", async () => {
+    isGuarded = true;
+    linkLost = Promise.withResolvers();
+    const { code, stdout } = await runSojourn(["drain"], daemon);
+    expect(stdout).toMatch(
+      /^stopped web: beta cannot be reached \(the link was down for 3 s, .*\nstopped mail\n$/,
+    );
+    expect(code).toBe(0);
+  });
+
+  test("`drain` at a shutdown of the host stops a VM that has arrived meanwhile, and does not pass it on", async () => {
+    whenStopped = () => void (more = [{ ...domainRow, id: "id-of-db", name: "db", restart: readyRestart }]);
+    const { code, stdout } = await runSojourn(["drain"], { ...daemon, env: { SERVICE_RESULT: "success" } });
+    expect(stdout).toBe(
+      "stopped web\nstopped mail\nstopped db: it arrived while this host was shutting down\n",
+    );
+    expect(code).toBe(0);
+  });
+
+  test.each(["unknown", "undecided", "incoming"] as const)(
+    "`drain` fails if a VM is %s, and names it",
+    async (state) => {
+      more = [{ ...domainRow, id: "id-of-db", name: "db", state }];
+      expect(await runSojourn(["drain"], daemon)).toMatchObject({
+        code: 1,
+        stdout: expect.stringContaining("failed  db: "),
+      });
+    },
+  );
+
+  test("`drain` says if a VM was not shut down in order, and passes the daemon's warnings on", async () => {
+    refusals.set("stop id-of-mail", new NodeError("DOMAIN_DESTROYED", { domain: "mail" }));
+    warnings = ["another host may still restart it"];
+    expect((await runSojourn(["drain"], daemon)).stdout).toBe(
+      "stopped web: another host may still restart it\n" +
+        "stopped mail: another command powered it off; `undrain` does not start it\n",
+    );
   });
 
   test("`drain` writes the notes for `undrain` itself if the daemon is too old to write them", async () => {

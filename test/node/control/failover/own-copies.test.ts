@@ -65,6 +65,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
       migrations: { freeMemory: async () => freeBytes },
     }),
     pointsOf: async () => ({ points: [] }),
+    shutdown: { obstacle: undefined },
     ...otherParts,
   };
   return new OwnCopies(parts as unknown as ConstructorParameters<typeof OwnCopies>[0]);
