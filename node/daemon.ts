@@ -158,7 +158,7 @@ function buildParts(host: Host): DaemonParts {
   const watchers = new ProgressWatchers();
   const now = clock.wallMs;
   const migrations = new MigrationBook(now);
-  const known = { hostName: names.hostName, past };
+  const known = { hostName: names.hostName, past, custody: (domain: string) => recovery.custody(domain) };
   const happenings = new Happenings({ ...known, peers, placements, membership, migrations, now });
   events.follow(happenings);
   network.onAddresses(() => tellAddresses(cluster, gossip));

@@ -20,6 +20,7 @@ export const LONG_TESTS = [
   "test/storage/metadata/level-store.test.ts",
   "test/storage/metadata/metadata-crash.test.ts",
   "test/page/cluster.test.ts",
+  "test/page/failover.test.ts",
   "test/page/large.test.ts",
   "test/simulation/churn/*.test.ts",
   "test/simulation/membership/scenarios.test.ts",

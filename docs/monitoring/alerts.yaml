@@ -21,7 +21,7 @@ groups:
         labels: { severity: page, code: HOST_SILENT }
         annotations:
           summary: A host with domains is silent or revoked, and no other host has taken them over
-          remedy: "`sojourn status` names them, and `sojourn recover NAME` says which host has a copy"
+          remedy: "`sojourn status` names them, and says whether they restart by themselves"
       - alert: HostSilent
         expr: max(sojourn_members{state="dead"}) > 0 or up{job="sojourn"} == 0
         for: 3m
@@ -57,6 +57,12 @@ groups:
         annotations:
           summary: The loss of one more host would stop {{ $labels.domain }}
           remedy: "`sojourn show NAME` says why"
+      - alert: DomainRestarted
+        expr: sojourn_restart_unacknowledged == 1
+        labels: { severity: ticket, code: DOMAIN_RESTARTED }
+        annotations:
+          summary: "{{ $labels.domain }} has restarted on another host, without its last writes"
+          remedy: "`sojourn status` says what was lost, and `sojourn status --acknowledge NAME` ends this"
       - alert: RestartWaits
         expr: max by (domain) (sojourn_restart_waits) == 1
         for: 1m

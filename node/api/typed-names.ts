@@ -70,17 +70,22 @@ async function meantDomain(
 }
 
 /**
- * Handles a reused name: if `query` names a removed domain here and a living one elsewhere, returns the living one's id.
- * Otherwise returns `query`.
+ * Handles reused and changed names. Returns the id of a domain on another host if `query` is its name there, and this host's
+ * records have that name for a removed domain, or have the domain under its former name. Otherwise returns `query`.
  */
 export async function presentDomain(
   { metadata, placements }: Pick<Parts, "metadata" | "placements">,
   query: string,
 ): Promise<string> {
-  const claim = placements.views().find(({ claim: { name } }) => name === query)?.claim;
+  const [claim, namesake] = placements
+    .views()
+    .flatMap((view) => (view.claim.name === query ? [view.claim] : []));
   if (claim === undefined) return query;
-  if ((await metadata.domains.get(claim.domain)) !== undefined) return query;
+  const here = await metadata.domains.get(claim.domain);
+  const isRenamed = here?.state === "away" && here.name !== query && namesake === undefined;
+  if (here !== undefined && !isRenamed) return query;
   const record = await metadata.domains.find(query);
+  if (isRenamed && record === undefined) return claim.domain;
   return record?.state === "gone" && record.name === query ? claim.domain : query;
 }
 

@@ -11,7 +11,7 @@ import { formatLastBackups } from "./last-backup.ts";
 import { printable, UsageError } from "./output.ts";
 
 type DomainStatus = Pick<Status, "isFine" | "sentence" | "wants" | "backups">;
-type StatusOptions = ApiOptions & { putAway?: string; bringBack?: string };
+type StatusOptions = ApiOptions & { putAway?: string; bringBack?: string; acknowledge?: string };
 
 export function addStatus(program: Command): void {
   addApiCommand(program, "status", {
@@ -19,15 +19,19 @@ export function addStatus(program: Command): void {
     example: "sojourn status || mail -s 'look at the cluster' me",
   })
     .argument("[domain]", "name or id: say it of this domain alone")
+    .option("--acknowledge <domain>", "end the notice of this domain's failover or failed migration")
     .option("--put-away <domain>", "do not remind again that this domain has no copy on a second host")
     .option("--bring-back <domain>", "remind of it again")
     .action((only: string | undefined, options: StatusOptions) => {
-      const { putAway, bringBack } = options;
+      const { putAway, bringBack, acknowledge } = options;
       if (putAway !== undefined && bringBack !== undefined)
         throw new UsageError("--put-away and --bring-back exclude each other");
-      const domain = putAway ?? bringBack;
+      if (acknowledge !== undefined && (putAway ?? bringBack) !== undefined)
+        throw new UsageError("--acknowledge excludes --put-away and --bring-back");
+      const domain = putAway ?? bringBack ?? acknowledge;
       if (domain !== undefined && only !== undefined)
         throw new UsageError(`about ${only} or about ${domain}? name one domain`);
+      if (acknowledge !== undefined) return endNotices(options, acknowledge);
       if (domain !== undefined) return remind(options, { domain, back: bringBack !== undefined });
       return withClient(options, async (client) => {
         const status = await (only === undefined ? client.call("status", {}) : statusOf(client, only));
@@ -57,6 +61,16 @@ async function remind(options: ApiOptions, wish: { domain: string; back: boolean
       isPutAway
         ? `one copy of ${printable(name)} is meant: this host does not remind of it again\n`
         : `this host reminds again while ${printable(name)} has one copy only\n`,
+    );
+  });
+}
+
+async function endNotices(options: ApiOptions, domain: string): Promise<void> {
+  await withClient(options, async (client) => {
+    printResult(options, await client.call("acknowledge", { domain }), ({ name, acknowledged }) =>
+      acknowledged.length === 0
+        ? `this host reports no failover and no failed migration of ${printable(name)}\n`
+        : acknowledged.map((says) => `acknowledged: ${printable(says)}\n`).join(""),
     );
   });
 }

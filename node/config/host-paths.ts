@@ -32,6 +32,8 @@ export type HostPaths = {
   readonly events: string;
   /** The file that lists the domains which are meant to have a single copy. */
   readonly putAway: string;
+  /** The failovers and failed migrations that an operator has acknowledged. */
+  readonly acknowledged: string;
   /**
    * Contains a folder for each domain, with the files of its virtual disks and their logs. It may be a mount point.
    */
@@ -65,6 +67,7 @@ export function hostPaths(dataDir: string): HostPaths {
     audit: join(dataDir, "audit"),
     events: join(dataDir, "events.jsonl"),
     putAway: join(dataDir, "put-away.json"),
+    acknowledged: join(dataDir, "acknowledged.json"),
     vbds,
     domainFolder,
     vbdFile: (domain, vbd, format = "raw") => join(domainFolder(domain), `${vbd}.${format}`),

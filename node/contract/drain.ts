@@ -159,7 +159,9 @@ export class HostDrain {
   #destinationOf({ restart }: DomainRow): DrainPlan["to"] {
     const { nearest, to } = this.#plan;
     if (nearest || to !== undefined) return to;
-    return restart?.takesOver === undefined ? undefined : { query: restart.takesOver, hostName: restart.takesOver };
+    return restart?.takesOver === undefined
+      ? undefined
+      : { query: restart.takesOver, hostName: restart.takesOver };
   }
 
   /** Whether the caller has asked for migrations. Otherwise a migration only spares a VM its shutdown. */
@@ -215,7 +217,9 @@ export class HostDrain {
   #noteArrival({ vm }: Job, { hostName }: DomainRow): string | undefined {
     const { to } = this.#plan;
     vm.to = hostName;
-    return to === undefined || to.hostName === hostName ? undefined : `another command took it to ${hostName}`;
+    return to === undefined || to.hostName === hostName
+      ? undefined
+      : `another command took it to ${hostName}`;
   }
 
   async #move(job: Job, row: DomainRow): Promise<void> {
@@ -269,7 +273,11 @@ export class HostDrain {
       if (performance.now() - connectedAtMs > limitMs) {
         if (hostName === migration.fromName)
           throw new NodeError("MIGRATION_BUSY", { domain: name, migration: migration.migration });
-        throw new NodeError("MIGRATION_UNFINISHED", { domain: name, host: hostName, reason: "the link is down" });
+        throw new NodeError("MIGRATION_UNFINISHED", {
+          domain: name,
+          host: hostName,
+          reason: "the link is down",
+        });
       }
       await pause(POLL_MS);
     }
@@ -317,7 +325,8 @@ export class HostDrain {
     try {
       return (await call("stop", { ...this.#target(row), drain: true })).notes ?? [];
     } catch (error) {
-      if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS" || !from.self || noteStopped === undefined) throw error;
+      if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS" || !from.self || noteStopped === undefined)
+        throw error;
       // Write the note before the shutdown, so that no VM is forgotten. If the drain is interrupted in between, `undrain`
       // tries to start a VM that still runs, which does no harm.
       await noteStopped(row);
@@ -369,7 +378,10 @@ class LinkWatch {
     // A failure shows in the migration's own result, or in its silence.
     this.#cancel().catch(() => undefined);
     const facts = { domain: this.#row.name, host: this.#destination, reason: "the link is down" };
-    this.#timer = setTimeout(() => this.#abandoned.reject(new NodeError("MIGRATION_UNFINISHED", facts)), CANCEL_MS);
+    this.#timer = setTimeout(
+      () => this.#abandoned.reject(new NodeError("MIGRATION_UNFINISHED", facts)),
+      CANCEL_MS,
+    );
   }
 
   #clear(): void {

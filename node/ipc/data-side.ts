@@ -205,6 +205,10 @@ export type AdoptionWord = {
   point?: string;
   /** The votes, if the domain's voters have elected this host; absent if an operator adopts the domain. */
   election?: Election;
+  /** With `election`: when the former host's next request for a lease was due, and did not come. */
+  silentSinceMs?: number;
+  /** With `election`: whether the former host was up. */
+  wasUp?: boolean;
 };
 
 /**

@@ -225,6 +225,22 @@ export function CopyHintButton({ name, isShown }: { name: string; isShown: boole
   );
 }
 
+/** A button that ends the notices about a domain's last failover and its last failed migration. */
+export function AcknowledgeButton({ name }: { name: string }) {
+  const asks = (): Question => ({
+    title: `End the notice about ${name}?`,
+    text: <p>The domain stays where it is. The history keeps the event.</p>,
+    command: commandLine`sojourn status --acknowledge ${name}`,
+    yes: "Acknowledge",
+    no: "Not now",
+    run: async () => {
+      await ask(`/domains/${part(name)}/acknowledge`, { method: "POST", body: {} });
+      return undefined;
+    },
+  });
+  return <AskingButton label="Acknowledge" about={`the notice about ${name}`} isSmall asks={asks} />;
+}
+
 type PowerProps = { domain: Moved; isOn: boolean; refusal?: string | undefined };
 
 export function PowerButton({ domain, isOn, refusal }: PowerProps) {

@@ -1,19 +1,20 @@
 /**
- * The view of one domain: where it is, what a migration to each host would take, on which hosts it has been, and its
+ * The view of one domain: where it is, what a migration to each host would take, its replication, on which hosts it has been, and its
  * details.
  */
 
 import { useState } from "preact/hooks";
-import type { DomainDetail, HistoryRow, Protection, Restart, Status } from "../contract/api.ts";
+import type { DomainDetail, HistoryRow, Status } from "../contract/api.ts";
 import { type List, part } from "./client.ts";
 import { CopyHintButton, PowerButton } from "./commands.tsx";
 import { Disk } from "./disk.tsx";
 import { FarMoves, FarPower } from "./far.tsx";
 import { LastBackupFact } from "./last-backup.tsx";
+import { FailoverFacts, Replication } from "./replication.tsx";
 import { now, useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
 import { Remedy, Waiting } from "./states.tsx";
-import { State } from "./where.tsx";
+import { nounOf, State } from "./where.tsx";
 import { ago, asSentence, size, span, when } from "./words.ts";
 
 export function Domain({ name }: { name: string }) {
@@ -78,6 +79,7 @@ export function Domain({ name }: { name: string }) {
       ) : (
         <FarMoves domain={domain} />
       )}
+      <Replication domain={domain} isHere={isHere} />
       <div class="columns">
         <Stays rows={stays} />
         <Facts domain={domain} />
@@ -120,35 +122,6 @@ function Stays({ rows }: { rows: readonly HistoryRow[] }) {
   );
 }
 
-function Restarts({ restart: { state, says, remedy, voters } }: { restart: Restart }) {
-  return (
-    <>
-      <dt>Restarts</dt>
-      <dd>
-        <span class={state === "ready" || state === "stopped" ? "" : "warn"}>{says}</span>{" "}
-        {remedy && <Remedy text={asSentence(remedy)} />}
-      </dd>
-      <dt>Voters</dt>
-      <dd>
-        {voters
-          .map(({ hostName, answers }) => (answers === false ? `${hostName} (silent)` : hostName))
-          .join(", ")}
-      </dd>
-    </>
-  );
-}
-
-function freshness({ point, everySeconds = 0, behindBytes, isLast }: Protection): string {
-  const every = `every ${span(everySeconds)}`;
-  if (point === undefined) return `${every}, no point yet`;
-  const behind = isLast
-    ? ", lacks nothing"
-    : behindBytes === undefined
-      ? ""
-      : `, ${size(behindBytes)} behind`;
-  return `${every}; point ${point.name}, taken ${ago(point.ageSeconds)}${behind}`;
-}
-
 function Facts({ domain }: { domain: DomainDetail }) {
   const { id, name: domainName, memoryBytes, hypervisor, vbds, vbdFiles, replicas, isCopyPutAway } = domain;
   return (
@@ -175,7 +148,7 @@ function Facts({ domain }: { domain: DomainDetail }) {
         <dt>Copies</dt>
         <dd>
           {replicas.length > 0 ? (
-            `on ${replicas.map(({ hostName }) => hostName).join(", ")}`
+            replicas.map((copy) => `${nounOf(copy)} on ${copy.hostName}`).join(", ")
           ) : (
             <>
               {isCopyPutAway ? "none, as is meant" : <span class="warn">none on a second host</span>}{" "}
@@ -183,16 +156,7 @@ function Facts({ domain }: { domain: DomainDetail }) {
             </>
           )}
         </dd>
-        {domain.protection?.map((copy) => (
-          <>
-            <dt key={copy.host}>Fresh copy on {copy.hostName}</dt>
-            <dd>
-              {freshness(copy)}
-              {copy.late !== undefined && <span class="warn">; late, because {copy.late}</span>}
-            </dd>
-          </>
-        ))}
-        {domain.restart && <Restarts restart={domain.restart} />}
+        <FailoverFacts domain={domain} />
         <LastBackupFact backup={domain.backup} />
         <dt>Id</dt>
         <dd class="mono">{id}</dd>

@@ -189,7 +189,7 @@ function Facts({ host, isSilent: silent }: { host: HostDetail; isSilent: boolean
 type LossesProps = { rows: readonly Loss[]; hostName: string; isSilent: boolean };
 
 function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
-  const hasCopies = rows.some(({ copyOn }) => copyOn !== undefined);
+  const hasCopies = rows.some(({ copyOn, restartsOn }) => copyOn !== undefined && restartsOn === undefined);
   return (
     <>
       <table class="stack">
@@ -204,7 +204,7 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
         <tbody>
           {rows
             .slice(0, ROWS_MAX)
-            .map(({ domain, name, copyOn, copyLacksBlocks, copyCountedSecondsAgo = 0 }) => (
+            .map(({ domain, name, restartsOn, copyOn, copyLacksBlocks, copyCountedSecondsAgo = 0 }) => (
               <tr key={domain}>
                 <td>
                   <a href={linkTo("domains", name)}>{name}</a>
@@ -229,7 +229,11 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
                       )}
                     </td>
                     <td>
-                      <code>{commandLine`sojourn recover ${name} --adopt --reason TEXT`}</code>
+                      {restartsOn === undefined ? (
+                        <code>{commandLine`sojourn recover ${name} --adopt --reason TEXT`}</code>
+                      ) : (
+                        `nothing to type: it restarts by itself on ${restartsOn}`
+                      )}
                     </td>
                   </>
                 )}

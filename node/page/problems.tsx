@@ -5,7 +5,7 @@
 
 import { useState } from "preact/hooks";
 import type { Status } from "../contract/api.ts";
-import { CopyHintButton } from "./commands.tsx";
+import { AcknowledgeButton, CopyHintButton } from "./commands.tsx";
 import { Mark } from "./marks.tsx";
 import { linkTo } from "./router.ts";
 import { Remedy } from "./states.tsx";
@@ -50,6 +50,9 @@ function Act({ want: { code, domain, host } }: { want: Want }) {
   return (
     <div class="act">
       {domain !== undefined && code === "COPY_MISSING" && <CopyHintButton name={domain} isShown />}
+      {domain !== undefined && (code === "DOMAIN_RESTARTED" || code === "MIGRATION_FAILED") && (
+        <AcknowledgeButton name={domain} />
+      )}
       {domain === undefined ? (
         <a href={linkTo("hosts", host)}>Look at {host}</a>
       ) : (

@@ -114,7 +114,7 @@ export function AsText({ rows, moves }: { rows: readonly DomainRow[]; moves: Mov
               <OnItsWay move={moves.get(row.id)} />
             </td>
             <td class="quiet" data-before="copies: ">
-              {row.replicas.map(({ hostName }) => hostName).join(", ") || "none"}
+              {row.replicas.map((copy) => `${copy.hostName} (${nounOf(copy)})`).join(", ") || "none"}
             </td>
           </tr>
         ))}
@@ -156,10 +156,17 @@ function Cell({ row, host, move }: { row: DomainRow; host: MemberRow; move: Migr
   return copy === undefined ? null : <Copy copy={copy} />;
 }
 
-function Copy({ copy: { dirtyBlocks } }: { copy: ReplicaSummary }) {
+/** What a copy is called: a replica is kept up to date, and a left-over is not. */
+export function nounOf({ kind }: ReplicaSummary): string {
+  return kind === "replica" ? "replica" : kind === "left-over" ? "left-over copy" : "older copy";
+}
+
+function Copy({ copy }: { copy: ReplicaSummary }) {
+  const [{ dirtyBlocks }, noun] = [copy, nounOf(copy)];
   const lacks = dirtyBlocks === undefined ? undefined : dirtyBlocks * BLOCK_BYTES;
-  const short = lacks === undefined || lacks === 0 ? <Mark name="copy" label="copy" /> : shortSize(lacks);
-  const long = lacks === undefined ? "copy" : lacks === 0 ? "copy, complete" : `copy, lacks ${size(lacks)}`;
+  const short = lacks === undefined || lacks === 0 ? <Mark name="copy" label={noun} /> : shortSize(lacks);
+  const long =
+    lacks === undefined ? noun : lacks === 0 ? `${noun}, complete` : `${noun}, lacks ${size(lacks)}`;
   return (
     <>
       <span class="long">
@@ -187,7 +194,7 @@ type StateProps = { row: DomainRow; silentSeconds?: number; isLong?: boolean };
 
 /** Shows a domain's state as a symbol and a word. If its host is silent, the word is in the past tense. */
 export function State({ row, silentSeconds, isLong }: StateProps) {
-  const { state, conflict } = row;
+  const { state, lastState = "running", conflict } = row;
   const [mark, word] = conflict === undefined ? STATES[state] : (["warn", "two claim it"] as const);
   const isOld = state === "unknown" || (silentSeconds !== undefined && state === "running");
   const since =
@@ -195,7 +202,9 @@ export function State({ row, silentSeconds, isLong }: StateProps) {
   return (
     <>
       <Mark name={isOld ? "unknown" : mark} label={isOld ? "not known now" : word} />
-      <span class={isLong ? "" : "long"}>{isOld ? `ran ${since}` : word}</span>
+      <span class={isLong ? "" : "long"}>
+        {isOld ? `${lastState === "running" ? "ran" : `was ${STATES[lastState][1]}`} ${since}` : word}
+      </span>
     </>
   );
 }
@@ -204,15 +213,15 @@ export function State({ row, silentSeconds, isLong }: StateProps) {
 const OFF: ReadonlySet<string> = new Set(["shutoff", "crashed", "gone"]);
 
 function hasCopyBeside({ replicas, protection = [], restart }: DomainRow, hostName: string): boolean {
-  const isFresh = restart?.state === "ready" || protection.some(({ point }) => point !== undefined);
+  const isFresh = restart?.takesOver !== undefined || protection.some(({ point }) => point !== undefined);
   return isFresh || replicas.some((copy) => copy.hostName !== hostName);
 }
 
 /** Says how many domains would stop if the host died, and which of them have no other copy and would be lost. */
 function Death({ domains, hostName }: { domains: readonly DomainRow[]; hostName: string }) {
   const lost = domains.filter((row) => !hasCopyBeside(row, hostName));
-  const running = domains.filter(({ state }) => !OFF.has(state));
-  const restarted = running.filter(({ restart }) => restart?.state === "ready").length;
+  const running = domains.filter(({ state, lastState }) => !OFF.has(lastState ?? state));
+  const restarted = running.filter(({ restart }) => restart?.takesOver !== undefined).length;
   const stopped = running.length - restarted;
   const restarts = restarted > 0 ? `${restarted} restart${restarted === 1 ? "s" : ""} elsewhere` : undefined;
   if (stopped + lost.length === 0) return <span class="quiet">{restarts ?? "nothing stops"}</span>;

@@ -95,6 +95,17 @@ test("the domain of a lost host boots on the host with its copy, and the old own
 
   await alpha.start();
   await untilShown(alpha, runsOn(beta));
+  const notice = /web restarted on beta at \d\d:\d\d, because alpha was lost; \d+ s of writes are lost/;
+  const statusOn = async (host: ClusterHost): Promise<string> => (await sojourn(host, "status")).stdout;
+  for (const host of [alpha, beta, gamma]) {
+    await expect.poll(() => statusOn(host)).toMatch(notice);
+    const events = async (): Promise<string> => JSON.stringify(await host.call("events", { domain: "web" }));
+    await expect.poll(events).toMatch(notice);
+    expect(await events()).not.toContain("moved");
+  }
+  expect(await statusOn(beta)).toContain("`sojourn migrate web alpha` on beta moves it back");
+  expect((await sojourn(gamma, "status", "--acknowledge", "web")).stdout).toMatch(notice);
+  for (const host of [alpha, beta, gamma]) await expect.poll(() => statusOn(host)).not.toMatch(notice);
   await refusal(alpha, ["recover", "web", "--adopt", "--reason", "I want it back"], "DOMAIN_GUARDED");
   expect((await untilShown(beta, isReady)).restart?.takesOver).toBe("alpha");
   await expectUnharmed(beta, "web");

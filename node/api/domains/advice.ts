@@ -1,5 +1,6 @@
 /** The advice that `show` gives about a domain: what is safe to do now, and what is not. */
 
+import { existsSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
 import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
@@ -12,7 +13,10 @@ import { olderText } from "./older-rows.ts";
  * Returns a warning about the domain that the user must not overlook, such as a conflict over who owns it; undefined
  * if there is none.
  */
-export function alarmOf(row: DomainRow, newest: HistoryRecord | undefined): string | undefined {
+export function alarmOf(
+  row: DomainRow,
+  { newest, isMine }: { newest: HistoryRecord | undefined; isMine: boolean },
+): string | undefined {
   const { conflict, name } = row;
   const older = olderText(row);
   if (older !== undefined)
@@ -23,13 +27,16 @@ export function alarmOf(row: DomainRow, newest: HistoryRecord | undefined): stri
       .join(", ");
     return `CONFLICT: ${claims}; neither copy is changed; ${toType`sojourn recover ${name}`} says how to settle it`;
   }
-  if (newest?.outcome !== "fenced") return undefined;
+  // A migration back to this host leaves no record in its history, so the fence is still the newest one there.
+  if (newest?.outcome !== "fenced" || isMine) return undefined;
   const { files, point } = JSON.parse(newest.figures) as { files: readonly string[]; point?: string };
   if (point !== undefined) {
     if (Date.now() - newest.endedAt > OWN_END_KEPT_MS) return undefined;
     return `FENCED: another host adopted the domain while it was here; what this host had then is kept for a week as point ${point}, which ${toType`sojourn points ${name}`} lists`;
   }
-  return `FENCED: another host adopted the domain while it was here; what this host wrote since is kept as ${files.join(", ")}`;
+  const kept = files.filter((file) => existsSync(file));
+  if (files.length > 0 && kept.length === 0) return undefined;
+  return `FENCED: another host adopted the domain while it was here; what this host wrote since is kept as ${kept.join(", ")}`;
 }
 
 /** Tells the user where the domain's only valid copy is, and which step is safe next. */
@@ -95,5 +102,7 @@ export function revocationAdvice({ self }: { self: string }, row: DomainRow): st
   const { byName, reason } = row.revoked;
   const why = `was revoked by ${byName} (${reason})`;
   if (row.host === self) return `this host ${why}: the domain is here, out of the others' reach`;
+  const next = row.restart?.takesOver;
+  if (next !== undefined) return `its host ${row.hostName} ${why}; it restarts by itself on ${next}`;
   return `its host ${row.hostName} ${why}, and may run it still; ${toType`sojourn recover ${row.name}`} says what can be done`;
 }

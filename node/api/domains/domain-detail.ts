@@ -71,7 +71,7 @@ async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
     ...(lastHop === undefined ? {} : { lastHop: JSON.parse(lastHop.figures) as HopReport }),
     ...(lastMove === undefined ? {} : { lastMove }),
     advice:
-      alarmOf(row, history[0]) ??
+      alarmOf(row, { newest: history[0], isMine: record.owner === self }) ??
       adviceOf(row, {
         isMine: record.owner === self,
         hypervisor: record.hypervisor,

@@ -57,7 +57,10 @@ export async function looksOf(
     const look = looks[index];
     const left = known[index]!.map((copy, at) => {
       const { host, isPoint = false } = copy;
-      return { host, isPoint, summary: summaryOf(parts, copy, isPoint ? undefined : look?.lacking[at]) };
+      const summary = summaryOf(parts, copy, isPoint ? undefined : look?.lacking[at]);
+      // Without the data process's answer, a recovery point may belong to a replication that goes on.
+      const isLeftOver = !isPoint || (look !== undefined && !look.restarting && !look.waitsForDisk);
+      return { host, isPoint, summary: isLeftOver ? { ...summary, kind: "left-over" as const } : summary };
     });
     const fresh = [
       ...freshCopies(parts, look),
@@ -77,7 +80,7 @@ function freshCopies(parts: ApiParts, look: DomainLook | undefined): SeenDomain[
     if (point === undefined) return [];
     const blocks = isLast ? 0 : behindBytes && behindBytes / BLOCK_SIZE_BYTES;
     const replica = { host, generation: point.generation, updatedAt: point.atMs };
-    return [{ host, isPoint: true, summary: summaryOf(parts, replica, blocks) }];
+    return [{ host, isPoint: true, summary: { ...summaryOf(parts, replica, blocks), kind: "replica" } }];
   });
 }
 

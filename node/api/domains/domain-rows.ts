@@ -11,7 +11,7 @@ import type { ApiParts } from "../parts.ts";
 import { protections } from "../replication/protection-rows.ts";
 import { looksOf, type SeenDomain } from "./domain-looks.ts";
 import { olderRow } from "./older-rows.ts";
-import { conflictOf, placedAgeSeconds, placedReplicas, placedState } from "./placed-rows.ts";
+import { conflictOf, lastStateOf, placedAgeSeconds, placedReplicas, placedState } from "./placed-rows.ts";
 
 export async function domainRows(parts: ApiParts): Promise<DomainRow[]> {
   const { metadata, placements } = parts;
@@ -32,6 +32,7 @@ export async function placedRow(parts: ApiParts, view: DomainView): Promise<Doma
     id: claim.domain,
     name: claim.name,
     state: placedState(parts, claim),
+    ...lastStateOf(parts, claim),
     host: claim.host,
     hostName: claim.host === parts.self ? parts.hostName : claim.hostName,
     generation: claim.generation,
@@ -89,19 +90,22 @@ export function domainRow(parts: ApiParts, { record, look: seen, copies, older }
   const placement = isMine ? undefined : view?.claim;
   const isPlaced = placement !== undefined && placement.generation >= record.generation;
   const host = isPlaced ? placement.host : record.owner;
+  // This host's record describes the domain as it was when it left, or at its last recovery point.
+  const { name, memoryBytes, vbds } = isPlaced ? placement : record;
   const outgoing = ownMigration(parts, record.id, seen);
   const migration = outgoing ?? (isMine ? undefined : askedMigration(parts, record.id));
   return withRestart(parts, {
     id: record.id,
-    name: record.name,
+    name,
     state: isMine
       ? ownState(record, seen)
       : awayState(outgoing, isPlaced ? placedState(parts, placement) : record.state),
     host,
     hostName: hostNameOf(parts, host),
     generation: isPlaced ? placement.generation : record.generation,
-    memoryBytes: record.memoryBytes,
-    vbds: record.vbds,
+    ...(isPlaced && lastStateOf(parts, placement)),
+    memoryBytes,
+    vbds,
     // Only the domain's host knows how many writes each replica (copy on another host) lacks. If the domain is on
     // another host, use the record that this other host has published.
     replicas: isPlaced

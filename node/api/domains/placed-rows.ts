@@ -28,6 +28,17 @@ export function placedState(
   }
 }
 
+/** Returns the row's field `lastState` if the domain's host is silent. */
+export function lastStateOf(
+  parts: { membership: Pick<HostMembership, "statusOf" | "isMember"> },
+  placement: Placement,
+): Pick<DomainRow, "lastState"> {
+  const { state } = placement;
+  return placedState(parts, placement) === "unknown"
+    ? { lastState: state === "stopped" ? "shutoff" : state }
+    : {};
+}
+
 /**
  * Returns how old the last news of a domain from its host is. A host publishes each change at once. So if the host is
  * alive, its last news was still true when this host last received a message from it.
@@ -42,9 +53,11 @@ export function placedAgeSeconds(
   return Math.max(0, Math.min(saidSeconds, heardSeconds));
 }
 
-export function placedReplicas(names: Names, { replicas }: Placement): ReplicaSummary[] {
+export function placedReplicas(names: Names, { replicas, generation: present }: Placement): ReplicaSummary[] {
   return replicas.map(({ host, generation, atMs, dirtyBlocks }) => ({
     hostName: hostNameOf(names, host),
+    // Only a recovery point can be of the present generation, and the domain's host counts blocks only for other copies.
+    ...(generation === present ? { kind: "replica" } : dirtyBlocks !== undefined && { kind: "left-over" }),
     generation,
     ageSeconds: Math.max(0, (Date.now() - atMs) / 1000),
     ...(dirtyBlocks === undefined ? {} : { dirtyBlocks }),

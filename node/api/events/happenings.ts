@@ -3,10 +3,11 @@
  * sends them.
  */
 
-import type { Happening } from "../../contract/api.ts";
+import type { CustodyReport, Happening } from "../../contract/api.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { Peers } from "../../control/peers/peers.ts";
 import type { DomainView, HostPlacements } from "../../control/placement/host-placements.ts";
+import { failoverOf, failoverText } from "../failover/failovers.ts";
 import type { BookedMigration, MigrationBook } from "../migrations/migration-book.ts";
 
 export type HappeningsParts = {
@@ -17,6 +18,8 @@ export type HappeningsParts = {
   placements: Pick<HostPlacements, "onChange" | "views" | "view">;
   peers: Pick<Peers, "nameOf">;
   migrations: MigrationBook;
+  /** Fetches a domain's chain of custody. Without it, every change of a domain's host counts as a move. */
+  custody?(domain: string): Promise<CustodyReport>;
   now(): number;
 };
 
@@ -40,7 +43,7 @@ const EPOCH_MS = Date.UTC(2025, 0);
 const SAME_MS = 2 * 60_000;
 
 /** The last known facts of a domain. An event is added when one of them changes. */
-type Known = { name: string; hostName: string; state: string; isContested: boolean };
+type Known = { name: string; hostName: string; generation: number; state: string; isContested: boolean };
 
 export class Happenings {
   readonly #parts: HappeningsParts;
@@ -187,8 +190,33 @@ export class Happenings {
     const now = knownOf(view);
     this.#domains.set(id, now);
     const news = domainNews(before, now, view);
-    if (news !== undefined)
-      this.#add({ kind: "domain", host: now.hostName, domain: now.name, domainId: id, ...news });
+    const about = { kind: "domain", host: now.hostName, domain: now.name, domainId: id } as const;
+    // A handover raises the generation by one. An election raises it by more.
+    const mayBeTakeover =
+      before !== undefined && before.hostName !== now.hostName && now.generation > before.generation + 1;
+    if (!mayBeTakeover || this.#parts.custody === undefined)
+      return void (news && this.#add({ ...about, ...news }));
+    void this.#takeovers(id, before, now).then((takeovers) => {
+      const others = news === undefined || (news.from !== undefined && takeovers.length > 0) ? [] : [news];
+      for (const each of [...takeovers, ...others]) this.#add({ ...about, ...each });
+    });
+  }
+
+  /** Returns an event for each failover and adoption between two known states of a domain. */
+  async #takeovers(
+    id: string,
+    before: Known,
+    now: Known,
+  ): Promise<Pick<News, "isWrong" | "says" | "from">[]> {
+    const report = await this.#parts.custody?.(id).catch(() => undefined);
+    return (report?.certificates ?? []).flatMap((certificate) => {
+      const { generation, kind, fromName: from, toName } = certificate;
+      if (kind !== "adopted" || generation <= before.generation || generation > now.generation) return [];
+      const failover = failoverOf(certificate);
+      if (failover === undefined)
+        return { isWrong: false, from, says: `${now.name} was adopted on ${toName}, from ${from}` };
+      return { isWrong: true, from, says: failoverText(now.name, failover, new Date(failover.atMs)) };
+    });
   }
 
   #migration({ id, domain: domainId, fromName, toName, state, report, problem }: BookedMigration): void {
@@ -229,8 +257,8 @@ function newestOf(events: readonly Happening[]): Happening[] {
 }
 
 function knownOf({ claim, others }: DomainView): Known {
-  const { name, hostName, state } = claim;
-  return { name, hostName, state, isContested: others.length > 0 };
+  const { name, hostName, generation, state } = claim;
+  return { name, hostName, generation, state, isContested: others.length > 0 };
 }
 
 const STATES: Readonly<Record<string, string>> = {

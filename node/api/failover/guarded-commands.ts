@@ -80,7 +80,8 @@ export async function recoverGuarded(parts: ApiParts, query: string): Promise<Re
     memoryBytes: record?.memoryBytes ?? 0,
   });
   if (restart === undefined || report.decision !== "wait") return report;
-  if (restart.state === "waits") return { ...report, advice: `${restart.says}. ${report.advice}` };
+  if (restart.takesOver === undefined && !["cut-off", "restarting"].includes(restart.state))
+    return { ...report, advice: `${restart.says}. ${report.advice}` };
   const { adoption: _adoption, ...rest } = report;
   return {
     ...rest,

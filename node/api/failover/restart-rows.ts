@@ -10,8 +10,8 @@ import { hostNameOf } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { named, roughly } from "../status/status-words.ts";
 
-type Parts = Pick<ApiParts, "self" | "hostName" | "peers" | "guards" | "membership">;
-type Row = Pick<DomainRow, "id" | "name" | "state" | "lastState" | "memoryBytes" | "protection">;
+type Parts = Pick<ApiParts, "self" | "hostName" | "peers" | "guards" | "membership" | "placements">;
+type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;
 type Told = Omit<Restart, "voters" | "patience" | "term">;
 type About = { row: Row; claim: Claim; nameOf(host: string): string };
 
@@ -44,7 +44,8 @@ function atHolder(look: HolderLook, about: About): Told {
   const known = { leaseSeconds: leaseMs / 1000, ...(problem !== undefined && { problem }) };
   const silent = claim.guard.voters.filter((host) => !answering.includes(host)).map(nameOf);
   const here = nameOf(claim.owner);
-  if (look.isElected) return { ...known, state: "restarting", says: `${here} was elected, and boots it` };
+  if (look.isElected)
+    return { ...known, state: "restarting", says: `${here} was elected, and boots it`, takesOver: here };
   if (claim.wish === "off" && row.state === "shutoff") return { ...known, ...STOPPED };
   if (look.isPaused) return { ...known, ...PAUSED };
   if (look.givesWayTo !== undefined) {
@@ -123,18 +124,25 @@ function successorOf({ fitness }: HolderLook, { row, claim, nameOf }: About): To
   return { state: "no-copy", says: "no host could take over, because none keeps a fresh copy", remedy };
 }
 
-function atWatcher({ self, membership }: Parts, look: WatcherLook, { row, claim, nameOf }: About): Told {
+function atWatcher(
+  { self, membership, placements }: Parts,
+  look: WatcherLook,
+  { row, claim, nameOf }: About,
+): Told {
   const { silentMs, freeInMs, copy, reachesVoters } = look;
   const owner = nameOf(claim.owner);
   const successors = successorsOf(claim);
   const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;
   const remedy = `${membership.statusOf(claim.owner) === "alive" ? `look at ${owner}` : `bring ${owner} up`}; if the domain is certainly off there, ${adopt} on a host with a copy runs that copy`;
   if (claim.wish !== "on") {
-    if ((row.lastState ?? row.state) !== "running") return STOPPED;
+    if (placements.view(row.id)?.claim.state !== "running") return STOPPED;
     if (silentMs === undefined) return PAUSED;
     return { state: "waits", says: `${owner} fell silent while failover was paused`, remedy };
   }
   if (silentMs === undefined) {
+    const published = placements.view(row.id)?.claim;
+    if (published !== undefined && published.host !== claim.owner && published.generation < claim.since)
+      return { state: "restarting", says: `${owner} was elected, and boots it`, takesOver: owner };
     const [first] = claim.copies.map(nameOf);
     if (first === undefined)
       return { state: "no-copy", says: "no host could take over, because none keeps a fresh copy" };

@@ -54,6 +54,18 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
     route({
       ...command,
       verb: "post",
+      path: "/domains/{domain}/acknowledge",
+      summary: "End the notices about the domain's last failover and its last failed migration",
+      body: z.strictObject({}),
+      answers: { 200: QUESTIONS.acknowledge.result },
+      run: async ({ path: { domain = "" }, call }) => ({
+        status: 200,
+        body: await call("acknowledge", { domain }),
+      }),
+    }),
+    route({
+      ...command,
+      verb: "post",
       path: "/migrations",
       body: QUESTIONS.migrate.params.omit({ anywhere: true }),
       summary: "Move a domain to another host",

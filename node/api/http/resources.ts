@@ -44,7 +44,8 @@ function lossOf(row: DomainRow, hostName: string): HostDetail["ifItDied"][number
   const [newest] = replicas
     .filter((replica) => replica.hostName !== hostName)
     .toSorted((a, b) => b.generation - a.generation || ageOf(a) - ageOf(b));
-  const lost = { domain: id, name, state };
+  const next = row.restart?.takesOver;
+  const lost = { domain: id, name, state, ...(next !== undefined && { restartsOn: next }) };
   if (newest === undefined) return lost;
   const { generation, dirtyBlocks, ageSeconds } = newest;
   return {

@@ -23,6 +23,7 @@ import { isOurHost } from "./guards.ts";
 import { openApi } from "./openapi.ts";
 import { HttpError, problemOf, problemResponse } from "./problem.ts";
 import { readingRoutes } from "./reading.ts";
+import { replicationRoutes } from "./replication.ts";
 import { sessionRoutes } from "./session-routes.ts";
 import { watchedKeyPair } from "./tls.ts";
 
@@ -84,6 +85,7 @@ export class HttpServer {
     const routes = [
       ...readingRoutes({ hostName, now }),
       ...commandRoutes({ apiPath: API_PATH }),
+      ...replicationRoutes({ hostName, now }),
       ...drainRoutes({ hostName, apiPath: API_PATH, now }),
       new Feed({
         happenings,

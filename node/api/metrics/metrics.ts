@@ -9,6 +9,7 @@ import { VERSION } from "../../version.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { looksOf, type SeenDomain } from "../domains/domain-looks.ts";
 import { domainRow } from "../domains/domain-rows.ts";
+import type { FailoverNotices } from "../failover/failover-notices.ts";
 import { newestMigrations } from "../migrations/migration-rows.ts";
 import type { ApiParts } from "../parts.ts";
 import { lostDomains } from "../status/lost-hosts.ts";
@@ -24,9 +25,11 @@ const PEERS_MAX = 64;
 export class Metrics {
   readonly #parts: ApiParts;
   readonly #tried: TriedCopies;
+  readonly #failovers: FailoverNotices;
   readonly #migrations: MigrationCounts;
 
-  constructor(parts: ApiParts, tried: TriedCopies) {
+  constructor(parts: ApiParts, { tried, failovers }: { tried: TriedCopies; failovers: FailoverNotices }) {
+    this.#failovers = failovers;
     this.#parts = parts;
     this.#tried = tried;
     this.#migrations = new MigrationCounts(parts.migrations, parts);
@@ -65,7 +68,7 @@ export class Metrics {
       counter("offences", "what members sent and should not have", byLabel("kind", offenceCounts())),
       ...this.#links(peers),
       ...domainFamilies(domains),
-      ...(await takeoverFamilies(this.#parts, { domains, tried: this.#tried })),
+      ...(await takeoverFamilies(this.#parts, { domains, tried: this.#tried, failovers: this.#failovers })),
       ...this.#migrations.families(running),
       gauge(
         "series_omitted",

@@ -1,6 +1,7 @@
 /** Metrics about restarts that depend on other hosts: their memory, the trials of their copies, and their silence. */
 
 import type { DomainRow, MetricFamily, Want } from "../../contract/api.ts";
+import type { FailoverNotices } from "../failover/failover-notices.ts";
 import { withRestart } from "../failover/restart-rows.ts";
 import { memoryNeeds } from "../failover/restart-wants.ts";
 import type { ApiParts } from "../parts.ts";
@@ -10,9 +11,19 @@ import { gauge } from "./family.ts";
 /** `domains` are this host's own. */
 export async function takeoverFamilies(
   parts: ApiParts,
-  { domains, tried }: { domains: readonly DomainRow[]; tried: TriedCopies },
+  {
+    domains,
+    tried,
+    failovers,
+  }: { domains: readonly DomainRow[]; tried: TriedCopies; failovers: Pick<FailoverNotices, "open"> },
 ): Promise<MetricFamily[]> {
+  const restarted = new Set((await failovers.open()).map(({ domain }) => domain));
   return [
+    gauge(
+      "restart_unacknowledged",
+      "1 if the domain has restarted on another host and no operator has acknowledged that; absent otherwise",
+      domains.filter(({ id }) => restarted.has(id)).map(({ name }) => [{ domain: name }, 1]),
+    ),
     gauge(
       "restart_memory_lacks_bytes",
       "the memory that that host lacks to restart all domains which it would take over from this one",
@@ -44,9 +55,8 @@ async function untried(parts: ApiParts, domains: readonly DomainRow[], tried: Tr
 function waitingNames(parts: ApiParts): Set<string> {
   const names = new Set<string>();
   for (const id of parts.guards.domains) {
-    const { name = id, memoryBytes = 0, state } = parts.placements.view(id)?.claim ?? {};
-    const last = state === "running" ? { lastState: state } : {};
-    const { restart } = withRestart(parts, { id, name, memoryBytes, state: "unknown", ...last });
+    const { name = id, memoryBytes = 0 } = parts.placements.view(id)?.claim ?? {};
+    const { restart } = withRestart(parts, { id, name, memoryBytes, state: "unknown" });
     if (restart?.state === "waits") names.add(name);
   }
   return names;

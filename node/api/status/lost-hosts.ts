@@ -72,14 +72,14 @@ export function lostHosts({
 function silent({ hostName, state, stateSeconds = 0 }: MemberRow, domains: readonly DomainRow[]): Want {
   const names = domains.map(({ name }) => name);
   const since = state === "dead" ? "" : "at least ";
-  const were = names.length === 0 ? "no domain was there" : `${named(names)} ${was(names)} there`;
+  const were = names.length === 0 ? "no domain is there" : `${named(names)} ${was(names)} there`;
   const look = `look at ${hostName} and its network; \`sojourn members\` says who misses it`;
   return {
     code: "HOST_SILENT",
     isUrgent: names.length > 0,
     host: hostName,
     says: `${hostName} is silent for ${since}${roughly(stateSeconds)}; ${were}`,
-    remedy: names.length === 0 ? look : `${look}. If ${hostName} is lost, ${whatIsLeft(domains)}`,
+    remedy: [look, ...prospectsOf(domains, `If ${hostName} is lost, `)].join(". "),
     ...about(names),
   };
 }
@@ -93,10 +93,24 @@ function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]):
     host: hostName,
     says: `${hostName} ${went}; ${named(names)} ${was(names)} there, and no other host has taken over`,
     remedy: domains.some(hasCopy)
-      ? whatIsLeft(domains)
+      ? prospectsOf(domains, "").join(". ")
       : `${whatIsLeft(domains)}; ${toType`sojourn status --put-away ${names.length === 1 ? names[0]! : "DOMAIN"}`} ends this reminder`,
     ...about(names),
   };
+}
+
+/** Says which domains restart by themselves, and how to recover the others. `condition` precedes the latter. */
+function prospectsOf(domains: readonly DomainRow[], condition: string): string[] {
+  const sentences: string[] = [];
+  for (const [host, rows] of Map.groupBy(domains, ({ restart }) => restart?.takesOver)) {
+    const names = named(rows.map(({ name }) => name));
+    if (host === undefined) sentences.push(`${condition}${whatIsLeft(rows)}`);
+    else
+      sentences.unshift(
+        `${names} ${rows.length === 1 ? "restarts by itself" : "restart by themselves"} on ${host}`,
+      );
+  }
+  return sentences;
 }
 
 /** Returns the command that recovers a domain. It names only one domain, because it is the same for the others. */

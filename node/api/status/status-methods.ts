@@ -1,10 +1,13 @@
 /** The control API's methods for the present state of the cluster, and for events and metrics. */
 
 import { statfs } from "node:fs/promises";
-import type { Api, ApiHandlers, DomainRow, Happening, Status } from "../../contract/api.ts";
+import { hostPaths } from "../../config/host-paths.ts";
+import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { domainRows } from "../domains/domain-rows.ts";
 import { placedState } from "../domains/placed-rows.ts";
+import { FailoverNotices } from "../failover/failover-notices.ts";
+import { failoverText } from "../failover/failovers.ts";
 import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
@@ -12,18 +15,29 @@ import { rowCalled } from "../names.ts";
 import type { ApiParts } from "../parts.ts";
 import { laterStates } from "../replication/later-states.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
+import { Acknowledgements } from "./acknowledgements.ts";
 import type { ClockFacts } from "./clock-wants.ts";
-import { statusOf } from "./status.ts";
+import { failureText, statusOf } from "./status.ts";
 
-type Methods = "status" | "put-away" | "events" | "migrations" | "rates" | "metrics";
+type Methods =
+  "status" | "put-away" | "acknowledge" | "acknowledged" | "events" | "migrations" | "rates" | "metrics";
+
+type Notices = { acknowledgements: Acknowledgements; failovers: FailoverNotices };
 
 export function statusHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHandlers, Methods> {
   const since = new StateClock(parts);
-  const metrics = new Metrics(parts, tried);
+  const acknowledgements = new Acknowledgements(hostPaths(parts.dataDir).acknowledged, parts.log);
+  const notices: Notices = { acknowledgements, failovers: new FailoverNotices(parts, acknowledgements) };
+  const metrics = new Metrics(parts, { tried, failovers: notices.failovers });
   const asked = new AskedMigrations(parts);
   return {
-    status: () => status(parts, since, tried),
+    status: () => status(parts, { since, tried, notices }),
     "put-away": (params) => putAway(parts, params),
+    acknowledge: ({ domain }) => acknowledge(parts, notices, domain),
+    acknowledged: async () =>
+      [...(await acknowledgements.all())].flatMap(([domain, { failover }]) =>
+        failover === undefined ? [] : [{ domain, generation: failover }],
+      ),
     events: (params) => events(parts, params),
     migrations: async ({ migration, lately }, { caller }) => {
       if (lately) return latelyMoving(parts);
@@ -37,7 +51,10 @@ export function statusHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHan
   };
 }
 
-async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): Promise<Status> {
+async function status(
+  parts: ApiParts,
+  { since, tried, notices }: { since: StateClock; tried: TriedCopies; notices: Notices },
+): Promise<Status> {
   const [domains, members] = [await domainRows(parts), listedMembers(parts, await memberRows(parts))];
   const { bavail, blocks, bsize } = await statfs(parts.dataDir);
   return statusOf({
@@ -45,10 +62,8 @@ async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): P
     now: new Date(),
     members,
     domains,
-    migrations: await lastMigrations(
-      parts,
-      domains.filter(({ host }) => host === parts.self),
-    ),
+    migrations: await unacknowledgedMigrations(parts, notices, domains),
+    failovers: await notices.failovers.open(),
     stateSeconds: since.of(domains),
     isPutAway: (domain) => parts.putAway.has(domain),
     http: { url: parts.httpUrl(), takenAddress: parts.httpTaken() },
@@ -60,6 +75,40 @@ async function status(parts: ApiParts, since: StateClock, tried: TriedCopies): P
     self: parts.self,
     narrowPaths: parts.narrowPaths(),
   });
+}
+
+/** Returns the last migration of each of this host's domains, unless it has failed and is acknowledged. */
+async function unacknowledgedMigrations(
+  parts: ApiParts,
+  { acknowledgements }: Notices,
+  domains: readonly DomainRow[],
+): Promise<Migration[]> {
+  const own = domains.filter(({ host }) => host === parts.self);
+  const [migrations, acknowledged] = [await lastMigrations(parts, own), await acknowledgements.all()];
+  return migrations.filter(({ id, domain }) => acknowledged.get(domain)?.migration !== id);
+}
+
+async function acknowledge(
+  parts: ApiParts,
+  notices: Notices,
+  query: string,
+): Promise<Api["acknowledge"]["result"]> {
+  const row = rowCalled(await domainRows(parts), query, parts.self);
+  const { id, name } = row;
+  const failover = (await notices.failovers.open()).find(({ domain }) => domain === id);
+  const failed = (await unacknowledgedMigrations(parts, notices, [row])).find(
+    ({ state }) => state === "failed",
+  );
+  const acknowledged = [
+    ...(failover === undefined ? [] : [failoverText(name, failover, new Date())]),
+    ...(failed === undefined ? [] : [failureText(failed)]),
+  ];
+  const what = {
+    ...(failover && { failover: failover.generation }),
+    ...(failed && { migration: failed.id }),
+  };
+  if (acknowledged.length > 0) await notices.acknowledgements.add(id, what);
+  return { domain: id, name, acknowledged };
 }
 
 function clockFacts({ clock, peers }: ApiParts): ClockFacts {

@@ -6,6 +6,8 @@ import type { Doubt } from "../../config/config-doubts.ts";
 import type { DomainRow, MemberRow, Migration, Status, TriedCopy, Want } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
+import { failoverWants } from "../failover/failover-notices.ts";
+import type { Failover } from "../failover/failovers.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/restart-wants.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
@@ -21,6 +23,8 @@ export type StatusFacts = {
   domains: readonly DomainRow[];
   /** The newest migration of each of this host's domains. */
   migrations: readonly Migration[];
+  /** The failovers that no operator has acknowledged. */
+  failovers?: readonly Failover[];
   /** How many seconds the domain has been in its present state, as far as this daemon knows. */
   stateSeconds(domain: string): number;
   /** True if the user has said that the domain is meant to have a single copy. */
@@ -48,7 +52,7 @@ export type StatusFacts = {
  */
 const PATIENCE_SECONDS = 60;
 const FREE_SHARE_MIN = 0.05;
-/** A failed migration is reported for a day. After that it is no longer interesting. */
+/** A failed migration is reported for a day, or until an operator acknowledges it. */
 const DAY_MS = 24 * 60 * 60_000;
 
 export function statusOf(facts: StatusFacts): Status {
@@ -107,6 +111,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   olderStates,
   newerCopies,
   stuckRestarts,
+  failoverWants,
   ({ domains, stateSeconds }) =>
     domains.flatMap(({ id, name, state, hostName, migration, restart }) => {
       if ((state !== "undecided" && state !== "suspended") || restart?.state === "cut-off") return [];
@@ -306,8 +311,10 @@ function troubledMigrations({ migrations, now }: StatusFacts): Want[] {
           isUrgent: true,
           domain: name,
           host: where,
-          says: `The migration of ${name} to ${toName} failed: ${problem?.message ?? "its cause is not known"}`,
-          ...(problem?.remedy !== undefined && { remedy: problem.remedy }),
+          says: failureText(migration),
+          remedy: [problem?.remedy ?? [], `${toType`sojourn status --acknowledge ${name}`} ends this notice`]
+            .flat()
+            .join("; "),
         },
       ];
     }
@@ -324,6 +331,10 @@ function troubledMigrations({ migrations, now }: StatusFacts): Want[] {
       },
     ];
   });
+}
+
+export function failureText({ name, toName, problem }: Migration): string {
+  return `The migration of ${name} to ${toName} failed: ${problem?.message ?? "its cause is not known"}`;
 }
 
 function describeDomains({ hosts, hostsAlive, domains, domainsRunning }: Status["counts"]): string {

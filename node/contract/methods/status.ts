@@ -6,6 +6,7 @@ import { question } from "../method.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
 import { Happening } from "../schemas/records.ts";
 import { Status } from "../schemas/status.ts";
+import { GenerationNumber } from "../schemas/values.ts";
 
 const events = z.strictObject({
   host: reference.describe("a host's name").exactOptional(),
@@ -32,6 +33,26 @@ export const statusQuestions = {
     params: z.strictObject({ domain: reference, back: z.boolean().exactOptional() }),
     result: z.strictObject({ domain: z.string(), name: z.string(), isPutAway: z.boolean() }),
     audited: ["back"],
+  }),
+  /** Ends the notices about the domain's last failover and its last failed migration. */
+  acknowledge: question({
+    params: z.strictObject({ domain: reference }),
+    result: z.strictObject({
+      domain: z.string(),
+      name: z.string(),
+      acknowledged: z
+        .array(z.string())
+        .readonly()
+        .describe("the notices that have ended; empty if there was none"),
+    }),
+    audited: [],
+  }),
+  /** Lists the last acknowledged failover of each domain, by the generation that began with it. */
+  acknowledged: question({
+    params: noParams,
+    result: z.array(z.strictObject({ domain: z.string(), generation: GenerationNumber })).readonly(),
+    audited: false,
+    isOpenToMembers: true,
   }),
   /** Lists the events that this host has kept, the newest first. */
   events: question({

@@ -18,6 +18,13 @@ export type DomainRowState = z.infer<typeof DomainRowState>;
 
 export const ReplicaSummary = z.strictObject({
   hostName: z.string(),
+  kind: z
+    .enum(["replica", "left-over"])
+    .describe(
+      "replica: it gets recovery points; left-over: a migration or an ended replication has left it; absent if not " +
+        "known; only the domain's own host knows that a replication has ended",
+    )
+    .exactOptional(),
   generation: GenerationNumber,
   dirtyBlocks: Count.describe(
     "blocks that a migration to the replica's host would have to send now",

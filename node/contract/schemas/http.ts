@@ -22,6 +22,7 @@ const Loss = z.strictObject({
   domain: z.string().describe("the domain's id"),
   name: z.string(),
   state: DomainRowState,
+  restartsOn: z.string().describe("the host on which it restarts by itself").exactOptional(),
   copyOn: z
     .string()
     .describe("the host with the newest copy; absent if the domain would be lost")

@@ -31,6 +31,7 @@ export const WantCode = z.enum([
   "RESTART_STUCK",
   "RESTART_UNREADY",
   "RESTART_NO_ROOM",
+  "DOMAIN_RESTARTED",
 ]);
 export type WantCode = z.infer<typeof WantCode>;
 

@@ -1,7 +1,7 @@
 /** Drives the state machine of one guarded domain: gives it facts and time, syncs its record, and sends its requests. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { type Claim, compareGuards, isMajority } from "../../../protocol/guard/claim.ts";
+import { type Claim, compareGuards, isMajority, timesOf } from "../../../protocol/guard/claim.ts";
 import { isOwnerSilent } from "../../../protocol/guard/election.ts";
 import { type GuardEvent, isActive, isGuarded, step } from "../../../protocol/guard/guard.ts";
 import { isHolder } from "../../../protocol/guard/owner.ts";
@@ -51,6 +51,8 @@ export class GuardedDomain {
   /** For each voter that has announced its shutdown: when it did. */
   readonly #farewellAtMs = new Map<string, number>();
   #wantsPause = false;
+  /** The last request for a lease from another host, and when its next one is due by the wall clock. */
+  #lastAsk: { host: string; nextAtMs: number } | undefined;
   /** The hosts that have told this owner of a guard that it does not know. */
   #vouchers: { guard: Claim["guard"]; hosts: Set<string> } | undefined;
   #state: GuardState;
@@ -122,6 +124,11 @@ export class GuardedDomain {
     await this.until(() => this.isPaused, FAREWELL_MS);
   }
 
+  /** Since when `owner` has missed its requests for a lease, by the wall clock; undefined if this process got none. */
+  silentSinceMs(owner: string): number | undefined {
+    return this.#lastAsk?.host === owner ? this.#lastAsk.nextAtMs : undefined;
+  }
+
   /** Whether `host` may invite this host to vote in a new guard. */
   async mayInvite(host: string): Promise<boolean> {
     return this.#turns.run(async () =>
@@ -159,6 +166,8 @@ export class GuardedDomain {
 
   async answer(from: string, request: Request): Promise<Answer | undefined> {
     const answer = await this.#quietly({ type: "asked", from, request });
+    if (answer?.isYes === true && request.type === "ask" && from !== this.#parts.self)
+      this.#lastAsk = { host: from, nextAtMs: Date.now() + timesOf(request.claim.guard).renewMs };
     if (answer?.isYes !== true || request.type !== "stand") return answer;
     return { ...answer, signature: signVote(this.#ballot(request, from), this.#parts.sign) };
   }

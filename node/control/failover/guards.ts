@@ -5,7 +5,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
-import { isMajority, partiesOf, TIMES } from "../../../protocol/guard/claim.ts";
+import { type Claim, isMajority, partiesOf, TIMES } from "../../../protocol/guard/claim.ts";
 import { mayTakeOver } from "../../../protocol/guard/election.ts";
 import { isGuarded, repaired, start } from "../../../protocol/guard/guard.ts";
 import { isConfirmed } from "../../../protocol/guard/owner.ts";
@@ -119,6 +119,15 @@ export class Guards {
   /** The domains in whose guards this host has a part. */
   get domains(): string[] {
     return this.#active.map(({ id }) => id);
+  }
+
+  /** The newest claim of each domain whose guard this host knows, also if that guard has ended. */
+  get claims(): ReadonlyMap<string, Claim> {
+    return new Map(
+      [...this.#domains].flatMap(([id, { state }]) =>
+        isGuarded(state) ? [[id, state.record.claim] as const] : [],
+      ),
+    );
   }
 
   /** Call this when the domain's record has changed. */

@@ -68,7 +68,7 @@ export class Restarts {
         await domain.act();
         const due = this.#due(domain);
         if (due !== undefined)
-          await (due === "boot" ? this.#boot(id, attempts) : this.#adopt(id, due, attempts));
+          await (due === "boot" ? this.#boot(id, attempts) : this.#adopt(domain, due, attempts));
         attempts.problem = undefined;
         await domain.act();
       } catch (error) {
@@ -108,12 +108,22 @@ export class Restarts {
     return isDown && read.leavingFor === undefined && !this.look(id).isExhausted ? "boot" : undefined;
   }
 
-  async #adopt(id: string, election: Election, attempts: Attempts): Promise<void> {
-    const { data, nameOf, log } = this.#parts;
+  async #adopt(domain: GuardedDomain, election: Election, attempts: Attempts): Promise<void> {
+    const { data, nameOf, living, log } = this.#parts;
+    const { id } = domain;
+    const silentSinceMs = domain.silentSinceMs(election.from);
     const voters = election.votes.map(({ host }) => nameOf(host)).join(", ");
     const reason = `the lease of ${nameOf(election.from)} was over; ${voters} voted`;
     attempts.isOwed = true;
-    const word = { reason, user: "the voters", heard: election.generation - 1, rival: undefined, election };
+    const word = {
+      reason,
+      user: "the voters",
+      heard: election.generation - 1,
+      rival: undefined,
+      election,
+      wasUp: living().includes(election.from),
+      ...(silentSinceMs !== undefined && { silentSinceMs }),
+    };
     const { did } = await data().recovery.adopt(id, word);
     attempts.isOwed = false;
     log.warn("a guarded domain was restarted here", { domain: id, did, reason });

@@ -177,7 +177,8 @@ export class DomainRecovery {
       // A running guest looks for its vbds under the export names with which it was started.
       ...(known?.guestGeneration === undefined ? {} : { guestGeneration: known.guestGeneration }),
     };
-    const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...votes };
+    const dated = point === undefined ? {} : { pointAtMs: point.atMs };
+    const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
     await own(this.#parts, record, {
       mine,
       // Drop the log of the blocks that earlier generations wrote. Another host may have run the domain under the

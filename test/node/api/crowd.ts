@@ -96,5 +96,8 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     narrowPaths: () => [],
     data: () => ({ status: { problemOf: async () => undefined } }),
   };
-  return apiHandlers({ ...parts, guards: { look: () => undefined } } as unknown as ApiParts);
+  return apiHandlers({
+    ...parts,
+    guards: { look: () => undefined, claims: new Map() },
+  } as unknown as ApiParts);
 }

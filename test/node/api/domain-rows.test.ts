@@ -10,7 +10,7 @@ import { progress } from "./samples.ts";
  * Prepares alpha, which sees two domains on beta: `web`, of which alpha keeps a copy, and `db`, of which it has
  * nothing.
  */
-async function stage() {
+async function stage(published: object = {}, status = "alive") {
   const metadata = new MemoryMetadata();
   await metadata.domains.put(domainRecord({ id: "web", owner: "beta", state: "away" }), { sync: true });
   const claims = ["web", "db"].map((domain) => ({
@@ -25,6 +25,7 @@ async function stage() {
       vbds: [],
       replicas: [],
       timeMs: 0,
+      ...published,
     },
     others: [],
   }));
@@ -39,7 +40,7 @@ async function stage() {
       views: () => claims,
       view: (id: string) => claims.find(({ claim }) => claim.domain === id),
     },
-    membership: { statusOf: () => "alive", isMember: () => true, heardAtMs: () => 0, isTwice: () => false },
+    membership: { statusOf: () => status, isMember: () => true, heardAtMs: () => 0, isTwice: () => false },
     data: () => ({
       status: {
         lookAtAll: async (asked: readonly unknown[]) =>
@@ -50,7 +51,7 @@ async function stage() {
   } as unknown as ApiParts;
   const moving = async () =>
     (await domainRows(parts)).flatMap(({ name, migration }) => (migration === undefined ? [] : [name]));
-  return { migrations, moving };
+  return { migrations, moving, parts };
 }
 
 test("the domain list shows a migration between two other hosts, if this host started it, until it ends", async () => {
@@ -67,4 +68,30 @@ test("the domain list shows no migration of a domain that has left this host, ev
   const { migrations, moving } = await stage();
   migrations.note("web", { ...progress, fromName: "alpha", toName: "beta" });
   expect(await moving()).toEqual([]);
+});
+
+test("a former host lists the name, memory and disks that the domain has now", async () => {
+  const now = { name: "shop", memoryBytes: 1 << 30, vbds: [{ name: "data", sizeBytes: 1 << 20 }] };
+  const { parts } = await stage({ ...now, generation: 9 });
+  expect((await domainRows(parts))[0]).toMatchObject({ id: "web", ...now });
+});
+
+test("the list says in which state a silent host has left a domain", async () => {
+  const { parts } = await stage({ state: "stopped", generation: 9 }, "dead");
+  const off = { state: "unknown", lastState: "shutoff" };
+  expect(await domainRows(parts)).toMatchObject([off, off]);
+});
+
+test("the list tells a replica from what a migration has left behind", async () => {
+  const replicas = [
+    { host: "gamma", generation: 9, atMs: 0 },
+    { host: "delta", generation: 8, atMs: 0, dirtyBlocks: 5 },
+    { host: "epsilon", generation: 8, atMs: 0 },
+  ];
+  const { parts } = await stage({ generation: 9, replicas });
+  expect((await domainRows(parts))[1]!.replicas.map(({ kind }) => kind)).toEqual([
+    "replica",
+    "left-over",
+    undefined,
+  ]);
 });

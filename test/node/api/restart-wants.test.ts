@@ -1,6 +1,7 @@
 /** Tests what `status` and the metrics say about domains that restart by themselves. */
 
 import { expect, it } from "vitest";
+import type { Failover } from "../../../node/api/failover/failovers.ts";
 import { stuckRestarts, unreadyRestarts } from "../../../node/api/failover/restart-wants.ts";
 import { takeoverFamilies } from "../../../node/api/metrics/restart-metrics.ts";
 import type { ApiParts } from "../../../node/api/parts.ts";
@@ -97,8 +98,13 @@ it("the metrics have the memory that a host lacks, the untried copies, and other
     },
   } as unknown as ApiParts;
   const domains = ["web", "db"].map((name) => row(name, { freeMemoryBytes: 3 * GIB }));
-  const families = await takeoverFamilies(parts, { domains, tried: new TriedCopies(parts) });
+  const families = await takeoverFamilies(parts, {
+    domains,
+    tried: new TriedCopies(parts),
+    failovers: { open: async () => [{ domain: domains[1]!.id } as Failover] },
+  });
   expect(Object.fromEntries(families.map(({ name, samples }) => [name, samples]))).toEqual({
+    sojourn_restart_unacknowledged: [{ labels: { domain: "db" }, value: 1 }],
     sojourn_restart_memory_lacks_bytes: [{ labels: { host: "beta" }, value: GIB }],
     sojourn_restart_copy_untried: ["web", "db"].map((domain) => ({
       labels: { domain, host: "beta" },

@@ -85,7 +85,7 @@ test.each(["own", "away"])(
         data: () => counted("data", data),
         peers: { nameOf: (host: string) => host },
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
-        guards: { look: () => undefined },
+        guards: { look: () => undefined, claims: new Map() },
       } as unknown as ApiParts;
       const rows = await domainRows(parts);
       expect(rows).toHaveLength(count);
@@ -120,7 +120,7 @@ test.each(["web", "db"])(
         peers: { nameOf: (host: string) => host },
         cluster: { list: () => undefined },
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
-        guards: { look: () => undefined },
+        guards: { look: () => undefined, claims: new Map() },
         recovery: { cameFrom: async () => undefined },
         data: () => ({ status: { lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }] } }),
       } as unknown as ApiParts;
@@ -192,7 +192,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
           forecast: async (_: string, ways: readonly object[]) => ways.map(() => ({})),
         },
       }),
-      guards: { look: () => undefined },
+      guards: { look: () => undefined, claims: new Map() },
     } as unknown as ApiParts;
     await metadata.domains.put(domainRecord({ id: "web", name: "web", owner: "alpha" }), { sync: false });
     const rows = await plan(parts, "web", { nearest });
@@ -238,7 +238,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
       metadata: new MemoryMetadata(),
       membership: { views: () => views },
       peers: { views: () => views },
-      guards: { look: () => undefined },
+      guards: { look: () => undefined, claims: new Map() },
     } as unknown as ApiParts;
     const first = await Promise.all(
       Array.from({ length: 200 }, async (_, number) => {

@@ -186,7 +186,7 @@ describe("when a user asks for the status", () => {
       "HOST_SILENT",
       false,
       { members: [alpha, { ...beta, state: "dead", stateSeconds: 400 }] },
-      "no domain was there",
+      "no domain is there",
     ],
     ["MIGRATION_FAILED", true, { migrations: [failed] }, "The migration of web to beta failed: a read error"],
     ["MIGRATION_STUCK", true, { migrations: [stuck] }, "waits for its link to beta for 2 min"],

@@ -86,6 +86,8 @@ const METHODS: { [M in ApiMethod]: true } = {
   "host-stopping": true,
   status: true,
   "put-away": true,
+  acknowledge: true,
+  acknowledged: true,
   events: true,
   migrations: true,
   rates: true,

@@ -274,3 +274,40 @@ describe("when a drain is requested over HTTP", () => {
       expect(await http.ask("/api/v1/drains", post(wish))).toMatchObject({ status: 400 });
   });
 });
+
+test("replication and failover are set and ended over HTTP, by the role operate only", async () => {
+  const asked: unknown[] = [];
+  const noting = (method: string) => (params: object) => {
+    asked.push({ method, ...params });
+    return { domain: "id", name: "web", protection: [] };
+  };
+  await using http = await startTestHttp({
+    protect: noting("protect"),
+    unprotect: noting("unprotect"),
+    guard: noting("guard"),
+    unguard: noting("unguard"),
+  });
+  const requests: [string, string, object?][] = [
+    ["PUT", "replication/beta", {}],
+    ["PUT", "replication/beta", { everySeconds: 10, keep: 3 }],
+    ["DELETE", "replication/beta"],
+    ["DELETE", "replication"],
+    ["PUT", "failover", { witnesses: ["gamma"] }],
+    ["DELETE", "failover"],
+  ];
+  for (const [method, path, body] of requests) {
+    const statusAs = async (role: "view" | "operate"): Promise<number> =>
+      (await http.ask(`/api/v1/domains/web/${path}`, { role, method, body })).status;
+    expect([await statusAs("view"), await statusAs("operate")], path).toEqual([403, 200]);
+  }
+  const tooOften = { ...operate, method: "PUT", body: { everySeconds: 1 } };
+  expect(await http.ask("/api/v1/domains/web/replication/beta", tooOften)).toMatchObject({ status: 400 });
+  expect(asked).toEqual([
+    { method: "protect", domain: "web", host: "beta", everyMs: 60_000 },
+    { method: "protect", domain: "web", host: "beta", everyMs: 10_000, keep: 3 },
+    { method: "unprotect", domain: "web", host: "beta" },
+    { method: "unprotect", domain: "web" },
+    { method: "guard", domain: "web", witnesses: ["gamma"] },
+    { method: "unguard", domain: "web" },
+  ]);
+});

@@ -1,0 +1,116 @@
+/**
+ * Finds the failovers that no operator has acknowledged yet. A domain's host, its voters and the hosts with a replica report
+ * them. They ask each other for acknowledgements, so one on any of them counts for all.
+ */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { partiesOf } from "../../../protocol/guard/claim.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import type { DomainRow, Want } from "../../contract/api.ts";
+import { AnswerCache } from "../answer-cache.ts";
+import type { ApiParts } from "../parts.ts";
+import type { Acknowledgements } from "../status/acknowledgements.ts";
+import { type Failover, failoverOf, failoverText } from "./failovers.ts";
+
+type Parts = Pick<ApiParts, "self" | "guards" | "placements" | "membership" | "recovery" | "reader">;
+
+/** `status` is asked often, and must not wait long for other hosts. */
+const ANSWER_MS = 2_000;
+const ANSWERS_KEPT_MS = 2_000;
+/** A chain of custody is fetched again after this long if the domain's host did not answer. */
+const RETRY_MS = 30_000;
+/** Earlier versions know no acknowledgements. Their failovers are reported for this long. */
+const EARLIER_SHOWN_MS = 7 * 24 * 3_600_000;
+
+type Lookup = { generation: number; retryAtMs: number; failover: Promise<Failover | undefined> };
+
+export class FailoverNotices {
+  readonly #parts: Parts;
+  readonly #acknowledgements: Acknowledgements;
+  readonly #lookups = new Map<string, Lookup>();
+  readonly #answers = new AnswerCache(ANSWERS_KEPT_MS, () => performance.now());
+
+  constructor(parts: Parts, acknowledgements: Acknowledgements) {
+    this.#parts = parts;
+    this.#acknowledgements = acknowledgements;
+  }
+
+  /** Returns the last failover of each domain, unless it is acknowledged. */
+  async open(): Promise<Failover[]> {
+    // Only an election raises the term, and only a later guard resets it.
+    const claims = [...this.#parts.guards.claims].filter(
+      ([, { term, guard }]) => term > 1 || guard.number > 1,
+    );
+    if (claims.length === 0) return [];
+    const signal = AbortSignal.timeout(ANSWER_MS);
+    const found = await Promise.all(
+      claims.map(([domain]) => untilAborted(this.#last(domain), signal).catch(() => undefined)),
+    );
+    const open = await this.#unacknowledged(found.filter((failover) => failover !== undefined));
+    const ids = new Set(open.map(({ domain }) => domain));
+    const hosts = new Set(claims.flatMap(([domain, claim]) => (ids.has(domain) ? partiesOf(claim) : [])));
+    await Promise.all([...hosts].map((host) => this.#learnFrom(host, open)));
+    return this.#unacknowledged(open);
+  }
+
+  async #unacknowledged(failovers: readonly Failover[]): Promise<Failover[]> {
+    const acknowledged = await this.#acknowledgements.all();
+    return failovers.filter(
+      ({ domain, generation }) => generation > (acknowledged.get(domain)?.failover ?? 0),
+    );
+  }
+
+  /** Takes over the acknowledgements that another host has for the failovers in `open`. */
+  async #learnFrom(host: string, open: readonly Failover[]): Promise<void> {
+    const { self, membership, reader } = this.#parts;
+    if (host === self || membership.statusOf(host) !== "alive") return;
+    // Ignore the error: the host runs an earlier version, or `status` will name it as silent.
+    const ask = () => reader.read(host, { method: "acknowledged", params: {} }, ANSWER_MS).catch(() => []);
+    const told = new Map((await this.#answers.get(host, ask)).map((row) => [row.domain, row.generation]));
+    for (const { domain, generation } of open) {
+      if (told.get(domain) === generation) await this.#acknowledgements.add(domain, { failover: generation });
+    }
+  }
+
+  /** Returns the domain's last failover. Fetches its chain of custody once in each generation. */
+  async #last(domain: string): Promise<Failover | undefined> {
+    const { placements, recovery } = this.#parts;
+    const generation = placements.view(domain)?.claim.generation;
+    if (generation === undefined) return void this.#lookups.delete(domain);
+    const known = this.#lookups.get(domain);
+    if (known?.generation === generation && performance.now() < known.retryAtMs) return known.failover;
+    const failover = recovery.custody(domain).then(({ certificates, unreached }) => {
+      if (unreached === undefined) lookup.retryAtMs = Infinity;
+      const last = certificates.flatMap((certificate) => failoverOf(certificate) ?? []).at(-1);
+      const isOld =
+        last !== undefined && last.wasUp === undefined && Date.now() - last.atMs > EARLIER_SHOWN_MS;
+      return isOld ? undefined : last;
+    });
+    const lookup: Lookup = { generation, retryAtMs: performance.now() + RETRY_MS, failover };
+    this.#lookups.set(domain, lookup);
+    return failover;
+  }
+}
+
+type Facts = { domains: readonly DomainRow[]; failovers?: readonly Failover[]; now: Date };
+
+/** Reports the failovers for `status`, each with the commands that undo and acknowledge it. */
+export function failoverWants({ domains, failovers = [], now }: Facts): Want[] {
+  return failovers.flatMap((failover): Want[] => {
+    const row = domains.find(({ id }) => id === failover.domain);
+    if (row === undefined) return [];
+    const { name, host, hostName } = row;
+    const { from, fromName } = failover;
+    const back = `${toType`sojourn migrate ${name} ${fromName}`} on ${hostName} moves it back, once ${fromName} is well; `;
+    return [
+      {
+        code: "DOMAIN_RESTARTED",
+        isUrgent: true,
+        domain: name,
+        host: hostName,
+        says: failoverText(name, failover, now),
+        remedy: `${host === from ? "" : back}${toType`sojourn status --acknowledge ${name}`} ends this notice`,
+      },
+    ];
+  });
+}

@@ -1,0 +1,329 @@
+/** The part of a domain's view that shows and changes its replication and failover, with its recovery points and test boots. */
+
+import { type Signal, signal } from "@preact/signals";
+import { commandLine } from "../../protocol/command-text.ts";
+import type { DomainDetail, MemberRow, Protection, TriedCopy } from "../contract/api.ts";
+import { ask, type List, part } from "./client.ts";
+import { AskingButton } from "./commands.tsx";
+import { now, useResource } from "./resources.ts";
+import { Remedy } from "./states.tsx";
+import { ago, asSentence, clock, count, size, span, when } from "./words.ts";
+
+const ASK_AGAIN_MS = 10_000;
+const INTERVALS = [10, 60, 300, 900, 3600, 6 * 3600, 86_400];
+
+/** `refusal`: why this page cannot change the domain's replication; undefined if it can. */
+type Props = { domain: DomainDetail; refusal: string | undefined };
+
+export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
+  const { id, name, hostName, replicas, protection = [] } = domain;
+  const hasPoints = protection.length > 0 || replicas.some(({ kind }) => kind === "replica");
+  const listed = useResource<List<Protection>>(
+    hasPoints ? `/domains/${part(id)}/points` : undefined,
+    ASK_AGAIN_MS,
+  );
+  const trials = useResource<List<TriedCopy>>(`/domains/${part(id)}/trials`, ASK_AGAIN_MS).value?.items ?? [];
+  const held = listed.value?.items ?? [];
+  const rows = [...protection, ...held.filter(({ host }) => protection.every((copy) => copy.host !== host))];
+  const refusal = isHere ? undefined : `Only the page of ${hostName} can change this.`;
+  return (
+    <>
+      <h2>Replication</h2>
+      {rows.length === 0 ? (
+        <p class="quiet">{isHere ? `${name} is not replicated.` : `No replica of ${name} is known here.`}</p>
+      ) : (
+        <table class="stack">
+          <thead>
+            <tr>
+              <th scope="col">Replica on</th>
+              <th scope="col">Schedule</th>
+              <th scope="col">Recovery points</th>
+              <th scope="col">Test boot</th>
+              <td />
+            </tr>
+          </thead>
+          <tbody>
+            {rows.map((copy) => (
+              <tr key={copy.host}>
+                <td>{copy.hostName}</td>
+                <td>{scheduleText(copy, isHere)}</td>
+                <td>
+                  <Points copy={copy} kept={held.find(({ host }) => host === copy.host)?.kept ?? []} />
+                </td>
+                <td data-before="test boot: ">
+                  <Trial trial={trials.find((each) => each.hostName === copy.hostName)} />
+                </td>
+                <td class="num">
+                  {copy.everySeconds !== undefined && (
+                    <>
+                      <ScheduleButton domain={domain} refusal={refusal} present={copy} />{" "}
+                      <EndButton domain={domain} refusal={refusal} host={copy.hostName} />
+                    </>
+                  )}
+                </td>
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      )}
+      <p class="after">
+        <ScheduleButton domain={domain} refusal={refusal} />{" "}
+        <FailoverButton domain={domain} refusal={refusal} />
+      </p>
+    </>
+  );
+}
+
+function scheduleText({ everySeconds, keep = 1, quiesce }: Protection, isHere: boolean): string {
+  if (everySeconds === undefined) return isHere ? "gets no more points" : "";
+  const options = [...(keep > 1 ? [`keeps ${keep}`] : []), ...(quiesce ? ["quiesced"] : [])];
+  return [`every ${span(everySeconds)}`, ...options].join(", ");
+}
+
+function Points({ copy, kept }: { copy: Protection; kept: NonNullable<Protection["kept"]> }) {
+  const { point, isLast, behindBytes, late } = copy;
+  const behind =
+    isLast || behindBytes === 0 ? ", lacks nothing" : behindBytes ? `, ${size(behindBytes)} behind` : "";
+  return (
+    <>
+      {point === undefined ? "no point yet" : `point ${point.name}, taken ${ago(ageOf(point.at))}${behind}`}
+      {late !== undefined && <span class="warn">; late, because {late}</span>}
+      {kept.length > 1 && (
+        <details>
+          <summary>{count(kept.length, "point")} kept</summary>
+          <ul class="plain">
+            {kept.map(({ name, at, ownEndUntil, laterStateUntil }) => (
+              <li key={`${name} ${at}`}>
+                <span class="mono">{name}</span> of {clock(at, { seconds: true })}, {ago(ageOf(at))}
+                {ownEndUntil !== undefined && <span class="quiet">; the last state before the takeover</span>}
+                {laterStateUntil !== undefined && (
+                  <span class="quiet">; later than the domain's own state</span>
+                )}
+              </li>
+            ))}
+          </ul>
+        </details>
+      )}
+    </>
+  );
+}
+
+function ageOf(at: string): number {
+  return Math.max(0, (now.value - Date.parse(at)) / 1000);
+}
+
+function Trial({ trial }: { trial: TriedCopy | undefined }) {
+  const { last, schedule, problem } = trial ?? {};
+  return (
+    <>
+      {last === undefined && <span class="quiet">none known</span>}
+      {last?.hasBooted === true && `booted ${when(last.at, now.value)}`}
+      {last?.hasBooted === false && (
+        <span class="warn">
+          did not boot {when(last.at, now.value)}: {last.reason}
+        </span>
+      )}
+      {schedule && <span class="quiet">; every {span(schedule.everySeconds)}</span>}
+      {problem !== undefined && <span class="warn">; {problem}</span>}
+    </>
+  );
+}
+
+/** `mibPerSecond`: the bandwidth limit; 0 for none. */
+type Schedule = { host: string; everySeconds: number; keep: number; quiesce: boolean; mibPerSecond: number };
+
+/** A button that begins a replication to one more host, or changes the `present` one. */
+function ScheduleButton({ domain, refusal, present }: Props & { present?: Protection }) {
+  const { id, name, hostName, protection = [] } = domain;
+  const members = useResource<List<MemberRow>>("/hosts?limit=64").value?.items ?? [];
+  const taken = new Set([hostName, ...protection.map((copy) => copy.hostName)]);
+  const free = members.flatMap((host) =>
+    host.state === "alive" && !taken.has(host.hostName) ? [host.hostName] : [],
+  );
+  const hosts = present === undefined ? free : [present.hostName];
+  const asks = () => {
+    const { everySeconds = 60, keep = 1, quiesce = false } = present ?? {};
+    const schedule = signal<Schedule>({ host: hosts[0]!, everySeconds, keep, quiesce, mibPerSecond: 0 });
+    return {
+      title: present ? `Change the replication of ${name}?` : `Replicate ${name}?`,
+      text: <ScheduleForm name={name} hosts={hosts} schedule={schedule} isChange={present !== undefined} />,
+      yes: present ? "Change" : "Replicate",
+      no: "Not now",
+      run: async () => {
+        const { host, mibPerSecond, ...rest } = schedule.value;
+        const limit = mibPerSecond > 0 && { bandwidth: [{ bytesPerSecond: mibPerSecond * 2 ** 20 }] };
+        await ask(`/domains/${part(id)}/replication/${part(host)}`, {
+          method: "PUT",
+          body: { ...rest, ...limit },
+        });
+        return undefined;
+      },
+    };
+  };
+  return (
+    <AskingButton
+      label={present ? "Change" : "Replicate"}
+      about={present ? `the replication to ${present.hostName}` : name}
+      isSmall={present !== undefined}
+      refusal={refusal ?? (hosts.length === 0 ? "No further host is up." : undefined)}
+      asks={asks}
+    />
+  );
+}
+
+type FormProps = { name: string; hosts: readonly string[]; schedule: Signal<Schedule>; isChange: boolean };
+
+function ScheduleForm({ name, hosts, schedule, isChange }: FormProps) {
+  const { host, everySeconds, keep, quiesce, mibPerSecond } = schedule.value;
+  const set = (change: Partial<Schedule>): void => {
+    schedule.value = { ...schedule.value, ...change };
+  };
+  const intervals = [...new Set([...INTERVALS, everySeconds])].sort((a, b) => a - b);
+  const options = [
+    ...(keep > 1 ? ["--keep", `${keep}`] : []),
+    ...(quiesce ? ["--quiesce"] : []),
+    ...(mibPerSecond > 0 ? ["--bandwidth", `${mibPerSecond}MiB`] : []),
+  ];
+  const words = ["--on", host, "--every", `${everySeconds}s`, ...options];
+  return (
+    <>
+      <div class="fields">
+        <label>
+          Host{" "}
+          <select value={host} onInput={({ currentTarget }) => set({ host: currentTarget.value })}>
+            {hosts.map((each) => (
+              <option key={each}>{each}</option>
+            ))}
+          </select>
+        </label>
+        <label>
+          A recovery point every{" "}
+          <select
+            value={everySeconds}
+            onInput={({ currentTarget }) => set({ everySeconds: Number(currentTarget.value) })}
+          >
+            {intervals.map((seconds) => (
+              <option key={seconds} value={seconds}>
+                {span(seconds)}
+              </option>
+            ))}
+          </select>
+        </label>
+        <label>
+          Points to keep{" "}
+          <input
+            type="number"
+            min={1}
+            defaultValue={`${keep}`}
+            onInput={({ currentTarget }) => set({ keep: Number(currentTarget.value) })}
+          />
+        </label>
+        <label>
+          Most MiB per second{" "}
+          <input
+            type="number"
+            min={1}
+            placeholder="any"
+            onInput={({ currentTarget }) => set({ mibPerSecond: Number(currentTarget.value) })}
+          />
+        </label>
+        <label>
+          <input
+            type="checkbox"
+            checked={quiesce}
+            onInput={({ currentTarget }) => set({ quiesce: currentTarget.checked })}
+          />{" "}
+          Freeze the guest's file systems for each point; needs its guest agent
+        </label>
+      </div>
+      {isChange && (
+        <p>
+          This replaces the whole schedule, also its bandwidth limit. Points beyond the number to keep are
+          deleted.
+        </p>
+      )}
+      <code class="command">{commandLine`sojourn protect ${name} ${words}`}</code>
+    </>
+  );
+}
+
+function EndButton({ domain, refusal, host }: Props & { host: string }) {
+  const { id, name, restart, protection = [] } = domain;
+  // Failover without a replica would only suspend the guest when its lease is lost, so it ends with the last replication.
+  const endsFailover = restart !== undefined && protection.length === 1;
+  const asks = () => ({
+    title: `End the replication of ${name} to ${host}?`,
+    text: (
+      <p>
+        The replica on {host} stays as it is, and gets no more recovery points.
+        {endsFailover && " It is the last one, so automatic failover ends, too."}
+      </p>
+    ),
+    command: commandLine`sojourn protect ${name} --off ${endsFailover ? "all" : host}`,
+    yes: "End replication",
+    no: "Go on",
+    run: async () => {
+      await ask(`/domains/${part(id)}/replication${endsFailover ? "" : `/${part(host)}`}`, {
+        method: "DELETE",
+      });
+      return undefined;
+    },
+  });
+  return (
+    <AskingButton label="End" about={`the replication to ${host}`} isSmall refusal={refusal} asks={asks} />
+  );
+}
+
+function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
+  const change = async (request: { method: string; body?: object }): Promise<undefined> => {
+    await ask(`/domains/${part(id)}/failover`, request);
+    return undefined;
+  };
+  const asks = () =>
+    restart === undefined
+      ? {
+          title: `Restart ${name} by itself when its host is lost?`,
+          text: (
+            <p>
+              It then boots from its last recovery point on another host, after about 30 s. That takes three
+              hosts. If its host is cut off from both others for 12 s, {name} is suspended.
+            </p>
+          ),
+          command: commandLine`sojourn protect ${name} --restart`,
+          yes: "Turn on",
+          no: "Not now",
+          run: () => change({ method: "PUT", body: {} }),
+        }
+      : {
+          title: `End the automatic failover of ${name}?`,
+          text: <p>The replication goes on. If its host is lost, an operator has to recover it.</p>,
+          command: commandLine`sojourn protect ${name} --no-restart`,
+          yes: "Turn off",
+          no: "Keep it",
+          run: () => change({ method: "DELETE" }),
+        };
+  return (
+    <AskingButton label={restart ? "Turn failover off" : "Turn failover on"} refusal={refusal} asks={asks} />
+  );
+}
+
+/** The lines about automatic failover in a domain's list of facts. */
+export function FailoverFacts({ domain: { restart } }: { domain: DomainDetail }) {
+  if (restart === undefined) return null;
+  const { state, says, remedy, voters } = restart;
+  return (
+    <>
+      <dt>Failover</dt>
+      <dd>
+        <span class={state === "ready" || state === "stopped" ? "" : "warn"}>{says}</span>{" "}
+        {remedy && <Remedy text={asSentence(remedy)} />}
+      </dd>
+      <dt>Voters</dt>
+      <dd>
+        {voters
+          .map(({ hostName, answers }) => (answers === false ? `${hostName} (silent)` : hostName))
+          .join(", ")}
+      </dd>
+    </>
+  );
+}

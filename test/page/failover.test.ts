@@ -1,0 +1,132 @@
+/** The page as an operator uses it for replication and failover, on a cluster of three hosts, in the order of the tests. */
+
+import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { makePage } from "../../node/page/make.ts";
+import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/processes.ts";
+import { removeFuse } from "../../testnet/restarts/fuses.ts";
+import { until } from "../../testnet/waiting.ts";
+import { createDomain, sojourn } from "../e2e/hosts.ts";
+
+const NOTICE = /web restarted on beta at \d\d:\d\d, because alpha was lost; \d+ s of writes are lost/;
+
+describe.skipIf(LACKING !== undefined)(
+  `replication on the page${LACKING ? ` (lacks ${LACKING})` : ""}`,
+  () => {
+    let cluster: Cluster;
+    let visitors: Visitors;
+    let alpha: ClusterHost;
+    let beta: ClusterHost;
+    let gamma: ClusterHost;
+
+    beforeAll(async () => {
+      await makePage();
+      const config = { restart: { afterBootMs: 0 } };
+      cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"], http: "127.0.0.1:0", config });
+      [alpha, beta, gamma] = cluster.hosts as [ClusterHost, ClusterHost, ClusterHost];
+      visitors = await Visitors.start();
+      await createDomain(alpha, "web", { workload: "idle", fillBytes: 2 ** 20 });
+      await createDomain(alpha, "old", { workload: "idle", fillBytes: 2 ** 20 });
+      await alpha.call("stop", { domain: "old" });
+    });
+    afterAll(async () => {
+      await visitors?.stop();
+      await cluster?.stop();
+    });
+
+    async function open(host: ClusterHost, view: string): Promise<Tab> {
+      const tab = await visitors.open(host);
+      await tab.page.goto(`${new URL(tab.page.url()).origin}/#/${view}`);
+      return tab;
+    }
+
+    test("a user sets a replication, sees its points, test boot and backup, ends it, and turns failover on", async () => {
+      const tab = await open(alpha, "domains/web");
+      const { page } = tab;
+      const replicate = async (host: string): Promise<void> => {
+        await page.getByRole("button", { name: "Replicate web" }).click();
+        await page.getByRole("combobox", { name: /^Host/ }).selectOption(host);
+        await page.getByRole("combobox", { name: /^A recovery point every/ }).selectOption("10");
+        await page.getByLabel("Points to keep").fill("3");
+        await page.getByText(`sojourn protect web --on ${host} --every 10s --keep 3`).waitFor();
+        expect(await barriersOf(tab)).toEqual([]);
+        await page.getByRole("button", { name: "Replicate", exact: true }).click();
+        await page
+          .getByRole("row", { name: new RegExp(`^${host} every 10 s, keeps 3 point 1\\.\\d+`) })
+          .waitFor();
+      };
+      await page.getByText("web is not replicated.").waitFor();
+      await replicate("gamma");
+      await replicate("beta");
+
+      await page.getByRole("button", { name: "End the replication to gamma" }).click();
+      await page.getByRole("button", { name: "End replication" }).click();
+      await page.getByRole("row", { name: /^gamma gets no more points point 1\.\d+/ }).waitFor();
+      await page.getByRole("button", { name: "Turn failover on" }).click();
+      await page.getByRole("button", { name: "Turn on" }).click();
+      await page.getByText("beta would take over").waitFor();
+      expect((await alpha.call("show", { domain: "web" })).protection).toMatchObject([
+        { hostName: "beta", everySeconds: 10, keep: 3 },
+      ]);
+
+      expect(await sojourn(beta, "try", "web", "--expect", "self-check passed")).toMatchObject({ code: 0 });
+      await until("beta keeps two points", async () => {
+        const rows = await alpha.call("points", { domain: "web" });
+        return rows.find(({ hostName, kept = [] }) => hostName === "beta" && kept.length > 1);
+      });
+      await page.reload();
+      const row = page.getByRole("row", { name: /^beta every/ });
+      await row.getByText(/^booted today/).waitFor();
+      await row.getByText(/^\d points kept$/).click();
+      expect(await row.getByRole("listitem").count()).toBeGreaterThan(1);
+      expect(await barriersOf(tab)).toEqual([]);
+
+      await page.getByRole("link", { name: "Overview" }).last().click();
+      await page.getByRole("row", { name: /^web runs.* replica.* left-over copy/ }).waitFor();
+      expect(tab.complaints).toEqual([]);
+      await page.close();
+    });
+
+    test("the page announces a failover without advising `recover`, and reports it until it is acknowledged", async () => {
+      const { page } = await open(gamma, "");
+      await alpha.kill9();
+      for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
+      await removeFuse(fuseFolder(alpha.dataDir));
+
+      await page.getByText("web restarts by itself on beta").waitFor();
+      await page
+        .getByRole("row", { name: /^If it died now/ })
+        .getByText("nothing stops, 1 restarts elsewhere")
+        .waitFor();
+      await page
+        .getByRole("row", { name: /^old/ })
+        .getByText(/^was off \d+ s ago/)
+        .waitFor();
+      await page.goto(`${new URL(page.url()).origin}/#/hosts/alpha`);
+      await page.getByRole("row", { name: /^web/ }).getByText("restarts by itself on beta").waitFor();
+      await page.goBack();
+      // At no moment until the VM runs again does a host advise to recover it.
+      await until("web runs on beta", async () => {
+        for (const host of [beta, gamma])
+          expect(JSON.stringify(await host.call("status", {}))).not.toContain("recover web");
+        const { hostName, state } = await gamma.call("show", { domain: "web" });
+        return (hostName === "beta" && state === "running") || undefined;
+      });
+
+      const notice = page
+        .getByRole("listitem")
+        .filter({ hasText: NOTICE })
+        .filter({ hasText: "moves it back" });
+      await notice.getByText("sojourn migrate web alpha").waitFor();
+      expect((await sojourn(beta, "status", "web")).stdout).toMatch(NOTICE);
+      await notice.getByRole("button", { name: "Acknowledge" }).click();
+      await page.getByRole("dialog").getByRole("button", { name: "Acknowledge" }).click();
+      await notice.waitFor({ state: "detached" });
+      await expect.poll(async () => (await sojourn(beta, "status", "web")).stdout).not.toMatch(NOTICE);
+      // The event stays.
+      await page.getByText(NOTICE).waitFor();
+    });
+  },
+);
