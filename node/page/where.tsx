@@ -196,14 +196,15 @@ type StateProps = { row: DomainRow; silentSeconds?: number; isLong?: boolean };
 export function State({ row, silentSeconds, isLong }: StateProps) {
   const { state, lastState = "running", conflict } = row;
   const [mark, word] = conflict === undefined ? STATES[state] : (["warn", "two claim it"] as const);
-  const isOld = state === "unknown" || (silentSeconds !== undefined && state === "running");
+  const isOld = state === "unknown" || (silentSeconds !== undefined && conflict === undefined);
+  const last = state === "unknown" ? lastState : state;
   const since =
     silentSeconds === undefined ? "when it was last heard" : `${span(Math.max(1, silentSeconds))} ago`;
   return (
     <>
       <Mark name={isOld ? "unknown" : mark} label={isOld ? "not known now" : word} />
       <span class={isLong ? "" : "long"}>
-        {isOld ? `${lastState === "running" ? "ran" : `was ${STATES[lastState][1]}`} ${since}` : word}
+        {isOld ? `${last === "running" ? "ran" : `was ${STATES[last][1]}`} ${since}` : word}
       </span>
     </>
   );

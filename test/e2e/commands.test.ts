@@ -137,6 +137,12 @@ test("the reason why a migration failed is still shown after a restart of the da
   expect(newest).toMatchObject({ state: "failed", toName: "beta", problem: { code: "MIGRATION_FAILED" } });
   const status = JSON.parse((await sojourn(alpha, "status", "--json")).stdout) as Status;
   expect(status.wants.map(({ code }) => code)).toContain("MIGRATION_FAILED");
+  const acknowledged = await sojourn(alpha, "status", "--acknowledge", "web");
+  expect(acknowledged.stdout).toMatch(/^acknowledged: The migration of web to beta failed/);
+  await sojournJson(alpha, "status");
+  // The acknowledgement was for that failure only.
+  await refusal(alpha, ["migrate", "web", "beta"], "MIGRATION_FAILED");
+  expect(await sojourn(alpha, "status")).toMatchObject({ code: 1 });
   await rm(join(hooks, "pre-migrate"));
   await sojournJson(alpha, "migrate", "web", "beta");
   await sojournJson(alpha, "status");

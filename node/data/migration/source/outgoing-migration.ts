@@ -64,6 +64,7 @@ export class OutgoingMigration {
   readonly #patience: Limit;
   #lastProgressMs = 0;
   #lastPhase: SourceState["phase"] | undefined;
+  #lastLink: string | undefined;
   #cancelReason: string | undefined;
   readonly #limiter: RateLimiter;
   #hasLeft: boolean;
@@ -389,7 +390,11 @@ export class OutgoingMigration {
     this.#lastPhase = state.phase;
     if (isNewPhase && (state.phase === "handing-over" || state.phase === "post-copy"))
       this.#placementNews.tell(state.phase);
-    if (this.#driver !== undefined && (isNewPhase || now - this.#lastProgressMs >= PROGRESS_EVERY_MS)) {
+    // A lost link is the last change for a long time, so it must not fall between two reports.
+    const link = "link" in state ? state.link : undefined;
+    const isNews = isNewPhase || link !== this.#lastLink;
+    this.#lastLink = link;
+    if (this.#driver !== undefined && (isNews || now - this.#lastProgressMs >= PROGRESS_EVERY_MS)) {
       this.#lastProgressMs = now;
       this.#progressNews.tell(state.phase);
     }

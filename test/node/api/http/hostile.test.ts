@@ -36,6 +36,11 @@ const CHANGES = [
   "create",
   "recover",
   "leave",
+  "protect",
+  "unprotect",
+  "guard",
+  "unguard",
+  "acknowledge",
 ] as const;
 
 /** Handlers that answer every question, and record each change that a request would make. */
@@ -67,6 +72,7 @@ function handlers(changes: ApiMethod[]): Partial<ApiHandlers> {
     }),
     history: () => historyRows,
     points: () => [],
+    tried: () => [],
     events: () => [],
     migrations: () => [],
     rates: () => [],
@@ -151,6 +157,9 @@ test("a wrong HTTP request never makes the server fail, reveals no path or key, 
   });
   await fc.assert(
     fc.asyncProperty(asked, async ({ operation, ...how }) => {
+      // The routes that end something, or need no field, take any name. Such a request is not wrong.
+      const needsNoField = /\/(replication|failover|acknowledge)/.test(operation.path);
+      fc.pre(!needsNoField || (how.method !== "DELETE" && how.wrongBody !== "{}"));
       const path = operation.path.replaceAll(/\{\w+\}/g, () => encodeSome(how.part));
       const query = operation.parameters.filter((each) => each.in === "query");
       const search = query.map(({ name }) => `${name}=${encodeSome(how.part2)}`).join("&");
@@ -194,14 +203,20 @@ test("the HTTP interface has no route for commands that belong to the control so
   await using http = await startTestHttp(handlers(changes));
   const changing = (await operationsOf(http.ask)).filter(({ verb }) => verb !== "get");
   expect(changing.map(({ verb, path }) => `${verb} ${path.replace("/api/v1", "")}`).sort()).toEqual([
+    "delete /domains/{domain}/failover",
+    "delete /domains/{domain}/replication",
+    "delete /domains/{domain}/replication/{host}",
     "delete /sessions/current",
+    "post /domains/{domain}/acknowledge",
     "post /drains",
     "post /drains/{drain}/cancel",
     "post /migrations",
     "post /migrations/{migration}/cancel",
     "post /sessions",
     "put /domains/{domain}/copy-hint",
+    "put /domains/{domain}/failover",
     "put /domains/{domain}/power",
+    "put /domains/{domain}/replication/{host}",
   ]);
 });
 

@@ -1,0 +1,62 @@
+/** Tests automatic failover in a cluster in which only beta runs this version, and the others run 5344a258. */
+
+import { expect, onTestFinished, test } from "vitest";
+import type { DomainDetail } from "../../node/contract/api.ts";
+import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/processes.ts";
+import { removeFuse } from "../../testnet/restarts/fuses.ts";
+import { until } from "../../testnet/waiting.ts";
+import { createDomain, expectUnharmed } from "./hosts.ts";
+import { releasedProgram, whyMissing } from "./released-program.ts";
+
+function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
+  const look = async (): Promise<DomainDetail | undefined> => {
+    const seen = await host.call("show", { domain: "web" });
+    return seen.hostName === host.name && seen.state === "running" && holds(seen) ? seen : undefined;
+  };
+  return until(`web on ${host.name} as ${holds}`, look, { timeoutMs: 90_000 });
+}
+
+const isReady = ({ restart }: DomainDetail): boolean =>
+  restart?.state === "ready" && restart.voters.every(({ answers }) => answers);
+
+test.skipIf(whyMissing("5344a258"))(
+  "both versions begin guards, hand leases on, and elect each other",
+  async () => {
+    const cluster = await Cluster.start({
+      names: ["alpha", "beta", "gamma"],
+      build: await releasedProgram("5344a258"),
+      config: { restart: { afterBootMs: 0 }, http: { listen: "none" } },
+    });
+    onTestFinished(() => cluster.stop());
+    const [alpha, beta, gamma] = cluster.hosts as [ClusterHost, ClusterHost, ClusterHost];
+    beta.install("sources");
+    await beta.restart();
+    await createDomain(alpha, "web", { fillBytes: 2 ** 20 });
+    await alpha.call("protect", { domain: "web", host: "beta", everyMs: 10_000 });
+    await alpha.call("guard", { domain: "web", witnesses: ["gamma"] });
+    await untilShown(alpha, isReady);
+    // The earlier version refuses beta's farewell.
+    await beta.restart();
+    await untilShown(alpha, isReady);
+
+    await alpha.call("migrate", { domain: "web", to: "beta" });
+    await beta.call("unguard", { domain: "web" });
+    await beta.call("guard", { domain: "web" });
+    await untilShown(beta, isReady);
+    await beta.call("migrate", { domain: "web", to: "alpha" });
+    await untilShown(alpha, isReady);
+
+    await alpha.kill9();
+    for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
+    await removeFuse(fuseFolder(alpha.dataDir));
+    await untilShown(beta, () => true);
+    await expectUnharmed(beta, "web");
+    const codes = async (): Promise<string[]> =>
+      (await beta.call("status", {})).wants.map(({ code }) => code);
+    await expect.poll(codes).toContain("DOMAIN_RESTARTED");
+    const { problems, certificates } = await gamma.call("custody", { domain: "web" });
+    expect([problems, certificates.at(-1)?.votedBy?.toSorted()]).toEqual([[], ["beta", "gamma"]]);
+  },
+);
