@@ -1,5 +1,6 @@
 /** The page as an operator uses it for replication and failover, on a cluster of three hosts, in the order of the tests. */
 
+import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
 import { makePage } from "../../node/page/make.ts";
@@ -76,7 +77,10 @@ describe.skipIf(LACKING !== undefined)(
         const rows = await alpha.call("points", { domain: "web" });
         return rows.find(({ hostName, kept = [] }) => hostName === "beta" && kept.length > 1);
       });
+      const backup = ["backup", "web", "--to", join(cluster.folder, "backup")];
+      expect(await sojourn(alpha, ...backup)).toMatchObject({ code: 0 });
       await page.reload();
+      await page.getByText(/ old, made on alpha$/).waitFor();
       const row = page.getByRole("row", { name: /^beta every/ });
       await row.getByText(/^booted today/).waitFor();
       await row.getByText(/^\d points kept$/).click();

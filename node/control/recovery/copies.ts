@@ -81,7 +81,7 @@ export async function datedCopy(parts: PointsParts, domain: string, copy: Copy):
   const held = await parts.pointsOf(copy.host, domain, signal).catch(() => undefined);
   if (held === undefined) return copy;
   const [newest] = held.points;
-  if (newest !== undefined && "isChanged" in newest) return undefined;
+  if (newest?.isChanged) return undefined;
   if (newest === undefined || newest.name.endsWith(".end")) return { ...copy, point: "end" };
   return { ...copy, point: { name: newest.name, atMs: newest.atMs } };
 }
