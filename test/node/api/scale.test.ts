@@ -91,8 +91,8 @@ test.each(["own", "away"])(
       expect(rows).toHaveLength(count);
       const lacking = where === "own" ? { dirtyBlocks: 7 } : {};
       expect(rows[0]!.replicas).toEqual([
-        { hostName: "gamma", generation: 2, ageSeconds: expect.any(Number), ...lacking },
-        { hostName: "delta", generation: 1, ageSeconds: expect.any(Number) },
+        { hostName: "gamma", kind: "left-over", generation: 2, ageSeconds: expect.any(Number), ...lacking },
+        { hostName: "delta", kind: "left-over", generation: 1, ageSeconds: expect.any(Number) },
       ]);
       return asked;
     };
