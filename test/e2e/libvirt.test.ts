@@ -143,7 +143,10 @@ describe.skipIf(LACK !== undefined)(
         (await whereIsIt()).running.join() === "beta" ? true : undefined,
       );
       expect(await libvirt.virsh("alpha", "domstate", "vm")).toBe("paused");
-      await libvirt.virsh("alpha", "resume", "vm");
+      // The daemon may end the guest before libvirt has answered `virsh`.
+      await libvirt
+        .virsh("alpha", "resume", "vm")
+        .catch((error: Error) => expect(error.message).toContain("Failed to resume"));
       await until("the old copy ends", async () =>
         (await libvirt.virsh("alpha", "domstate", "vm")) === "shut off" ? true : undefined,
       );

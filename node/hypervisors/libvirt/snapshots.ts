@@ -18,7 +18,16 @@ import { forOtherHosts } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal } from "./libvirt-error.ts";
 import { quoted } from "./obstacle.ts";
-import { elementsAt, parseXml, textAt, treeOf, writeXml, type XmlElement } from "./xml.ts";
+import {
+  changedAt,
+  elementsAt,
+  parseXml,
+  textAt,
+  treeOf,
+  writeXml,
+  type XmlElement,
+  type XmlTree,
+} from "./xml.ts";
 import { ruleObstacles } from "./xml-rules.ts";
 
 const MACHINES = ["domain", "inactiveDomain"];
@@ -106,12 +115,15 @@ export async function giveSnapshots(
   config: string,
   here: (machine: string) => string,
 ): Promise<string[]> {
-  const { uuid, snapshots = [] } = parseLibvirtConfig(config);
+  const { uuid, definition, snapshots = [] } = parseLibvirtConfig(config);
   const refusals: string[] = [];
+  // A revert stores the definition under the name in the snapshot, which may be another VM's on this host.
+  const named = (machine: string): XmlTree =>
+    changedAt(parseXml(machine), ["name"], () => treeOf("name", {}, textAt(parseXml(definition), "name")));
   for (const { xml, isCurrent } of snapshots) {
     const { name, attributes, children } = readSnapshot(xml);
     const parts = children.map((child) =>
-      MACHINES.includes(child.name) ? parseXml(here(textOf(xml, child))) : child,
+      MACHINES.includes(child.name) ? named(here(textOf(xml, child))) : child,
     );
     try {
       await libvirt.redefineSnapshot(uuid, writeXml(treeOf(name, attributes, parts)), { isCurrent });

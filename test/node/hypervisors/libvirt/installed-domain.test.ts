@@ -194,7 +194,7 @@ describe("the XML of an arriving VM", () => {
   it("reaches libvirt only as written text, also for its memory and its snapshots", async () => {
     const config = JSON.parse(await survey());
     const xml = config.xml.replace("</domain>", `<!-- theirs --><?theirs?>${ROOT_USER}</domain>`);
-    const snapshot = `<domainsnapshot><!-- theirs --><name>one</name>${xml}</domainsnapshot>`;
+    const snapshot = `<domainsnapshot><!-- theirs --><name>one</name>${xml.replace(">web<", ">theirs<")}</domainsnapshot>`;
     const snapshots = [{ xml: snapshot, isCurrent: true }];
     const arrived = { ...spec, config: JSON.stringify({ ...config, xml, definition: xml, snapshots }) };
     await definitionsOf(there).give(arrived, { isNew: true });
