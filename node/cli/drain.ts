@@ -86,7 +86,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     movesAtOnce: from.hasQueue ? MOVES_AT_ONCE : 1,
     noteStopped: ({ id, name }) => from.notes.add({ domain: id, name }),
   };
-  const work = new HostDrain(plan, from.own);
+  const work = new HostDrain(plan, from.listed);
   await tellingWhatGoesOn(
     () =>
       "the daemon goes on with the domains that it was asked to move or to shut down, and the others stay as they are: " +

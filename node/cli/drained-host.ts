@@ -20,6 +20,8 @@ export type Row = {
 };
 
 export type DrainedHost = Pick<HostRow, "host" | "hostName" | "self"> & {
+  /** The domains of the whole cluster, and those of the host. */
+  listed: readonly DomainRow[];
   own: readonly DomainRow[];
   notes: Notes;
   hasQueue: boolean;
@@ -32,9 +34,17 @@ export async function drainedHost(client: ControlClient, query: string | undefin
   const { host: id, hostName, dataDir, migrationsAtOnceMax } = await client.call("info", {});
   const here = { host: id, hostName, self: true };
   const there = query === undefined ? here : namedHost(await client.call("hosts", {}), query);
-  const own = (await client.call("list", {})).filter(({ host }) => host === there.host);
+  const listed = await client.call("list", {});
+  const own = listed.filter(({ host }) => host === there.host);
   const { host, self } = there;
-  const found = { host, hostName: there.hostName, self, own, hasQueue: migrationsAtOnceMax !== undefined };
+  const found = {
+    host,
+    hostName: there.hostName,
+    self,
+    listed,
+    own,
+    hasQueue: migrationsAtOnceMax !== undefined,
+  };
   if (self) {
     const notes = notesIn(join(dataDir, "drained.json"));
     return { ...found, notes, none: "no domain runs here\n" };

@@ -110,8 +110,13 @@ export class HostDrain {
   #addJobs(rows: readonly DomainRow[], { hasArrived }: { hasArrived: boolean }): Job[] {
     const { from, all } = this.#plan;
     const known = new Set(this.#jobs.map(({ row }) => `${row.id} ${row.generation}`));
+    const isHere = (row: DomainRow): boolean =>
+      row.host === from.host && row.state !== "gone" && (all || !isOff(row));
+    // A VM that an earlier command has handed over may still fetch blocks from this host.
+    const isLeaving = ({ host, migration }: DomainRow): boolean =>
+      !hasArrived && host !== from.host && migration?.fromName === from.hostName;
     const jobs = rows
-      .filter((row) => row.host === from.host && row.state !== "gone" && (all || !isOff(row)))
+      .filter((row) => isHere(row) || isLeaving(row))
       .filter(({ id, generation }) => !known.has(`${id} ${generation}`))
       .map((row): Job => ({ row, vm: { domain: row.id, name: row.name, outcome: "waiting" }, hasArrived }));
     this.#jobs.push(...jobs);
@@ -126,6 +131,8 @@ export class HostDrain {
   async #empty(job: Job): Promise<Result> {
     const { nearest, all, isHostStopping } = this.#plan;
     const { row } = job;
+    if (row.host !== this.#plan.from.host)
+      return this.#untilLeft(job).catch((error: unknown) => failed(nodeErrorOf(error).message));
     const obstacle = this.#obstacleOf(row);
     if (obstacle !== undefined) return failed(obstacle);
     // Hosts that shut down together must not pass a VM round and round.
@@ -211,6 +218,14 @@ export class HostDrain {
       await this.#move(job, settled);
       return undefined;
     }
+  }
+
+  /** Waits for the end of a migration that another command has begun, and that has handed the VM over. */
+  async #untilLeft(job: Job): Promise<Result> {
+    const settled = await this.#untilSettled(job.row);
+    if (settled.host === this.#plan.from.host)
+      return failed("its migration was undone, and it is here again");
+    return { outcome: "moved", reasons: [this.#noteArrival(job, settled)] };
   }
 
   /** Notes where another command has taken the VM. Returns a remark if the user has named a different host. */
@@ -306,11 +321,7 @@ export class HostDrain {
         return { outcome: "stopped", reasons: [`it was off already; ${stays}`] };
       if (code === "DOMAIN_STATE" && detail?.state === "crashed")
         return { outcome: "stopped", reasons: ["it had crashed; `undrain --crashed` starts it"] };
-      if (HAS_LEFT.has(code)) {
-        const settled = await this.#untilSettled(row);
-        if (settled.host === this.#plan.from.host) throw error;
-        return { outcome: "moved", reasons: [this.#noteArrival(job, settled)] };
-      }
+      if (HAS_LEFT.has(code)) return this.#untilLeft(job);
       if (code !== "MIGRATION_BUSY" || !mayCancel) throw error;
       // Cancel the migration: it may take longer than the host's shutdown allows. Blocks already sent are kept.
       const cancelled = this.#plan.call("cancel", this.#target(row)).catch(() => undefined);

@@ -122,7 +122,7 @@ beforeEach(async () => {
     start: ({ domain }) => act("start", domain),
     // A domain that is looked at still migrates at the first time, and has arrived at the second.
     show: ({ domain }) => {
-      const isMoving = domain === "id-of-mail" && !shown.includes(domain);
+      const isMoving = ["id-of-mail", "id-of-db"].includes(domain) && !shown.includes(domain);
       shown.push(domain);
       const there = { ...domainDetail, id: domain, host: "12D3KooWBeta", hostName: "beta" };
       return isMoving ? { ...there, migration: progress } : there;
@@ -344,6 +344,13 @@ describe("with `sojourn drain`", () => {
       "stopped web: another host may still restart it\n" +
         "stopped mail: another command powered it off; `undrain` does not start it\n",
     );
+  });
+
+  test("`drain` waits for a VM that has left and still fetches blocks from this host", async () => {
+    const migration = { ...progress, phase: "post-copy", fromName: "alpha" };
+    more = [{ ...domainRow, id: "id-of-db", name: "db", host: "12D3KooWBeta", hostName: "beta", migration }];
+    expect((await runSojourn(["drain"], daemon)).stdout).toBe("stopped web\nstopped mail\nmoved   db\n");
+    expect(shown).toEqual(["id-of-db", "id-of-db"]);
   });
 
   test("`drain` writes the notes for `undrain` itself if the daemon is too old to write them", async () => {
