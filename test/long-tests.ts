@@ -1,6 +1,6 @@
 /**
- * The tests that `npm test` leaves out, because they run clusters, QEMUs or other programs, or simulate large
- * clusters, for minutes. `npm run test:all` runs them, and so does CI.
+ * The tests that `npm test` leaves out to stay within 2.5 minutes on two cores: they run clusters, QEMUs or other
+ * programs, simulate at length, or wait for real timeouts. `npm run test:all` runs them, and so does CI.
  */
 export const LONG_TESTS = [
   "test/simulation/points/points.test.ts",
@@ -34,4 +34,12 @@ export const LONG_TESTS = [
   "test/node/data/export/file.test.ts",
   "test/simulation/guard/guard.test.ts",
   "test/storage/logs/dirty-log.test.ts",
+  "test/protocol/simulation.test.ts",
+  "test/node/api/http/connections.test.ts",
+  "test/node/control/membership/host-membership.test.ts",
+  "test/node/control/peers/redial.test.ts",
+  "test/node/data/transfer/packing/link-probe.test.ts",
+  "test/node/hypervisors/wasm/guest-machine.test.ts",
+  "test/node/network/libp2p-{admission,traps}.test.ts",
+  "test/storage/nbd/server-limits.test.ts",
 ];
