@@ -7,6 +7,7 @@ import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
 import { TIMES } from "../../protocol/guard/claim.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { removeFuse } from "../../testnet/restarts/fuses.ts";
 import { until } from "../../testnet/waiting.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
@@ -81,6 +82,8 @@ test("if all hosts shut down during the VM's move, its guest is shut down in ord
     stdout: expect.stringMatching(/^stopped web: beta cannot be reached [^;]*\n$/),
   });
   await alpha.stop();
+  // The last lease goes with the power.
+  await removeFuse(fuseFolder(alpha.dataDir));
 
   // alpha is up first, so its `undrain` gets no lease yet.
   await alpha.start();
