@@ -7,7 +7,7 @@ import type { FaultPoint } from "../../node/system/fault-points.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
-import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
+import { createDomain, expectUnharmed, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 
 let cluster: Cluster;
 let alpha: ClusterHost;
@@ -104,11 +104,12 @@ test("a domain runs on from its last point when its host is lost, and that host 
     const [copy] = await beta.call("points", { domain: "web" });
     return copy?.point;
   });
-  await refusal(beta, ["migrate", "web", "alpha"], "MIGRATION_REFUSED");
   expect(await alpha.call("left-over", {})).toMatchObject([{ reason: expect.stringContaining("adopted") }]);
-  await sojournJson(alpha, "purge", "web");
   await sojournJson(beta, "migrate", "web", "alpha");
   await expectUnharmed(alpha, "web");
+  expect(await alpha.call("left-over", {})).toMatchObject([{ reason: expect.stringContaining("set aside") }]);
+  await sojournJson(alpha, "purge", "web");
+  expect(await alpha.call("left-over", {})).toEqual([]);
   expect(await sojournJson(alpha, "protect", "web", "--off", "beta")).toMatchObject({ protection: [] });
   expect((await alpha.call("show", { domain: "web" })).replicas).toMatchObject([{ hostName: "beta" }]);
 }, 240_000);

@@ -129,8 +129,7 @@ export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
   await lost.start();
   strictEqual(await stage.settled(), "running");
   await rejects(stage.virsh(lost, "start"));
-  await rejects(stage.hop(), /keeps its own last state/);
-  say(`back to ${lost.name} under a lease: ${(await stage.hop({ dropPoints: true })).rung}`);
+  say(`back to ${lost.name} under a lease: ${(await stage.hop()).rung}`);
 }
 
 /** Moves the domain by `virsh migrate` with its disks, an even number of times. Returns the pauses. */

@@ -88,10 +88,10 @@ export class LibvirtStage {
   }
 
   /** Moves the running domain to the other host, and checks it there. */
-  async hop(options: { dropPoints?: true } = {}): Promise<HopReport & { pauseMs: number }> {
+  async hop(): Promise<HopReport & { pauseMs: number }> {
     const to = this.other;
     this.watch.begin(this.at.name);
-    const report = await this.at.call("migrate", { domain: this.name, to: to.name, options });
+    const report = await this.at.call("migrate", { domain: this.name, to: to.name });
     if ((await this.settled()) !== "running" || this.at !== to)
       throw new Error(`it does not run on ${to.name}`);
     const { pauseMs, twiceMs } = this.watch.look();
