@@ -133,34 +133,6 @@ describe.skipIf(LACK !== undefined)(
     );
 
     it(
-      "is enlarged while it runs, and restored with the XML and snapshots of its backup, also as a second VM",
-      async () => {
-        const [from, address] = [join(folder, "restored"), ["--address", alpha.socketPath]];
-        const capacity = async (): Promise<string> =>
-          /\d+/.exec(await virsh(alpha, "domblkinfo", "vm", "vda"))![0];
-        await virsh(alpha, "snapshot-create-as", "vm", "saved");
-        await sojourn(alpha, "backup", "vm", "--to", from, ...address);
-        await alpha.call("resize", { domain: "vm", vbd: "vda", sizeBytes: 2 * DISK_BYTES });
-        expect(await capacity()).toBe(`${2 * DISK_BYTES}`);
-        await works(alpha);
-        await virsh(alpha, "desc", "vm", "--live", "--config", "after-the-backup");
-        await virsh(alpha, "snapshot-create-as", "vm", "later");
-
-        await sojourn(alpha, "restore", "vm", "--from", from, "--yes", ...address);
-        expect([await pathOn(alpha), await capacity()]).toEqual([DISK, `${DISK_BYTES}`]);
-        expect(await virsh(alpha, "dumpxml", "vm")).not.toContain("after-the-backup");
-        expect((await virsh(alpha, "snapshot-list", "vm", "--name")).trim()).toBe("saved");
-        await sojourn(alpha, "restore", "vm", "--from", from, "--as", "clone", ...address);
-        expect(await virsh(alpha, "domuuid", "clone")).not.toBe(await virsh(alpha, "domuuid", "vm"));
-        for (const domain of ["clone", "vm"]) await alpha.call("start", { domain });
-        await works(alpha);
-        await alpha.call("destroy", { domain: "clone" });
-        await virsh(alpha, "snapshot-delete", "vm", "saved");
-      },
-      PATIENCE_MS,
-    );
-
-    it(
       "moves with its snapshots, and back by changed blocks although the image grew",
       async () => {
         await virsh(alpha, "snapshot-create-as", "vm", "before the move");
@@ -225,6 +197,35 @@ describe.skipIf(LACK !== undefined)(
           const [plan] = await beta.call("plan", { domain: "vm" });
           return plan?.vbds[0]?.reason.includes("cut short") ? true : undefined;
         });
+      },
+      PATIENCE_MS,
+    );
+
+    it(
+      "is enlarged while it runs, and restored with the XML and snapshots of its backup, also as a second VM",
+      async () => {
+        const [from, address] = [join(folder, "restored"), ["--address", beta.socketPath]];
+        const capacity = async (): Promise<string> =>
+          /\d+/.exec(await virsh(beta, "domblkinfo", "vm", "vda"))![0];
+        await virsh(beta, "snapshot-create-as", "vm", "saved");
+        const snapshots = (): Promise<string> => virsh(beta, "snapshot-list", "vm", "--name");
+        const [path, saved] = [await pathOn(beta), await snapshots()];
+        await sojourn(beta, "backup", "vm", "--to", from, ...address);
+        await beta.call("resize", { domain: "vm", vbd: "vda", sizeBytes: 2 * DISK_BYTES });
+        expect(await capacity()).toBe(`${2 * DISK_BYTES}`);
+        await works(beta);
+        await virsh(beta, "desc", "vm", "--live", "--config", "after-the-backup");
+        await virsh(beta, "snapshot-create-as", "vm", "later");
+
+        await sojourn(beta, "restore", "vm", "--from", from, "--yes", ...address);
+        expect([await pathOn(beta), await capacity()]).toEqual([path, `${DISK_BYTES}`]);
+        expect(await virsh(beta, "dumpxml", "vm")).not.toContain("after-the-backup");
+        expect(await snapshots()).toBe(saved);
+        await sojourn(beta, "restore", "vm", "--from", from, "--as", "clone", ...address);
+        expect(await virsh(beta, "domuuid", "clone")).not.toBe(await virsh(beta, "domuuid", "vm"));
+        for (const domain of ["clone", "vm"]) await beta.call("start", { domain });
+        await works(beta);
+        await beta.call("destroy", { domain: "clone" });
       },
       PATIENCE_MS,
     );
