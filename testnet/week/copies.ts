@@ -7,7 +7,7 @@ import { eventually, Fault } from "./fault.ts";
 import type { State } from "./history.ts";
 import type { Operator } from "./operator.ts";
 import { readBackup, readImages } from "./saved-files.ts";
-import { command } from "./steps.ts";
+import { command, optionOf, type Step } from "./steps.ts";
 
 /** A failed recovery point is tried again after up to 15 s, and the next regular one comes after 10 s. */
 const POINT_WITHIN_MS = 45_000;
@@ -77,4 +77,33 @@ export async function adoptSettings(operator: Operator): Promise<void> {
     ]),
   );
   vm.hasFailover = restart !== undefined;
+}
+
+export type StepWithPoint<S> = {
+  step: S;
+  /** The times of the host's recovery points with the name that the step has. */
+  times: string[];
+  /** Whether a newer recovery point has replaced that one since. */
+  isReplaced(): Promise<boolean>;
+};
+
+/** Replaces `--point @N` with the name of the host's recovery point N, where 0 is the newest. Names differ between runs. */
+export async function withPoint<S extends Step>(
+  operator: Operator,
+  given: S,
+  host: string,
+): Promise<StepWithPoint<S>> {
+  const wanted = optionOf(given, "--point");
+  if (wanted === undefined) return { step: given, times: [], isReplaced: async () => false };
+  const kept = await operator.keptOn(host);
+  const name = wanted.startsWith("@")
+    ? ((kept[Number(wanted.slice(1))] ?? kept.at(-1))?.name ?? "1.1")
+    : wanted;
+  const times = kept.filter((point) => point.name === name).map(({ at }) => at);
+  return {
+    step: { ...given, words: given.words.map((word) => (word === wanted ? name : word)) },
+    times,
+    isReplaced: async () =>
+      times.length > 0 && !(await operator.keptOn(host)).some(({ at }) => times.includes(at)),
+  };
 }

@@ -21,6 +21,7 @@ export const FAULT_KINDS = [
   "false-status",
   "failover-advice",
   "failover-untold",
+  "backup-untold",
   "remedy-fails",
   // The operator cannot go on.
   "refused",

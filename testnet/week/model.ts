@@ -55,6 +55,7 @@ export class Model {
   /** The hosts whose replica another program has written to. */
   readonly tampered: Set<string> = new Set();
   readonly backups: Map<string, Saved> = new Map();
+
   readonly exports: Map<string, Saved> = new Map();
   /** What was true when a host's data folder was saved. */
   readonly savedFolders: Map<string, { vm: Vm; state: State }> = new Map();

@@ -22,6 +22,8 @@ export type OperatorParts = {
 export type Typing = {
   /** Nothing excuses a failure of the command. */
   mustWork?: boolean;
+  /** Asked after a failure: whether something has happened meanwhile that excuses it. */
+  isExcused?: () => Promise<boolean>;
   /** The exit codes with which it has worked; 0 by default. */
   codes?: readonly number[];
   env?: Record<string, string>;
@@ -48,17 +50,22 @@ export class Operator {
     this.guest = new Guest({ site, model, domain, dice: new Dice("guest") });
   }
 
-  /** Types a `sojourn` command. A remedy always has to work. */
-  async type(step: Step | Remedy, { mustWork = false, codes = [0], env }: Typing = {}): Promise<Output> {
+  /** Types a `sojourn` command. A remedy has to work, unless it needs space on a disk that is full. */
+  async type(
+    step: Step | Remedy,
+    { mustWork = false, isExcused, codes = [0], env }: Typing = {},
+  ): Promise<Output> {
     const output = await this.site.type(step.host, step.words.slice(1), env);
     const { code, text } = output;
     this.note(`${lineOf(step)}\n${text.trimEnd()}\n[exit code ${code}]`);
     this.lastCode = code;
     this.read(step.host, text, code === 0 ? undefined : step.words);
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
-    if (codes.includes(code)) return output;
+    if (codes.includes(code) || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
-    if ("source" in step) this.expect(false, "remedy-fails", `after "${step.source.trim()}", ${failure}`);
+    const isDiskFull = this.model.full.size > 0 && /space|room|is full/.test(text);
+    if ("source" in step && !isDiskFull)
+      this.expect(false, "remedy-fails", `after "${step.source.trim()}", ${failure}`);
     this.expect(!mustWork, "refused", failure);
     return output;
   }

@@ -182,13 +182,13 @@ export class Week {
 
   /** Fills in a remedy's placeholders. Returns undefined if one is left. */
   #completed(remedy: Remedy): Remedy | undefined {
-    const { model } = this.#operator;
+    const { model, site } = this.#operator;
     const values: Record<string, string | undefined> = {
       HOST: model.others.find((host) => model.isWell(host)),
       FOLDER: model.full.has(BACKUP_DISK) ? undefined : `${BACKUP_DISK}/rescue${this.#done.length}`,
       TEXT: "lost",
     };
-    const words = remedy.words.map((word) => values[word] ?? word);
+    const words = remedy.words.map((word) => values[word] ?? word.replace(`${site.folder}/`, ""));
     const isOpen = (word: string): boolean =>
       /^[A-Z]{2,}$/.test(word) || word === "--help" || word === model.down;
     return words.some(isOpen) ? undefined : { ...remedy, words };

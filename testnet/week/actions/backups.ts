@@ -4,37 +4,16 @@ import { execFileSync } from "node:child_process";
 import { existsSync, rmSync, writeFileSync } from "node:fs";
 import { until } from "../../waiting.ts";
 import { type Action, isUsuallyPossible } from "../action.ts";
-import { filesOn, statesOn } from "../copies.ts";
+import { filesOn, statesOn, withPoint } from "../copies.ts";
+import { eventually } from "../fault.ts";
 import { includes, type State } from "../history.ts";
 import type { Operator } from "../operator.ts";
 import { readBackup, readExport } from "../saved-files.ts";
 import { BACKUP_DISK, UNMOUNTED } from "../site.ts";
-import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
+import { command, OWNER, optionOf, step } from "../steps.ts";
 import { hasFastReplica, untilNextPoints } from "./replication.ts";
 
 const FOLDERS = ["nightly", "nightly", "nightly", "weekly"].map((name) => `${BACKUP_DISK}/${name}`);
-
-/**
- * Replaces `--point @N` with the name of the host's recovery point N, where 0 is the newest; names differ from run to
- * run. Returns the step, and the times of the points of that name.
- */
-export async function withPoint<S extends Step>(
-  operator: Operator,
-  given: S,
-  host: string,
-): Promise<{ step: S; times: string[] }> {
-  const wanted = optionOf(given, "--point");
-  if (wanted === undefined) return { step: given, times: [] };
-  const kept = await operator.keptOn(host);
-  const name = wanted.startsWith("@")
-    ? ((kept[Number(wanted.slice(1))] ?? kept.at(-1))?.name ?? "1.1")
-    : wanted;
-  const words = given.words.map((word) => (word === wanted ? name : word));
-  return {
-    step: { ...given, words },
-    times: kept.filter((point) => point.name === name).map(({ at }) => at),
-  };
-}
 
 const backup: Action = {
   verb: "sojourn backup",
@@ -55,7 +34,7 @@ const backup: Action = {
   async run(operator, given) {
     const { model, site, guest } = operator;
     const { host } = given;
-    const { step, times } = await withPoint(operator, given, host);
+    const { step, times, isReplaced } = await withPoint(operator, given, host);
     const folder = optionOf(step, "--to")!;
     const [before, last] = [model.history.present, model.backups.get(folder)];
     const isOwner = host === model.vm.owner;
@@ -70,7 +49,9 @@ const backup: Action = {
       model.vm.schedules.has(host) &&
       newest !== undefined;
     const mustWork = hasRoom && (isNewest || (isFirst && !model.tampered.has(host)));
-    const { code, stderr, text } = await guest.writeDuring(operator.type(step, { mustWork }));
+    const { code, stderr, text } = await guest.writeDuring(
+      operator.type(step, { mustWork, isExcused: isReplaced }),
+    );
     if (code !== 0) return;
 
     const { contents, at } = readBackup(site.path(folder));
@@ -82,7 +63,8 @@ const backup: Action = {
         "old-result",
         `${truth}; the backup has write ${state.number}, of ${at}, and says: ${text}`,
       );
-    if (hasPoint) expectNew(times.includes(at), `the point is of ${times.join(" or ")}`);
+    if (hasPoint)
+      expectNew(times.length === 0 || times.includes(at), `the point is of ${times.join(" or ")}`);
     else if (isOwner) expectNew(includes(state, before), `the VM had write ${before.number}`);
     else expectNew(newest === undefined || at >= newest.at, `${host} had a point of ${newest?.at}`);
     const isFed = isOwner || model.vm.schedules.has(host) || !model.hasOwner;
@@ -91,8 +73,25 @@ const backup: Action = {
     const isStepBack = last !== undefined && at < last.at && !includes(state, last.state);
     const message = `${folder} had a backup of ${last?.at}, and one of ${at} has replaced it`;
     operator.expect(!isStepBack || step.words.includes("--replace-newer"), "newer-destroyed", message);
+    await eventually(() => checkLastBackup(operator, { host, at }));
   },
 };
+
+/** The host that has made a backup, and the VM's host, report it as the last one, or a newer one. */
+async function checkLastBackup(
+  operator: Operator,
+  { host, at }: { host: string; at: string },
+): Promise<void> {
+  const { model } = operator;
+  for (const asked of new Set(model.hasOwner ? [host, model.vm.owner] : [host])) {
+    const last = (await operator.show(asked)).backup?.last?.takenAt;
+    operator.expect(
+      last !== undefined && last >= at,
+      "backup-untold",
+      `${host} has made a backup of ${at}, and show on ${asked} says that the last one is of ${last}`,
+    );
+  }
+}
 
 /** A backup whose file server hangs, until the replicas have their next recovery points. */
 const slowBackup: Action = {

@@ -1,14 +1,13 @@
 /** A host is lost, the VM goes on from a replica, and the host comes back. */
 
 import type { Action } from "../action.ts";
-import { adoptSettings, filesOn, statesOn } from "../copies.ts";
+import { adoptSettings, filesOn, statesOn, withPoint } from "../copies.ts";
 import { eventually, Fault } from "../fault.ts";
 import { includes, type State } from "../history.ts";
 import { HOSTS } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { textOf } from "../report-checks.ts";
 import { command, OWNER, step } from "../steps.ts";
-import { withPoint } from "./backups.ts";
 
 /** A failover takes about 30 s. */
 const FAILOVER_WITHIN_MS = 90_000;

@@ -25,7 +25,8 @@ const protect: Action = {
     );
   },
   isPossible(model, step) {
-    const mayVote = !model.wasFolderRestored && model.down === undefined && model.full.size === 0;
+    const mayVote =
+      !model.wasFolderRestored && model.down === undefined && model.full.size + model.tampered.size === 0;
     const isRestart = step.words.includes("--restart");
     return isUsuallyPossible(model, step) && (!isRestart || (mayVote && step.words.includes("--on")));
   },

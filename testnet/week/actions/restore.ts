@@ -3,12 +3,11 @@
 import { existsSync } from "node:fs";
 import { resolve } from "node:path";
 import { type Action, isUsuallyPossible } from "../action.ts";
-import { adoptSettings, filesOn } from "../copies.ts";
+import { adoptSettings, filesOn, withPoint } from "../copies.ts";
 import { includes, type State } from "../history.ts";
-import type { Operator } from "../operator.ts";
+import type { Operator, Typing } from "../operator.ts";
 import { readBackup, readImages } from "../saved-files.ts";
 import { command, OWNER, optionOf, type Step } from "../steps.ts";
-import { withPoint } from "./backups.ts";
 
 const SECOND_NAME = "second";
 
@@ -34,19 +33,18 @@ const restore: Action = {
     if (keeper !== undefined && keeper === model.down) return;
     // An operator who follows a remedy answers the question with yes.
     const agreed = "source" in given ? { ...given, words: [...given.words, "--yes"] } : given;
-    const { step, times } = await withPoint(operator, agreed, keeper ?? vm.owner);
+    const { step, times, isReplaced } = await withPoint(operator, agreed, keeper ?? vm.owner);
     const candidates =
       keeper === undefined ? statesInFolder(operator, step) : times.flatMap((at) => history.at(at));
-    // The next recovery point may replace the wanted one at any moment.
-    const isSteady =
-      keeper === undefined ||
-      (vm.schedules.get(keeper)?.everySeconds === 3600 && !model.tampered.has(keeper));
-    const isSound = candidates.length > 0 && isSteady && model.isWell(step.host);
-    if (step.words.includes("--as")) return restoreAsNew(operator, step, { candidates, mustWork: isSound });
+    const isIntact = keeper === undefined || !model.tampered.has(keeper);
+    const mustWork = candidates.length > 0 && isIntact && model.isWell(step.host);
+    const typing = { mustWork, isExcused: isReplaced };
+    if (step.words.includes("--as")) return restoreAsNew(operator, step, { candidates, typing });
 
     const isAgreed = step.words.includes("--yes");
     const sinceMs = Date.now();
-    if (!(await operator.succeeds(step, { mustWork: isSound && isAgreed && step.host === vm.owner }))) return;
+    typing.mustWork &&= isAgreed && step.host === vm.owner;
+    if (!(await operator.succeeds(step, typing))) return;
     operator.expect(isAgreed, "newer-destroyed", "restore has overwritten the VM without --yes");
     const state = history.expect(
       "the restored VM",
@@ -77,9 +75,9 @@ function statesInFolder({ site, model }: Operator, step: Step): State[] {
 async function restoreAsNew(
   operator: Operator,
   step: Step,
-  { candidates, mustWork }: { candidates: readonly State[]; mustWork: boolean },
+  { candidates, typing }: { candidates: readonly State[]; typing: Typing },
 ): Promise<void> {
-  if (!(await operator.succeeds(step, { mustWork }))) return;
+  if (!(await operator.succeeds(step, typing))) return;
   const { vbdFiles = [] } = await operator.site.call(step.host, "show", { domain: SECOND_NAME });
   operator.model.history.expect("the new VM", readImages(vbdFiles), candidates);
   await operator.type(command(step.host, `destroy ${SECOND_NAME} --purge --only-copy`), { mustWork: true });
