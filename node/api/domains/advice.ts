@@ -87,7 +87,7 @@ export function adviceOf(
     return `this host's journal was repaired, or it has a new key, and no host claims the domain; ${toType`sojourn recover ${row.name}`} says how to run it again`;
   }
   if (!isMine)
-    return `the domain is on ${ownerName}; this host keeps a replica, so that it can come back quickly`;
+    return `the domain is on ${row.hostName}; this host keeps a replica, so that it can come back quickly`;
   const how = row.state === "running" ? "runs" : `is ${row.state}`;
   if (row.migration?.phase === "waiting")
     return `it ${how} here, and waits for its turn to move to ${row.migration.toName}; cancelling is safe`;
