@@ -64,6 +64,7 @@ describe("remedies", () => {
     ["`--adopt --reason TEXT` runs it here", ["alpha: sojourn recover web --adopt --reason TEXT"]],
     ["to give them up, add --drop-points", ["alpha: sojourn migrate web beta --drop-points"]],
     ["`timedatectl set-ntp true`; only then add --although-alive", []],
+    ["remove the cause and run `sojourn migrate` again", []],
   ])("in %s", (text, lines) => {
     const context = { host: "alpha", name: "web", typed: ["sojourn", "migrate", "web", "beta"] };
     expect(remediesIn(text, context).map(lineOf)).toEqual(lines);

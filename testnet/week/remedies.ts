@@ -17,6 +17,19 @@ export type RemedyContext = {
 
 const HOST = `(${HOSTS.join("|")})\\b`;
 
+const NEED_A_VM = new Set([
+  "migrate",
+  "protect",
+  "backup",
+  "restore",
+  "export",
+  "import",
+  "set",
+  "resize",
+  "start",
+  "stop",
+]);
+
 export function remediesIn(text: string, context: RemedyContext): Remedy[] {
   const { host, name, typed } = context;
   const quoted = [...text.matchAll(/`([^`]+)`/g)].flatMap((match): Remedy[] => {
@@ -34,6 +47,8 @@ export function remediesIn(text: string, context: RemedyContext): Remedy[] {
 /** Completes the short forms that `recover` prints. Returns undefined for a text that is no `sojourn` command. */
 function wordsOf(quoted: string, name: string): string[] | undefined {
   const words = quoted.split(" ");
+  // As in "run `sojourn migrate` again", the name of a command stands for the line that was typed.
+  if (words[0] === "sojourn" && words.length === 2 && NEED_A_VM.has(words[1]!)) return undefined;
   if (words[0] === "sojourn") return words;
   if (words[0] === "--adopt" && words.length > 1) return ["sojourn", "recover", name, ...words];
   if (words[0] === "recover" && words[1] === "--adopt" && words.length > 2)
