@@ -49,7 +49,8 @@ export class FailoverNotices {
     const open = await this.#unacknowledged(found.filter((failover) => failover !== undefined));
     const ids = new Set(open.map(({ domain }) => domain));
     const hosts = new Set(claims.flatMap(([domain, claim]) => (ids.has(domain) ? partiesOf(claim) : [])));
-    await Promise.all([...hosts].map((host) => this.#learnFrom(host, open)));
+    // `status` has to answer on a full disk, too. The notice stays until the acknowledgement can be stored.
+    await Promise.allSettled([...hosts].map((host) => this.#learnFrom(host, open)));
     return this.#unacknowledged(open);
   }
 
