@@ -10,9 +10,10 @@ import { PROTOCOL_VERSION } from "../protocol/limits.ts";
 import type { HostDescription } from "../protocol/membership/messages.ts";
 import { SpaceReserve } from "../storage/files/space-reserve.ts";
 import { LevelMetadata } from "../storage/metadata/metadata.ts";
+import type { ApiDeps } from "./api/deps.ts";
 import { Dispatcher } from "./api/dispatch.ts";
 import { EventFile } from "./api/events/event-file.ts";
-import { Happenings } from "./api/events/happenings.ts";
+import { EventLog } from "./api/events/event-log.ts";
 import { learnMissedEvents } from "./api/events/missed-events.ts";
 import { HttpInterface } from "./api/http/http-interface.ts";
 import { TokenFile } from "./api/http/token-file.ts";
@@ -20,7 +21,6 @@ import { Visitors } from "./api/http/visitors.ts";
 import { apiHandlers } from "./api/methods.ts";
 import { MigrationBook } from "./api/migrations/migration-book.ts";
 import { domainElsewhere } from "./api/names.ts";
-import type { ApiParts } from "./api/parts.ts";
 import { ControlServer } from "./api/server.ts";
 import { SingleCopyDomains } from "./api/status/single-copy-domains.ts";
 import type { NodeConfig } from "./config/config.ts";
@@ -31,7 +31,7 @@ import { freeBytesOf, type HostPaths, hostPaths } from "./config/host-paths.ts";
 import { listenMultiaddrs } from "./config/listen.ts";
 import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
 import { tooLongForDomains } from "./config/socket-path.ts";
-import type { AskedChange, Happening, MigrationSummary } from "./contract/api.ts";
+import type { AskedChange, ClusterEvent, MigrationSummary } from "./contract/api.ts";
 import { withDomainName } from "./contract/audited-calls.ts";
 import { AuditLog } from "./control/audit/audit-log.ts";
 import { DomainMoves } from "./control/audit/domain-moves.ts";
@@ -42,13 +42,13 @@ import { AllowedHosts, allowMembersOnly } from "./control/commands/allowed-hosts
 import { CommandSender } from "./control/commands/command-sender.ts";
 import { CommandTaker } from "./control/commands/command-taker.ts";
 import { DataProcess } from "./control/data-process.ts";
-import { guardParts } from "./control/failover/guard-parts.ts";
-import { Guards } from "./control/failover/guards.ts";
+import { Failover } from "./control/failover/failover.ts";
+import { failoverDeps } from "./control/failover/failover-deps.ts";
 import { HostShutdown } from "./control/host-shutdown.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
 import { heardBy } from "./control/membership/heard.ts";
 import { answerReading, FarReader } from "./control/peers/far-reading.ts";
-import { answerQuestions, type HostAnswers } from "./control/peers/host-questions.ts";
+import { type HostAnswers, serveRequests } from "./control/peers/host-requests.ts";
 import { OffenceLog } from "./control/peers/offence-log.ts";
 import { takeOverFolder } from "./control/recovery/new-key.ts";
 import { Recovery } from "./control/recovery/recovery.ts";
@@ -76,7 +76,7 @@ type Host = {
   audit: AuditLog;
   visitors: Visitors;
   events: EventFile;
-  past: readonly Happening[];
+  past: readonly ClusterEvent[];
   putAway: SingleCopyDomains;
   allowed: AllowedHosts;
   shutdown: HostShutdown;
@@ -84,18 +84,18 @@ type Host = {
   stopped: PromiseWithResolvers<void>;
 };
 
-type DaemonParts = {
+type DaemonDeps = {
   network: Libp2pNetwork;
   gossip: ClusterView;
   data: DataProcess;
   recovery: Recovery;
-  guards: Guards;
+  guards: Failover;
   commands: CommandSender;
   reader: FarReader;
   moves: DomainMoves;
   watchers: ProgressWatchers;
   migrations: MigrationBook;
-  happenings: Happenings;
+  eventLog: EventLog;
   freeBytes(): Promise<number>;
   domainCount(): Promise<number>;
 };
@@ -107,9 +107,9 @@ type Known = { usableKinds(): Promise<readonly string[]>; doubts: readonly Doubt
 export async function runDaemon(config: NodeConfig, known: Known): Promise<void> {
   const host = await openHost(config);
   for (const doubt of known.doubts) host.log.warn("a setting is doubtful", doubt);
-  const parts = buildParts(host);
-  const api = buildApi(host, parts, known);
-  await runUntil(host.stopped, inOrder(host, parts, api));
+  const deps = buildDeps(host);
+  const api = buildApi(host, deps, known);
+  await runUntil(host.stopped, inOrder(host, deps, api));
   host.log.info("daemon has stopped");
 }
 
@@ -138,7 +138,7 @@ async function openHost(config: NodeConfig): Promise<Host> {
  * Builds the daemon's parts, which refer to one another, without starting them. `inOrder` lists them in the
  * order of their start.
  */
-function buildParts(host: Host): DaemonParts {
+function buildDeps(host: Host): DaemonDeps {
   const { config, names, paths, log, identity, clock, metadata, cluster, events, past, stopped } = host;
   const { privateKey, hostId } = identity;
   const onFound: OnFound = (peer, addresses) => gossip.redial.found(peer, addresses);
@@ -159,8 +159,8 @@ function buildParts(host: Host): DaemonParts {
   const now = clock.wallMs;
   const migrations = new MigrationBook(now);
   const known = { hostName: names.hostName, past, custody: (domain: string) => recovery.custody(domain) };
-  const happenings = new Happenings({ ...known, peers, placements, membership, migrations, now });
-  events.follow(happenings);
+  const eventLog = new EventLog({ ...known, peers, placements, membership, migrations, now });
+  events.follow(eventLog);
   network.onAddresses(() => tellAddresses(cluster, gossip));
   const data = new DataProcess(
     {
@@ -207,19 +207,19 @@ function buildParts(host: Host): DaemonParts {
   });
   const counts = { freeBytes, domainCount };
   const far = { commands, reader, recovery, guards };
-  return { network, gossip, data, ...far, moves, watchers, migrations, happenings, ...counts };
+  return { network, gossip, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
 /** Builds the two parts that take over a lost host's domains: `recovery` for operators, and `guards` by election. */
 function buildOwnership(
   { config, names, identity, metadata, clock, log, shutdown }: Host,
-  { gossip, data }: Pick<DaemonParts, "gossip" | "data">,
-): Pick<DaemonParts, "recovery" | "guards"> {
+  { gossip, data }: Pick<DaemonDeps, "gossip" | "data">,
+): Pick<DaemonDeps, "recovery" | "guards"> {
   const local = { ...names, identity, metadata, log, data: () => data.service() };
   const recovery = Recovery.over(gossip, { ...local, clock, guards: () => guards });
   const leasing = { afterBootMs: config.restart.afterBootMs, leases: () => data.leases() };
-  const guards: Guards = new Guards(
-    guardParts(gossip, { ...local, ...leasing, shutdown, mayRun: (id) => recovery.mayRun(id) }),
+  const guards: Failover = new Failover(
+    failoverDeps(gossip, { ...local, ...leasing, shutdown, mayRun: (id) => recovery.mayRun(id) }),
   );
   return { recovery, guards };
 }
@@ -234,16 +234,16 @@ function tellAddresses(cluster: HostCluster, { membership }: ClusterView): void 
 type Api = Part & { serve(): Promise<void> };
 
 /** Builds the servers that carry out commands: the control socket's, HTTP, and the one for other hosts. */
-function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known): Api {
+function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known): Api {
   const { config, names, log, identity, clock, metadata, cluster, visitors, putAway, allowed, stopped } =
     host;
-  const { network, gossip, data, recovery, commands, reader, watchers, migrations, happenings } = built;
+  const { network, gossip, data, recovery, commands, reader, watchers, migrations, eventLog } = built;
   const { freeBytes, domainCount, guards } = built;
   const { peers, placements, membership } = gossip;
   const { hostId } = identity;
   const { hostName } = names;
   const http = new HttpInterface(config.http);
-  const parts: ApiParts = {
+  const deps: ApiDeps = {
     ...names,
     migrationsAtOnceMax: config.migration.atOnceMax,
     protectByDefault: config.protect,
@@ -256,7 +256,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
     placements,
     recovery,
     migrations,
-    happenings,
+    eventLog,
     allowed,
     commands,
     reader,
@@ -284,8 +284,8 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
     checkKernels: (domain) => refuseOpenKernels(config, domain),
     stop: () => stopped.resolve(),
   };
-  const handlers = apiHandlers(parts);
-  const nameOf = (domain: string): string | undefined => happenings.nameOf(domain);
+  const handlers = apiHandlers(deps);
+  const nameOf = (domain: string): string | undefined => eventLog.nameOf(domain);
   const audit = { begin: (asked: AskedChange) => host.audit.begin(withDomainName(asked, nameOf)) };
   const socket = new ControlServer({ handlers, log, audit }, { socketPath: config.api.socketPath });
   const dispatcher = new Dispatcher({ handlers, log, audit });
@@ -297,7 +297,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
     dispatcher,
     nowMs: systemClock.nowMs,
     nameOf: nameOfHost,
-    hostOf: async (domain) => (await domainElsewhere(parts, domain))?.host,
+    hostOf: async (domain) => (await domainElsewhere(deps, domain))?.host,
   });
   return {
     serve: async () => {
@@ -310,7 +310,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
         handlers,
         audit,
         visitors,
-        happenings,
+        eventLog,
         migrations,
         hostName,
         log,
@@ -330,7 +330,7 @@ function buildApi(host: Host, built: DaemonParts, { usableKinds, doubts }: Known
 /** Builds the handlers of other hosts' questions, such as whether a domain would fit on this host. */
 function buildAnswers(
   { names: { hostName }, identity: { hostId }, shutdown }: Host,
-  { gossip, data, freeBytes, domainCount }: DaemonParts,
+  { gossip, data, freeBytes, domainCount }: DaemonDeps,
 ): HostAnswers {
   return {
     facts: async () => ({
@@ -362,9 +362,9 @@ function buildAnswers(
  * Lists the daemon's parts in the order of their start: each part can already answer when a later one asks
  * it.
  */
-function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
+function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
   const { log, identity, clock, metadata, cluster, audit } = host;
-  const { network, gossip, data, recovery, guards } = parts;
+  const { network, gossip, data, recovery, guards } = deps;
   return [
     {
       start: async () => {
@@ -381,7 +381,7 @@ function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
         await metadata.close();
       },
     },
-    { start: () => audit.open().then(() => parts.moves.load()), stop: () => audit.close() },
+    { start: () => audit.open().then(() => deps.moves.load()), stop: () => audit.close() },
     { start: () => data.start(), stop: () => data.stop() },
     {
       start: async () => {
@@ -396,7 +396,7 @@ function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
     { start: () => network.start(), stop: () => network.stop() },
     {
       start: async () => {
-        await answerQuestions(network, buildAnswers(host, parts));
+        await serveRequests(network, buildAnswers(host, deps));
         await cluster.announce();
         await gossip.start();
       },
@@ -406,10 +406,10 @@ function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
     { start: () => recovery.start(), stop: () => recovery.stop() },
     {
       start: async () => {
-        parts.happenings.start();
+        deps.eventLog.start();
         const { membership, peers } = gossip;
-        const { happenings, reader } = parts;
-        learnMissedEvents({ happenings, reader, membership, peers, log, now: clock.wallMs });
+        const { eventLog, reader } = deps;
+        learnMissedEvents({ eventLog, reader, membership, peers, log, now: clock.wallMs });
         await api.start();
         const { hostId } = identity;
         log.info("daemon is up", { hostId, control: network.addresses(), data: data.addresses() });
@@ -419,9 +419,9 @@ function inOrder(host: Host, parts: DaemonParts, api: Api): Part[] {
     {
       // `findMissing` reads the audit log, which may be large, so the daemon's start does not wait for it.
       start: async () => {
-        parts.moves.findMissing().catch((error) => log.error("audit of arrivals", { error }));
+        deps.moves.findMissing().catch((error) => log.error("audit of arrivals", { error }));
       },
-      stop: () => parts.moves.stop(),
+      stop: () => deps.moves.stop(),
     },
   ];
 }
@@ -474,10 +474,10 @@ async function runUntil(stopped: PromiseWithResolvers<void>, parts: readonly Par
 
 function controlNetwork(
   { control: { listen, announce }, discovery }: NodeConfig,
-  { keys, onFound, ...parts }: ControlNetworkParts,
+  { keys, onFound, ...deps }: ControlNetworkDeps,
 ): Libp2pNetwork {
-  const offences = new OffenceLog(parts.log, "gossip");
-  return new Libp2pNetwork(parts, {
+  const offences = new OffenceLog(deps.log, "gossip");
+  return new Libp2pNetwork(deps, {
     role: "control",
     keys,
     listen: listenMultiaddrs(listen),
@@ -487,7 +487,7 @@ function controlNetwork(
   });
 }
 
-type ControlNetworkParts = {
+type ControlNetworkDeps = {
   privateKey: Identity["privateKey"];
   log: Log;
   keys: KeyRing;

@@ -15,8 +15,8 @@
  */
 
 import { countBits, nextSetBit } from "./bit-words.ts";
+import { ByteReader, ByteWriter, badField } from "./bytes.ts";
 import { ChunkBits } from "./chunk-bits.ts";
-import { badField, OctetReader, OctetWriter } from "./octets.ts";
 
 /** Blocks in one chunk of a bitmap. A chunk covers 128 MiB of a vbd, and its bits take 4 KiB. */
 export const CHUNK_BLOCKS = 32_768;
@@ -45,7 +45,7 @@ export function chunkSizeOf(index: number, blockCount: number): number {
 
 /** Encodes a bitmap in its wire form. `chunks` are those that are not empty, in ascending order. */
 export function encodeChunks(chunks: Iterable<PlacedChunks>, blockCount: number): Uint8Array {
-  const writer = new OctetWriter();
+  const writer = new ByteWriter();
   let next = 0;
   let full = { start: 0, count: 0 };
   const endFull = () => {
@@ -83,7 +83,7 @@ export function encodeChunks(chunks: Iterable<PlacedChunks>, blockCount: number)
  */
 export function* decodeChunks(bytes: Uint8Array, blockCount: number): Generator<PlacedChunks> {
   const chunkCount = chunkCountOf(blockCount);
-  const reader = new OctetReader(bytes);
+  const reader = new ByteReader(bytes);
   let next = 0;
   let previousFull = false;
   while (reader.remaining > 0) {
@@ -116,7 +116,7 @@ function rawSizeOf(sizeBlocks: number): number {
  * Writes the chunk as a list of runs. Returns false if its plain bits would take fewer octets; the caller must then
  * remove what was written.
  */
-function encodeRuns(writer: OctetWriter, bits: ChunkBits, sizeBlocks: number): boolean {
+function encodeRuns(writer: ByteWriter, bits: ChunkBits, sizeBlocks: number): boolean {
   const sizeMax = writer.size + rawSizeOf(sizeBlocks);
   const count = bits.countRuns();
   // Each run takes at least two octets. If the plain bits are certainly shorter, do not even begin to encode the
@@ -132,7 +132,7 @@ function encodeRuns(writer: OctetWriter, bits: ChunkBits, sizeBlocks: number): b
   return writer.size <= sizeMax;
 }
 
-function decodeRuns(reader: OctetReader, sizeBlocks: number): ChunkBits {
+function decodeRuns(reader: ByteReader, sizeBlocks: number): ChunkBits {
   const sizeMax = rawSizeOf(sizeBlocks);
   const before = reader.remaining;
   const count = reader.varint(FIELD, CHUNK_BLOCKS / 2) + 1;
@@ -161,18 +161,18 @@ function decodeRuns(reader: OctetReader, sizeBlocks: number): ChunkBits {
 function encodeRaw(bits: ChunkBits, target: Uint8Array): void {
   bits.eachWord((index, word) => {
     const end = Math.min(target.length, (index + 1) * 4);
-    for (let octet = index * 4; octet < end; octet++) target[octet] = word >>> ((octet & 3) * 8);
+    for (let byte = index * 4; byte < end; byte++) target[byte] = word >>> ((byte & 3) * 8);
   });
 }
 
-function decodeRaw(reader: OctetReader, sizeBlocks: number): ChunkBits {
+function decodeRaw(reader: ByteReader, sizeBlocks: number): ChunkBits {
   const octets = reader.octets(rawSizeOf(sizeBlocks));
   const words = new Uint32Array(CHUNK_BLOCKS / 32);
   const view = new DataView(octets.buffer, octets.byteOffset, octets.length);
   const whole = octets.length & ~3;
-  for (let octet = 0; octet < whole; octet += 4) words[octet >>> 2] = view.getUint32(octet, true);
-  for (let octet = whole; octet < octets.length; octet++) {
-    words[octet >>> 2]! |= octets[octet]! << ((octet & 3) * 8);
+  for (let byte = 0; byte < whole; byte += 4) words[byte >>> 2] = view.getUint32(byte, true);
+  for (let byte = whole; byte < octets.length; byte++) {
+    words[byte >>> 2]! |= octets[byte]! << ((byte & 3) * 8);
   }
   const population = countBits(words);
   if (nextSetBit(words, sizeBlocks, CHUNK_BLOCKS) < CHUNK_BLOCKS) {
@@ -182,7 +182,7 @@ function decodeRaw(reader: OctetReader, sizeBlocks: number): ChunkBits {
     throw badField(FIELD, "an empty or full chunk given as bits");
   }
   const chunk = ChunkBits.of(words);
-  if (encodeRuns(new OctetWriter(), chunk, sizeBlocks)) throw badField(FIELD, "bits where runs are shorter");
+  if (encodeRuns(new ByteWriter(), chunk, sizeBlocks)) throw badField(FIELD, "bits where runs are shorter");
   chunk.population = population;
   return chunk;
 }

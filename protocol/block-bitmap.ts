@@ -25,10 +25,10 @@ import {
   encodeChunks,
   type PlacedChunks,
 } from "./block-bitmap-wire.ts";
+import { badField } from "./bytes.ts";
 import { ChunkBits } from "./chunk-bits.ts";
 import { assert, type ProtocolError } from "./errors.ts";
 import { BLOCK_COUNT_MAX } from "./limits.ts";
-import { badField } from "./octets.ts";
 import type { BlockIndex, BlockRun } from "./units.ts";
 
 // Block numbers are below 2^32, so `>>>` and `&` are exact for them. The end of a range may be exactly 2^32, for

@@ -28,7 +28,7 @@ export function shellWord(text: string): string {
 
 function octal(character: string): string {
   return [...new TextEncoder().encode(character)]
-    .map((octet) => `\\${octet.toString(8).padStart(3, "0")}`)
+    .map((byte) => `\\${byte.toString(8).padStart(3, "0")}`)
     .join("");
 }
 

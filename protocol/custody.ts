@@ -59,10 +59,10 @@ export type SignedCertificate = {
 };
 
 export type CustodyCrypto = {
-  /** Returns the SHA-256 hash of `octets`. */
-  hash(octets: Uint8Array): Uint8Array;
-  /** Whether `host` signed `octets`. Also false if `host` is not a valid host id. */
-  verify(host: HostId, octets: Uint8Array, signature: Uint8Array): boolean;
+  /** Returns the SHA-256 hash of `bytes`. */
+  hash(bytes: Uint8Array): Uint8Array;
+  /** Whether `host` signed `bytes`. Also false if `host` is not a valid host id. */
+  verify(host: HostId, bytes: Uint8Array, signature: Uint8Array): boolean;
 };
 
 export type ChainFindings = {
@@ -92,7 +92,7 @@ const LABEL = "sojourn custody 1";
 const NAME_LENGTH_MAX = 256;
 const KIND = { handover: 1, "taken back": 2, adopted: 3 } as const satisfies Record<CertificateKind, number>;
 const SIGNATURE_DIGITS = 128;
-const HEX_OCTETS = Array.from({ length: 256 }, (_, octet) => octet.toString(16).padStart(2, "0"));
+const HEX_BYTES = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
 
 /** Encodes a certificate, which proves one handover of a domain, as the octets that the hosts sign. */
 export function encodeCertificate(certificate: Certificate): Uint8Array {
@@ -119,8 +119,8 @@ export function certificateId(certificate: Certificate, crypto: Pick<CustodyCryp
   return idOf(encodeCertificate(certificate), crypto);
 }
 
-function idOf(octets: Uint8Array, { hash }: Pick<CustodyCrypto, "hash">): string {
-  return hex(hash(octets));
+function idOf(bytes: Uint8Array, { hash }: Pick<CustodyCrypto, "hash">): string {
+  return hex(hash(bytes));
 }
 
 /**
@@ -180,7 +180,7 @@ export function verifyChain(chain: readonly SignedCertificate[], crypto: Custody
   const before: Earlier = { certificates: [], indices: new Map(), standing: [] };
   for (const [index, signed] of chain.entries()) {
     const { certificate } = signed;
-    const octets = encodeCertificate(certificate);
+    const bytes = encodeCertificate(certificate);
     if (index > 0) {
       const link = linkOf(before, certificate);
       problems.push(...link.problems);
@@ -188,9 +188,9 @@ export function verifyChain(chain: readonly SignedCertificate[], crypto: Custody
       cutOff.push(...link.cutOff);
     }
     before.certificates.push(certificate);
-    before.indices.set(idOf(octets, crypto), index);
+    before.indices.set(idOf(bytes, crypto), index);
     before.standing.push(index);
-    const found = signatureProblems(signed, octets, crypto);
+    const found = signatureProblems(signed, bytes, crypto);
     problems.push(...found.problems);
     if (found.isIncomplete) incomplete.push(certificate.generation);
   }
@@ -203,7 +203,7 @@ export function verifyChain(chain: readonly SignedCertificate[], crypto: Custody
  */
 function signatureProblems(
   { certificate, fromSignature, toSignature }: SignedCertificate,
-  octets: Uint8Array,
+  bytes: Uint8Array,
   crypto: CustodyCrypto,
 ): { problems: string[]; isIncomplete: boolean } {
   const { generation, from, to, kind } = certificate;
@@ -218,7 +218,7 @@ function signatureProblems(
     if (signature === undefined) {
       if (end === required) problems.push(`generation ${generation}: ${host} has not signed it`);
       else if (kind !== "adopted") isIncomplete = true;
-    } else if (!isSignature(signature) || !crypto.verify(host, octets, unhex(signature))) {
+    } else if (!isSignature(signature) || !crypto.verify(host, bytes, unhex(signature))) {
       problems.push(`generation ${generation}: the signature is not ${host}'s`);
     }
   }
@@ -303,16 +303,16 @@ function isSignature(text: string): boolean {
  * Converts octets to hexadecimal digits. Uses a table, because a chain has thousands of hashes and signatures to
  * convert.
  */
-export function hex(octets: Uint8Array): string {
+export function hex(bytes: Uint8Array): string {
   let digits = "";
-  for (const octet of octets) digits += HEX_OCTETS[octet]!;
+  for (const byte of bytes) digits += HEX_BYTES[byte]!;
   return digits;
 }
 
 function unhex(text: string): Uint8Array {
-  const octets = new Uint8Array(text.length / 2);
-  for (let index = 0; index < octets.length; index++) {
-    octets[index] = Number.parseInt(text.slice(2 * index, 2 * index + 2), 16);
+  const bytes = new Uint8Array(text.length / 2);
+  for (let index = 0; index < bytes.length; index++) {
+    bytes[index] = Number.parseInt(text.slice(2 * index, 2 * index + 2), 16);
   }
-  return octets;
+  return bytes;
 }

@@ -15,8 +15,8 @@ import type {
   MigrationId,
   PostCopyCounts,
   ReplicaNote,
-  RungChoice,
   SourceMessage,
+  SyncChoice,
   VbdIndex,
 } from "./messages.ts";
 import type { BlockRun, Generation } from "./units.ts";
@@ -202,7 +202,7 @@ export type DestinationEffect =
   /**
    * Reserve space, create missing files, and mark the copies as being written. Comes after the record `receiving`.
    */
-  | { type: "open-copies"; choices: readonly RungChoice[] }
+  | { type: "open-copies"; choices: readonly SyncChoice[] }
   | { type: "digest"; vbd: VbdIndex; level: HashLevel; start: number; count: number }
   /**
    * Write the blocks. After the handover, skip those that are no longer missing, because the guest may have

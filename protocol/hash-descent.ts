@@ -12,14 +12,14 @@ import { BlockBitmap } from "./block-bitmap.ts";
 import { DIGESTS_PER_MESSAGE_MAX, HASH_REGION_BLOCKS } from "./limits.ts";
 import type { HashLevel } from "./messages.ts";
 
-export type HashQuestion = { level: HashLevel; start: number; count: number };
+export type HashRequest = { level: HashLevel; start: number; count: number };
 
 export class HashDescent {
   /** Blocks found to differ so far. */
   readonly differing: BlockBitmap;
-  readonly #questions: HashQuestion[] = [];
+  readonly #questions: HashRequest[] = [];
   /** Questions about digests that were sent and not answered yet, by `level:start`. */
-  readonly #open = new Map<string, HashQuestion>();
+  readonly #open = new Map<string, HashRequest>();
 
   /** With `only`, the caller knows that all other blocks are equal, so only the blocks in `only` need comparing. */
   constructor(blockCount: number, only?: BlockBitmap) {
@@ -60,14 +60,14 @@ export class HashDescent {
   }
 
   /** Returns the next questions to send to the destination, so that at most `openMax` are unanswered. */
-  ask(openMax: number): HashQuestion[] {
+  ask(openMax: number): HashRequest[] {
     const asked = this.#questions.splice(0, Math.max(0, openMax - this.#open.size));
     for (const question of asked) this.#open.set(keyOf(question), question);
     return asked;
   }
 
   /** Returns the unanswered question about digests to which an answer belongs; undefined if there is none. */
-  openQuestion(level: HashLevel, start: number): HashQuestion | undefined {
+  openQuestion(level: HashLevel, start: number): HashRequest | undefined {
     return this.#open.get(keyOf({ level, start }));
   }
 
@@ -79,7 +79,7 @@ export class HashDescent {
     }
   }
 
-  #blocksOf(region: number): HashQuestion {
+  #blocksOf(region: number): HashRequest {
     const start = region * HASH_REGION_BLOCKS;
     const count = Math.min(HASH_REGION_BLOCKS, this.differing.blockCount - start);
     return { level: "block", start, count };

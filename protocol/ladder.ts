@@ -15,7 +15,7 @@
 
 import type { BlockBitmap } from "./block-bitmap.ts";
 import { HASH_REGION_BLOCKS } from "./limits.ts";
-import type { CopyAtDestination, RungChoice } from "./messages.ts";
+import type { CopyAtDestination, SyncChoice } from "./messages.ts";
 import type { Generation } from "./units.ts";
 
 export type LadderFacts = {
@@ -43,7 +43,7 @@ export type LadderFacts = {
  * Decides how to find the blocks of one vbd that have to be sent. The command `sojourn plan` uses the same function.
  * Never returns `everything`, which is chosen later, if the source turns out not to know which blocks are allocated.
  */
-export function chooseRung({ copy, generation, since, untrusted, point }: LadderFacts): RungChoice {
+export function chooseSyncMethod({ copy, generation, since, untrusted, point }: LadderFacts): SyncChoice {
   if (copy.kind === "none") return { rung: "allocated", reason: "no copy at the destination" };
   if (point !== undefined)
     return { rung: "bitmaps", reason: `replica of point ${point.name}, blocks written since` };
@@ -81,6 +81,6 @@ function isSuspicious(since: BlockBitmap): boolean {
 }
 
 /** The choice to send every block of a vbd. `reason` says why the source cannot tell which blocks are allocated. */
-export function everythingBecause(reason: string): RungChoice {
+export function everythingBecause(reason: string): SyncChoice {
   return { rung: "everything", reason: `no copy at the destination, and ${reason}` };
 }

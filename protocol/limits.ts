@@ -30,7 +30,7 @@ export const RESTORE_PROTOCOL = "/sojourn/restore/1.0.0";
 export const HOSTS_PROTOCOL = "/sojourn/hosts/1.0.0";
 
 /** The libp2p protocol id for the leases and votes of domains that restart by themselves. Uses the control network. */
-export const GUARD_PROTOCOL = "/sojourn/guard/1.0.0";
+export const FAILOVER_PROTOCOL = "/sojourn/guard/1.0.0";
 
 /**
  * Largest body of a frame on the wire: room for 1 MiB of blocks and the list of their positions. A receiver never

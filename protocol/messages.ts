@@ -43,13 +43,13 @@ export type CopyAtDestination =
   | { kind: "unknown"; reason: string }
   | { kind: "none" };
 
-export type Rung = "bitmaps" | "hashes" | "allocated" | "everything";
+export type SyncMethod = "bitmaps" | "hashes" | "allocated" | "everything";
 
 /**
  * How the source finds the blocks of one vbd that have to be sent (`ladder.ts` lists the ways), and the reason for
  * this choice.
  */
-export type RungChoice = { rung: Rung; reason: string };
+export type SyncChoice = { rung: SyncMethod; reason: string };
 
 export type HashLevel = "region" | "block";
 
@@ -115,7 +115,7 @@ export type SourceMessage =
    * Says for each vbd how the source finds the blocks that have to be sent. The destination then opens the files of
    * its copies. It sends no answer.
    */
-  | { type: "ladder"; choices: readonly RungChoice[] }
+  | { type: "ladder"; choices: readonly SyncChoice[] }
   /** Asks for digests of the destination's copy: `count` regions or blocks from `start`. */
   | { type: "ask-hashes"; vbd: VbdIndex; level: HashLevel; start: number; count: number }
   /**

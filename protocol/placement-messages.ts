@@ -10,8 +10,8 @@
  *    A ──summary──▶ B ──digest, wants an answer──▶ A ──records, digest──▶ B ──records──▶ A
  */
 
+import { ByteReader, ByteWriter, badField } from "./bytes.ts";
 import { ProtocolError } from "./errors.ts";
-import { badField, OctetReader, OctetWriter } from "./octets.ts";
 import { PLACEMENT_SIZE_MAX, type SignedPlacement } from "./placement.ts";
 import type { HostDigest } from "./placement-table.ts";
 
@@ -42,7 +42,7 @@ const TYPE = { records: 1, summary: 2, digest: 3 } as const satisfies Record<
 >;
 
 export function encodePlacementMessage(message: PlacementMessage): Uint8Array {
-  const to = new OctetWriter(256);
+  const to = new ByteWriter(256);
   to.u8(TYPE[message.type]);
   switch (message.type) {
     case "records":
@@ -74,7 +74,7 @@ export function decodePlacementMessage(bytes: Uint8Array): PlacementMessage {
     const limitBytes = PLACEMENT_MESSAGE_SIZE_MAX;
     throw new ProtocolError({ code: "PROTOCOL_FRAME_TOO_LARGE", sizeBytes: bytes.length, limitBytes });
   }
-  const from = new OctetReader(bytes);
+  const from = new ByteReader(bytes);
   const type = from.u8();
   switch (type) {
     case TYPE.records: {
@@ -135,6 +135,6 @@ export function summaryOf(hosts: readonly HostDigest[]): readonly [number, numbe
   return [high >>> 0, low >>> 0];
 }
 
-function u32(from: OctetReader, field: string): number {
+function u32(from: ByteReader, field: string): number {
   return from.varint(field, 2 ** 32 - 1);
 }

@@ -27,7 +27,7 @@ import {
  * A table keeps records of at most this many domains from one host. Domains that no longer exist (`gone`) count too.
  */
 export const DOMAINS_PER_HOST_MAX = 4096;
-const OCTETS_PER_HOST_MAX = 4 << 20;
+const BYTES_PER_HOST_MAX = 4 << 20;
 /**
  * At most this many hosts' claims to the same generation of a domain are kept. Only one can be right, and two are
  * enough to show the conflict.
@@ -152,7 +152,7 @@ export class PlacementTable {
     const { placement } = signed;
     const { domain, host } = placement;
     const known = this.#domains.get(domain)?.get(host);
-    if (known !== undefined && sameOctets(known.octets, signed.octets)) return { kind: "old" };
+    if (known !== undefined && sameBytes(known.octets, signed.octets)) return { kind: "old" };
     if (this.#isOutdone(placement, known?.placement, nowMs)) return { kind: "old" };
     // Check the signature only after everything else, because it is expensive. Until the signature is known to be
     // valid, a wrong record is the fault of the host that relayed it, not of the host that it is about.
@@ -165,7 +165,7 @@ export class PlacementTable {
     const offence = this.#offenceOf(signed, { known, nowMs });
     if (offence !== undefined) return { kind: "refused", offence };
     const isTwoWords = known !== undefined && sameRank(known.placement, placement);
-    if (isTwoWords && compareOctets(known.octets, signed.octets) >= 0) return twoWords(host, signed);
+    if (isTwoWords && compareBytes(known.octets, signed.octets) >= 0) return twoWords(host, signed);
     this.#put(signed);
     const dropped = this.#prune(domain, nowMs);
     const news = { kind: "news", signed, dropped } as const;
@@ -247,7 +247,7 @@ export class PlacementTable {
     const share = this.#hosts.get(host);
     const after = (share?.octets ?? 0) + octets.length - (known?.octets.length ?? 0);
     const count = (share?.claims.size ?? 0) + (known === undefined ? 1 : 0);
-    if (after > OCTETS_PER_HOST_MAX || count > DOMAINS_PER_HOST_MAX) {
+    if (after > BYTES_PER_HOST_MAX || count > DOMAINS_PER_HOST_MAX) {
       return {
         by: host,
         kind: "flood",
@@ -350,11 +350,11 @@ function word(octets: Uint8Array, at: number): number {
   return (octets[at]! << 24) | (octets[at + 1]! << 16) | (octets[at + 2]! << 8) | octets[at + 3]!;
 }
 
-function sameOctets(a: Uint8Array, b: Uint8Array): boolean {
-  return a.length === b.length && compareOctets(a, b) === 0;
+function sameBytes(a: Uint8Array, b: Uint8Array): boolean {
+  return a.length === b.length && compareBytes(a, b) === 0;
 }
 
-function compareOctets(a: Uint8Array, b: Uint8Array): number {
+function compareBytes(a: Uint8Array, b: Uint8Array): number {
   for (let index = 0; index < Math.min(a.length, b.length); index++) {
     if (a[index] !== b[index]) return a[index]! - b[index]!;
   }

@@ -13,11 +13,11 @@
  * a domain comes from the journal and the handover, never from here.
  */
 
+import { badField } from "./bytes.ts";
 import { assert, ProtocolError } from "./errors.ts";
 import { BLOCK_COUNT_MAX, NAME_LENGTH_MAX, VBD_SIZE_BYTES_MAX, VBDS_MAX } from "./limits.ts";
 import type { HostId } from "./messages.ts";
 import { domainNameOrId, hostNameOrId } from "./names.ts";
-import { badField } from "./octets.ts";
 import type { Generation } from "./units.ts";
 import { FieldReader, FieldWriter } from "./wire/fields.ts";
 
@@ -92,7 +92,7 @@ const STATE = { running: 1, suspended: 2, stopped: 3, crashed: 4, gone: 5 } as c
 const NO_VBDS = { vbds: undefined, bitmapBytesMax: 0 } as const;
 
 /** Encodes a record as the octets that its host signs. */
-export function placementOctets(placement: Placement): Uint8Array {
+export function placementBytes(placement: Placement): Uint8Array {
   const { vbds, replicas, disputes } = placement;
   const to = new FieldWriter();
   to.name(LABEL, LABEL.length);
@@ -126,7 +126,7 @@ export function placementOctets(placement: Placement): Uint8Array {
   return to.finish();
 }
 
-/** Joins a record with its signature. `octets` is the record as encoded by `placementOctets`. */
+/** Joins a record with its signature. `octets` is the record as encoded by `placementBytes`. */
 export function joinPlacement(
   placement: Placement,
   { octets, signature }: { octets: Uint8Array; signature: Uint8Array },

@@ -6,7 +6,7 @@
 import { BlockBitmap } from "./block-bitmap.ts";
 import { BlockSender } from "./block-sender.ts";
 import { HashDescent } from "./hash-descent.ts";
-import { chooseRung, everythingBecause } from "./ladder.ts";
+import { chooseSyncMethod, everythingBecause } from "./ladder.ts";
 import type { VbdIndex } from "./messages.ts";
 import { accepted, begin } from "./source-opening.ts";
 import { startCopying } from "./source-precopy.ts";
@@ -27,7 +27,7 @@ import type { Generation } from "./units.ts";
  * For each vbd, the source has at most this many unanswered questions about digests. This is enough that it need not
  * wait for each answer, and few enough to bound the destination's work.
  */
-const HASH_QUESTIONS_OPEN_MAX = 4;
+const HASH_REQUESTS_OPEN_MAX = 4;
 
 export function negotiating(
   state: Phase<"negotiating">,
@@ -99,7 +99,7 @@ function climb(
     const { written, untrusted, point } = event.vbds[vbd]!;
     const since = copy.kind === "replica" ? sinceOf(copy.generation)?.[vbd]?.clone() : undefined;
     since?.union(written);
-    const choice = chooseRung({ copy, generation: context.generation, since, untrusted, point });
+    const choice = chooseSyncMethod({ copy, generation: context.generation, since, untrusted, point });
     if (choice.rung === "bitmaps") {
       sender.toSend[vbd]!.union(point?.since ?? since!);
     } else if (choice.rung === "hashes") {
@@ -123,7 +123,7 @@ function climb(
     roundStartedAtMs: event.atMs,
     pace: undefined,
     doneBeforeRound: 0,
-    sentAtLook: 0,
+    sentAtCheck: 0,
     writeShare: 1,
   };
   effects.push({ type: "send", message: { type: "ladder", choices } }, ...ask(descents));
@@ -160,7 +160,7 @@ function addAllocated(trip: Trip, { vbd, blocks }: Extract<SourceEvent, { type: 
 
 function ask(descents: ReadonlyMap<VbdIndex, HashDescent>): SourceEffect[] {
   return [...descents].flatMap(([vbd, descent]) =>
-    descent.ask(HASH_QUESTIONS_OPEN_MAX).map((question): SourceEffect => {
+    descent.ask(HASH_REQUESTS_OPEN_MAX).map((question): SourceEffect => {
       return { type: "send", message: { type: "ask-hashes", vbd, ...question } };
     }),
   );

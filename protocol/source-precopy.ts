@@ -36,7 +36,7 @@ import {
  * How often per round the source checks which blocks the guest has written. Between two checks it sends at least
  * `inFlightBlocksMax` blocks.
  */
-const LOOKS_PER_ROUND = 64;
+const CHECKS_PER_ROUND = 64;
 
 /**
  * The source moves to a part of the disk where the guest does not write, if the guest has rewritten more than this
@@ -143,8 +143,8 @@ function copying(state: Copying, event: SourceEvent, context: SourceContext): So
     case "withheld":
       // The ticket is unknown if the link was lost meanwhile. All its blocks are then queued for sending again already.
       if (!trip.sender.withhold(event.ticket, event.runs)) return [state, []];
-      // `withhold` has lowered `sentBlocks`, and `sentAtLook` must not exceed it.
-      trip.sentAtLook = Math.min(trip.sentAtLook, trip.sender.sentBlocks);
+      // `withhold` has lowered `sentBlocks`, and `sentAtCheck` must not exceed it.
+      trip.sentAtCheck = Math.min(trip.sentAtCheck, trip.sender.sentBlocks);
       return [state, goOn(state, context)];
     case "fenced":
       // A lost link has undone a freeze, and this is the late answer to the `fence` of that freeze. Send the blocks
@@ -210,7 +210,7 @@ function memoryAgain(
  */
 function goOn(state: Copying, context: SourceContext): SourceEffect[] {
   const { trip } = state;
-  const look = isLookDue(state, context) ? collect(trip) : [];
+  const look = isCheckDue(state, context) ? collect(trip) : [];
   const effects = [...look, ...fillIfUp(state, context)];
   if (effects.length > 0 || !(isQuiet(state) || isAlmostOver(state))) return effects;
   // While memory is copied, the next round begins when a pass over the memory ends. Without this condition, empty
@@ -224,11 +224,11 @@ function fillIfUp({ link, trip }: Copying, context: SourceContext): SourceEffect
 }
 
 /** Whether the source should find out now, in the middle of a round, what the guest has written. */
-function isLookDue({ link, trip }: Copying, { inFlightBlocksMax }: SourceContext): boolean {
-  const { sender, roundsOpen, sentAtLook, isOutrun } = trip;
+function isCheckDue({ link, trip }: Copying, { inFlightBlocksMax }: SourceContext): boolean {
+  const { sender, roundsOpen, sentAtCheck, isOutrun } = trip;
   if (link !== "up" || roundsOpen > 0 || isOutrun || sender.remainingBlocks === 0) return false;
-  const sent = sender.sentBlocks - sentAtLook;
-  return sent >= Math.max(inFlightBlocksMax, (sent + sender.remainingBlocks) / LOOKS_PER_ROUND);
+  const sent = sender.sentBlocks - sentAtCheck;
+  return sent >= Math.max(inFlightBlocksMax, (sent + sender.remainingBlocks) / CHECKS_PER_ROUND);
 }
 
 /** Whether all blocks of the round were sent and stored, except those that the guest has written meanwhile. */
@@ -275,10 +275,10 @@ function noteWrites(
   context: SourceContext,
 ): { isCutShort: boolean } {
   const { sender, written, deferred, isOutrun: wasOutrun } = trip;
-  const sentBefore = trip.sentAtLook;
+  const sentBefore = trip.sentAtCheck;
   const inVainBefore = sender.sentInVain;
   trip.roundsOpen -= 1;
-  trip.sentAtLook = sender.sentBlocks;
+  trip.sentAtCheck = sender.sentBlocks;
   sender.putOff(blocks);
   for (const [vbd, bitmap] of blocks.entries()) written[vbd]!.union(bitmap);
   const { sentBlocks, sentInVain, upToDateBlocks, remainingBlocks, inFlightBlocks } = sender;

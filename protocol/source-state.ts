@@ -19,8 +19,8 @@ import type {
   MigrationId,
   PostCopyCounts,
   ReplicaNote,
-  RungChoice,
   SourceMessage,
+  SyncChoice,
   VbdIndex,
 } from "./messages.ts";
 import type { Pace } from "./pace.ts";
@@ -230,7 +230,7 @@ export type Trip = {
    */
   readonly attempt: number;
   readonly session: string;
-  readonly choices: readonly RungChoice[];
+  readonly choices: readonly SyncChoice[];
   readonly sender: BlockSender;
   /** Blocks that the guest has written since the current pass over the disk began. The next pass sends them. */
   readonly written: readonly BlockBitmap[];
@@ -254,7 +254,7 @@ export type Trip = {
   /** How many blocks had been sent or skipped when the present round began. */
   doneBeforeRound: number;
   /** The value of `sender.sentBlocks` when the source last checked which blocks the guest has written. */
-  sentAtLook: number;
+  sentAtCheck: number;
   /** Fraction of its normal write rate that the domain may use; below 1 it is throttled. */
   writeShare: number;
 };

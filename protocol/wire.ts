@@ -19,10 +19,10 @@
  * check whether a message is allowed at this moment.
  */
 
+import { badField } from "./bytes.ts";
 import { assert, ProtocolError } from "./errors.ts";
 import { FRAME_BODY_SIZE_MAX, MESSAGE_SIZE_MAX } from "./limits.ts";
 import type { DestinationMessage, Message, SourceMessage } from "./messages.ts";
-import { badField } from "./octets.ts";
 import { blockCountOf } from "./units.ts";
 import { DESTINATION_BODIES } from "./wire/destination-bodies.ts";
 import { FieldReader, FieldWriter, haveSizes, type VbdShape } from "./wire/fields.ts";

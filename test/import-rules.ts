@@ -71,7 +71,7 @@ export const CLI_MAY_IMPORT = [
   "node/config/config-file.ts",
   "node/config/config-flags.ts",
   "node/config/config-text.ts",
-  "node/config/guarded-folder.ts",
+  "node/config/private-folder.ts",
   "node/config/hooks-folder.ts",
   // For reading files that users provide.
   "node/config/handed-json.ts",

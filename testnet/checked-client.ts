@@ -6,7 +6,7 @@
 import type { z } from "zod";
 import type { Api, ApiEvent, ApiMethod } from "../node/contract/api.ts";
 import { type CallOptions, ControlClient } from "../node/contract/client.ts";
-import { questionOf } from "../node/contract/methods.ts";
+import { methodOf } from "../node/contract/methods.ts";
 
 export class CheckedClient {
   readonly #client: ControlClient;
@@ -28,11 +28,11 @@ export class CheckedClient {
     const result = await this.#client.call(method, params, {
       ...options,
       onEvent: (event: ApiEvent<M>) => {
-        check(`an event of ${method}`, questionOf(method).event, event);
+        check(`an event of ${method}`, methodOf(method).event, event);
         onEvent?.(event);
       },
     });
-    check(`the result of ${method}`, questionOf(method).result, result);
+    check(`the result of ${method}`, methodOf(method).result, result);
     return result;
   }
 

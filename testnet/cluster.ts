@@ -182,7 +182,7 @@ export class Cluster {
   }
 }
 
-type HostParts = {
+type HostDeps = {
   name: string;
   hostId: string;
   dataDir: string;
@@ -212,7 +212,7 @@ export class ClusterHost {
     within = [],
     build = "sources",
     startTimeoutMs = START_TIMEOUT_MS,
-  }: HostParts) {
+  }: HostDeps) {
     this.name = name;
     this.hostId = hostId;
     this.#dataDir = dataDir;

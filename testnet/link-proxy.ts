@@ -132,13 +132,13 @@ type FlowParts = {
 /** One relayed connection. It starts stalled, and connects to the other side only when bytes may move. */
 class Flow {
   readonly #inner: Socket;
-  readonly #parts: FlowParts;
+  readonly #deps: FlowParts;
   #outer: Socket | undefined;
   #halves: readonly Half[] = [];
 
-  constructor(inner: Socket, parts: FlowParts) {
+  constructor(inner: Socket, deps: FlowParts) {
     this.#inner = inner;
-    this.#parts = parts;
+    this.#deps = deps;
     inner.setNoDelay(true);
     inner.on("error", () => this.reset());
     inner.on("close", () => this.#innerClosed());
@@ -158,18 +158,18 @@ class Flow {
     // Reset both sides, like a broken cable: neither end may take this for an orderly end.
     this.#inner.resetAndDestroy();
     this.#outer?.resetAndDestroy();
-    if (this.#outer === undefined) this.#parts.ended();
+    if (this.#outer === undefined) this.#deps.ended();
   }
 
   #dial(): void {
-    const { targetPort, pace, count } = this.#parts;
+    const { targetPort, pace, count } = this.#deps;
     const outer = connect({ host: "127.0.0.1", port: targetPort, allowHalfOpen: true });
     this.#outer = outer;
     outer.setNoDelay(true);
     outer.on("error", () => this.reset());
     outer.on("close", () => {
       if (!this.#inner.destroyed && this.#inner.writable) this.#inner.resetAndDestroy();
-      if (this.#inner.destroyed) this.#parts.ended();
+      if (this.#inner.destroyed) this.#deps.ended();
     });
     this.#halves = [
       new Half(this.#inner, outer, { pace: pace.sent, count: (bytes) => count("sent", bytes) }),
@@ -184,7 +184,7 @@ class Flow {
   #innerClosed(): void {
     if (this.#outer !== undefined && !this.#outer.destroyed && this.#outer.writable)
       this.#outer.resetAndDestroy();
-    if (this.#outer === undefined || this.#outer.destroyed) this.#parts.ended();
+    if (this.#outer === undefined || this.#outer.destroyed) this.#deps.ended();
   }
 }
 

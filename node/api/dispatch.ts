@@ -8,7 +8,7 @@ import type { Answer, Answerer, Call, Client } from "../contract/answerer.ts";
 import type { Api, ApiErrorBody, ApiHandlers, ApiMethod, AskedChange } from "../contract/api.ts";
 import { type ChangeEnding, changeOf, doneEnding, failedEnding } from "../contract/audited-calls.ts";
 import { callerKey } from "../contract/caller-name.ts";
-import { explainIssues, isApiMethod, QUESTIONS } from "../contract/methods.ts";
+import { explainIssues, isApiMethod, METHODS } from "../contract/methods.ts";
 import { Allowance } from "../control/peers/allowance.ts";
 import { controlError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
@@ -20,7 +20,7 @@ import type { Log } from "../system/log.ts";
  */
 const CHANGES = { burst: 5000, perSecond: 1 };
 
-export type DispatcherParts = {
+export type DispatcherDeps = {
   handlers: ApiHandlers;
   log: Pick<Log, "error">;
   /** The audit log. `begin` notes that a change begins, and returns the function that records how it ended. */
@@ -29,11 +29,11 @@ export type DispatcherParts = {
 
 export class Dispatcher implements Answerer {
   readonly #handlers: ApiHandlers;
-  readonly #log: DispatcherParts["log"];
-  readonly #audit: DispatcherParts["audit"];
+  readonly #log: DispatcherDeps["log"];
+  readonly #audit: DispatcherDeps["audit"];
   readonly #changes = new Allowance(CHANGES);
 
-  constructor({ handlers, log, audit }: DispatcherParts) {
+  constructor({ handlers, log, audit }: DispatcherDeps) {
     this.#handlers = handlers;
     this.#log = log;
     this.#audit = audit;
@@ -65,7 +65,7 @@ export class Dispatcher implements Answerer {
 
   /** Runs the method. If the method changes something, the audit log gets the result, even if the client has gone. */
   async #recorded(method: ApiMethod, given: unknown, client: Client): Promise<unknown> {
-    const parsed = QUESTIONS[method].params.safeParse(given ?? {});
+    const parsed = METHODS[method].params.safeParse(given ?? {});
     const asked = changeOf(parsed.success ? { method, params: parsed.data } : { method }, client);
     const record = asked && this.#audit.begin(asked);
     try {

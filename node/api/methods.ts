@@ -10,14 +10,14 @@ import { clusterHandlers } from "./cluster/cluster-methods.ts";
 import { hostHandlers } from "./cluster/host-methods.ts";
 import { memberHandlers } from "./cluster/member-methods.ts";
 import { operatorHandlers } from "./cluster/operator-methods.ts";
+import type { ApiDeps } from "./deps.ts";
 import { domainHandlers } from "./domains/domain-methods.ts";
 import { readingHandlers } from "./domains/reading-methods.ts";
 import { travellingHandlers } from "./domains/travelling-methods.ts";
-import { courierHandlers } from "./export/courier-methods.ts";
-import { restartHandlers } from "./failover/restart-methods.ts";
+import { exportHandlers } from "./export/export-methods.ts";
+import { failoverHandlers } from "./failover/failover-methods.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
-import type { ApiParts } from "./parts.ts";
-import { protectionHandlers } from "./replication/protection-methods.ts";
+import { replicationHandlers } from "./replication/replication-methods.ts";
 import { statusHandlers } from "./status/status-methods.ts";
 import { backupHandlers } from "./trials/backup-methods.ts";
 import { lastBackupHandlers } from "./trials/last-backups.ts";
@@ -26,27 +26,27 @@ import { trialHandlers } from "./trials/trial-methods.ts";
 import { TriedCopies } from "./trials/tried-copies.ts";
 import { withTypedNames } from "./typed-names.ts";
 
-export function apiHandlers(parts: ApiParts): ApiHandlers {
-  const own = { ...domainHandlers(parts), ...migrationHandlers(parts) };
-  const tried = new TriedCopies(parts);
-  const status = statusHandlers(parts, tried);
-  return withTypedNames(parts, {
-    ...hostHandlers(parts),
-    ...memberHandlers(parts),
-    ...clusterHandlers(parts),
-    ...operatorHandlers(parts),
+export function apiHandlers(deps: ApiDeps): ApiHandlers {
+  const own = { ...domainHandlers(deps), ...migrationHandlers(deps) };
+  const tried = new TriedCopies(deps);
+  const status = statusHandlers(deps, tried);
+  return withTypedNames(deps, {
+    ...hostHandlers(deps),
+    ...memberHandlers(deps),
+    ...clusterHandlers(deps),
+    ...operatorHandlers(deps),
     ...own,
-    ...travellingHandlers(parts, own),
-    ...readingHandlers(parts, own),
-    ...protectionHandlers(parts),
-    ...courierHandlers(parts),
-    ...restartHandlers(parts),
-    ...allowHandlers(parts),
-    ...backupHandlers(parts),
-    ...restoreHandlers(parts, protectionHandlers(parts)),
-    ...trialHandlers(parts, tried),
+    ...travellingHandlers(deps, own),
+    ...readingHandlers(deps, own),
+    ...replicationHandlers(deps),
+    ...exportHandlers(deps),
+    ...failoverHandlers(deps),
+    ...allowHandlers(deps),
+    ...backupHandlers(deps),
+    ...restoreHandlers(deps, replicationHandlers(deps)),
+    ...trialHandlers(deps, tried),
     ...status,
-    ...lastBackupHandlers(parts, { ...own, ...status }),
-    ...accessHandlers(parts),
+    ...lastBackupHandlers(deps, { ...own, ...status }),
+    ...accessHandlers(deps),
   });
 }

@@ -4,10 +4,10 @@ import type { DomainRow } from "../contract/api.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { refuseOlderState } from "../control/recovery/older-state.ts";
 import { NodeError } from "../errors/errors.ts";
-import type { ApiParts } from "./parts.ts";
+import type { ApiDeps } from "./deps.ts";
 
 /** The parts of the daemon that `hostNameOf` needs to turn a host's id into its name. */
-export type Names = Pick<ApiParts, "self" | "hostName"> & { peers: Pick<ApiParts["peers"], "nameOf"> };
+export type Names = Pick<ApiDeps, "self" | "hostName"> & { peers: Pick<ApiDeps["peers"], "nameOf"> };
 
 export function hostNameOf({ self, hostName, peers }: Names, host: string): string {
   return host === self ? hostName : peers.nameOf(host);
@@ -18,7 +18,7 @@ export function hostNameOf({ self, hostName, peers }: Names, host: string): stri
  * several of them.
  */
 export function hostCalled(
-  { self, hostName, peers }: Pick<ApiParts, "self" | "hostName" | "peers">,
+  { self, hostName, peers }: Pick<ApiDeps, "self" | "hostName" | "peers">,
   query: string,
 ) {
   return namedHost([{ host: self, hostName, self: true }, ...peers.views()], query);
@@ -30,7 +30,7 @@ export function hostCalled(
  * since, throws GENERATION_PASSED.
  */
 export async function domainHere(
-  { metadata, peers, placements, self }: ApiParts,
+  { metadata, peers, placements, self }: ApiDeps,
   query: string,
   generation?: number,
 ): Promise<string> {
@@ -84,7 +84,7 @@ export type DomainElsewhere = { id: string; name: string; host: string };
  * domains have this name.
  */
 export async function domainElsewhere(
-  { metadata, peers, placements, self }: ApiParts,
+  { metadata, peers, placements, self }: ApiDeps,
   query: string,
 ): Promise<DomainElsewhere | undefined> {
   const found = await metadata.domains.find(query);

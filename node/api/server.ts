@@ -21,7 +21,7 @@ import { LineSplitter, LineTooLong } from "../system/lines.ts";
 import { listening } from "../system/listening.ts";
 import type { Log } from "../system/log.ts";
 import { peerUser } from "../system/peer-user.ts";
-import { Dispatcher, type DispatcherParts } from "./dispatch.ts";
+import { Dispatcher, type DispatcherDeps } from "./dispatch.ts";
 
 /** Maximum number of requests of one connection that are carried out at a time. People need one, tests a few. */
 const REQUESTS_PER_CONNECTION_MAX = 64;
@@ -47,9 +47,9 @@ export class ControlServer {
   #starting: Promise<void> | undefined;
   #stopping: Promise<void> | undefined;
 
-  constructor(parts: DispatcherParts & { log: ControlLog }, options: { socketPath: string }) {
-    this.#dispatcher = new Dispatcher(parts);
-    this.#log = parts.log;
+  constructor(deps: DispatcherDeps & { log: ControlLog }, options: { socketPath: string }) {
+    this.#dispatcher = new Dispatcher(deps);
+    this.#log = deps.log;
     this.#socketPath = options.socketPath;
   }
 
@@ -122,25 +122,25 @@ class Connection {
   readonly #caller: Promise<Caller>;
   readonly closed: Promise<void>;
 
-  constructor(parts: { socket: Socket; dispatcher: Dispatcher; log: ControlLog }) {
-    this.#socket = parts.socket;
-    this.#dispatcher = parts.dispatcher;
-    this.#log = parts.log;
-    this.#caller = peerUser(parts.socket).then((user) => ({ kind: "user", ...user }));
+  constructor(deps: { socket: Socket; dispatcher: Dispatcher; log: ControlLog }) {
+    this.#socket = deps.socket;
+    this.#dispatcher = deps.dispatcher;
+    this.#log = deps.log;
+    this.#caller = peerUser(deps.socket).then((user) => ({ kind: "user", ...user }));
     this.closed = new Promise((resolve) => {
-      parts.socket.once("close", () => {
+      deps.socket.once("close", () => {
         this.#gone.abort(new Error("the caller is gone"));
         resolve();
       });
     });
-    parts.socket.on("data", (chunk: Buffer) => this.#read(chunk));
-    parts.socket.once("end", () => {
+    deps.socket.on("data", (chunk: Buffer) => this.#read(chunk));
+    deps.socket.once("end", () => {
       // The client has ended its side. That means that it has gone: Sojourn's client never does so while it waits for
       // an answer.
       this.#gone.abort(new Error("the caller is gone"));
-      parts.socket.end();
+      deps.socket.end();
     });
-    parts.socket.on("error", (cause) =>
+    deps.socket.on("error", (cause) =>
       this.#log.debug("control connection failed", { reason: cause.message }),
     );
   }

@@ -4,15 +4,14 @@
  */
 
 import type { ApiHandlers, ApiMethod } from "../contract/api.ts";
-import { questionOf } from "../contract/methods.ts";
+import { methodOf } from "../contract/methods.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError, type NodeErrorCode, type NodeErrorFacts } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { nearestName } from "../system/nearest-name.ts";
-import type { ApiParts } from "./parts.ts";
+import type { ApiDeps } from "./deps.ts";
 
-type Parts = Pick<ApiParts, "metadata" | "placements" | "peers" | "hostName"> &
-  Partial<Pick<ApiParts, "clock">>;
+type Deps = Pick<ApiDeps, "metadata" | "placements" | "peers" | "hostName"> & Partial<Pick<ApiDeps, "clock">>;
 
 /**
  * A command that changes something needs at least this many characters of an id, as many as our own texts print. A shorter
@@ -22,10 +21,10 @@ const ID_BEGINNING_MIN = 8;
 /** The letters of which ids of domains consist. Other texts can only be names. */
 const ID_BEGINNING = /^[0-9a-f-]{1,35}$/;
 
-export function withTypedNames(parts: Parts, handlers: ApiHandlers): ApiHandlers {
+export function withTypedNames(deps: Deps, handlers: ApiHandlers): ApiHandlers {
   const guarded = Object.entries(handlers).map(([method, handler]) => {
     const answer = handler as (params: object, call: unknown) => unknown;
-    const { audited, findsRemovedDomains } = questionOf(method as ApiMethod);
+    const { audited, findsRemovedDomains } = methodOf(method as ApiMethod);
     const isChanging = audited !== false;
     return [
       method,
@@ -33,11 +32,11 @@ export function withTypedNames(parts: Parts, handlers: ApiHandlers): ApiHandlers
         try {
           const { domain } = params;
           if (domain === undefined) return await answer(params, call);
-          const meant = ID_BEGINNING.test(domain) ? await meantDomain(parts, domain, isChanging) : domain;
-          const present = findsRemovedDomains ? meant : await presentDomain(parts, meant);
+          const meant = ID_BEGINNING.test(domain) ? await meantDomain(deps, domain, isChanging) : domain;
+          const present = findsRemovedDomains ? meant : await presentDomain(deps, meant);
           return await answer({ ...params, domain: present }, call);
         } catch (error) {
-          throw (await withNearestName(parts, nodeErrorOf(error))) ?? error;
+          throw (await withNearestName(deps, nodeErrorOf(error))) ?? error;
         }
       },
     ];
@@ -50,7 +49,7 @@ export function withTypedNames(parts: Parts, handlers: ApiHandlers): ApiHandlers
  * on another host. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS.
  */
 async function meantDomain(
-  { metadata, placements }: Parts,
+  { metadata, placements }: Deps,
   query: string,
   isChanging: boolean,
 ): Promise<string> {
@@ -74,7 +73,7 @@ async function meantDomain(
  * records have that name for a removed domain, or have the domain under its former name. Otherwise returns `query`.
  */
 export async function presentDomain(
-  { metadata, placements }: Pick<Parts, "metadata" | "placements">,
+  { metadata, placements }: Pick<Deps, "metadata" | "placements">,
   query: string,
 ): Promise<string> {
   const [claim, namesake] = placements
@@ -93,18 +92,18 @@ export async function presentDomain(
  * Adds hints to an error about an unknown name: the most similar name, and the hosts whose domains are hidden by a wrong
  * clock. Returns undefined if there is no hint.
  */
-async function withNearestName(parts: Parts, { code, detail }: ApiError): Promise<NodeError | undefined> {
+async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<NodeError | undefined> {
   const facts = detail as { query?: string; vbd?: string; domain?: string; nearest?: string } | undefined;
   const typed = code === "VBD_UNKNOWN" ? facts?.vbd : facts?.query;
   if (typed === undefined || facts?.nearest !== undefined) return undefined;
-  const names = await namesFor(code, parts, facts?.domain);
+  const names = await namesFor(code, deps, facts?.domain);
   const nearest = names && nearestName(typed, names);
   // The domain may be on a host whose records are refused, because the clocks differ.
-  const unseen = code === "DOMAIN_UNKNOWN" ? (parts.clock?.ahead() ?? []) : [];
+  const unseen = code === "DOMAIN_UNKNOWN" ? (deps.clock?.ahead() ?? []) : [];
   if (nearest === undefined && unseen.length === 0) return undefined;
   const more = {
     ...(nearest !== undefined && { nearest }),
-    ...(unseen.length > 0 && { unseen: unseen.map(({ host }) => parts.peers.nameOf(host)) }),
+    ...(unseen.length > 0 && { unseen: unseen.map(({ host }) => deps.peers.nameOf(host)) }),
   };
   return new NodeError(code as NodeErrorCode, { ...facts, ...more } as NodeErrorFacts<NodeErrorCode>);
 }
@@ -112,7 +111,7 @@ async function withNearestName(parts: Parts, { code, detail }: ApiError): Promis
 /** Returns the existing names of hosts, domains or vbds, depending on the error's code. */
 async function namesFor(
   code: string,
-  { metadata, placements, peers, hostName }: Parts,
+  { metadata, placements, peers, hostName }: Deps,
   domain: string | undefined,
 ): Promise<string[] | undefined> {
   if (code === "HOST_UNKNOWN") return [hostName, ...peers.views().map((peer) => peer.hostName)];

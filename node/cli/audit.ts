@@ -41,8 +41,8 @@ export function addAudit(program: Command): void {
     .action((domain: string | undefined, options: AuditOptions) =>
       withClient(options, async (client) => {
         const { last } = options;
-        const wish = { ...(domain !== undefined && { domain }), ...(last !== undefined && { last }) };
-        const entries = await client.call("audit", wish);
+        const request = { ...(domain !== undefined && { domain }), ...(last !== undefined && { last }) };
+        const entries = await client.call("audit", request);
         // An empty table would hide a mistyped name. So call `show`, which throws if the domain does not exist.
         if (domain !== undefined && entries.length === 0) await client.call("show", { domain });
         printResult(options, entries, (rows) => formatFittingTable(COLUMNS, rows));

@@ -56,8 +56,8 @@ export function addBackup(program: Command): void {
     });
 }
 
-async function backUp(client: ControlClient, wish: Wish, options: BackupOptions): Promise<void> {
-  const { domain } = wish;
+async function backUp(client: ControlClient, request: Wish, options: BackupOptions): Promise<void> {
+  const { domain } = request;
   const { to, run, forget } = options;
   if (forget) {
     const done = await client.call("note-backup", { domain, forget });
@@ -69,10 +69,10 @@ async function backUp(client: ControlClient, wish: Wish, options: BackupOptions)
   }
   if (to !== undefined) {
     const folder = resolve(to);
-    return recorded(client, { domain, folder }, () => toFolder(client, wish, { ...options, folder }));
+    return recorded(client, { domain, folder }, () => toFolder(client, request, { ...options, folder }));
   }
   const read = (work: Work): Promise<Backup> =>
-    reading(client, wish, (served, signal) => {
+    reading(client, request, (served, signal) => {
       warn(served.notes);
       return work(served, signal);
     });
@@ -132,7 +132,7 @@ async function reading(client: ControlClient, { domain, point, since }: Wish, wo
 
 async function toFolder(
   client: ControlClient,
-  wish: Wish,
+  request: Wish,
   options: BackupOptions & { folder: string },
 ): Promise<Backup> {
   const { BackupFolder } = await import("../data/backup/backup-folder.ts");
@@ -140,7 +140,7 @@ async function toFolder(
   try {
     let readBytes = 0;
     const base = folder.base;
-    const backup = await reading(client, { ...wish, since: base && pointId(base) }, async (served) => {
+    const backup = await reading(client, { ...request, since: base && pointId(base) }, async (served) => {
       if (!options.replaceNewer) folder.refuseOlder(served);
       readBytes = await folder.read(served);
     });

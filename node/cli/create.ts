@@ -97,7 +97,7 @@ async function create(name: string | undefined, options: CreateCliOptions): Prom
   const { fromXl, type } = options;
   if (fromXl === undefined && type !== undefined)
     throw new UsageError('--type is for a domain that --from-xl takes over; others have "type" in --config');
-  const { params, notes = [], isUnnamed }: Wish = await wishOf(name, options);
+  const { params, notes = [], isUnnamed }: CreateRequest = await wishOf(name, options);
   await withClient(options, async (client) => {
     const { hypervisor = await realHypervisor(client, params.vbds) } = params;
     const done = await tellingWhatGoesOn(
@@ -115,7 +115,7 @@ async function create(name: string | undefined, options: CreateCliOptions): Prom
   });
 }
 
-async function wishOf(name: string | undefined, options: CreateCliOptions): Promise<Wish> {
+async function wishOf(name: string | undefined, options: CreateCliOptions): Promise<CreateRequest> {
   const { fromXl, fromLibvirt } = options;
   if (fromXl !== undefined && fromLibvirt !== undefined)
     throw new UsageError("--from-xl and --from-libvirt each take a whole domain: leave out one of them");
@@ -133,7 +133,7 @@ const WASM_MEMORY_BYTES = 64 << 20;
  * The options with which the user describes the new domain. If `hypervisor` is missing, the command asks the daemon
  * which one this host has for real guests.
  */
-type Wish = {
+type CreateRequest = {
   params: Omit<Api["create"]["params"], "hypervisor"> & { hypervisor?: string };
   notes?: readonly string[];
   /**
@@ -142,7 +142,7 @@ type Wish = {
   isUnnamed?: boolean;
 };
 
-function createParams(name: string | undefined, options: CreateCliOptions): Wish["params"] {
+function createParams(name: string | undefined, options: CreateCliOptions): CreateRequest["params"] {
   const { memory, vbd = [], overwriteDisks = false } = options;
   const disk = vbd.find(isThere);
   const hypervisor = options.hypervisor ?? (disk === undefined ? "wasm" : undefined);
@@ -161,7 +161,7 @@ function createParams(name: string | undefined, options: CreateCliOptions): Wish
 }
 
 /** Builds the request. Adds a note if the user gave an image but no hypervisor: a test guest runs then, not the image. */
-function wishFrom(name: string | undefined, options: CreateCliOptions): Wish {
+function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRequest {
   const params = createParams(name, options);
   const { hypervisor, workload, seed, fill } = options;
   const isAskedFor = [hypervisor, workload, seed, fill].some((option) => option !== undefined);
@@ -176,7 +176,10 @@ function wishFrom(name: string | undefined, options: CreateCliOptions): Wish {
  * Returns a note for a user who named no hypervisor and got a test guest, if this host can run real guests. The user may
  * have wanted an empty machine to install a system on.
  */
-async function testGuestNote(client: ControlClient, { name }: Wish["params"]): Promise<readonly string[]> {
+async function testGuestNote(
+  client: ControlClient,
+  { name }: CreateRequest["params"],
+): Promise<readonly string[]> {
   // The domain exists by now, so a failure here must not look like a failure to create it.
   const { hypervisors } = await client.call("info", {}).catch(() => ({ hypervisors: [] }));
   const own = hypervisors.filter((kind) => traitsOf(kind).creation === "disks");
@@ -239,7 +242,7 @@ function refuseBeside(option: string, origin: string, options: CreateCliOptions)
 async function paramsFromXl(
   name: string | undefined,
   { fromXl, type, ...options }: CreateCliOptions & { fromXl: string },
-): Promise<Wish> {
+): Promise<CreateRequest> {
   refuseBeside("--from-xl", "the file", options);
   const { readXlDomain } = await import("./setup/from-xl.ts");
   const file = fileNamed(fromXl);

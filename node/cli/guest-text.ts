@@ -21,8 +21,8 @@ export function guestText(): Transform {
   let held = "";
   return new Transform({
     decodeStrings: true,
-    transform(octets: Buffer, _encoding, done): void {
-      const text = held + decoder.write(octets);
+    transform(bytes: Buffer, _encoding, done): void {
+      const text = held + decoder.write(bytes);
       held = UNFINISHED.exec(text)?.[0] ?? "";
       done(null, legible(text.slice(0, text.length - held.length)));
     },

@@ -5,12 +5,12 @@ import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { DomainRow, ReplicaSummary } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { formatRestartState } from "./failover.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatSeen } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 import { formatFreshness, formatSeconds } from "./points.ts";
 import { formatPhase, formatShare } from "./progress.ts";
-import { formatRestartState } from "./restart.ts";
 
 /** Only shown if a domain has copies that are kept fresh. */
 const PROTECTED: Column<DomainRow> = {

@@ -6,15 +6,15 @@ import type { BandwidthRule, Protected } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
-import { printable, UsageError } from "./output.ts";
-import { formatProtection } from "./points.ts";
 import {
   addRestartOptions,
   changeRestart,
   checkRestartOptions,
   formatRestarting,
   type RestartOptions,
-} from "./restart.ts";
+} from "./failover.ts";
+import { printable, UsageError } from "./output.ts";
+import { formatProtection } from "./points.ts";
 
 type ProtectOptions = ApiOptions &
   RestartOptions & {

@@ -75,11 +75,11 @@ function card(text: string): { mac?: string; bridge: string } {
 }
 
 async function set(domain: string, options: SetOptions): Promise<void> {
-  const wish = wishOf(options);
-  if (Object.keys(wish).length === 0)
+  const request = wishOf(options);
+  if (Object.keys(request).length === 0)
     throw new UsageError("say what to change, such as --memory 4GiB: `sojourn set --help` lists the options");
   await withClient(options, async (client) => {
-    const done = await client.call("set", { domain, ...wish });
+    const done = await client.call("set", { domain, ...request });
     const called = options.name === undefined ? "" : `: it is called ${printable(done.name)} now`;
     const lines = [
       `changed ${printable(domain)}${called}`,

@@ -5,6 +5,7 @@ import { toType } from "../../protocol/command-text.ts";
 import type { DomainDetail, HistoryRow, HopReport, VbdFile } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { restartFields } from "./failover.ts";
 import { formatDuration, formatSeen } from "./format.ts";
 import { formatLastBackup } from "./last-backup.ts";
 import { formatReplicas } from "./list.ts";
@@ -12,7 +13,6 @@ import { formatFields, printable } from "./output.ts";
 import { formatProtection } from "./points.ts";
 import { formatProgress } from "./progress.ts";
 import { formatLeftOver } from "./purge.ts";
-import { restartFields } from "./restart.ts";
 
 export function addShow(program: Command): void {
   addApiCommand(program, "show", {

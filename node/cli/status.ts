@@ -55,9 +55,9 @@ async function statusOf(client: ControlClient, domain: string): Promise<DomainSt
   };
 }
 
-async function remind(options: ApiOptions, wish: { domain: string; back: boolean }): Promise<void> {
+async function remind(options: ApiOptions, request: { domain: string; back: boolean }): Promise<void> {
   await withClient(options, async (client) => {
-    printResult(options, await client.call("put-away", wish), ({ name, isPutAway }) =>
+    printResult(options, await client.call("put-away", request), ({ name, isPutAway }) =>
       isPutAway
         ? `one copy of ${printable(name)} is meant: this host does not remind of it again\n`
         : `this host reminds again while ${printable(name)} has one copy only\n`,

@@ -121,13 +121,13 @@ async function tryNow(client: ControlClient, domain: string, options: TryOptions
     last = text.at(-1) ?? last;
   };
   process.once("SIGINT", end).once("SIGTERM", end);
-  const wish = {
+  const request = {
     ...(point !== undefined && { point }),
     ...(expect !== undefined && { expect }),
     ...(forMs !== undefined && { forMs }),
     ...(bridge !== undefined && { bridge }),
   };
-  const report = await client.call("try", { ...trial, domain, ...wish }, { onEvent }).finally(() => {
+  const report = await client.call("try", { ...trial, domain, ...request }, { onEvent }).finally(() => {
     process.off("SIGINT", end).off("SIGTERM", end);
     endTyping?.();
     if (last !== "\n") screen.write("\n");

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import type { Command, Option } from "commander";
 import type { Doubt } from "../config/config-doubts.ts";
 import { keyFile } from "../config/data-folder.ts";
-import { checkGuarded, checkNamed } from "../config/guarded-folder.ts";
+import { checkNamed, checkPrivate } from "../config/private-folder.ts";
 import { dataFolder, defaultDataDir } from "../config/socket-path.ts";
 import { NodeError } from "../errors/errors.ts";
 import { addCommand } from "./command.ts";
@@ -62,7 +62,7 @@ async function up({ trustFolder = false, existingHost = false, ...options }: UpO
     if (!existsSync(join(dataDir, "hooks", "README"))) throw missing;
     return printFailure(missing.toBody(), { json: false });
   }
-  if (!trustFolder) await checkGuarded(dataDir);
+  if (!trustFolder) await checkPrivate(dataDir);
   const { config, doubts } = await loadConfig(dataDir, options);
   if (!trustFolder) await checkNamed(config);
   const daemon: string = "../daemon.ts";

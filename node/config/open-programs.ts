@@ -9,7 +9,7 @@ import { NodeError } from "../errors/errors.ts";
 import { traitsOf } from "../hypervisors/kinds.ts";
 import type { NodeConfig } from "./config.ts";
 import type { Doubt } from "./config-doubts.ts";
-import { opennessOf } from "./guarded-folder.ts";
+import { opennessOf } from "./private-folder.ts";
 
 type Settings = Pick<NodeConfig, "qemu" | "xen">;
 

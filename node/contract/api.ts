@@ -7,7 +7,7 @@
 
 import type { z } from "zod";
 import type { ApiErrorBody } from "../errors/control-errors.ts";
-import type { QUESTIONS } from "./methods.ts";
+import type { METHODS } from "./methods.ts";
 import type { Caller } from "./schemas/audit.ts";
 
 export type { BandwidthRule } from "./fields.ts";
@@ -18,39 +18,39 @@ export type * from "./schemas/audit.ts";
 export type * from "./schemas/backups.ts";
 export type * from "./schemas/cluster.ts";
 export type * from "./schemas/commands.ts";
-export type * from "./schemas/courier.ts";
 export type * from "./schemas/custody.ts";
 export type * from "./schemas/domains.ts";
+export type * from "./schemas/export.ts";
+export type * from "./schemas/failover.ts";
 export type * from "./schemas/hosts.ts";
 export type * from "./schemas/http.ts";
 export type * from "./schemas/metrics.ts";
 export type * from "./schemas/migrations.ts";
-export type * from "./schemas/protection.ts";
 export type * from "./schemas/records.ts";
-export type * from "./schemas/restarts.ts";
+export type * from "./schemas/replication.ts";
 export type * from "./schemas/status.ts";
 export type * from "./schemas/trials.ts";
 export type * from "./schemas/vbd-map.ts";
 export type { ApiErrorBody };
 
-type Questions = typeof QUESTIONS;
+type Methods = typeof METHODS;
 
 /** All methods of the control API. */
 export type Api = {
-  [M in keyof Questions]: {
-    params: z.output<Questions[M]["params"]>;
-    result: z.output<Questions[M]["result"]>;
+  [M in keyof Methods]: {
+    params: z.output<Methods[M]["params"]>;
+    result: z.output<Methods[M]["result"]>;
   };
 };
 
 export type ApiMethod = keyof Api;
-export type ApiEvent<M extends ApiMethod> = Questions[M] extends { event: infer Event }
+export type ApiEvent<M extends ApiMethod> = Methods[M] extends { event: infer Event }
   ? z.output<Event>
   : never;
 
 /** The methods that a host answers for every member of the cluster. */
 export type ReadableMethod = {
-  [M in ApiMethod]: Questions[M] extends { isOpenToMembers: true } ? M : never;
+  [M in ApiMethod]: Methods[M] extends { isOpenToMembers: true } ? M : never;
 }[ApiMethod];
 
 /**

@@ -1,7 +1,7 @@
 /** Turns a call of the control API into a line of the audit log. */
 
 import type { Api, ApiMethod, AskedChange, AuditEntry, Caller } from "./api.ts";
-import { questionOf } from "./methods.ts";
+import { methodOf } from "./methods.ts";
 
 /** How a change ended: its result, and the other fields of its audit entry that are known only at the end. */
 export type ChangeEnding = Pick<AuditEntry, "result"> & Partial<AuditEntry>;
@@ -17,7 +17,7 @@ export function changeOf(
   { method, params = {} }: { method: ApiMethod; params?: Record<string, unknown> },
   { caller, from }: { caller: Caller; from: string },
 ): AskedChange | undefined {
-  const recorded = questionOf(method).audited;
+  const recorded = methodOf(method).audited;
   if (recorded === false) return undefined;
   const all = { ...params, ...fieldsOf(params.adopt), adopt: params.adopt && true } as Record<
     string,

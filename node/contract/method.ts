@@ -6,7 +6,7 @@
 
 import type { z } from "zod";
 
-export type Question = {
+export type MethodDefinition = {
   params: z.ZodType;
   /** The answer. A command prints it unchanged for `--json`. */
   result: z.ZodType;
@@ -32,6 +32,6 @@ export type Question = {
 type Guarded = { audited: false } | { isOpenToMembers?: never; http?: never };
 
 /** Checks the form of a question, and keeps the exact types of its schemas. */
-export function question<const Q extends Question & Guarded>(definition: Q): Q {
+export function method<const Q extends MethodDefinition & Guarded>(definition: Q): Q {
   return definition;
 }

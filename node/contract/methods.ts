@@ -1,42 +1,42 @@
 /** All questions to the daemon. Each subject has a file in `questions/`. */
 
 import type { z } from "zod";
-import type { Question } from "./method.ts";
-import { backupQuestions } from "./methods/backups.ts";
-import { clusterQuestions } from "./methods/cluster.ts";
-import { courierQuestions } from "./methods/courier.ts";
-import { domainQuestions } from "./methods/domains.ts";
-import { hostQuestions } from "./methods/host.ts";
-import { migrationQuestions } from "./methods/migrations.ts";
-import { protectionQuestions } from "./methods/protection.ts";
-import { restartQuestions } from "./methods/restarts.ts";
-import { statusQuestions } from "./methods/status.ts";
-import { trialQuestions } from "./methods/trials.ts";
+import type { MethodDefinition } from "./method.ts";
+import { backupMethods } from "./methods/backups.ts";
+import { clusterMethods } from "./methods/cluster.ts";
+import { domainMethods } from "./methods/domains.ts";
+import { exportMethods } from "./methods/export.ts";
+import { failoverMethods } from "./methods/failover.ts";
+import { hostMethods } from "./methods/host.ts";
+import { migrationMethods } from "./methods/migrations.ts";
+import { replicationMethods } from "./methods/replication.ts";
+import { statusMethods } from "./methods/status.ts";
+import { trialMethods } from "./methods/trials.ts";
 
-export const QUESTIONS = {
-  ...backupQuestions,
-  ...clusterQuestions,
-  ...courierQuestions,
-  ...domainQuestions,
-  ...hostQuestions,
-  ...migrationQuestions,
-  ...protectionQuestions,
-  ...restartQuestions,
-  ...statusQuestions,
-  ...trialQuestions,
+export const METHODS = {
+  ...backupMethods,
+  ...clusterMethods,
+  ...exportMethods,
+  ...domainMethods,
+  ...hostMethods,
+  ...migrationMethods,
+  ...replicationMethods,
+  ...failoverMethods,
+  ...statusMethods,
+  ...trialMethods,
 };
 
-type Method = keyof typeof QUESTIONS;
+type Method = keyof typeof METHODS;
 
-export const API_METHODS = Object.keys(QUESTIONS) as readonly Method[];
+export const API_METHODS = Object.keys(METHODS) as readonly Method[];
 
 export function isApiMethod(method: string): method is Method {
-  return Object.hasOwn(QUESTIONS, method);
+  return Object.hasOwn(METHODS, method);
 }
 
 /** Returns a question with all its optional fields, for code that treats all questions alike. */
-export function questionOf(method: Method): Question {
-  return QUESTIONS[method];
+export function methodOf(method: Method): MethodDefinition {
+  return METHODS[method];
 }
 
 /** Turns a schema's errors into a text for the user: the first five wrong parameters, each with its path. */

@@ -23,7 +23,7 @@ import { Peers } from "./peers/peers.ts";
 import { Redial } from "./peers/redial.ts";
 import { HostPlacements } from "./placement/host-placements.ts";
 
-export type GossipParts = {
+export type GossipDeps = {
   identity: Identity;
   network: KeyedNetwork;
   metadata: Metadata;
@@ -48,8 +48,8 @@ export class ClusterView {
   readonly dialBack: HostDialBack;
   readonly redial: Redial;
 
-  constructor(parts: GossipParts, config: NodeConfig) {
-    const { identity, network, metadata, clock, log, describe } = parts;
+  constructor(deps: GossipDeps, config: NodeConfig) {
+    const { identity, network, metadata, clock, log, describe } = deps;
     const { hostId: self, privateKey } = identity;
     const timings = TIMINGS[config.membership.timings];
     // Longest time that a dial may take. A host that needs more time to answer counts as dead anyway.
@@ -96,7 +96,7 @@ export class ClusterView {
       peers: this.peers,
       links: this.links,
       active,
-      dialBulk: (address, nonce) => parts.dialBulk(address, nonce),
+      dialBulk: (address, nonce) => deps.dialBulk(address, nonce),
     });
     this.links.summonBy(this.dialBack.summon);
     this.redial = new Redial(

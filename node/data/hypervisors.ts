@@ -35,9 +35,9 @@ import { NbdAttachment } from "./attachment/nbd-attachment.ts";
 import { libvirtHolding } from "./attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "./attachment/qmp/qmp-attachment.ts";
 import { isNetworkAllowed } from "./domains/arriving-networks.ts";
-import type { HostVbdsParts } from "./domains/host-vbds.ts";
+import type { HostVbdsDeps } from "./domains/host-vbds.ts";
 
-type Attach = HostVbdsParts["attach"];
+type Attach = HostVbdsDeps["attach"];
 
 type HypervisorEntry = {
   /** True if this host can run domains of this kind. Otherwise it refuses them before anything has moved. */
@@ -47,7 +47,7 @@ type HypervisorEntry = {
   attach: Attach;
 };
 
-export type HypervisorsParts = {
+export type HypervisorsDeps = {
   config: Pick<NodeConfig, HypervisorKind | "migration">;
   paths: HostPaths;
   log: Log;
@@ -63,15 +63,15 @@ export type HypervisorsParts = {
   window: NonNullable<XenHypervisorOptions["window"]>;
 };
 
-export function hypervisorsOf(parts: HypervisorsParts): Pick<HostVbdsParts, "hypervisors" | "attach"> {
+export function hypervisorsOf(deps: HypervisorsDeps): Pick<HostVbdsDeps, "hypervisors" | "attach"> {
   // Shared by all adapters and attachments, because a QEMU serves one connection at a time.
   const qmp = new QmpConnections();
-  boundLogs(parts.paths.runDir);
+  boundLogs(deps.paths.runDir);
   const all = {
-    libvirt: libvirtEntry(parts),
-    wasm: wasmEntry(parts),
-    qemu: qemuEntry(parts, qmp),
-    xen: xenEntry(parts, qmp),
+    libvirt: libvirtEntry(deps),
+    wasm: wasmEntry(deps),
+    qemu: qemuEntry(deps, qmp),
+    xen: xenEntry(deps, qmp),
   } satisfies Record<HypervisorKind, HypervisorEntry>;
   const entries = new Map<string, HypervisorEntry>(Object.entries(all));
   const available = [...entries].filter(([, entry]) => entry.isAvailable());
@@ -85,7 +85,7 @@ export function hypervisorsOf(parts: HypervisorsParts): Pick<HostVbdsParts, "hyp
 const attachByExport: Attach = (_, options) => NbdAttachment.open(options);
 
 /** The kind `wasm`: the embedded test guest. */
-function wasmEntry({ config, paths: { runDir }, log, onEnd }: HypervisorsParts): HypervisorEntry {
+function wasmEntry({ config, paths: { runDir }, log, onEnd }: HypervisorsDeps): HypervisorEntry {
   return {
     isAvailable: () => true,
     hypervisor: () => new WasmHypervisor({ runDir, log, onEnd, ...config.wasm }),
@@ -94,8 +94,8 @@ function wasmEntry({ config, paths: { runDir }, log, onEnd }: HypervisorsParts):
 }
 
 /** The kind `qemu`. Between migrations, QEMU uses the files or devices of the vbds directly. */
-function qemuEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntry {
-  const { config, paths, log, onEnd, onResume } = parts;
+function qemuEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry {
+  const { config, paths, log, onEnd, onResume } = deps;
   const { runDir, guestSockets } = paths;
   const host = { ...config.qemu, kernelFolder: config.qemu.kernelFolder ?? paths.kernels };
   return {
@@ -110,7 +110,7 @@ function qemuEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntr
       const byQmp = {
         ...options,
         isGuarded: () => folder.isGuarded(),
-        ...windowOptions(domain.id, parts),
+        ...windowOptions(domain.id, deps),
         connections: qmp,
         socketFolder: runDir,
       };
@@ -120,8 +120,8 @@ function qemuEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntr
 }
 
 /** The kind `libvirt`. Between migrations, libvirt's QEMU uses the files of the vbds directly. */
-function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
-  const { config, paths, log, onEnd, onResume, serveExports } = parts;
+function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
+  const { config, paths, log, onEnd, onResume, serveExports } = deps;
   const host = config.libvirt;
   const libvirt = new Libvirt(host.socketFolder);
   const arriving = new Map<string, Promise<unknown>>();
@@ -136,7 +136,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
     log.warn("the modes of libvirt's folders were not checked", { reason: messageOf(error) });
   }
   const stays = new EarlierStays(paths.dataDir);
-  const shared = { libvirt, qmp, sockets, elsewhere, states, stays, arriving, endWindow: parts.window.end };
+  const shared = { libvirt, qmp, sockets, elsewhere, states, stays, arriving, endWindow: deps.window.end };
   const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd, onResume });
   return {
     isAvailable: () => hasLibvirt(),
@@ -152,7 +152,7 @@ function libvirtEntry(parts: HypervisorsParts): HypervisorEntry {
       const { generation } = domain;
       return QmpAttachment.open({
         ...options,
-        ...windowOptions(domain.id, parts),
+        ...windowOptions(domain.id, deps),
         socketFolder: paths.runDir,
         qmpPath: uuid,
         connections: { acquire: (path) => acquireHere(qmp, path, arriving) },
@@ -181,8 +181,8 @@ async function acquireHere(
  * The kind `xen`. Between migrations, the domain's own QEMU or the kernel uses the vbds directly. If the kernel cannot
  * track writes, the domain stays on our exports.
  */
-function xenEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntry {
-  const { config, paths, log, window, onEnd } = parts;
+function xenEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry {
+  const { config, paths, log, window, onEnd } = deps;
   const { runDir } = paths;
   const host = { ...config.xen, kernelFolder: config.xen.kernelFolder ?? paths.kernels };
   const mayJoin = (network: string): boolean => isNetworkAllowed(network, config.migration.networksAllowed);
@@ -190,7 +190,7 @@ function xenEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntry
     isAvailable: () => xenRole() === "dom0",
     hypervisor: () => new XenHypervisor({ runDir, log, host, qmp, window, mayJoin, onEnd }),
     attach: (domain, options) => {
-      const windowed = { ...options, ...windowOptions(domain.id, parts) };
+      const windowed = { ...options, ...windowOptions(domain.id, deps) };
       const qdisks = qdisksOf(domain);
       if (qdisks !== undefined)
         return QmpAttachment.open({
@@ -210,7 +210,7 @@ function xenEntry(parts: HypervisorsParts, qmp: QmpConnections): HypervisorEntry
 /** Options for attachments that use our exports only while a migration needs them. */
 function windowOptions(
   domain: string,
-  { paths, log, harvestEveryMs }: HypervisorsParts,
+  { paths, log, harvestEveryMs }: HypervisorsDeps,
 ): { nbdSocketPath: string; log: Log; harvestEveryMs: number } {
   return { nbdSocketPath: paths.nbdSocket, log: log.child({ domain }), harvestEveryMs };
 }

@@ -33,13 +33,13 @@ import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
 import { BackupMarks } from "./backup/backup-marks.ts";
-import { lookForEnds, noteEnd } from "./domains/guest-end.ts";
-import { lookForStarts } from "./domains/guest-start.ts";
+import { noteEnd, watchGuestEnds } from "./domains/guest-end.ts";
+import { watchGuestStarts } from "./domains/guest-start.ts";
 import { refuseGuestsLeftBehind } from "./domains/guests-left-behind.ts";
-import { HostDomains, type HostDomainsParts } from "./domains/host-domains.ts";
+import { HostDomains, type HostDomainsDeps } from "./domains/host-domains.ts";
 import { KeptMemory } from "./domains/kept-memory.ts";
 import { watchSizes } from "./domains/size-watch.ts";
-import { Couriers } from "./export/couriers.ts";
+import { Seeding } from "./export/seeding.ts";
 import { Forecasts } from "./forecast/forecasts.ts";
 import { answerMeasurements, measureLink } from "./forecast/link-measurement.ts";
 import { Hooks } from "./hooks/hooks.ts";
@@ -52,7 +52,7 @@ import { GuestClocks } from "./quiesce/guest-clocks.ts";
 import { Readers } from "./readers.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
 import { IncomingPoints } from "./replication/incoming-points.ts";
-import { Protections } from "./replication/protections.ts";
+import { Replication } from "./replication/replication.ts";
 import { Restores } from "./restore/restores.ts";
 import { DomainService } from "./services/domain-service.ts";
 import { MigrationService } from "./services/migration-service.ts";
@@ -75,7 +75,7 @@ const watchers: ((domain: string) => void)[] = [];
 const rpc = new Rpc(parentPort(), served);
 
 /** The parts of this process that are the same for all domains. */
-type HostParts = {
+type HostDeps = {
   self: string;
   hostName: string;
   networksAllowed?: readonly string[];
@@ -96,17 +96,17 @@ type HostParts = {
   keptMemory: KeptMemory;
 };
 
-type DomainParts = {
+type DomainDeps = {
   exports: ExportRegistry;
   exported: NbdServer;
-  hypervisors: HostDomainsParts["hypervisors"];
+  hypervisors: HostDomainsDeps["hypervisors"];
   domains: HostDomains;
   migrations: Migrations;
   /** `protections` sends points of this host's domains to other hosts; `points` receives those of their domains. */
-  protections: Protections;
+  protections: Replication;
   points: IncomingPoints;
   leases: Leases;
-  courier: Couriers;
+  courier: Seeding;
   readers: Readers;
   restores: Restores;
 };
@@ -114,19 +114,19 @@ type DomainParts = {
 async function main(): Promise<void> {
   const config = JSON.parse(process.env.SOJOURN_DATA_CONFIG ?? "{}") as NodeConfig;
   const host = await openHost(config);
-  const parts = buildDomains(config, host);
-  const { exported } = parts;
-  served.leases = parts.leases;
-  served.service = buildService(config, { ...host, ...parts });
+  const deps = buildDomains(config, host);
+  const { exported } = deps;
+  served.leases = deps.leases;
+  served.service = buildService(config, { ...host, ...deps });
   await exported.listen({ unixPath: host.paths.nbdSocket });
   await listenForGuests(exported, host.paths);
-  await startDomains({ ...host, ...parts });
+  await startDomains({ ...host, ...deps });
   rpc.notify("ready", { addresses: host.network.addresses() } satisfies DataReady);
   // Do this last: it loads the C library, and the start need not wait for that.
   keepFreedBuffers();
 }
 
-async function openHost(config: NodeConfig): Promise<HostParts> {
+async function openHost(config: NodeConfig): Promise<HostDeps> {
   const log = beginDaemonProcess({ process: "data", host: config.name });
   const paths = hostPaths(config.dataDir);
   mkdirSync(dirname(paths.nbdSocket), { recursive: true, mode: 0o700 });
@@ -197,7 +197,7 @@ async function openHost(config: NodeConfig): Promise<HostParts> {
  * Builds the domains, their hypervisors and their migrations together, because each refers to the others.
  * `startDomains` starts them.
  */
-function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
+function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
   const { control, paths, log } = host;
   const exports = new ExportRegistry();
   const exported = new NbdServer({ exports, log });
@@ -228,7 +228,7 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
     ended: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
   });
   const { hypervisors } = leases;
-  const refuseBusy: HostDomainsParts["refuseBusy"] = (domain) => migrations.refuseBusy(domain);
+  const refuseBusy: HostDomainsDeps["refuseBusy"] = (domain) => migrations.refuseBusy(domain);
   const domains = new HostDomains({ ...host, hypervisors, attach, exports, isMoving, refuseBusy });
   const peers = {
     addressOf: (peer: string) => control.peers.dataAddressOf(peer),
@@ -240,8 +240,8 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
   const shared = { ...host, ...peers, freezer, domains, isMoving, link: config.migration };
   const marks = new BackupMarks(host);
   const points = new IncomingPoints({ ...shared, beforeWhole: (...step) => marks.beforeWhole(...step) });
-  const protections = new Protections(shared);
-  const courier = new Couriers({ ...shared, points, protections, refuseBusy });
+  const protections = new Replication(shared);
+  const courier = new Seeding({ ...shared, points, protections, refuseBusy });
   const withoutPoints = <T>(domain: string, work: () => Promise<T>): Promise<T> =>
     courier.without(domain, () => protections.without(domain, work));
   const migrations = new Migrations({
@@ -281,37 +281,37 @@ function buildDomains(config: NodeConfig, host: HostParts): DomainParts {
  * Builds the service that the control process calls. Until its `stop`, regular checks find guests that have ended or started, and
  * vbds that have grown.
  */
-function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataSide {
-  const { domains, migrations, protections, points, network, exported, keptMemory } = parts;
+function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide {
+  const { domains, migrations, protections, points, network, exported, keptMemory } = deps;
   const stopMakingRoom = keptMemory.watch(HARVEST_EVERY_MS);
-  const stopLooking = [lookForEnds(parts), lookForStarts(parts)];
-  const stopMeasuring = watchSizes(parts, HARVEST_EVERY_MS);
+  const stopLooking = [watchGuestEnds(deps), watchGuestStarts(deps)];
+  const stopMeasuring = watchSizes(deps, HARVEST_EVERY_MS);
   return {
-    domains: new DomainService({ ...parts, qemuExecutable: config.qemu.executable }),
+    domains: new DomainService({ ...deps, qemuExecutable: config.qemu.executable }),
     migrations: new MigrationService({
-      ...parts,
+      ...deps,
       progress: (domain, progress) => rpc.notify("progress", { domain, progress }),
     }),
-    plans: new PlanService(parts),
-    replication: new ReplicationService(parts),
-    recovery: new DomainRecovery(parts),
-    status: new StatusService({ ...parts, ended: (domain) => void noteEnd(domain, parts) }),
-    courier: parts.courier,
-    ...parts.readers.served,
-    restores: parts.restores,
+    plans: new PlanService(deps),
+    replication: new ReplicationService(deps),
+    recovery: new DomainRecovery(deps),
+    status: new StatusService({ ...deps, ended: (domain) => void noteEnd(domain, deps) }),
+    courier: deps.courier,
+    ...deps.readers.served,
+    restores: deps.restores,
     dialBack: (address, nonce) => network.dialBack(address, nonce),
-    armFault: (spec) => parts.faults.arm(spec),
+    armFault: (spec) => deps.faults.arm(spec),
     stop: async () => {
       for (const stop of stopLooking) stop();
       stopMeasuring();
       stopMakingRoom();
-      await parts.courier.stop();
-      await parts.restores.stop();
-      await parts.readers.stop();
+      await deps.courier.stop();
+      await deps.restores.stop();
+      await deps.readers.stop();
       await protections.stop();
       await points.stop();
       await migrations.stop();
-      parts.leases.stop();
+      deps.leases.stop();
       await domains.vbds.stopAll();
       await exported.stop();
       await network.stop();
@@ -324,28 +324,28 @@ function buildService(config: NodeConfig, parts: HostParts & DomainParts): DataS
  * Starts the data network, opens the vbds of the running guests, and continues the migrations. The order matters:
  * guests wait for their exports, restored migrations need the network, and other hosts wait for both.
  */
-async function startDomains(parts: HostParts & DomainParts): Promise<void> {
-  const { network, domains, migrations, protections, points, keptMemory } = parts;
+async function startDomains(deps: HostDeps & DomainDeps): Promise<void> {
+  const { network, domains, migrations, protections, points, keptMemory } = deps;
   await keptMemory.shrink();
-  await refuseGuestsLeftBehind(parts);
+  await refuseGuestsLeftBehind(deps);
   await migrations.serve();
   await points.serve(network);
-  await parts.restores.start();
+  await deps.restores.start();
   await answerMeasurements(network);
   await network.start();
   await domains.openOwned();
   await migrations.start();
-  parts.leases.vbdsAreOpen();
+  deps.leases.vbdsAreOpen();
   await protections.start();
-  await parts.readers.start();
+  await deps.readers.start();
 }
 
 function bulkNetwork(
   { data, membership }: NodeConfig,
-  { keys, ...parts }: { privateKey: Identity["privateKey"]; log: Log; keys: KeyRing },
+  { keys, ...deps }: { privateKey: Identity["privateKey"]; log: Log; keys: KeyRing },
 ): Libp2pNetwork {
   const announce = data.announce === undefined ? {} : { announce: data.announce };
-  return new Libp2pNetwork(parts, {
+  return new Libp2pNetwork(deps, {
     role: "data",
     keys,
     listen: listenMultiaddrs(data.listen),

@@ -1,15 +1,15 @@
 /** Starts and stops the data process's two readers of points together: backups and trials. */
 
-import { Backups, type BackupsParts } from "./backup/backups.ts";
-import { Trials, type TrialsParts } from "./trials/trials.ts";
+import { Backups, type BackupsDeps } from "./backup/backups.ts";
+import { Trials, type TrialsDeps } from "./trials/trials.ts";
 
 export class Readers {
   readonly #backups: Backups;
   readonly #trials: Trials;
 
-  constructor(parts: BackupsParts & TrialsParts) {
-    this.#backups = new Backups(parts);
-    this.#trials = new Trials(parts);
+  constructor(deps: BackupsDeps & TrialsDeps) {
+    this.#backups = new Backups(deps);
+    this.#trials = new Trials(deps);
   }
 
   /** The backups and trials, as the control process calls them through `DataSide`. */

@@ -4,14 +4,14 @@
  */
 import { toType } from "../../protocol/command-text.ts";
 import { ApiError } from "./control-errors.ts";
-import { COURIER_ERRORS } from "./courier-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
-import { GUARD_ERRORS } from "./guard-errors.ts";
+import { FAILOVER_ERRORS } from "./failover-errors.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
 import { MIGRATION_ERRORS } from "./migration-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
-import { PROTECTION_ERRORS } from "./protection-errors.ts";
+import { REPLICATION_ERRORS } from "./replication-errors.ts";
+import { SEEDING_ERRORS } from "./seeding-errors.ts";
 import { TRIAL_ERRORS } from "./trial-errors.ts";
 
 /** Errors in what the user provides: the command, the configuration, and files. */
@@ -391,9 +391,9 @@ export const NODE_ERRORS = {
   ...DOMAINS_AND_HOSTS,
   ...MIGRATION_ERRORS,
   ...REFUSALS,
-  ...PROTECTION_ERRORS,
-  ...GUARD_ERRORS,
-  ...COURIER_ERRORS,
+  ...REPLICATION_ERRORS,
+  ...FAILOVER_ERRORS,
+  ...SEEDING_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,
   ...TRIAL_ERRORS,

@@ -15,7 +15,7 @@ export type GuestPlace =
   | { kind: "xen"; uuid: string; xl: string };
 
 /** A wick is the deadline of one guarded domain, and how to find its guest. Times are those of `uptimeMs`. */
-export type Wick = {
+export type Deadline = {
   guest: GuestPlace;
   /** From this time on the fuse ends every guest of the domain, unless `isStill`. */
   endAtMs: number;
@@ -28,7 +28,7 @@ export type Wick = {
 };
 
 /** An order from the data process, which replaces all earlier orders. `watchdog`: a device's path, or "xen". */
-export type Order = { number: number; wicks: Record<string, Wick>; watchdog?: string };
+export type Order = { number: number; wicks: Record<string, Deadline>; watchdog?: string };
 
 /**
  * The answer to order `number`, which is 0 if the fuse reports unasked. `found`: the domains that have a guest.

@@ -13,13 +13,13 @@ const LOG_BYTES_MAX = 4 << 20;
  * The logs are checked at this interval. A guest's console carries some hundred KiB in a second, so a log cannot grow
  * much in between.
  */
-const LOOK_EVERY_MS = 5_000;
+const POLL_EVERY_MS = 5_000;
 
 /** Checks the logs regularly from now on, and shortens those that are too long. Does not keep this process alive. */
 export function boundLogs(runDir: string): void {
   const look = async (): Promise<void> => {
     await cutLogs(runDir, LOG_BYTES_MAX);
-    setTimeout(look, LOOK_EVERY_MS).unref();
+    setTimeout(look, POLL_EVERY_MS).unref();
   };
   void look();
 }

@@ -37,7 +37,7 @@ function isObject(value: unknown): value is Settings {
 /** A network card in the domain's settings, with further fields that depend on the hypervisor. */
 export type Card = { mac: string } & Settings;
 
-type CardParts = {
+type CardDeps = {
   /** The first three bytes of a new card's address. */
   vendor: string;
   /** Returns `card`, changed so that it is connected to `bridge`. */
@@ -52,7 +52,7 @@ type CardParts = {
 export function changedCards(
   cards: unknown,
   { nics, removedNics }: Pick<SettingsChange, "nics" | "removedNics">,
-  { vendor, onBridge, note }: CardParts,
+  { vendor, onBridge, note }: CardDeps,
 ): Card[] {
   const before = ((cards ?? []) as Card[]).map((card) => ({ ...card, mac: plainMac(card.mac) }));
   let changed: Card[] = before;

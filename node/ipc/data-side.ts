@@ -23,10 +23,10 @@ import type {
   VerifyReport,
 } from "../contract/api.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
-import type { CourierSide } from "./courier-side.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { BackupSide, TrialSide } from "./reader-side.ts";
 import type { RestoreSide } from "./restore-side.ts";
+import type { SeedingSide } from "./seeding-side.ts";
 
 /**
  * A domain that might be migrated to another host. `bytesNeeded` is the disk space that its virtual disks occupy at
@@ -78,7 +78,7 @@ export type LeftOver = {
 };
 
 /** Asks that `host` get a point (snapshot) of the domain every `everyMs`. `name`: that host's name, for messages. */
-export type ProtectionWish = {
+export type ReplicationRequest = {
   host: string;
   name: string;
   everyMs: number;
@@ -93,7 +93,7 @@ export type ProtectionWish = {
  * The state of a domain's fresh copy on another host. `point`: the last point that is complete there. `problem`: why the
  * next point has not arrived. `leftBytes`: how much of the point in progress is still to be sent.
  */
-export type ProtectionLook = {
+export type ReplicaStatus = {
   host: string;
   everyMs: number;
   point?: PointName;
@@ -118,7 +118,7 @@ export type Resize = { vbd: string; sizeBytes: number };
 /** The result of `change`: the domain's new record, and texts for the user. */
 export type ChangedDomain = { record: DomainRecord; notes: readonly string[] };
 
-export type DomainLook = {
+export type DomainReport = {
   hypervisorState: string;
   /** The data process is restarting, so this state comes from the journal, and may be old. */
   restarting?: true;
@@ -136,7 +136,7 @@ export type DomainLook = {
   /** The guest's process will end when the guest reboots, because an earlier version of Sojourn has moved it here. */
   endsAtReboot?: true;
   /** The copies on other hosts that are kept fresh; absent if there are none. */
-  protection?: readonly ProtectionLook[];
+  protection?: readonly ReplicaStatus[];
   /**
    * The way in which the guest reaches its virtual disks: directly, or through the daemon. Absent while it has none.
    */
@@ -146,11 +146,11 @@ export type DomainLook = {
 };
 
 /**
- * A domain whose state `lookAtAll` shall report. The caller passes the record, so the data process need not read it again.
+ * A domain whose state `reportAll` shall report. The caller passes the record, so the data process need not read it again.
  * `generations`: those of the copies on other hosts. `guest`: whether to include the hypervisor's figures.
  */
-export type LookedAt = { record: DomainRecord; generations: readonly Generation[]; guest?: boolean };
-export type WholeLook = DomainLook & { lacking: readonly (number | undefined)[] };
+export type ReportRequest = { record: DomainRecord; generations: readonly Generation[]; guest?: boolean };
+export type FullDomainReport = DomainReport & { lacking: readonly (number | undefined)[] };
 
 /**
  * The part of a virtual disk that a map shows: from byte `from` to byte `to`, divided into at most `cells` cells. By
@@ -256,12 +256,12 @@ export type DomainSide = {
   /**
    * Enlarges a vbd and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED.
    */
-  resize(query: string, wish: Resize): Promise<VbdRecord>;
+  resize(query: string, request: Resize): Promise<VbdRecord>;
   /**
    * Changes the domain's name, memory, settings or disks. Changes nothing if it throws: MIGRATION_BUSY, DOMAIN_STATE,
    * USAGE, HYPERVISOR_BAD_SPEC.
    */
-  change(wish: SetParams): Promise<ChangedDomain>;
+  change(request: SetParams): Promise<ChangedDomain>;
   /** Returns the domain's record with the present sizes of its virtual disks, and its present settings. Throws VBD_RESIZED. */
   fitting(query: string): Promise<DomainRecord>;
   verify(query: string): Promise<VerifyReport>;
@@ -330,9 +330,9 @@ export type PlanSide = {
 /** Sets up and ends the replication of this host's domains. */
 export type ReplicationSide = {
   /** Starts to keep a fresh copy of the domain on another host. Throws PROTECTION_REFUSED, USAGE. */
-  protect(query: string, wish: ProtectionWish): Promise<DomainRecord>;
+  protect(query: string, request: ReplicationRequest): Promise<DomainRecord>;
   /** Returns both rates if the domain writes faster than its points could be sent; undefined if not, or if unknown. */
-  outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined>;
+  outrun(query: string, request: ReplicationRequest): Promise<Outrun | undefined>;
   /** Stops sending points of the domain to one host, or to all. Returns the hosts that no longer get any. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;
   /** Says which points this host has of another host's domain. */
@@ -363,7 +363,7 @@ export type StatusSide = {
    * Returns the present states of domains in one answer, in the given order; undefined where one cannot be told.
    * `lacking` has the answer of the method `lacking` for the given generations.
    */
-  lookAtAll(asked: readonly LookedAt[]): Promise<(WholeLook | undefined)[]>;
+  reportAll(asked: readonly ReportRequest[]): Promise<(FullDomainReport | undefined)[]>;
   /**
    * Returns how many blocks the copies on other hosts lack. A copy's generation is the last stay of the domain that
    * the copy contains completely. All copies of one generation are equal, so there is one number for each of the
@@ -382,7 +382,7 @@ export type DataSide = {
   replication: ReplicationSide;
   recovery: RecoverySide;
   status: StatusSide;
-  readonly courier: CourierSide;
+  readonly courier: SeedingSide;
   backups: BackupSide;
   restores: RestoreSide;
   trials: TrialSide;

@@ -9,7 +9,7 @@
  */
 export type Lease = { suspendAtMs: number; endAtMs: number };
 
-export type LeaseLook = {
+export type LeaseStatus = {
   domain: string;
   /** The last lease that the fuse has acknowledged. `suspendAtMs` is 0 if there is none. */
   lease: Lease;
@@ -27,18 +27,18 @@ export type LeaseSide = {
    * Returns what could keep the fuse from ending the domain's guest here, with the remedy; undefined if nothing could.
    * Changes nothing.
    */
-  obstacle(domain: Guardable): Promise<string | undefined>;
+  obstacle(domain: FailoverCandidate): Promise<string | undefined>;
   /**
    * From now on the domain runs here only with a lease, also after a reboot. Resolves when that is on disk, and the fuse has
    * `lease`. The host need not have the domain yet. Idempotent. Throws FUSE_FAILED, and MIGRATION_BUSY if the domain is
    * leaving this host and was not guarded.
    */
-  guard(domain: Guardable, lease: Lease): Promise<void>;
+  guard(domain: FailoverCandidate, lease: Lease): Promise<void>;
   /**
    * Replaces the leases of these domains, even by shorter ones, and resumes guests that were suspended for lack of one.
    * Ignores domains that are not guarded here. Returns all guarded domains when the fuse has answered, or after a second.
    */
-  renew(leases: readonly ({ domain: string } & Lease)[]): Promise<LeaseLook[]>;
+  renew(leases: readonly ({ domain: string } & Lease)[]): Promise<LeaseStatus[]>;
   /** Lets the domain run without a lease, and resumes a guest that waits for one, unless `staysSuspended`. Idempotent. */
   unguard(domain: string, options?: { staysSuspended?: boolean }): Promise<void>;
   /** Like `unguard`, but only if the domain is not this host's, does not migrate, and has no guest here. */
@@ -46,4 +46,4 @@ export type LeaseSide = {
 };
 
 /** The fields of a domain that are needed to guard it. Both a domain's record and its description have them. */
-export type Guardable = { id: string; name: string; hypervisor: string; config: string };
+export type FailoverCandidate = { id: string; name: string; hypervisor: string; config: string };

@@ -17,7 +17,13 @@ export type ReadPoint = {
  * A request for a backup. `id`: the backup's id, which the caller chooses. `domain`: the VM's id. `since` and `sinceAtMs`:
  * the name and time of an earlier backup's point.
  */
-export type BackupWish = { id: string; domain: string; point?: string; since?: string; sinceAtMs?: number };
+export type BackupRequest = {
+  id: string;
+  domain: string;
+  point?: string;
+  since?: string;
+  sinceAtMs?: number;
+};
 
 export type ServedPoint = ReadPoint & {
   /** `copy`: this host's copy of another host's domain. `running`, `off`: this host's own domain. */
@@ -35,14 +41,14 @@ export type ServedPoint = ReadPoint & {
 
 export interface BackupSide {
   /** Serves the disks over NBD. After this, call `outcome`. */
-  begin(wish: BackupWish): Promise<ServedPoint>;
+  begin(request: BackupRequest): Promise<ServedPoint>;
   /** Resolves when the backup is over: with undefined after `end`, or with the reason why it was cut short. */
   outcome(id: string): Promise<string | undefined>;
   /** Ends the backup. Does nothing if there is no such backup. */
   end(id: string): Promise<void>;
 }
 
-export type TrialWish = {
+export type TrialRequest = {
   id: string;
   domain: string;
   point?: string;
@@ -67,7 +73,7 @@ export type TrialOutcome = {
 
 export interface TrialSide {
   /** Boots a throw-away guest from this host's copy. After this, call `news` until it has the outcome. */
-  begin(wish: TrialWish): Promise<BegunTrial>;
+  begin(request: TrialRequest): Promise<BegunTrial>;
   /** Waits for new text on the guest's console. A result with `outcome` is the last: the guest and its files are gone. */
   news(id: string): Promise<{ text: string; outcome?: TrialOutcome }>;
   /** Ends the trial. Does nothing if there is no such trial. */

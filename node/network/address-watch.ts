@@ -7,14 +7,14 @@
 
 import { presentAddresses } from "./own-addresses.ts";
 
-const LOOK_EVERY_MS = 2_000;
+const POLL_EVERY_MS = 2_000;
 /** Delay before a lost address is checked again: it may come back at once, as when DHCP renews it. */
-const LOOK_AGAIN_MS = 500;
+const POLL_AGAIN_MS = 500;
 
 /** The part of a connection that this file uses. */
 type Endable = { readonly localIp: string | undefined; abort(error: Error): void };
 
-export type AddressWatchParts = {
+export type AddressWatchDeps = {
   /** Returns the multiaddrs at which other hosts can dial this one. */
   addresses(): readonly string[];
   connections(): Iterable<Endable>;
@@ -25,7 +25,7 @@ export type AddressWatchParts = {
 };
 
 export class AddressWatch {
-  readonly #parts: AddressWatchParts;
+  readonly #deps: AddressWatchDeps;
   #told = "";
   #present: ReadonlySet<string> = new Set();
   /** The addresses that disappeared between the last two checks. */
@@ -33,14 +33,14 @@ export class AddressWatch {
   #timer: NodeJS.Timeout | undefined;
   #again: NodeJS.Timeout | undefined;
 
-  constructor(parts: AddressWatchParts) {
-    this.#parts = parts;
+  constructor(deps: AddressWatchDeps) {
+    this.#deps = deps;
   }
 
   start(): void {
-    this.#told = this.#parts.addresses().join();
+    this.#told = this.#deps.addresses().join();
     this.#present = this.#look();
-    this.#timer = setInterval(() => this.check(), LOOK_EVERY_MS).unref();
+    this.#timer = setInterval(() => this.check(), POLL_EVERY_MS).unref();
   }
 
   stop(): void {
@@ -55,19 +55,19 @@ export class AddressWatch {
     this.#gone = new Set([...this.#present].filter((address) => !present.has(address)));
     this.#present = present;
     clearTimeout(this.#again);
-    if (this.#gone.size > 0) this.#again = setTimeout(() => this.check(), LOOK_AGAIN_MS).unref();
-    for (const connection of [...this.#parts.connections()]) {
+    if (this.#gone.size > 0) this.#again = setTimeout(() => this.check(), POLL_AGAIN_MS).unref();
+    for (const connection of [...this.#deps.connections()]) {
       const { localIp } = connection;
       if (localIp === undefined || !lost.includes(localIp)) continue;
       connection.abort(new Error(`this host no longer has the address ${localIp}`));
     }
-    const addresses = this.#parts.addresses();
+    const addresses = this.#deps.addresses();
     if (addresses.join() === this.#told) return;
     this.#told = addresses.join();
-    this.#parts.onChange(addresses);
+    this.#deps.onChange(addresses);
   }
 
   #look(): ReadonlySet<string> {
-    return this.#parts.present?.() ?? presentAddresses();
+    return this.#deps.present?.() ?? presentAddresses();
   }
 }

@@ -10,8 +10,8 @@
  *    a secret on the wire = u8 version · varint epoch · varint ms since 1970 · secret[32]
  */
 
+import { ByteReader, ByteWriter, badField } from "../../protocol/bytes.ts";
 import { hexOf } from "../../protocol/members/statement.ts";
-import { badField, OctetReader, OctetWriter } from "../../protocol/octets.ts";
 import { keyIdOf } from "./key-ring.ts";
 import { sha256 } from "./signing.ts";
 
@@ -93,7 +93,7 @@ export class SecretSet {
 }
 
 export function encodeSecret({ epoch, othersEndAtMs, secret }: ClusterSecret): Uint8Array {
-  const to = new OctetWriter();
+  const to = new ByteWriter();
   to.u8(VERSION);
   to.varint(epoch);
   to.varint(othersEndAtMs);
@@ -103,7 +103,7 @@ export function encodeSecret({ epoch, othersEndAtMs, secret }: ClusterSecret): U
 
 /** Reads a secret in its form on the wire. Throws ProtocolError. */
 export function decodeSecret(bytes: Uint8Array): ClusterSecret {
-  const from = new OctetReader(bytes);
+  const from = new ByteReader(bytes);
   if (from.u8() !== VERSION) throw badField("cluster-secret.version", "unknown");
   const epoch = from.varint("cluster-secret.epoch", EPOCH_MAX);
   const othersEndAtMs = from.varint("cluster-secret.time", TIME_MAX);

@@ -30,7 +30,7 @@ export function nowhere(host: HostId): string {
   return `/p2p/${host}`;
 }
 
-export type DialBackParts = {
+export type DialBackDeps = {
   network: Network;
   /**
    * Asks `host` to dial this host and to present `nonce`, a random text, there. Rejects when the request is refused.
@@ -40,14 +40,14 @@ export type DialBackParts = {
 
 export class DialBackNetwork implements Network {
   readonly #network: Network;
-  readonly #ask: DialBackParts["ask"];
+  readonly #ask: DialBackDeps["ask"];
   readonly #memory = new AddressMemory();
   /**
    * The dial-backs that this host waits for, by peer and nonce. Each value is the function to call with the connection.
    */
   readonly #expected = new Map<string, (connection: Connection) => void>();
 
-  constructor({ network, ask }: DialBackParts) {
+  constructor({ network, ask }: DialBackDeps) {
     this.#network = network;
     this.#ask = ask;
   }

@@ -40,7 +40,7 @@ export type GossipOptions = {
   onOffence(peer: HostId, kind: "flood" | "oversized" | "ignored", detail: Record<string, unknown>): void;
 };
 
-export type GossipsubParts = {
+export type GossipsubDeps = {
   log: NetworkLog;
   /** Returns the reason why gossip must not use this connection; undefined if it may. */
   refusal(connection: Connection): string | undefined;
@@ -66,16 +66,16 @@ const OPEN_TIMEOUT_MS = 2_000;
 const GRAYLIST_SCORE = -80;
 
 export class GossipsubGossip implements Gossip {
-  readonly #parts: GossipsubParts;
+  readonly #deps: GossipsubDeps;
   readonly #options: GossipOptions;
   readonly #judges = new Map<string, GossipJudge>();
   readonly #registrar: GossipRegistrar;
   #pubsub: GossipSub | undefined;
 
-  constructor(parts: GossipsubParts, options: GossipOptions) {
-    this.#parts = parts;
+  constructor(deps: GossipsubDeps, options: GossipOptions) {
+    this.#deps = deps;
     this.#options = options;
-    this.#registrar = new GossipRegistrar(parts, options, (peer) => {
+    this.#registrar = new GossipRegistrar(deps, options, (peer) => {
       return (this.#pubsub as unknown as OpenPubsub | undefined)?.streamsOutbound.get(peer)?.rawStream;
     });
   }
@@ -89,7 +89,7 @@ export class GossipsubGossip implements Gossip {
   publish(topic: string, data: Uint8Array): void {
     assert(data.byteLength <= GOSSIP_DATA_SIZE_MAX, "a message over its size");
     this.#pubsub?.publish(topic, data).catch((error: unknown) => {
-      this.#parts.log.debug("not published", { topic, reason: messageOf(error) });
+      this.#deps.log.debug("not published", { topic, reason: messageOf(error) });
     });
   }
 
@@ -137,7 +137,7 @@ export class GossipsubGossip implements Gossip {
     try {
       return RESULT[await judge({ author: author.toString(), from: from.toString(), data })];
     } catch (error) {
-      this.#parts.log.warn("gossip was not judged", { peer: from.toString(), error });
+      this.#deps.log.warn("gossip was not judged", { peer: from.toString(), error });
       return TopicValidatorResult.Ignore;
     }
   }
@@ -205,7 +205,7 @@ const RESULT: Record<GossipVerdict, TopicValidatorResult> = {
  * and it alone tells gossipsub which peers there are.
  */
 class GossipRegistrar {
-  readonly #parts: GossipsubParts;
+  readonly #deps: GossipsubDeps;
   readonly #options: GossipOptions;
   readonly #budgets = new Map<HostId, RpcBudget>();
   readonly #connections = new Map<HostId, Set<Connection>>();
@@ -215,8 +215,8 @@ class GossipRegistrar {
   #topology: Topology | undefined;
   #attaching: NodeJS.Timeout | undefined;
 
-  constructor(parts: GossipsubParts, options: GossipOptions, outbound: (peer: HostId) => Stream | undefined) {
-    this.#parts = parts;
+  constructor(deps: GossipsubDeps, options: GossipOptions, outbound: (peer: HostId) => Stream | undefined) {
+    this.#deps = deps;
     this.#options = options;
     this.#outbound = outbound;
   }
@@ -239,8 +239,8 @@ class GossipRegistrar {
     await this.#real?.handle(
       protocol,
       (stream, connection) => {
-        const reason = this.#parts.refusal(connection);
-        if (reason !== undefined) return this.#parts.cut(connection, reason);
+        const reason = this.#deps.refusal(connection);
+        if (reason !== undefined) return this.#deps.cut(connection, reason);
         this.#govern(stream, connection);
         return handler(stream, bounded(connection));
       },
@@ -262,7 +262,7 @@ class GossipRegistrar {
   }
 
   opened(connection: Connection): void {
-    if (this.#parts.refusal(connection) !== undefined) return;
+    if (this.#deps.refusal(connection) !== undefined) return;
     const peer = connection.remotePeer.toString();
     const all = this.#connections.get(peer) ?? new Set();
     this.#connections.set(peer, all.add(connection));
@@ -313,7 +313,7 @@ class GossipRegistrar {
     budget.govern(stream, {
       onOversized: (sizeBytes) => {
         this.#options.onOffence(peer, "oversized", { sizeBytes });
-        this.#parts.cut(connection, `a message of ${sizeBytes} octets`);
+        this.#deps.cut(connection, `a message of ${sizeBytes} octets`);
       },
       onFlood: () => this.#options.onOffence(peer, "flood", { reason: "it gossips more than it may" }),
     });

@@ -3,7 +3,7 @@
 import { createPrivateKey, type KeyObject, sign } from "node:crypto";
 import type { Ed25519PrivateKey } from "@libp2p/interface";
 
-export type HostSigner = (octets: Uint8Array) => Uint8Array;
+export type HostSigner = (bytes: Uint8Array) => Uint8Array;
 
 /**
  * Returns a function that signs with the host's key. It puts `purpose` before the signed octets, so that a
@@ -13,15 +13,15 @@ export type HostSigner = (octets: Uint8Array) => Uint8Array;
 export function hostSigner(privateKey: Ed25519PrivateKey, purpose?: string): HostSigner {
   const key = keyObjectOf(privateKey);
   const prefix = purpose === undefined ? Buffer.alloc(0) : prefixOf(purpose);
-  return (octets) => new Uint8Array(sign(null, Buffer.concat([prefix, octets]), key));
+  return (bytes) => new Uint8Array(sign(null, Buffer.concat([prefix, bytes]), key));
 }
 
-export type HostVerifier = (host: string, octets: Uint8Array, signature: Uint8Array) => boolean;
+export type HostVerifier = (host: string, bytes: Uint8Array, signature: Uint8Array) => boolean;
 
 /** Checks the signatures that `hostSigner` makes with the same `purpose`. */
 export function hostVerifier(verify: HostVerifier, purpose: string): HostVerifier {
   const prefix = prefixOf(purpose);
-  return (host, octets, signature) => verify(host, Buffer.concat([prefix, octets]), signature);
+  return (host, bytes, signature) => verify(host, Buffer.concat([prefix, bytes]), signature);
 }
 
 function prefixOf(purpose: string): Buffer {

@@ -65,11 +65,11 @@ export function singleKey(secret: Uint8Array): KeyRing {
   const key: AdmissionKey = { id, secret, allows: () => true };
   return {
     offer: () => [key],
-    find: (named) => (sameOctets(named, id) ? key : undefined),
+    find: (named) => (sameBytes(named, id) ? key : undefined),
     refusal: () => undefined,
   };
 }
 
-export function sameOctets(one: Uint8Array, other: Uint8Array): boolean {
-  return one.length === other.length && one.every((octet, index) => octet === other[index]);
+export function sameBytes(one: Uint8Array, other: Uint8Array): boolean {
+  return one.length === other.length && one.every((byte, index) => byte === other[index]);
 }

@@ -22,7 +22,7 @@ import type {
 import { AbstractMultiaddrConnection, byteStream } from "@libp2p/utils";
 import { assert, toError } from "../../protocol/errors.ts";
 import { keyWasNamed } from "./handshake-rooms.ts";
-import { type AdmissionKey, KEY_ID_SIZE, KEYS_OFFERED_MAX, type KeyRing, sameOctets } from "./key-ring.ts";
+import { type AdmissionKey, KEY_ID_SIZE, KEYS_OFFERED_MAX, type KeyRing, sameBytes } from "./key-ring.ts";
 
 /**
  * Thrown when the two ends agree on no key. The reason goes to this host's log only; the peer is told
@@ -69,15 +69,15 @@ export async function agreeOnKey(
   assert(raw instanceof AbstractMultiaddrConnection, "keys are agreed on over the connection of a socket");
   const bytes = byteStream(raw, { maxBufferSize: EARLY_SIZE_MAX });
   const options = signal === undefined ? {} : { signal };
-  const octets: Octets = {
+  const encoded: Octets = {
     read: async (size) => (await bytes.read({ ...options, bytes: size })).slice(),
     write: (sent) => bytes.write(sent, options),
   };
   try {
     const agreed =
       role === "dialler"
-        ? await asDialler(octets, ring.offer(remotePeer?.toString()))
-        : await asListener(octets, ring);
+        ? await asDialler(encoded, ring.offer(remotePeer?.toString()))
+        : await asListener(encoded, ring);
     keys.set(raw.timeline, agreed.key);
     keyWasNamed(raw);
     return agreed;
@@ -86,29 +86,29 @@ export async function agreeOnKey(
   }
 }
 
-type Octets = { read(size: number): Promise<Uint8Array>; write(octets: Uint8Array): Promise<void> };
+type Octets = { read(size: number): Promise<Uint8Array>; write(encoded: Uint8Array): Promise<void> };
 
-async function asDialler(octets: Octets, offered: readonly AdmissionKey[]): Promise<AgreedKey> {
+async function asDialler(encoded: Octets, offered: readonly AdmissionKey[]): Promise<AgreedKey> {
   const ids = offered.slice(0, KEYS_OFFERED_MAX).map(({ id }) => id);
   if (ids.length === 0) throw new AdmissionRefused("we have no key for this host: it is no member");
   const offer = Buffer.concat([Uint8Array.of(ids.length), ...ids]);
-  await octets.write(offer);
-  const taken = await octets.read(KEY_ID_SIZE).catch((cause: unknown) => {
+  await encoded.write(offer);
+  const taken = await encoded.read(KEY_ID_SIZE).catch((cause: unknown) => {
     // The cause is ambiguous: a peer closes without an answer if it knows none of our keys, and also on a timeout.
     const reason =
       "the peer ended the handshake: it knows no cluster secret of ours, or is too busy to answer";
     throw new AdmissionRefused(reason, { cause });
   });
-  const key = offered.find(({ id }) => sameOctets(id, taken));
+  const key = offered.find(({ id }) => sameBytes(id, taken));
   if (key === undefined) throw new AdmissionRefused("the peer took a key that was not offered");
   return { key, binding: bindingOf(key, offer) };
 }
 
-async function asListener(octets: Octets, ring: KeyRing): Promise<AgreedKey> {
-  const head = await octets.read(1);
+async function asListener(encoded: Octets, ring: KeyRing): Promise<AgreedKey> {
+  const head = await encoded.read(1);
   const count = head[0]!;
   if (count < 1 || count > KEYS_OFFERED_MAX) throw new AdmissionRefused(`${count} keys offered`);
-  const ids = await octets.read(count * KEY_ID_SIZE);
+  const ids = await encoded.read(count * KEY_ID_SIZE);
   const named = Array.from({ length: count }, (_, index) =>
     ids.subarray(index * KEY_ID_SIZE, (index + 1) * KEY_ID_SIZE),
   );
@@ -117,7 +117,7 @@ async function asListener(octets: Octets, ring: KeyRing): Promise<AgreedKey> {
     const text = named.map((id) => Buffer.from(id).toString("hex")).join(" ");
     throw new AdmissionRefused(`unknown, expired or used-up key ${text}`);
   }
-  await octets.write(key.id);
+  await encoded.write(key.id);
   return { key, binding: bindingOf(key, Buffer.concat([head, ids])) };
 }
 

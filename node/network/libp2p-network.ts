@@ -22,7 +22,7 @@ import { countedTcp, knownSocketOf, socketOf } from "./counted-tcp.ts";
 import { dialFailure } from "./dial-failure.ts";
 import { NetworkError } from "./errors.ts";
 import { GOSSIP_ADMISSION, type Gossip } from "./gossip.ts";
-import { type GossipOptions, GossipsubGossip, type GossipsubParts } from "./gossipsub.ts";
+import { type GossipOptions, type GossipsubDeps, GossipsubGossip } from "./gossipsub.ts";
 import { HandshakeRooms } from "./handshake-rooms.ts";
 import type { AdmissionKey, KeyedNetwork, KeyRing } from "./key-ring.ts";
 import { keyOf } from "./keyed-admission.ts";
@@ -124,7 +124,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     this.#handshakes = new HandshakeRooms((source) => options.keys?.isMemberAt?.(source) ?? false);
     this.#dialTimeoutMs = options.dialTimeoutMs ?? 10_000;
     this.self = peerIdFromPrivateKey(privateKey).toString();
-    const gossiped: GossipsubParts = {
+    const gossiped: GossipsubDeps = {
       log,
       refusal: (streams) => this.#admission.refusal(streams, GOSSIP_ADMISSION),
       cut: (streams, reason) => this.#cut(this.#connectionOf(streams), reason),
@@ -421,8 +421,8 @@ export class Libp2pNetwork implements KeyedNetwork {
  * Makes a network that can only dial, with keys of its own. It is used for a single request, and can run beside any
  * other network of this host.
  */
-export function dialOnlyNetwork(parts: { privateKey: PrivateKey; log: NetworkLog }, keys: KeyRing): Network {
-  return new Libp2pNetwork(parts, { role: "control", listen: [], keys });
+export function dialOnlyNetwork(deps: { privateKey: PrivateKey; log: NetworkLog }, keys: KeyRing): Network {
+  return new Libp2pNetwork(deps, { role: "control", listen: [], keys });
 }
 
 /** The name under which Sojourn announces itself by mDNS. Other programs have other names. */

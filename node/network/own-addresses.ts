@@ -170,7 +170,7 @@ function defaultRoutes(root: string): ReadonlyMap<string, number> {
 
 function flagsOfIPv6(root: string): ReadonlyMap<string, number> {
   return new Map(
-    rowsOf(root, "if_inet6").map(([octets = "", , , , flags = ""]) => [octets, Number.parseInt(flags, 16)]),
+    rowsOf(root, "if_inet6").map(([bytes = "", , , , flags = ""]) => [bytes, Number.parseInt(flags, 16)]),
   );
 }
 

@@ -11,7 +11,7 @@
 import type { Socket } from "node:net";
 import { setSendRateMax, type TcpInfo, tcpInfo } from "./socket-options.ts";
 
-const LOOK_EVERY_MS = 500;
+const POLL_EVERY_MS = 500;
 const LONG_QUEUE_MS = 1_000;
 /** From here on, a lease is in danger, whoever fills the queue. */
 const LONGEST_QUEUE_MS = 3_000;
@@ -40,7 +40,7 @@ export function watchQueue(socket: Socket): void {
   const look = (): void => {
     const info = socket.destroyed ? undefined : tcpInfo(socket);
     if (info === undefined) return;
-    setTimeout(look, LOOK_EVERY_MS).unref();
+    setTimeout(look, POLL_EVERY_MS).unref();
     const next = nextLimit(limit, info);
     const isLower = rateOf(next) < rateOf(limit);
     // A change takes one round trip to reach the peer, and another one to show in the measured rate.
@@ -51,7 +51,7 @@ export function watchQueue(socket: Socket): void {
     if (isLower) loweredAtMs = changedAtMs;
     setSendRateMax(socket, limit?.bytesPerSecond);
   };
-  setTimeout(look, LOOK_EVERY_MS).unref();
+  setTimeout(look, POLL_EVERY_MS).unref();
 }
 
 /** Returns the limit that the connection should have now; undefined for none, and `limit` itself if nothing changes. */

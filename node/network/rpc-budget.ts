@@ -119,11 +119,11 @@ class PrefixedLengths {
           offset += skipped;
           continue;
         }
-        const octet = bytes[offset++]!;
-        this.#length += (octet & 0x7f) * this.#scale;
+        const byte = bytes[offset++]!;
+        this.#length += (byte & 0x7f) * this.#scale;
         this.#scale *= 0x80;
         longest = Math.max(longest, this.#length);
-        if (octet >= 0x80) continue;
+        if (byte >= 0x80) continue;
         rpcs += 1;
         this.#bodyLeft = this.#length;
         this.#length = 0;

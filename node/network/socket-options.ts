@@ -123,9 +123,9 @@ export function openSmallSegments(family: 4 | 6): number | undefined {
   const calls = socketCalls();
   const fd = calls?.open(family === 4 ? AF_INET : AF_INET6, STREAM, 0) ?? -1;
   if (calls === undefined || fd < 0) return undefined;
-  const octets = Buffer.alloc(4);
-  octets.writeInt32LE(SMALL_SEGMENT_BYTES);
-  calls.set(fd, IPPROTO_TCP, TCP_MAXSEG, octets, octets.length);
+  const encoded = Buffer.alloc(4);
+  encoded.writeInt32LE(SMALL_SEGMENT_BYTES);
+  calls.set(fd, IPPROTO_TCP, TCP_MAXSEG, encoded, encoded.length);
   return fd;
 }
 
@@ -145,9 +145,9 @@ function setNumber(
   socket: Socket,
   { level, name, value }: { level: number; name: number; value: number },
 ): void {
-  const octets = Buffer.alloc(4);
-  octets.writeInt32LE(value);
-  socketCalls()?.set(descriptorOf(socket), level, name, octets, octets.length);
+  const encoded = Buffer.alloc(4);
+  encoded.writeInt32LE(value);
+  socketCalls()?.set(descriptorOf(socket), level, name, encoded, encoded.length);
 }
 
 function option(

@@ -20,11 +20,11 @@ const FAINTEST = 0.35;
 export type Shares = Float64Array;
 
 export function sharesOf({ cells }: { cells: string }, { cellBytes }: VbdMap): Shares {
-  const octets = Uint8Array.from(atob(cells), (letter) => letter.charCodeAt(0));
+  const bytes = Uint8Array.from(atob(cells), (letter) => letter.charCodeAt(0));
   const blocks = cellBytes / BLOCK_BYTES;
-  return Float64Array.from(octets, (octet) => {
-    if (octet === 0 || octet === 255) return octet / 255;
-    return blocks ** ((octet - 1) / 254) / blocks;
+  return Float64Array.from(bytes, (byte) => {
+    if (byte === 0 || byte === 255) return byte / 255;
+    return blocks ** ((byte - 1) / 254) / blocks;
   });
 }
 

@@ -12,8 +12,8 @@ import { homeFolder } from "./own-user.ts";
  */
 const LOST = "\uFFFD";
 
-export function decodeText(octets: Uint8Array): string {
-  return new TextDecoder(encodingOf(octets)).decode(octets);
+export function decodeText(bytes: Uint8Array): string {
+  return new TextDecoder(encodingOf(bytes)).decode(bytes);
 }
 
 /** Reads a text file that a user wrote. Throws the errors of `readFileSync`. */

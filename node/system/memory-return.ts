@@ -23,7 +23,7 @@ const KEPT_BYTES = 64 << 20;
 const BUFFER_BYTES_MAX = 32 << 20;
 
 /** How often the process checks its own CPU time. */
-const LOOK_EVERY_MS = 10_000;
+const POLL_EVERY_MS = 10_000;
 /** The process counts as idle if it has used less CPU time than this since the last check. This is 5 % of a core. */
 const QUIET_CPU_MS = 500;
 
@@ -40,7 +40,7 @@ export function returnMemoryAtRest(): void {
     seenMs = cpuMs;
     if (isQuiet && wasBusy) returnMemory();
     wasBusy = !isQuiet;
-  }, LOOK_EVERY_MS);
+  }, POLL_EVERY_MS);
   timer.unref();
 }
 

@@ -3,7 +3,7 @@
 import { readFile } from "node:fs/promises";
 import type { Clock } from "./clock.ts";
 
-const LOOK_EVERY_MS = 1_000;
+const POLL_EVERY_MS = 1_000;
 /** The unit of the kernel's CPU times: hundredths of a second. */
 const TICKS_PER_SECOND = 100;
 
@@ -38,13 +38,13 @@ export class SpareCores {
   /** Measures again if the last measurement is too old. Resolves when `count` is up to date. */
   async look(): Promise<void> {
     const atMs = this.#clock.nowMs();
-    if (atMs - this.#lookedAtMs < LOOK_EVERY_MS) return;
+    if (atMs - this.#lookedAtMs < POLL_EVERY_MS) return;
     this.#lookedAtMs = atMs;
     const idleSeconds = await this.#idleSeconds();
     if (idleSeconds === undefined) return;
     const last = this.#last;
     // Use the last measurement only if it is recent. Otherwise the average since then says nothing about the present.
-    if (last !== undefined && atMs - last.atMs < 5 * LOOK_EVERY_MS) {
+    if (last !== undefined && atMs - last.atMs < 5 * POLL_EVERY_MS) {
       this.#count = ((idleSeconds - last.idleSeconds) * 1000 + this.#usedMs) / (atMs - last.atMs);
     }
     this.#last = { atMs, idleSeconds };

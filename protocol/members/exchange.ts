@@ -19,7 +19,7 @@
  * has a few thousand, 16 octets each.
  */
 
-import { badField, OctetReader, OctetWriter } from "../octets.ts";
+import { ByteReader, ByteWriter, badField } from "../bytes.ts";
 import { hexOf } from "./statement.ts";
 
 export const ITEM_ID_SIZE = 16;
@@ -44,7 +44,7 @@ const TYPE = { summary: 1, same: 2, ids: 3, want: 4, items: 5, end: 6 } as const
 >;
 
 export function encodeExchange(frame: ExchangeFrame): Uint8Array {
-  const to = new OctetWriter();
+  const to = new ByteWriter();
   to.u8(TYPE[frame.type]);
   switch (frame.type) {
     case "summary":
@@ -69,14 +69,14 @@ export function encodeExchange(frame: ExchangeFrame): Uint8Array {
 
 /** Decodes a frame; throws ProtocolError if it is not valid. Items are views of `bytes`, not copies. */
 export function decodeExchange(bytes: Uint8Array): ExchangeFrame {
-  const from = new OctetReader(bytes);
+  const from = new ByteReader(bytes);
   const number = from.u8();
   const frame = decodeRest(from, number);
   from.end("exchange");
   return frame;
 }
 
-function decodeRest(from: OctetReader, number: number): ExchangeFrame {
+function decodeRest(from: ByteReader, number: number): ExchangeFrame {
   switch (number) {
     case TYPE.summary:
       return { type: "summary", summary: from.octets(SUMMARY_SIZE) };
@@ -112,8 +112,8 @@ export function compareIds(
 }
 
 /** Returns the octets over which the hash in `summary` is computed: all ids in ascending order. */
-export function summaryOctets(ids: readonly string[]): Uint8Array {
-  const to = new OctetWriter(ids.length * ITEM_ID_SIZE);
+export function encodeSummaryFields(ids: readonly string[]): Uint8Array {
+  const to = new ByteWriter(ids.length * ITEM_ID_SIZE);
   for (const id of [...ids].sort()) to.octets(octetsOf(id));
   return to.finish();
 }
@@ -137,7 +137,7 @@ export function* itemFrames(
   if (batch.length > 0) yield { type: "items", items: batch };
 }
 
-function readIds(from: OctetReader): string[] {
+function readIds(from: ByteReader): string[] {
   const count = from.remaining / ITEM_ID_SIZE;
   if (count > IDS_MAX) throw badField("exchange.ids", `over ${IDS_MAX}`);
   const ids: string[] = [];

@@ -21,9 +21,9 @@
  * refused. Only a member that floods the cluster reaches a limit, and each refusal names that member.
  */
 
+import { badField } from "../bytes.ts";
 import { ProtocolError } from "../errors.ts";
 import { hostNameOrId } from "../names.ts";
-import { badField } from "../octets.ts";
 import type { OperatorList } from "./operator.ts";
 import {
   type Addresses,

@@ -15,8 +15,8 @@
  * hosts of earlier versions need them.
  */
 
+import { badField } from "../bytes.ts";
 import { ProtocolError } from "../errors.ts";
-import { badField } from "../octets.ts";
 import { FieldReader, FieldWriter } from "../wire/fields.ts";
 import { HOST_ID_LENGTH_MAX, type HostId, hexOf, SIGNATURE_SIZE, type StatementCrypto } from "./statement.ts";
 

@@ -16,9 +16,9 @@
  * host's clock matters.
  */
 
+import { badField } from "../bytes.ts";
 import { ProtocolError } from "../errors.ts";
 import { NAME_LENGTH_MAX } from "../limits.ts";
-import { badField } from "../octets.ts";
 import { FieldReader, FieldWriter } from "../wire/fields.ts";
 
 export type HostId = string;
@@ -182,7 +182,7 @@ export function clusterIdOf(genesis: SignedStatement, { hash }: Pick<StatementCr
 
 export function hexOf(bytes: Uint8Array): string {
   let text = "";
-  for (const octet of bytes) text += octet.toString(16).padStart(2, "0");
+  for (const byte of bytes) text += byte.toString(16).padStart(2, "0");
   return text;
 }
 

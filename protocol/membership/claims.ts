@@ -17,7 +17,7 @@ import type {
 } from "./messages.ts";
 import { type MembershipState, setTimer, type Turn } from "./state.ts";
 import { bornAs, spokenAs } from "./twins.ts";
-import { accusationOctets, recordOctets } from "./wire.ts";
+import { encodeAccusation, recordBytes } from "./wire.ts";
 
 /**
  * Whether the member signed its own record, and the record's version number (`incarnation`, which is based on the time)
@@ -25,7 +25,7 @@ import { accusationOctets, recordOctets } from "./wire.ts";
  */
 export function verified({ context, effects }: Turn, record: MemberRecord, peer: HostId): boolean {
   const { host, incarnation } = record;
-  if (!context.verify(host, recordOctets(record), record.signature)) {
+  if (!context.verify(host, recordBytes(record), record.signature)) {
     effects.push({ type: "offence", peer, offence: { kind: "forged", host } });
     return false;
   }
@@ -45,7 +45,7 @@ export function proven(
   peer: HostId,
 ): boolean {
   if (peer === state.self) return true;
-  if (context.verify(by.from, accusationOctets(accused, by), by.signature)) return true;
+  if (context.verify(by.from, encodeAccusation(accused, by), by.signature)) return true;
   effects.push({ type: "offence", peer, offence: { kind: "forged", host: by.from } });
   return false;
 }
@@ -56,7 +56,7 @@ export function accusationBy(
   kind: AccusationKind,
 ): Accusation {
   const from = state.self;
-  return { kind, from, signature: context.sign(accusationOctets(accused, { kind, from })) };
+  return { kind, from, signature: context.sign(encodeAccusation(accused, { kind, from })) };
 }
 
 /** Makes and signs this host's own record. */
@@ -75,7 +75,7 @@ export function ownUpdate(
     freeBytes,
     domainCount,
   };
-  const signature = context.sign(recordOctets(record));
+  const signature = context.sign(recordBytes(record));
   return { record: { ...record, signature }, status: said.state, accusations: [] };
 }
 

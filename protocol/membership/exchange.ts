@@ -78,14 +78,14 @@ function sendState({ state, effects }: Turn, to: HostId, { wantsAnswer }: { want
   let part: Update[] = [];
   let size = 0;
   const add = (update: Update): void => {
-    const octets = encodeUpdate(update).length;
-    if (size + octets > STATE_PART_SIZE_MAX) {
+    const bytes = encodeUpdate(update).length;
+    if (size + bytes > STATE_PART_SIZE_MAX) {
       effects.push({ type: "send", to, message: { type: "state", updates: part, wantsAnswer: false } });
       part = [];
       size = 0;
     }
     part.push(update);
-    size += octets;
+    size += bytes;
   };
   if (state.own !== undefined) add(state.own);
   for (const { update } of state.table.members()) add(update);

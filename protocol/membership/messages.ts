@@ -36,7 +36,7 @@ export type MemberRecord = HostDescription & {
   /** A random name that the daemon gets at each start. `twins.ts` uses it to detect two daemons with the same key. */
   readonly life: string;
   readonly state: "alive" | "left";
-  /** The host's signature of `recordOctets`. */
+  /** The host's signature of `recordBytes`. */
   readonly signature: Uint8Array;
 };
 
@@ -49,7 +49,7 @@ export type AccusationKind = "suspect" | "dead";
 export type Accusation = {
   readonly kind: AccusationKind;
   readonly from: HostId;
-  /** The accuser's signature of `accusationOctets`. */
+  /** The accuser's signature of `encodeAccusation`. */
   readonly signature: Uint8Array;
 };
 

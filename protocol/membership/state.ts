@@ -26,13 +26,13 @@ export type MembershipContext = {
    */
   readonly random: Random;
   /** Signs with this host's key, SIGNATURE_SIZE octets. Ed25519 is deterministic, so `step` stays a pure function. */
-  readonly sign: (octets: Uint8Array) => Uint8Array;
+  readonly sign: (bytes: Uint8Array) => Uint8Array;
   /**
-   * Whether `host` is on the member list, is not revoked, and signed `octets`. Called only for news that would change
+   * Whether `host` is on the member list, is not revoked, and signed `bytes`. Called only for news that would change
    * a belief. The driver prefixes the octets with the cluster's id, here and in `sign`, so that no record of another
    * cluster passes.
    */
-  readonly verify: (host: HostId, octets: Uint8Array, signature: Uint8Array) => boolean;
+  readonly verify: (host: HostId, bytes: Uint8Array, signature: Uint8Array) => boolean;
   /**
    * Records with a higher version number are refused. The numbers begin with the time in milliseconds, and this limit
    * is the current time plus a day, so a host whose clock is far ahead is refused and named.

@@ -51,9 +51,9 @@ export class UpdateQueue {
     let size = 0;
     for (const tier of this.#tiers) {
       for (const entry of tier.values()) {
-        const octets = encodeUpdate(entry.update).length;
-        if (size + octets > sizeMax) return this.#told(taken, limit);
-        size += octets;
+        const bytes = encodeUpdate(entry.update).length;
+        if (size + bytes > sizeMax) return this.#told(taken, limit);
+        size += bytes;
         taken.push(entry);
       }
     }

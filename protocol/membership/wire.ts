@@ -18,8 +18,8 @@
  * would change what this host believes.
  */
 
+import { ByteReader, ByteWriter, badField } from "../bytes.ts";
 import { assert, ProtocolError } from "../errors.ts";
-import { badField, OctetReader, OctetWriter } from "../octets.ts";
 import { FieldReader, FieldWriter } from "../wire/fields.ts";
 import {
   ACCUSATIONS_MAX,
@@ -59,7 +59,7 @@ const NO_VBDS = { vbds: undefined, bitmapBytesMax: 0 } as const;
 const U32: { min: number; max: number } = { min: 0, max: 2 ** 32 - 1 };
 
 export function encodeMessage(message: MembershipMessage): Uint8Array {
-  const to = new OctetWriter(256);
+  const to = new ByteWriter(256);
   const type = MESSAGE_TYPE[message.type];
   to.u8(type >>> 8);
   to.u8(type & 0xff);
@@ -70,7 +70,7 @@ export function encodeMessage(message: MembershipMessage): Uint8Array {
       break;
     case "ping-request":
       to.varint(message.sequence);
-      to.octets(nameOctets(message.target, HOST_LENGTH_MAX));
+      to.octets(nameBytes(message.target, HOST_LENGTH_MAX));
       break;
     case "nack":
       to.varint(message.sequence);
@@ -101,7 +101,7 @@ export function decodeMessage(octets: Uint8Array): MembershipMessage | undefined
       limitBytes: MEMBERSHIP_MESSAGE_SIZE_MAX,
     });
   }
-  const from = new OctetReader(octets);
+  const from = new ByteReader(octets);
   const number = (from.u8() << 8) | from.u8();
   switch (number) {
     case MESSAGE_TYPE.ping:
@@ -139,7 +139,7 @@ export function decodeMessage(octets: Uint8Array): MembershipMessage | undefined
 const OCTETS = new WeakMap<object, Uint8Array>();
 
 /** Encodes a host's record of itself, without the signature. The host signs these octets. */
-export function recordOctets(record: Omit<MemberRecord, "signature">): Uint8Array {
+export function recordBytes(record: Omit<MemberRecord, "signature">): Uint8Array {
   const known = OCTETS.get(record);
   if (known !== undefined) return known;
   const to = new FieldWriter();
@@ -163,7 +163,7 @@ export function recordOctets(record: Omit<MemberRecord, "signature">): Uint8Arra
  * Encodes an accusation; the accuser signs these octets. They begin with 0, which the octets of a record never do, so
  * the signature of an accusation cannot be passed off as that of a record, nor the reverse.
  */
-export function accusationOctets(accused: MemberRecord, by: Omit<Accusation, "signature">): Uint8Array {
+export function encodeAccusation(accused: MemberRecord, by: Omit<Accusation, "signature">): Uint8Array {
   const to = new FieldWriter();
   to.integer(0);
   to.member(by.kind, KIND);
@@ -180,8 +180,8 @@ export function encodeUpdate(update: Update): Uint8Array {
   const known = ENCODED.get(update);
   if (known !== undefined) return known;
   const { record, status, accusations } = update;
-  const octets = recordOctets(record);
-  const to = new OctetWriter(octets.length + SIGNATURE_SIZE + 4 + accusations.length * 128);
+  const octets = recordBytes(record);
+  const to = new ByteWriter(octets.length + SIGNATURE_SIZE + 4 + accusations.length * 128);
   to.varint(octets.length);
   to.octets(octets);
   writeSignature(to, record.signature);
@@ -190,7 +190,7 @@ export function encodeUpdate(update: Update): Uint8Array {
   if (status === "suspect") to.varint(accusations.length);
   for (const { kind, from, signature } of accusations) {
     to.u8(KIND[kind]);
-    to.octets(nameOctets(from, HOST_LENGTH_MAX));
+    to.octets(nameBytes(from, HOST_LENGTH_MAX));
     writeSignature(to, signature);
   }
   const encoded = to.finish();
@@ -198,22 +198,22 @@ export function encodeUpdate(update: Update): Uint8Array {
   return encoded;
 }
 
-function writeSignature(to: OctetWriter, signature: Uint8Array): void {
+function writeSignature(to: ByteWriter, signature: Uint8Array): void {
   assert(signature.length === SIGNATURE_SIZE, "not a signature");
   to.octets(signature);
 }
 
-function nameOctets(name: string, lengthMax: number): Uint8Array {
+function nameBytes(name: string, lengthMax: number): Uint8Array {
   const to = new FieldWriter();
   to.name(name, lengthMax);
   return to.finish();
 }
 
-function sequenceOf(from: OctetReader): number {
+function sequenceOf(from: ByteReader): number {
   return from.varint("sequence", SEQUENCE_MAX);
 }
 
-function ended(from: OctetReader, message: MembershipMessage): MembershipMessage {
+function ended(from: ByteReader, message: MembershipMessage): MembershipMessage {
   from.end(message.type);
   return message;
 }
@@ -222,13 +222,13 @@ function ended(from: OctetReader, message: MembershipMessage): MembershipMessage
  * Reads all updates up to the end of the message. Needs no limit of its own: each update takes over 130 octets, and
  * the message size is limited.
  */
-function updatesOf(from: OctetReader): Update[] {
+function updatesOf(from: ByteReader): Update[] {
   const updates: Update[] = [];
   while (from.remaining > 0) updates.push(updateOf(from));
   return updates;
 }
 
-function updateOf(from: OctetReader): Update {
+function updateOf(from: ByteReader): Update {
   const record = recordOf(from.octets(from.varint("record", from.remaining)), from);
   const number = from.u8();
   const status = (["alive", "suspect", "dead", "left"] as const)[number];
@@ -240,7 +240,7 @@ function updateOf(from: OctetReader): Update {
   return { record, status, accusations: accusationsOf(from, status, record) };
 }
 
-function recordOf(octets: Uint8Array, after: OctetReader): MemberRecord {
+function recordOf(octets: Uint8Array, after: ByteReader): MemberRecord {
   const from = new FieldReader("record", octets, NO_VBDS);
   const host = from.name("host", HOST_LENGTH_MAX);
   const incarnation = from.integer("incarnation", { min: 0, max: INCARNATION_MAX });
@@ -258,7 +258,7 @@ function recordOf(octets: Uint8Array, after: OctetReader): MemberRecord {
   return { host, incarnation, life, state, name, addresses, freeBytes, domainCount, signature };
 }
 
-function accusationsOf(from: OctetReader, status: Update["status"], { host }: MemberRecord): Accusation[] {
+function accusationsOf(from: ByteReader, status: Update["status"], { host }: MemberRecord): Accusation[] {
   if (status === "alive" || status === "left") return [];
   const count = status === "dead" ? 1 : from.varint("accusations", ACCUSATIONS_MAX);
   if (count === 0) throw badField("accusations", "suspect without an accuser");
@@ -281,13 +281,13 @@ function kindOf(number: number): AccusationKind {
 }
 
 /** Copies the signature, because updates outlive the message that brought them. */
-function signatureOf(from: OctetReader): Uint8Array {
+function signatureOf(from: ByteReader): Uint8Array {
   return from.octets(SIGNATURE_SIZE).slice();
 }
 
-function nameOf(from: OctetReader, field: string): string {
+function nameOf(from: ByteReader, field: string): string {
   const size = from.varint(field, HOST_LENGTH_MAX * 3);
-  const prefix = new OctetWriter(size + 2);
+  const prefix = new ByteWriter(size + 2);
   prefix.varint(size);
   prefix.octets(from.octets(size));
   return new FieldReader("update", prefix.finish(), NO_VBDS).name(field, HOST_LENGTH_MAX);

@@ -10,10 +10,10 @@
  */
 
 import { BlockBitmap } from "../block-bitmap.ts";
+import { ByteReader, ByteWriter, badField } from "../bytes.ts";
 import { assert, ProtocolError } from "../errors.ts";
 import { BLOCK_COUNT_MAX } from "../limits.ts";
 import type { VbdIndex } from "../messages.ts";
-import { badField, OctetReader, OctetWriter } from "../octets.ts";
 import type { BlockRun } from "../units.ts";
 
 /** The longest text field in octets. A longer text is cut. */
@@ -25,7 +25,7 @@ export type Range = { readonly min: number; readonly max: number };
 
 export type RunLimits = { readonly runsMax: number; readonly blocksMax: number };
 
-const CODE_UNIT_OCTETS_MAX = 3;
+const CODE_UNIT_BYTES_MAX = 3;
 
 const UTF8_ENCODER = new TextEncoder();
 
@@ -36,7 +36,7 @@ const UTF8_DECODER = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const CONTROL_CHARACTERS = /[\u0000-\u001f\u007f-\u009f]/;
 
 export class FieldWriter {
-  readonly #octets = new OctetWriter();
+  readonly #octets = new ByteWriter();
 
   integer(value: number): void {
     this.#octets.varint(value);
@@ -48,7 +48,7 @@ export class FieldWriter {
   }
 
   text(value: string): void {
-    const target = new Uint8Array(Math.min(TEXT_SIZE_MAX, value.length * CODE_UNIT_OCTETS_MAX));
+    const target = new Uint8Array(Math.min(TEXT_SIZE_MAX, value.length * CODE_UNIT_BYTES_MAX));
     this.#string(target.subarray(0, UTF8_ENCODER.encodeInto(value, target).written));
   }
 
@@ -100,13 +100,13 @@ export type ReaderContext = {
  */
 export class FieldReader {
   readonly #message: string;
-  readonly #octets: OctetReader;
+  readonly #octets: ByteReader;
   readonly #vbds: readonly VbdShape[] | undefined;
   #bitmapBytesLeft: number;
 
   constructor(message: string, body: Uint8Array, { vbds, bitmapBytesMax }: ReaderContext) {
     this.#message = message;
-    this.#octets = new OctetReader(body);
+    this.#octets = new ByteReader(body);
     this.#vbds = vbds;
     this.#bitmapBytesLeft = bitmapBytesMax;
   }
@@ -140,7 +140,7 @@ export class FieldReader {
   }
 
   name(field: string, lengthMax: number): string {
-    const value = this.#string(field, lengthMax * CODE_UNIT_OCTETS_MAX);
+    const value = this.#string(field, lengthMax * CODE_UNIT_BYTES_MAX);
     if (value.length > lengthMax) throw this.wrong(field, `over ${lengthMax} characters`);
     if (!isName(value)) throw this.wrong(field, "empty, or with control characters");
     return value;

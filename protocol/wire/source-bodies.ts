@@ -12,7 +12,13 @@ import {
   VBD_SIZE_BYTES_MAX,
   VBDS_MAX,
 } from "../limits.ts";
-import type { BlocksPurpose, DomainDescription, Rung, SourceMessage, VbdDescription } from "../messages.ts";
+import type {
+  BlocksPurpose,
+  DomainDescription,
+  SourceMessage,
+  SyncMethod,
+  VbdDescription,
+} from "../messages.ts";
 import { readSchedules, writeSchedules } from "../points/fields.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../units.ts";
 import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape } from "./fields.ts";
@@ -45,7 +51,10 @@ export const REPLICAS_MAX = 1024;
 
 const BLOCKS_PURPOSE = { precopy: 1, push: 2, pull: 3 } as const satisfies Record<BlocksPurpose, number>;
 
-const RUNG = { bitmaps: 1, hashes: 2, allocated: 3, everything: 4 } as const satisfies Record<Rung, number>;
+const RUNG = { bitmaps: 1, hashes: 2, allocated: 3, everything: 4 } as const satisfies Record<
+  SyncMethod,
+  number
+>;
 
 const BLOCKS_LIMITS = { runsMax: BLOCKS_PER_MESSAGE_MAX, blocksMax: BLOCKS_PER_MESSAGE_MAX };
 

@@ -97,8 +97,8 @@ function packed(
   return [{ name: `packed (${name})`, kind: "packed", command, matches }];
 }
 
-function begins(octets: Buffer, magic: string): boolean {
-  return octets.toString("latin1", 0, magic.length) === magic;
+function begins(bytes: Buffer, magic: string): boolean {
+  return bytes.toString("latin1", 0, magic.length) === magic;
 }
 
 function isPowerOfTwo(value: number): boolean {
@@ -139,7 +139,7 @@ function isVhdFooter(footer: Buffer): boolean {
   if (!begins(footer, "conectix")) return false;
   const { checksumAt } = VHD;
   const sum = footer.reduce(
-    (all, octet, at) => (at >= checksumAt && at < checksumAt + 4 ? all : all + octet),
+    (all, byte, at) => (at >= checksumAt && at < checksumAt + 4 ? all : all + byte),
     0,
   );
   return ~sum >>> 0 === footer.readUInt32BE(checksumAt);

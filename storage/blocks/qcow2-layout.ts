@@ -155,10 +155,10 @@ export function coverClusters(path: string, sizeBytes: number): void {
 /** Returns the end offset of the last cluster that has a refcount. */
 function countedEnd(fd: number, { refcountTable, clusterBytes, refcountBits }: Qcow2Layout): number {
   const table = read(fd, refcountTable);
-  const entry = Math.floor(table.findLastIndex((octet) => octet !== 0) / ENTRY_BYTES);
+  const entry = Math.floor(table.findLastIndex((byte) => byte !== 0) / ENTRY_BYTES);
   if (entry < 0) return 0;
   const counts = read(fd, { offset: offsetAt(table, entry * ENTRY_BYTES), length: clusterBytes });
-  const usedBits = (counts.findLastIndex((octet) => octet !== 0) + 1) * 8;
+  const usedBits = (counts.findLastIndex((byte) => byte !== 0) + 1) * 8;
   return (entry * ((clusterBytes * 8) / refcountBits) + Math.ceil(usedBits / refcountBits)) * clusterBytes;
 }
 
@@ -183,15 +183,15 @@ function layoutOf(head: Buffer): Qcow2Layout | undefined {
 }
 
 /** Reads a 64-bit number. One that is larger than any file becomes 2^52, so that sums of such numbers stay exact. */
-function offsetAt(octets: Buffer, at: number): number {
-  return Math.min(Number(octets.readBigUInt64BE(at)), 2 ** 52);
+function offsetAt(bytes: Buffer, at: number): number {
+  return Math.min(Number(bytes.readBigUInt64BE(at)), 2 ** 52);
 }
 
 /** Reads a range of the file. Bytes beyond the file's end read as zeroes. */
 function read(fd: number, { offset, length }: ByteRange): Buffer {
-  const octets = Buffer.alloc(length);
-  readFully(fd, offset, octets);
-  return octets;
+  const bytes = Buffer.alloc(length);
+  readFully(fd, offset, bytes);
+  return bytes;
 }
 
 function roundUp(value: number, step: number): number {

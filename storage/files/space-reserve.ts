@@ -12,7 +12,7 @@ import { linuxCalls } from "./linux.ts";
 const RESERVE_BYTES_MAX = 8 << 20;
 const RESERVE_BYTES_MIN = 64 << 10;
 const CHUNK_BYTES = 1 << 20;
-const LOOK_AGAIN_MS = 30_000;
+const POLL_AGAIN_MS = 30_000;
 
 export interface Reserve {
   /** Deletes the reserve file to free its space. May be called again. */
@@ -48,7 +48,7 @@ export class SpaceReserve implements Reserve {
   /** Creates the reserve file, and every half a minute creates it again if it is missing and there is space. */
   keep(): void {
     void this.renew();
-    this.#timer = setInterval(() => void this.renew(), LOOK_AGAIN_MS).unref();
+    this.#timer = setInterval(() => void this.renew(), POLL_AGAIN_MS).unref();
   }
 
   free(): Promise<void> {

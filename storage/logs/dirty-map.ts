@@ -149,8 +149,8 @@ export class DirtyMap {
 
   #storeIndex(firstBit: number, lastBit: number): void {
     const [first, last] = [firstBit >>> 3, lastBit >>> 3];
-    const octets = new Uint8Array(this.#index.buffer, first, last - first + 1);
-    this.#file.pwrite(this.#indexOffset + first, octets);
+    const bytes = new Uint8Array(this.#index.buffer, first, last - first + 1);
+    this.#file.pwrite(this.#indexOffset + first, bytes);
   }
 
   #bitOf(block: BlockIndex): number {

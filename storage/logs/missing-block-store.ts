@@ -41,7 +41,7 @@ import { StorageError } from "../errors.ts";
 import { SharedSync } from "../files/shared-sync.ts";
 import type { PresenceLog } from "./presence-log.ts";
 
-export type MissingBlockStoreParts = {
+export type MissingBlockStoreDeps = {
   store: BlockStore;
   presence: PresenceLog;
   /**
@@ -76,7 +76,7 @@ export class MissingBlockStore implements BlockStore {
    * Takes over the given store and the given presence log (the record of which blocks are still missing). Both are
    * closed when this store is closed.
    */
-  constructor(parts: MissingBlockStoreParts) {
+  constructor(parts: MissingBlockStoreDeps) {
     const { store, presence } = parts;
     assert(presence.missing.blockCount === blockCountOf(store.sizeBytes), "a presence log of another size");
     this.#store = store;

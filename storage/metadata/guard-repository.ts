@@ -69,7 +69,7 @@ const Invitation = z.strictObject({ domain: Id, guard: GuardName, by: Id });
 export type Invitation = z.infer<typeof Invitation>;
 
 /** The stored guard records and invitations. Every write is on disk when it completes. */
-export interface Guards {
+export interface Failover {
   list(): Promise<StoredGuard[]>;
   put(record: StoredGuard): Promise<void>;
   invitations(): Promise<Invitation[]>;
@@ -83,7 +83,7 @@ export interface Guards {
   areRestored(): Promise<boolean>;
 }
 
-export class GuardRepository implements Guards {
+export class GuardRepository implements Failover {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<StoredGuard>;
   readonly #invitations: RecordSpace<Invitation>;

@@ -1,6 +1,6 @@
 /** Lists a domain's copies from two kinds of records: replicas that migrations left behind, and copies that get points. */
 
-import type { ProtectionRecord, ReplicaRecord } from "./records.ts";
+import type { ReplicaRecord, ReplicationRecord } from "./records.ts";
 
 export type KnownCopy = Pick<ReplicaRecord, "host" | "generation" | "updatedAt"> & {
   /**
@@ -13,7 +13,7 @@ export type KnownCopy = Pick<ReplicaRecord, "host" | "generation" | "updatedAt">
 /** Returns one entry for each host with a complete copy, the newest copy first. All records must be of one domain. */
 export function copiesOf(
   replicas: readonly ReplicaRecord[],
-  protections: readonly ProtectionRecord[],
+  protections: readonly ReplicationRecord[],
 ): KnownCopy[] {
   const points = protections.flatMap(({ host, point }): KnownCopy[] =>
     point === undefined ? [] : [{ host, generation: point.generation, updatedAt: point.atMs, isPoint: true }],

@@ -12,7 +12,7 @@ import { ExportRepository, type Exports } from "./export-repository.ts";
 import { type FailedMigrations, FailureRepository } from "./failure-repository.ts";
 import { ForecastRepository, type Forecasts } from "./forecast-repository.ts";
 import { GenerationRepository, type Generations } from "./generation-repository.ts";
-import { GuardRepository, type Guards } from "./guard-repository.ts";
+import { type Failover, GuardRepository } from "./guard-repository.ts";
 import { GuardSeal } from "./guard-seal.ts";
 import type { KeyValueStore } from "./key-value-store.ts";
 import { LevelStore } from "./level-store.ts";
@@ -23,10 +23,10 @@ import { type PerDomain, PerDomainRepository } from "./per-domain-repository.ts"
 import { PlacementRepository, type Placements } from "./placement-repository.ts";
 import { KeptPointsRecord, TermsRecord } from "./point-records.ts";
 import { PointRepository, type Points } from "./point-repository.ts";
-import { ProtectionRepository, type Protections } from "./protection-repository.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { RepairRecord, UserRecord } from "./records.ts";
 import { ReplicaRepository, type Replicas } from "./replica-repository.ts";
+import { type Replication, ReplicationRepository } from "./replication-repository.ts";
 import { bringToSchema, type SchemaOptions } from "./schema.ts";
 import { TrialRecord } from "./trial-record.ts";
 import { VbdRepository, type Vbds } from "./vbd-repository.ts";
@@ -40,13 +40,13 @@ export interface Metadata {
   readonly placements: Placements;
   readonly history: MigrationHistory;
   readonly custody: Custody;
-  readonly guards: Guards;
+  readonly guards: Failover;
   readonly journal: MigrationJournal;
   readonly exports: Exports;
   readonly waiting: WaitingMigrations;
   readonly forecasts: Forecasts;
   readonly failures: FailedMigrations;
-  readonly protections: Protections;
+  readonly protections: Replication;
   readonly points: Points;
   readonly trials: PerDomain<TrialRecord>;
   readonly keptPoints: PerDomain<KeptPointsRecord>;
@@ -72,7 +72,7 @@ export class StoredMetadata implements Metadata {
   readonly waiting: WaitingRepository;
   readonly forecasts: ForecastRepository;
   readonly failures: FailureRepository;
-  readonly protections: ProtectionRepository;
+  readonly protections: ReplicationRepository;
   readonly points: PointRepository;
   readonly trials: PerDomainRepository<TrialRecord>;
   readonly keptPoints: PerDomainRepository<KeptPointsRecord>;
@@ -98,7 +98,7 @@ export class StoredMetadata implements Metadata {
     this.exports = new ExportRepository(store);
     this.forecasts = new ForecastRepository(store);
     this.failures = new FailureRepository(store);
-    this.protections = new ProtectionRepository(store);
+    this.protections = new ReplicationRepository(store);
   }
 
   async verify(): Promise<InvalidRecord[]> {

@@ -1,9 +1,9 @@
 /** The schemas of records about older points of a copy, and about the schedules that travel with a domain. */
 import { z } from "zod";
 import { KEEP_MAX, SCHEDULES_MAX, VBDS_MAX } from "../../protocol/limits.ts";
-import { PointName, ProtectionRecord, VbdRecord } from "./records.ts";
+import { PointName, ReplicationRecord, VbdRecord } from "./records.ts";
 
-const Id = ProtectionRecord.shape.domain;
+const Id = ReplicationRecord.shape.domain;
 const Keep = z.int().min(1).max(KEEP_MAX);
 
 /** A state that a copy has, or can go back to: a point, or the end of a generation. */
@@ -73,7 +73,7 @@ export const TermsRecord = z.strictObject({
   generation: z.int().min(0),
   schedules: z
     .array(
-      ProtectionRecord.omit({ domain: true, state: true }).extend({
+      ReplicationRecord.omit({ domain: true, state: true }).extend({
         keep: z.exactOptional(Keep),
         quiesce: z.exactOptional(z.literal(true)),
       }),

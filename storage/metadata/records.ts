@@ -294,7 +294,7 @@ export type PointName = z.infer<typeof PointName>;
  * Says that another host gets points of a domain of this host. The record stays after the protection ends, because the
  * other host still has its copy, and could adopt the domain.
  */
-export const ProtectionRecord = z.strictObject({
+export const ReplicationRecord = z.strictObject({
   domain: Id,
   /** The host with the copy. */
   host: Id,
@@ -317,7 +317,7 @@ export const ProtectionRecord = z.strictObject({
    */
   state: z.exactOptional(Id),
 });
-export type ProtectionRecord = z.infer<typeof ProtectionRecord>;
+export type ReplicationRecord = z.infer<typeof ReplicationRecord>;
 
 /**
  * Describes this host's copy of a domain, if the copy gets points. Valid only while the copy's ReplicaRecord is the one

@@ -41,7 +41,7 @@ const REPLIES_MAX = 1024;
 type OptionReply = { type: number; data: Buffer };
 
 /** Reads exact numbers of octets from a socket. `release` returns what is left, for the code that reads next. */
-export class OctetReader {
+export class ByteReader {
   readonly #socket: Socket;
   #buffered: Buffer = Buffer.alloc(0);
   #wanted = 0;
@@ -102,7 +102,7 @@ export class OctetReader {
 }
 
 export async function negotiate(
-  { socket, reader }: { socket: Socket; reader: OctetReader },
+  { socket, reader }: { socket: Socket; reader: ByteReader },
   {
     exportName,
     contexts: wanted,
@@ -145,7 +145,7 @@ export async function negotiate(
   return { ...exportInfo(replies), structuredReplies, contexts };
 }
 
-async function readReplies(reader: OctetReader, option: number): Promise<OptionReply[]> {
+async function readReplies(reader: ByteReader, option: number): Promise<OptionReply[]> {
   const replies: OptionReply[] = [];
   for (;;) {
     const header = await reader.take(20);

@@ -7,7 +7,7 @@
 import { connect, type Socket } from "node:net";
 import { encodeRequest } from "./client-codec.ts";
 import { type NbdAnswer, NbdCommands, type NbdRequest } from "./client-commands.ts";
-import { type NbdExportInfo, negotiate, OctetReader } from "./client-handshake.ts";
+import { ByteReader, type NbdExportInfo, negotiate } from "./client-handshake.ts";
 import { type PendingReply, ReplyReader } from "./client-replies.ts";
 import { NBD_CMD } from "./constants.ts";
 import { NbdError } from "./errors.ts";
@@ -51,7 +51,7 @@ export class NbdClient extends NbdCommands {
     // The negotiation waits for octets from the server. Destroying the socket ends that wait.
     const abort = (): void => void socket.destroy();
     signal?.addEventListener("abort", abort, { once: true });
-    const reader = new OctetReader(socket);
+    const reader = new ByteReader(socket);
     try {
       const info = await negotiate({ socket, reader }, { exportName, contexts });
       signal?.throwIfAborted();

@@ -6,7 +6,7 @@
  */
 import type { Socket } from "node:net";
 import { BufferLease, type BufferPool } from "./buffer-pool.ts";
-import { type ExportLookup, greeting, type HandshakeState, octetsWanted, step } from "./handshake.ts";
+import { bytesWanted, type ExportLookup, greeting, type HandshakeState, step } from "./handshake.ts";
 import { type Receiver, receiveFrom } from "./receiving-socket.ts";
 import { RequestLoop } from "./request-loop.ts";
 
@@ -21,7 +21,7 @@ export type ConnectionLimits = {
   receiveBufferSizeBytes: number;
 };
 
-export type ConnectionParts = {
+export type ConnectionDeps = {
   accepted: Socket;
   exports: ExportLookup;
   pool: BufferPool;
@@ -56,7 +56,7 @@ export class NbdConnection implements Receiver {
   #rest: Buffer | undefined;
   #requests: RequestLoop | undefined;
 
-  constructor({ accepted, exports, pool, onClosed }: ConnectionParts, limits: ConnectionLimits) {
+  constructor({ accepted, exports, pool, onClosed }: ConnectionDeps, limits: ConnectionLimits) {
     this.#exports = exports;
     this.#pool = pool;
     this.#limits = limits;
@@ -106,7 +106,7 @@ export class NbdConnection implements Receiver {
         this.#socket.pause();
         return;
       }
-      const wanted = octetsWanted(this.#handshake);
+      const wanted = bytesWanted(this.#handshake);
       const taken = rest.subarray(0, wanted - this.#collected.length);
       rest = rest.subarray(taken.length);
       if (this.#collected.length + taken.length < wanted) {

@@ -83,7 +83,7 @@ export function greeting(): Buffer {
 }
 
 /** Returns how many octets `step` needs next. Zero at the end of the negotiation, and for an option without data. */
-export function octetsWanted(state: HandshakeState): number {
+export function bytesWanted(state: HandshakeState): number {
   switch (state.phase) {
     case "client-flags":
       return 4;

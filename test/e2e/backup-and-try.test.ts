@@ -197,15 +197,15 @@ describe("try", () => {
     await alpha.call("unprotect", { domain: "web" });
     const copy = await vbdPath(beta, "web");
     const [hash, files] = [sha256(copy), readdirSync(dirname(copy))];
-    const wish = ["try", "web", "--on", "beta"];
-    await refusal(alpha, wish, "COMMANDS_NOT_TAKEN");
+    const request = ["try", "web", "--on", "beta"];
+    await refusal(alpha, request, "COMMANDS_NOT_TAKEN");
     await refusal(alpha, ["try", "web"], "TRIAL_REFUSED");
     await beta.call("allow", { host: "alpha" });
-    const { code, stdout } = await sojourn(alpha, ...wish, "--expect", "self-check passed");
+    const { code, stdout } = await sojourn(alpha, ...request, "--expect", "self-check passed");
     expect({ code, stdout }).toEqual({ code: 0, stdout: expect.stringMatching(/of web booted on beta/) });
     expect([sha256(copy), readdirSync(dirname(copy)), remains()]).toEqual([hash, files, []]);
 
-    await sojournJson(alpha, ...wish, "--every", "1w", "--expect", "login:", "--for", "1s");
+    await sojournJson(alpha, ...request, "--every", "1w", "--expect", "login:", "--for", "1s");
     const [tried] = await until("the scheduled trial has failed", async () => {
       const rows = await alpha.call("tried", {});
       return rows[0]?.last?.hasBooted === false ? rows : undefined;
@@ -215,7 +215,7 @@ describe("try", () => {
       expect((await host.call("status", {})).wants).toContainEqual(
         expect.objectContaining({ code: "COPY_DOES_NOT_BOOT", isUrgent: true, domain: "web", host: "beta" }),
       );
-    expect(await sojournJson<TriedCopy>(alpha, ...wish, "--off")).not.toHaveProperty("schedule");
+    expect(await sojournJson<TriedCopy>(alpha, ...request, "--off")).not.toHaveProperty("schedule");
     expect((await alpha.call("status", {})).wants.map((want) => want.code)).not.toContain(
       "COPY_DOES_NOT_BOOT",
     );

@@ -2,7 +2,7 @@
 
 import { expect, onTestFinished, test } from "vitest";
 import type { DomainDetail } from "../../node/contract/api.ts";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { removeFuse } from "../../testnet/restarts/fuses.ts";
@@ -50,7 +50,7 @@ test.skipIf(whyMissing("5344a258"))(
 
     await alpha.kill9();
     for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
-    await removeFuse(fuseFolder(alpha.dataDir));
+    await removeFuse(fencingFolder(alpha.dataDir));
     await untilShown(beta, () => true);
     await expectUnharmed(beta, "web");
     const codes = async (): Promise<string[]> =>

@@ -1,11 +1,11 @@
 /** Tests that a member without a part in a VM's failover cannot put that VM under a lease, or replace its voters. */
 
 import { afterAll, beforeAll, expect, test } from "vitest";
-import { askHost } from "../../node/control/peers/question.ts";
+import { askHost } from "../../node/control/peers/request.ts";
 import { Libp2pNetwork } from "../../node/network/libp2p-network.ts";
 import { NO_LOG } from "../../node/system/log.ts";
 import type { Claim } from "../../protocol/guard/claim.ts";
-import { GUARD_PROTOCOL } from "../../protocol/limits.ts";
+import { FAILOVER_PROTOCOL } from "../../protocol/limits.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { ClusterNode } from "../node/control/cluster/hosts.ts";
@@ -44,7 +44,7 @@ afterAll(async () => {
 
 function ask({ ports, hostId }: ClusterHost, question: object): Promise<unknown> {
   const links = { connect: () => network.dial(`/ip4/127.0.0.1/tcp/${ports.control}/p2p/${hostId}`) };
-  return askHost(links, { host: hostId, protocol: GUARD_PROTOCOL }, question, AbortSignal.timeout(30_000));
+  return askHost(links, { host: hostId, protocol: FAILOVER_PROTOCOL }, question, AbortSignal.timeout(30_000));
 }
 
 /** Sends each host an invitation and a poll for a guard with invented voters. All of them have to be refused. */

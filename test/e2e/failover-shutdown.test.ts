@@ -3,7 +3,7 @@
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { DomainDetail } from "../../node/contract/api.ts";
 import { ControlClient } from "../../node/contract/client.ts";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
 import { TIMES } from "../../protocol/guard/claim.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
@@ -44,7 +44,7 @@ function untilReady(): Promise<DomainDetail> {
 }
 
 function suspendAtMs(): number {
-  return Object.values(readSaved(fuseFolder(alpha.dataDir)).order.wicks)[0]!.suspendAtMs;
+  return Object.values(readSaved(fencingFolder(alpha.dataDir)).order.wicks)[0]!.suspendAtMs;
 }
 
 test("a host takes no VM while it is shutting down", async () => {
@@ -83,7 +83,7 @@ test("if all hosts shut down during the VM's move, its guest is shut down in ord
   });
   await alpha.stop();
   // The last lease goes with the power.
-  await removeFuse(fuseFolder(alpha.dataDir));
+  await removeFuse(fencingFolder(alpha.dataDir));
 
   // alpha is up first, so its `undrain` gets no lease yet.
   await alpha.start();

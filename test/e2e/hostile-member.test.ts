@@ -6,7 +6,7 @@
 import { readFile } from "node:fs/promises";
 import { connect } from "node:net";
 import { afterAll, beforeAll, expect, test } from "vitest";
-import { RECOVERY_PROTOCOL } from "../../node/control/recovery/questions.ts";
+import { RECOVERY_PROTOCOL } from "../../node/control/recovery/requests.ts";
 import { certify } from "../../node/network/certificates.ts";
 import { hostSigner } from "../../node/network/host-signer.ts";
 import { Libp2pNetwork } from "../../node/network/libp2p-network.ts";
@@ -14,8 +14,8 @@ import type { Channel, Connection } from "../../node/network/network.ts";
 import { createLog } from "../../node/system/log.ts";
 import { MEMBERSHIP_PROTOCOL } from "../../protocol/membership/limits.ts";
 import type { MemberRecord } from "../../protocol/membership/messages.ts";
-import { encodeMessage, recordOctets } from "../../protocol/membership/wire.ts";
-import { joinPlacement, type Placement, placementOctets } from "../../protocol/placement.ts";
+import { encodeMessage, recordBytes } from "../../protocol/membership/wire.ts";
+import { joinPlacement, type Placement, placementBytes } from "../../protocol/placement.ts";
 import {
   encodePlacementMessage,
   PLACEMENT_PROTOCOL,
@@ -130,7 +130,7 @@ function word(said: Partial<Placement>): Uint8Array {
     timeMs: nowMs,
     ...said,
   };
-  const octets = placementOctets(placement);
+  const octets = placementBytes(placement);
   const sign = hostSigner(evil.identity.privateKey);
   return joinPlacement(placement, { octets, signature: sign(octets) }).octets;
 }
@@ -254,7 +254,7 @@ test("a forged departure and a record from the future are refused, and the hosti
   };
   const sign = hostSigner(evil.identity.privateKey, "sojourn membership 1");
   const say = async (record: Omit<MemberRecord, "signature">, done: AbortSignal): Promise<void> => {
-    const signed = { ...record, signature: sign(recordOctets(record)) };
+    const signed = { ...record, signature: sign(recordBytes(record)) };
     const update = { record: signed, status: record.state, accusations: [] };
     const channel = await open(MEMBERSHIP_PROTOCOL);
     await channel.send(encodeMessage({ type: "gossip", updates: [update] }));

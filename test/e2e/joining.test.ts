@@ -168,12 +168,12 @@ describe("when hosts join a cluster", () => {
 });
 
 test("a host without a cluster runs domains, and can join a cluster with them", async () => {
-  const parts = await made("hermit");
-  const { control, data } = parts.ports;
-  await mkdir(parts.dataDir, { mode: 0o700 });
+  const deps = await made("hermit");
+  const { control, data } = deps.ports;
+  await mkdir(deps.dataDir, { mode: 0o700 });
   const listens = { control: { listen: `127.0.0.1:${control}` }, data: { listen: `127.0.0.1:${data}` } };
-  await writeFile(join(parts.dataDir, "config.json"), JSON.stringify({ name: parts.name, ...listens }));
-  const hermit = hostOf(parts, "");
+  await writeFile(join(deps.dataDir, "config.json"), JSON.stringify({ name: deps.name, ...listens }));
+  const hermit = hostOf(deps, "");
   await hermit.start();
   try {
     const { host: hostId, cluster } = await hermit.call("info", {});
@@ -286,27 +286,27 @@ async function made(name: string): Promise<Made> {
 }
 
 async function initialized(name: string): Promise<ClusterHost> {
-  const parts = await made(name);
-  const { code, stdout, stderr } = await runSojourn(["init", ...hostArgs(parts)]);
+  const deps = await made(name);
+  const { code, stdout, stderr } = await runSojourn(["init", ...hostArgs(deps)]);
   expect({ code, stderr }).toEqual({ code: 0, stderr: "" });
-  return hostOf(parts, (JSON.parse(stdout) as { host: string }).host);
+  return hostOf(deps, (JSON.parse(stdout) as { host: string }).host);
 }
 
 async function joined(name: string, token: string, ...options: string[]): Promise<ClusterHost> {
-  const parts = await made(name);
-  const { code, stdout, stderr } = await join1(parts, token, ...options);
+  const deps = await made(name);
+  const { code, stdout, stderr } = await join1(deps, token, ...options);
   expect({ code, stderr }).toEqual({ code: 0, stderr: "" });
   const done = JSON.parse(stdout) as Joined & { running: boolean };
   expect(done).toMatchObject({ hostName: name, running: false });
-  return hostOf(parts, done.host);
+  return hostOf(deps, done.host);
 }
 
-function join1(parts: Made, token: string, ...options: string[]): Promise<Outcome> {
-  return runSojourn(["join", token, ...options, ...hostArgs(parts)]);
+function join1(deps: Made, token: string, ...options: string[]): Promise<Outcome> {
+  return runSojourn(["join", token, ...options, ...hostArgs(deps)]);
 }
 
-async function refusedJoin(parts: Made, token: string): Promise<ApiErrorBody> {
-  const { code, stdout, stderr } = await join1(parts, token);
+async function refusedJoin(deps: Made, token: string): Promise<ApiErrorBody> {
+  const { code, stdout, stderr } = await join1(deps, token);
   expect({ failed: code !== 0, stdout }, stderr).toEqual({ failed: true, stdout: "" });
   return (JSON.parse(stderr) as { error: ApiErrorBody }).error;
 }
@@ -318,8 +318,8 @@ function hostArgs({ name, dataDir, ports: { control, data } }: Made): string[] {
   ];
 }
 
-function hostOf(parts: Made, hostId: string): ClusterHost {
-  return new ClusterHost({ ...parts, hostId, env: {} });
+function hostOf(deps: Made, hostId: string): ClusterHost {
+  return new ClusterHost({ ...deps, hostId, env: {} });
 }
 
 async function invite(host: ClusterHost): Promise<string> {

@@ -7,7 +7,7 @@
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { DomainDetail } from "../../node/contract/api.ts";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
 import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import { uptimeMs } from "../../node/system/uptime.ts";
@@ -104,7 +104,7 @@ describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has mad
   async function untilRenewed(host: ClusterHost, leaseMs: number): Promise<void> {
     const earlierUntilMs = uptimeMs() + leaseMs;
     await until(`${host.name} renews its lease`, () => {
-      const [deadline] = Object.values(readSaved(fuseFolder(host.dataDir)).order.wicks);
+      const [deadline] = Object.values(readSaved(fencingFolder(host.dataDir)).order.wicks);
       return deadline !== undefined && deadline.suspendAtMs > earlierUntilMs ? true : undefined;
     });
   }
@@ -148,7 +148,7 @@ describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has mad
     await untilWeb(alpha, isReady);
     await alpha.kill9();
     for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
-    await removeFuse(fuseFolder(alpha.dataDir));
+    await removeFuse(fencingFolder(alpha.dataDir));
     await untilWeb(beta, ({ hostName, state }) => hostName === "beta" && state === "running");
     await expectUnharmed(beta, "web");
 

@@ -6,10 +6,10 @@ import { join } from "node:path";
 import { afterEach, expect, onTestFinished, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { CustodyReport, DomainDetail, RecoverReport, Restarting } from "../../node/contract/api.ts";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
 import { uptimeMs } from "../../node/system/uptime.ts";
-import type { Guards } from "../../storage/metadata/guard-repository.ts";
+import type { Failover } from "../../storage/metadata/guard-repository.ts";
 import { LevelMetadata } from "../../storage/metadata/metadata.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
@@ -35,18 +35,18 @@ async function threeHosts(domain = "web"): Promise<[ClusterHost, ClusterHost, Cl
 async function losePower(host: ClusterHost): Promise<void> {
   await host.kill9();
   for (const pid of processesOf(host.dataDir)) killQuietly(pid);
-  await removeFuse(fuseFolder(host.dataDir));
+  await removeFuse(fencingFolder(host.dataDir));
 }
 
 /** Opens the guard's records of a host whose daemon is down. */
-async function withRecords<T>(host: ClusterHost, work: (guards: Guards) => Promise<T>): Promise<T> {
+async function withRecords<T>(host: ClusterHost, work: (guards: Failover) => Promise<T>): Promise<T> {
   const metadata = await LevelMetadata.open({ folder: hostPaths(host.dataDir).metadata });
   return work(metadata.guards).finally(() => metadata.close());
 }
 
 /** When the lease of the host's only guarded domain ends, as the fuse knows it. */
 function suspendAtMs(host: ClusterHost): number {
-  return Object.values(readSaved(fuseFolder(host.dataDir)).order.wicks)[0]!.suspendAtMs;
+  return Object.values(readSaved(fencingFolder(host.dataDir)).order.wicks)[0]!.suspendAtMs;
 }
 
 function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
@@ -298,7 +298,7 @@ test("hosts without a guarded domain have no fuse, and store nothing of a guard"
   await sojournJson(alpha, "protect", "web", "--on", "beta");
   await sojournJson(alpha, "migrate", "web", "gamma");
   for (const host of cluster.hosts) {
-    expect([fuseFolder(host.dataDir), join(host.dataDir, "leases")].filter(existsSync)).toEqual([]);
+    expect([fencingFolder(host.dataDir), join(host.dataDir, "leases")].filter(existsSync)).toEqual([]);
     await host.stop();
     const metadata = await LevelMetadata.open({ folder: hostPaths(host.dataDir).metadata });
     const stored = [...(await metadata.guards.list()), ...(await metadata.guards.invitations())];

@@ -84,12 +84,12 @@ function bitmapBytesOf(value: unknown): number {
 
 type Mutation = { do: "set" | "insert" | "cut"; at: number; octets: readonly number[] };
 
-const octet = fc.oneof(fc.constantFrom(0, 1, 2, 3, 0x7f, 0x80, 0x81, 0xff), fc.nat(255));
+const byte = fc.oneof(fc.constantFrom(0, 1, 2, 3, 0x7f, 0x80, 0x81, 0xff), fc.nat(255));
 
 const mutation: fc.Arbitrary<Mutation> = fc.record({
   do: fc.constantFrom("set" as const, "set" as const, "insert" as const, "cut" as const),
   at: fc.double({ min: 0, max: 1, noNaN: true }),
-  octets: fc.array(octet, { minLength: 1, maxLength: 3 }),
+  octets: fc.array(byte, { minLength: 1, maxLength: 3 }),
 });
 
 /**
@@ -120,7 +120,7 @@ describe("decoder of the migration protocol, with random input", () => {
 
   it("random bodies of each message type are refused, or decode to a message that encodes to the same octets", async () => {
     const outcomes = { decoded: 0, refused: 0 };
-    const body = fc.array(octet, { maxLength: 60 });
+    const body = fc.array(byte, { maxLength: 60 });
     await fc.assert(
       fc.property(
         fc.constantFrom(...TYPES),

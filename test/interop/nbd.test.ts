@@ -180,8 +180,8 @@ describe("qemu-io", () => {
     const said = await output("qemu-io", "-f", "raw", ...commands(list), uri);
     expect(said).not.toMatch(/failed|error/i);
     const bytes = await readFile(path);
-    expect(bytes.subarray(5000, 105_000).every((octet) => octet === 7)).toBe(true);
-    expect(bytes.subarray(6 * MIB, 8 * MIB).every((octet) => octet === 3)).toBe(true);
+    expect(bytes.subarray(5000, 105_000).every((byte) => byte === 7)).toBe(true);
+    expect(bytes.subarray(6 * MIB, 8 * MIB).every((byte) => byte === 3)).toBe(true);
   });
 
   itWith(["qemu-io"], "qemu-io cannot write to a read-only export", async () => {

@@ -24,15 +24,15 @@ import type { Move } from "./moves.ts";
 import { type Draft, type Host, type HostName, mayHappen, Violation, type World } from "./state.ts";
 
 export const crypto: CustodyCrypto = {
-  hash: (octets) => createHash("sha256").update(octets).digest(),
-  verify: (host, octets, signature) => signerOf(host)(octets).equals(signature),
+  hash: (bytes) => createHash("sha256").update(bytes).digest(),
+  verify: (host, bytes, signature) => signerOf(host)(bytes).equals(signature),
 };
 
 /** Accepts every signature. This is a bug put in on purpose: a host does not require the signatures of both hosts. */
 export const credulous: CustodyCrypto = { ...crypto, verify: () => true };
 
-export function signerOf(host: string): (octets: Uint8Array) => Buffer {
-  return (octets) => createHash("sha512").update(host).update(octets).digest();
+export function signerOf(host: string): (bytes: Uint8Array) => Buffer {
+  return (bytes) => createHash("sha512").update(host).update(bytes).digest();
 }
 
 /**

@@ -12,7 +12,7 @@ import { type Cut, die } from "./daemon.ts";
 import { type Hop, type Move, movesOf } from "./moves.ts";
 import { WorldNames } from "./names.ts";
 import { brokenRule, isGoodEnd, reasonOf } from "./rules.ts";
-import { Draft, mayHappen, type Parts, Violation, type World } from "./state.ts";
+import { type Deps, Draft, mayHappen, Violation, type World } from "./state.ts";
 import { Numbers, TupleTable } from "./table.ts";
 
 export type Exploration = {
@@ -37,7 +37,7 @@ type Seed = { world: World; from: number; choice: number };
 
 export function explore(
   start: World,
-  { parts, plan }: { parts: Parts; plan: readonly Hop[] },
+  { parts, plan }: { parts: Deps; plan: readonly Hop[] },
   limits: Limits,
 ): Exploration {
   const startedAt = process.cpuUsage();
@@ -63,7 +63,7 @@ class Search {
   transitions = 0;
   readonly ends: Record<string, number> = {};
   readonly #start: World;
-  readonly #parts: Parts;
+  readonly #parts: Deps;
   readonly #plan: readonly Hop[];
   readonly #names = new WorldNames();
   readonly #known: TupleTable;
@@ -78,7 +78,7 @@ class Search {
   readonly #edges = { from: new Numbers(), to: new Numbers() };
   readonly #good: number[] = [];
 
-  constructor(start: World, parts: Parts, plan: readonly Hop[]) {
+  constructor(start: World, parts: Deps, plan: readonly Hop[]) {
     this.#start = start;
     this.#parts = parts;
     this.#plan = plan;
@@ -295,14 +295,14 @@ function cutLabel({ label, stepOf }: Move, { kind, effects, count }: CutShort & 
   return `${label}, and after ${effects} of ${count} effects ${stepOf} ${how}`;
 }
 
-function whole(world: World, move: Move, parts: Parts): World | string | undefined {
+function whole(world: World, move: Move, parts: Deps): World | string | undefined {
   return attempt(world, move, parts, { effects: Infinity, count: 0 });
 }
 
 function cutShort(
   world: World,
   move: Move,
-  parts: Parts,
+  parts: Deps,
   { kind, effects }: CutShort,
 ): World | string | undefined {
   const cut: Cut = { effects, count: 0, ...(kind === "refusals" ? { refusal: "due" } : {}) };
@@ -314,7 +314,7 @@ function cutShort(
 }
 
 /** Returns how many effects the move has. */
-function countOf(world: World, move: Move, parts: Parts): number {
+function countOf(world: World, move: Move, parts: Deps): number {
   const cut: Cut = { effects: Infinity, count: 0 };
   return attempt(world, move, parts, cut) === undefined ? 0 : cut.count;
 }
@@ -326,7 +326,7 @@ function countOf(world: World, move: Move, parts: Parts): number {
 function attempt(
   world: World,
   move: Move,
-  parts: Parts,
+  parts: Deps,
   cut: Cut,
   then?: (draft: Draft) => void,
 ): World | string | undefined {

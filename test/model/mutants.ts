@@ -5,12 +5,12 @@
 
 import type { SourceEffect, SourceState } from "../../protocol/source.ts";
 import { adoptedFromTheDead, lostWhilePrepared, realParts, type Scenario, scenario } from "./scenarios.ts";
-import type { Parts } from "./state.ts";
+import type { Deps } from "./state.ts";
 
-export type Mutant = { name: string; bug: string; parts: Parts; scenario: Scenario };
+export type Mutant = { name: string; bug: string; parts: Deps; scenario: Scenario };
 
-type SourceStep = Parts["source"]["step"];
-type DestinationStep = Parts["destination"]["step"];
+type SourceStep = Deps["source"]["step"];
+type DestinationStep = Deps["destination"]["step"];
 
 function source(
   change: (
@@ -18,7 +18,7 @@ function source(
     before: SourceState,
     args: Parameters<SourceStep>,
   ) => ReturnType<SourceStep>,
-): Parts {
+): Deps {
   const step: SourceStep = (...args) => {
     const before = { ...args[0] };
     return change(realParts.source.step(...args), before, args);
@@ -31,12 +31,12 @@ function destination(
     step: ReturnType<DestinationStep>,
     args: Parameters<DestinationStep>,
   ) => ReturnType<DestinationStep>,
-): Parts {
+): Deps {
   const step: DestinationStep = (...args) => change(realParts.destination.step(...args), args);
   return { ...realParts, destination: { ...realParts.destination, step } };
 }
 
-function daemon(wrong: Parts["daemon"]): Parts {
+function daemon(wrong: Deps["daemon"]): Deps {
   return { ...realParts, daemon: wrong };
 }
 

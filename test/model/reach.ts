@@ -6,13 +6,13 @@
 import { movesOf } from "./moves.ts";
 import { WorldNames } from "./names.ts";
 import { type Scenario, worldOf } from "./scenarios.ts";
-import { Draft, type Parts, type World } from "./state.ts";
+import { type Deps, Draft, type World } from "./state.ts";
 
 /**
  * Returns the world in which the scenario begins, reached by the fewest moves. The faults on the way there do not
  * count: from this world on, all of the scenario's own faults may happen.
  */
-export function startOf(scenario: Scenario, parts: Parts): World {
+export function startOf(scenario: Scenario, parts: Deps): World {
   const { after, faults, faultsMax, plan, name } = scenario;
   if (after === undefined) return worldOf(scenario);
   const start = worldOf({ ...scenario, faults: after.faults, faultsMax: after.faults.length });

@@ -8,7 +8,7 @@ import { type Exploration, explore } from "./explore.ts";
 import { type Mutant, mutants } from "./mutants.ts";
 import { startOf } from "./reach.ts";
 import { realParts, type Scenario, scenarios } from "./scenarios.ts";
-import type { Parts } from "./state.ts";
+import type { Deps } from "./state.ts";
 
 const USAGE = `usage: npm run model -- [options]
   --hosts 2|3      only scenarios of so many hosts
@@ -86,7 +86,7 @@ function tryMutant({ name, bug, parts, scenario }: Mutant): void {
   tellTrace(result);
 }
 
-function run(scenario: Scenario, parts: Parts, mutant?: string): Exploration {
+function run(scenario: Scenario, parts: Deps, mutant?: string): Exploration {
   const { name, plan, faults, faultsMax, hosts } = scenario;
   const result = explore(startOf(scenario, parts), { parts, plan }, { statesMax: Number(values.states) });
   const bounds = { scenario: name, hosts, faults, faultsMax };

@@ -5,7 +5,7 @@ import { decide, isAbout } from "../../protocol/recovery.ts";
 import * as source from "../../protocol/source.ts";
 import { domainRecord } from "./domain.ts";
 import type { Hop } from "./moves.ts";
-import type { Daemon, Fault, Host, HostName, Parts, World } from "./state.ts";
+import type { Daemon, Deps, Fault, Host, HostName, World } from "./state.ts";
 
 export type Scenario = {
   name: string;
@@ -28,7 +28,7 @@ export type Scenario = {
   after?: { faults: readonly Fault[]; holds: (world: World) => boolean };
 };
 
-export const realParts: Parts = { source, destination, decide, isAbout, daemon: {} };
+export const realParts: Deps = { source, destination, decide, isAbout, daemon: {} };
 
 type Bounds = Partial<Pick<Scenario, "faults" | "faultsMax" | "writes" | "blocks" | "custody" | "isOff">>;
 

@@ -4,7 +4,7 @@
  * what it changes.
  */
 
-import type { PreparedState } from "../../node/data/migration/destination/destination-parts.ts";
+import type { PreparedState } from "../../node/data/migration/destination/destination-deps.ts";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { BlockSender } from "../../protocol/block-sender.ts";
 import type { SignedCertificate } from "../../protocol/custody.ts";
@@ -228,7 +228,7 @@ export function mayHappen({ faults, faultsLeft }: World, fault: Fault): boolean 
 /**
  * The code that is checked: the real state machines and the real `decide`, or a version with a bug put in on purpose.
  */
-export type Parts = {
+export type Deps = {
   source: Pick<typeof import("../../protocol/source.ts"), "start" | "step" | "restore">;
   destination: Pick<typeof import("../../protocol/destination.ts"), "step" | "restore">;
   decide: typeof import("../../protocol/recovery.ts").decide;
@@ -265,9 +265,9 @@ export class Draft {
   writesLeft: number;
   hops: number;
   readonly faults: readonly Fault[];
-  readonly parts: Parts;
+  readonly parts: Deps;
 
-  constructor(world: World, parts: Parts) {
+  constructor(world: World, parts: Deps) {
     this.parts = parts;
     this.#hosts = { ...world.hosts };
     this.#links = { ...world.links };

@@ -2,7 +2,7 @@
 
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { makePage } from "../../node/page/make.ts";
 import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
@@ -97,7 +97,7 @@ describe.skipIf(LACKING !== undefined)(
       const { page } = await open(gamma, "");
       await alpha.kill9();
       for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
-      await removeFuse(fuseFolder(alpha.dataDir));
+      await removeFuse(fencingFolder(alpha.dataDir));
 
       await page.getByText("web restarts by itself on beta").waitFor();
       await page

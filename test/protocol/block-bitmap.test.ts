@@ -99,8 +99,8 @@ describe("block-bitmap", () => {
         for (const [op, travels] of operations) {
           // Encode the bitmap before each change. The bitmap may keep the encoded octets, but must not return them
           // again after the change.
-          const octets = bitmap.encode();
-          if (travels) bitmap = BlockBitmap.decode(octets, BLOCK_COUNT);
+          const raw = bitmap.encode();
+          if (travels) bitmap = BlockBitmap.decode(raw, BLOCK_COUNT);
           apply(bitmap, op);
           applyToModel(model, op);
         }
@@ -354,10 +354,10 @@ describe("wire form of a block-bitmap", () => {
     ["bits where runs would be shorter", [2, 1, ...Array(4095).fill(0)], "PROTOCOL_BAD_FIELD"],
     ["a chunk of bits that are all 0", [2, ...Array(4096).fill(0)], "PROTOCOL_BAD_FIELD"],
     ["a chunk of bits that are all 1", [2, ...Array(4096).fill(255)], "PROTOCOL_BAD_FIELD"],
-  ])("decoding a bitmap is refused with %s", (_name, octets, code) => {
+  ])("decoding a bitmap is refused with %s", (_name, raw, code) => {
     let caught: unknown;
     try {
-      BlockBitmap.decode(Uint8Array.from(octets), 4 * CHUNK_BLOCKS);
+      BlockBitmap.decode(Uint8Array.from(raw), 4 * CHUNK_BLOCKS);
     } catch (error) {
       caught = error;
     }
@@ -401,7 +401,7 @@ describe("wire form of a block-bitmap", () => {
         fc.array(segment, { maxLength: 4 }),
         fc.constantFrom(43, BLOCK_COUNT),
         (segments, blockCount) => {
-          const bytes = Uint8Array.from(segments.flatMap((octets) => [...octets]));
+          const bytes = Uint8Array.from(segments.flatMap((raw) => [...raw]));
           let bitmap: BlockBitmap;
           try {
             bitmap = BlockBitmap.decode(bytes, blockCount);

@@ -17,8 +17,8 @@ const keys = new Map<string, { publicKey: KeyObject; privateKey: KeyObject }>(
 );
 
 export const crypto: CustodyCrypto = {
-  hash: (octets) => createHash("sha256").update(octets).digest(),
-  verify: (host, octets, signature) => verify(null, octets, keys.get(host)!.publicKey, signature),
+  hash: (bytes) => createHash("sha256").update(bytes).digest(),
+  verify: (host, bytes, signature) => verify(null, bytes, keys.get(host)!.publicKey, signature),
 };
 
 export function signatureOf(host: string, certificate: Certificate): string {

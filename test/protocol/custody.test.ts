@@ -117,9 +117,9 @@ describe("the longest chain that a host keeps", () => {
   ])("checking a chain of custody hashes each certificate only once: %s", (_, shown, cut) => {
     let hashes = 0;
     const counting: CustodyCrypto = {
-      hash: (octets) => {
+      hash: (bytes) => {
         hashes += 1;
-        return crypto.hash(octets);
+        return crypto.hash(bytes);
       },
       verify: () => true,
     };

@@ -1,6 +1,6 @@
 import { describe, expect, it } from "vitest";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
-import { chooseRung, everythingBecause } from "../../protocol/ladder.ts";
+import { chooseSyncMethod, everythingBecause } from "../../protocol/ladder.ts";
 import { HASH_REGION_BLOCKS } from "../../protocol/limits.ts";
 
 const since = BlockBitmap.of(100, [1]);
@@ -8,24 +8,26 @@ const replica = { kind: "replica", generation: 3 } as const;
 
 describe("ladder: how the source finds the blocks to send", () => {
   it("the source uses bitmaps for a replica if all later writes are known", () => {
-    expect(chooseRung({ copy: replica, generation: 6, since, untrusted: undefined })).toEqual({
+    expect(chooseSyncMethod({ copy: replica, generation: 6, since, untrusted: undefined })).toEqual({
       rung: "bitmaps",
       reason: "replica of generation 3, blocks written in generations 4 to 6",
     });
-    expect(chooseRung({ copy: replica, generation: 4, since, untrusted: undefined }).reason).toBe(
+    expect(chooseSyncMethod({ copy: replica, generation: 4, since, untrusted: undefined }).reason).toBe(
       "replica of generation 3, blocks written in generation 4",
     );
   });
 
   it("the source compares hashes if the generation log does not reach back to the replica", () => {
-    expect(chooseRung({ copy: replica, generation: 6, since: undefined, untrusted: undefined })).toEqual({
+    expect(
+      chooseSyncMethod({ copy: replica, generation: 6, since: undefined, untrusted: undefined }),
+    ).toEqual({
       rung: "hashes",
       reason: "replica of generation 3, but the generation log does not reach back to it",
     });
   });
 
   it("the source compares hashes if tracking was interrupted, even with a generation log", () => {
-    expect(chooseRung({ copy: replica, generation: 6, since, untrusted: "the host crashed" })).toEqual({
+    expect(chooseSyncMethod({ copy: replica, generation: 6, since, untrusted: "the host crashed" })).toEqual({
       rung: "hashes",
       reason: "replica of generation 3, but generation 6 was not tracked: the host crashed",
     });
@@ -33,7 +35,7 @@ describe("ladder: how the source finds the blocks to send", () => {
 
   it("the source compares hashes if every block counts as written, unless the vbd is smaller than one hash region", () => {
     const choose = (blocks: number) => {
-      return chooseRung({
+      return chooseSyncMethod({
         copy: replica,
         generation: 6,
         since: BlockBitmap.full(blocks),
@@ -50,7 +52,7 @@ describe("ladder: how the source finds the blocks to send", () => {
   it.each([6, 7])(
     "a replica of generation %i is compared by hashes while generation 6 is still being written",
     (generation) => {
-      const choice = chooseRung({
+      const choice = chooseSyncMethod({
         copy: { kind: "replica", generation },
         generation: 6,
         since,
@@ -65,7 +67,7 @@ describe("ladder: how the source finds the blocks to send", () => {
 
   it("the source compares hashes with a copy that may have changed, and the reason says how", () => {
     const copy = { kind: "unknown", reason: "written by someone else" } as const;
-    expect(chooseRung({ copy, generation: 6, since: undefined, untrusted: undefined })).toEqual({
+    expect(chooseSyncMethod({ copy, generation: 6, since: undefined, untrusted: undefined })).toEqual({
       rung: "hashes",
       reason: "the destination's copy may have changed: written by someone else",
     });
@@ -73,7 +75,9 @@ describe("ladder: how the source finds the blocks to send", () => {
 
   it("without a copy at the destination, the source sends the allocated blocks, whether or not it tracked writes", () => {
     for (const untrusted of [undefined, "the host crashed"]) {
-      expect(chooseRung({ copy: { kind: "none" }, generation: 6, since: undefined, untrusted })).toEqual({
+      expect(
+        chooseSyncMethod({ copy: { kind: "none" }, generation: 6, since: undefined, untrusted }),
+      ).toEqual({
         rung: "allocated",
         reason: "no copy at the destination",
       });

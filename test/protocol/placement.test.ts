@@ -10,7 +10,7 @@ import {
   joinPlacement,
   PLACEMENT_SIZE_MAX,
   type Placement,
-  placementOctets,
+  placementBytes,
 } from "../../protocol/placement.ts";
 import {
   decodePlacementMessage,
@@ -58,7 +58,7 @@ function placement(by: TestHost, changes: Partial<Placement> = {}): Placement {
 /** Returns a record signed by `by`, even if the record is about another host. */
 function signed(by: TestHost, changes: Partial<Placement> = {}): Uint8Array {
   const said = placement(by, changes);
-  const octets = placementOctets(said);
+  const octets = placementBytes(said);
   return joinPlacement(said, { octets, signature: hostSigner(by.key)(octets) }).octets;
 }
 
@@ -84,7 +84,7 @@ const hostsOf = (all: PlacementTable, domain = "d1") => all.claims(domain).map((
 describe("placement record", () => {
   it("a placement record decodes to what was encoded", () => {
     const said = placement(alpha, { disputes: { host: beta.id, generation: 9 } });
-    const octets = placementOctets(said);
+    const octets = placementBytes(said);
     const whole = joinPlacement(said, { octets, signature: hostSigner(alpha.key)(octets) });
     expect(decodePlacement(whole.octets).placement).toEqual(said);
   });
@@ -179,7 +179,7 @@ describe("conflicting claims to a domain", () => {
 describe("refused placement records", () => {
   it("a record signed by another host than the one it is about is refused, and its sender is named", () => {
     const said = { ...placement(alpha), hostName: "forged" };
-    const octets = placementOctets(said);
+    const octets = placementBytes(said);
     const forged = joinPlacement(said, { octets, signature: hostSigner(beta.key)(octets) }).octets;
     expect(refusal(table(), forged)).toMatchObject({ by: gamma.id, kind: "forged" });
   });

@@ -30,11 +30,11 @@ function sumOf(parts: readonly Uint8Array[]): number {
 }
 
 /** Divides the octets at random places, so that some parts are empty or shorter than a word. */
-function divided(octets: Uint8Array): Uint8Array[] {
-  const cuts = Array.from({ length: below(12) }, () => below(octets.length + 1));
-  const close = cuts.flatMap((cut) => [cut, Math.min(octets.length, cut + below(4))]);
-  const places = [0, ...close.sort((one, other) => one - other), octets.length];
-  return places.slice(1).map((end, index) => octets.subarray(places[index], end));
+function divided(bytes: Uint8Array): Uint8Array[] {
+  const cuts = Array.from({ length: below(12) }, () => below(bytes.length + 1));
+  const close = cuts.flatMap((cut) => [cut, Math.min(bytes.length, cut + below(4))]);
+  const places = [0, ...close.sort((one, other) => one - other), bytes.length];
+  return places.slice(1).map((end, index) => bytes.subarray(places[index], end));
 }
 
 function framesOf(message: Message, isSparse: boolean): Buffer[] {

@@ -17,7 +17,7 @@ scattered.addRange(2 * CHUNK_BLOCKS, CHUNK_BLOCKS);
 const written = [BlockBitmap.of(FIRST, [0, 1, 2, 4096, FIRST - 1]), new BlockBitmap(SECOND)];
 const missing = [scattered, BlockBitmap.full(SECOND)];
 
-function octets(length: number): Uint8Array {
+function bytes(length: number): Uint8Array {
   return Uint8Array.from({ length }, (_, index) => (index * 7) & 255);
 }
 
@@ -67,7 +67,7 @@ export const EXAMPLES = {
         { start: 5, count: 1 },
       ],
       zeroes: [{ start: 2, count: 2 }],
-      data: octets(4096 + 100),
+      data: bytes(4096 + 100),
     },
     {
       type: "blocks",
@@ -76,7 +76,7 @@ export const EXAMPLES = {
       vbd: 0,
       runs: [],
       zeroes: [{ start: 0, count: 256 }],
-      data: octets(0),
+      data: bytes(0),
     },
     {
       type: "blocks",
@@ -88,14 +88,14 @@ export const EXAMPLES = {
         { start: FIRST - 100, count: 100 },
       ],
       zeroes: [],
-      data: octets(200 * 4096),
+      data: bytes(200 * 4096),
     },
   ],
   "memory-begin": [{ type: "memory-begin", attempt: 1 }],
   "memory-open": [{ type: "memory-open", migration: "m", attempt: 2, offset: 2 ** 33 }],
   memory: [
-    { type: "memory", offset: 0, data: octets(1000) },
-    { type: "memory", offset: Number.MAX_SAFE_INTEGER, data: octets(0) },
+    { type: "memory", offset: 0, data: bytes(1000) },
+    { type: "memory", offset: Number.MAX_SAFE_INTEGER, data: bytes(0) },
   ],
   log: [
     { type: "log", entries: [], replicas: [] },
@@ -124,7 +124,7 @@ export const EXAMPLES = {
       vbd: 1,
       runs: [{ start: 1, count: 2 }],
       zeroes: [{ start: 4, count: 1 }],
-      digests: octets(2 * DIGEST_SIZE_BYTES),
+      digests: bytes(2 * DIGEST_SIZE_BYTES),
     },
   ],
   "drop-points": [{ type: "drop-points" }],
@@ -154,13 +154,13 @@ export const EXAMPLES = {
       type: "memory-short",
       offset: 2 ** 33,
       places: [12, 4108, 9000],
-      digests: octets(3 * DIGEST_SIZE_BYTES),
-      data: octets(1000),
+      digests: bytes(3 * DIGEST_SIZE_BYTES),
+      data: bytes(1000),
     },
-    { type: "memory-short", offset: 0, places: [0], digests: octets(DIGEST_SIZE_BYTES), data: octets(0) },
+    { type: "memory-short", offset: 0, places: [0], digests: bytes(DIGEST_SIZE_BYTES), data: bytes(0) },
   ],
-  packed: [{ type: "packed", sizeBytes: 70_000, data: octets(300) }],
-  "packed-next": [{ type: "packed-next", isFirst: true, sizeBytes: 70_000, data: octets(300) }],
+  packed: [{ type: "packed", sizeBytes: 70_000, data: bytes(300) }],
+  "packed-next": [{ type: "packed-next", isFirst: true, sizeBytes: 70_000, data: bytes(300) }],
   accept: [
     {
       type: "accept",
@@ -186,8 +186,8 @@ export const EXAMPLES = {
   ],
   refuse: [{ type: "refuse", code: "DISK_FULL", reason: "20 GiB needed" }],
   hashes: [
-    { type: "hashes", vbd: 0, level: "region", start: 90, digests: octets(6 * DIGEST_SIZE_BYTES) },
-    { type: "hashes", vbd: 1, level: "block", start: 0, digests: octets(SECOND * DIGEST_SIZE_BYTES) },
+    { type: "hashes", vbd: 0, level: "region", start: 90, digests: bytes(6 * DIGEST_SIZE_BYTES) },
+    { type: "hashes", vbd: 1, level: "block", start: 0, digests: bytes(SECOND * DIGEST_SIZE_BYTES) },
   ],
   stored: [{ type: "stored", ticket: 127 }],
   lacking: [
@@ -202,7 +202,7 @@ export const EXAMPLES = {
   ],
   "memory-ready": [{ type: "memory-ready", attempt: 1 }],
   "memory-taken": [{ type: "memory-taken", offset: 2 ** 35 + 1 }],
-  "known-pages": [{ type: "known-pages", digests: octets(2 * DIGEST_SIZE_BYTES) }],
+  "known-pages": [{ type: "known-pages", digests: bytes(2 * DIGEST_SIZE_BYTES) }],
   "lacking-pages": [{ type: "lacking-pages", attempt: 2, offset: 2 ** 34 }],
   prepared: [{ type: "prepared" }],
   resumed: [{ type: "resumed", missing }],

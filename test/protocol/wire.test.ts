@@ -30,7 +30,7 @@ function decoderOf(type: Message["type"], sizesBytes: readonly number[] = SIZES_
 
 /** Builds a frame with a correct checksum around any octets. */
 function frame(type: number, flags: number, body: ArrayLike<number>): Uint8Array {
-  const octets = Uint8Array.from([
+  const bytes = Uint8Array.from([
     type >>> 8,
     type & 255,
     flags >>> 8,
@@ -41,13 +41,13 @@ function frame(type: number, flags: number, body: ArrayLike<number>): Uint8Array
     0,
     ...Array.from(body),
   ]);
-  return sealed(octets);
+  return sealed(bytes);
 }
 
-function sealed(octets: Uint8Array): Uint8Array {
-  const checksum = crc32(octets.subarray(FRAME_HEADER_SIZE), crc32(octets.subarray(0, 4)));
-  new DataView(octets.buffer).setUint32(4, checksum);
-  return octets;
+function sealed(bytes: Uint8Array): Uint8Array {
+  const checksum = crc32(bytes.subarray(FRAME_HEADER_SIZE), crc32(bytes.subarray(0, 4)));
+  new DataView(bytes.buffer).setUint32(4, checksum);
+  return bytes;
 }
 
 function codeOf(act: () => unknown): ProtocolError["code"] {
@@ -67,7 +67,7 @@ const examples = Object.entries(EXAMPLES).flatMap(([type, messages]) =>
 describe("messages of the migration protocol", () => {
   it.each(examples)("a message decodes to what was encoded: %s", (_name, message) => {
     const decoder = decoderOf(message.type);
-    const arrived = framesOf(message).map((octets) => decoder.decode(octets));
+    const arrived = framesOf(message).map((bytes) => decoder.decode(bytes));
     expect(arrived).toHaveLength(1);
     expectSame(arrived[0], message);
   });
@@ -89,9 +89,9 @@ describe("messages of the migration protocol", () => {
   });
 
   it.each(examples)("a message with one octet more or less is refused: %s", (_name, message) => {
-    const [octets] = framesOf(message);
-    const body = octets!.subarray(FRAME_HEADER_SIZE);
-    const type = new DataView(octets!.buffer).getUint16(0);
+    const [bytes] = framesOf(message);
+    const body = bytes!.subarray(FRAME_HEADER_SIZE);
+    const type = new DataView(bytes!.buffer).getUint16(0);
     // These messages have no fixed length, so one octet more or less is no error.
     if (["memory", "memory-short", "packed", "packed-next"].includes(message.type)) return;
     expect(() => decoderOf(message.type).decode(frame(type, 0, [...body, 0]))).toThrow(ProtocolError);
@@ -185,17 +185,17 @@ describe("frame of the migration protocol", () => {
     const [blocks] = EXAMPLES.blocks;
     const parts = codec.encode(blocks)[0]!;
     expect(parts.at(-1)!.buffer).toBe(blocks.data.buffer);
-    const octets = joined(parts);
-    const arrived = decoderOf("blocks").decode(octets);
-    expect(arrived?.type === "blocks" && arrived.data.buffer === octets.buffer).toBe(true);
+    const bytes = joined(parts);
+    const arrived = decoderOf("blocks").decode(bytes);
+    expect(arrived?.type === "blocks" && arrived.data.buffer === bytes.buffer).toBe(true);
   });
 
   it.each([0, 2, 4, FRAME_HEADER_SIZE, FRAME_HEADER_SIZE + 2])(
     "a frame is refused if octet %i was damaged",
-    (octet) => {
-      const [octets] = framesOf({ type: "handover", migration: "m1", generation: 7 });
-      octets![octet]! ^= 0x10;
-      expect(codeOf(() => decoderOf("handover").decode(octets!))).toBe("PROTOCOL_BAD_CHECKSUM");
+    (byte) => {
+      const [bytes] = framesOf({ type: "handover", migration: "m1", generation: 7 });
+      bytes![byte]! ^= 0x10;
+      expect(codeOf(() => decoderOf("handover").decode(bytes!))).toBe("PROTOCOL_BAD_CHECKSUM");
     },
   );
 
@@ -235,7 +235,7 @@ describe("message that is larger than a frame", () => {
       FRAME_HEADER_SIZE + FRAME_BODY_SIZE_MAX,
     ]);
     const decoder = decoderOf("resumed", sizesBytes);
-    const arrived = frames.map((octets) => decoder.decode(octets));
+    const arrived = frames.map((bytes) => decoder.decode(bytes));
     expect(arrived[0]).toBeUndefined();
     const last = arrived.at(-1);
     expect(last?.type === "resumed" && last.missing[0]!.equals(missing)).toBe(true);
@@ -291,8 +291,8 @@ describe("sizes of the vbds of a session", () => {
   it.each(["ladder", "ask-hashes", "blocks", "offer", "log", "prepare"] as const)(
     "the message `%s` is refused before the sizes of the vbds are known",
     (type) => {
-      const [octets] = framesOf(EXAMPLES[type].at(-1)!);
-      expect(codeOf(() => codec.decodeSource().decode(octets!))).toBe("PROTOCOL_UNEXPECTED_MESSAGE");
+      const [bytes] = framesOf(EXAMPLES[type].at(-1)!);
+      expect(codeOf(() => codec.decodeSource().decode(bytes!))).toBe("PROTOCOL_UNEXPECTED_MESSAGE");
     },
   );
 
@@ -392,7 +392,7 @@ describe("messages that a receiver refuses", () => {
     for (const decoder of decoders) decoder.setVbds([2 ** 30]);
     const [source, destination] = decoders;
     const run200 = [0xc7, 0x01];
-    const blocks = (octets: number[]) => frame(0x0004, 0, [1, 1, 0, /* no data */ 0, ...octets]);
+    const blocks = (bytes: number[]) => frame(0x0004, 0, [1, 1, 0, /* no data */ 0, ...bytes]);
     expect(source.decode(blocks([1, 0, ...run200]))).toMatchObject({ zeroes: [{ start: 0, count: 200 }] });
     expect(codeOf(() => source.decode(blocks([2, 0, ...run200, 0, ...run200])))).toBe("PROTOCOL_BAD_FIELD");
     const skip200 = [0xc8, 0x01];
@@ -408,8 +408,8 @@ describe("messages that a receiver refuses", () => {
     const [begin] = EXAMPLES.begin;
     const vbd = { name: "a", sizeBytes: 4096 };
     for (const vbds of [[vbd, vbd], [{ name: "a", sizeBytes: 2 ** 44 + 1 }]]) {
-      const octets = framesOf({ ...begin, domain: { ...begin.domain, vbds } })[0]!;
-      expect(codeOf(() => codec.decodeSource().decode(octets))).toBe("PROTOCOL_BAD_FIELD");
+      const bytes = framesOf({ ...begin, domain: { ...begin.domain, vbds } })[0]!;
+      expect(codeOf(() => codec.decodeSource().decode(bytes))).toBe("PROTOCOL_BAD_FIELD");
     }
     const many = Array.from({ length: 65 }, (_, index) => ({ ...vbd, name: `${index}` }));
     expect(() => framesOf({ ...begin, domain: { ...begin.domain, vbds: many } })).toThrow(AssertionFailure);
@@ -418,8 +418,8 @@ describe("messages that a receiver refuses", () => {
 
 describe("messages that a sender encodes", () => {
   it("a sender cuts a long reason at the limit, between two characters", () => {
-    const [octets] = framesOf({ type: "refuse", code: "DISK_FULL", reason: `a${"é".repeat(TEXT_SIZE_MAX)}` });
-    const arrived = codec.decodeDestination().decode(octets!);
+    const [bytes] = framesOf({ type: "refuse", code: "DISK_FULL", reason: `a${"é".repeat(TEXT_SIZE_MAX)}` });
+    const arrived = codec.decodeDestination().decode(bytes!);
     expect(arrived).toMatchObject({ reason: `a${"é".repeat(TEXT_SIZE_MAX / 2 - 1)}` });
   });
 

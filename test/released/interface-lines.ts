@@ -18,7 +18,7 @@ type OpenApi = { paths: Record<string, Record<string, Schema>>; components: { sc
 
 /** Returns the interface of the sources in `root`. `openApi` is the description that their HTTP server publishes. */
 export async function interfaceLines(root: string, openApi: unknown): Promise<string[]> {
-  const [{ API_METHODS, questionOf }, { NodeConfigSchema }, { NODE_ERRORS }, { buildProgram }, zod] =
+  const [{ API_METHODS, methodOf }, { NodeConfigSchema }, { NODE_ERRORS }, { buildProgram }, zod] =
     await Promise.all([
       load<typeof import("../../node/contract/methods.ts")>(root, "node/contract/methods.ts"),
       load<typeof import("../../node/config/config.ts")>(root, "node/config/config.ts"),
@@ -34,7 +34,7 @@ export async function interfaceLines(root: string, openApi: unknown): Promise<st
   const schemasOf = (part: "params" | "result" | "event"): Record<string, z.ZodType> =>
     Object.fromEntries(
       API_METHODS.flatMap((method) => {
-        const schema = questionOf(method)[part];
+        const schema = methodOf(method)[part];
         return schema === undefined ? [] : [[method, schema]];
       }),
     );

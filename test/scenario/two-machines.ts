@@ -200,7 +200,7 @@ export class TwoMachines {
         return silent(() => {
           const ours = digestsOf(a.disk, effect);
           const differing = Array.from({ length: effect.count }, (_, at) => at).filter((at) =>
-            ours.some((octet, place) => place >> 4 === at && octet !== effect.digests[place]),
+            ours.some((byte, place) => place >> 4 === at && byte !== effect.digests[place]),
           );
           answer({ ...effect, type: "compared", differing: differing.map((at) => effect.start + at) });
         });

@@ -5,7 +5,7 @@
  */
 import type { Process } from "./process.ts";
 
-export type MachineParts<State, Event, Effect> = {
+export type MachineDeps<State, Event, Effect> = {
   process: Process;
   step: (state: State, event: Event) => readonly [State, readonly Effect[]];
   perform: (effect: Effect) => void | Promise<void>;
@@ -17,14 +17,14 @@ export type MachineParts<State, Event, Effect> = {
 };
 
 export class MachineDriver<State, Event, Effect> {
-  readonly #parts: MachineParts<State, Event, Effect>;
+  readonly #deps: MachineDeps<State, Event, Effect>;
   readonly #queue: { event: Event; taken?: (() => void) | undefined }[] = [];
   #running = false;
   state: State;
 
-  constructor(initial: State, parts: MachineParts<State, Event, Effect>) {
+  constructor(initial: State, deps: MachineDeps<State, Event, Effect>) {
     this.state = initial;
-    this.#parts = parts;
+    this.#deps = deps;
   }
 
   /**
@@ -44,7 +44,7 @@ export class MachineDriver<State, Event, Effect> {
   }
 
   async #run(): Promise<void> {
-    const { process } = this.#parts;
+    const { process } = this.#deps;
     this.#running = true;
     // Start in a later turn, so that an effect that answers at once does not overtake the following effects.
     await null;
@@ -54,11 +54,11 @@ export class MachineDriver<State, Event, Effect> {
       taken?.();
       let effects: readonly Effect[];
       try {
-        [this.state, effects] = this.#parts.step(before, event);
+        [this.state, effects] = this.#deps.step(before, event);
       } catch (error) {
-        return this.#parts.broken(error);
+        return this.#deps.broken(error);
       }
-      this.#parts.changed(before, event, this.state);
+      this.#deps.changed(before, event, this.state);
       await this.#perform(effects);
     }
     this.#running = false;
@@ -66,12 +66,12 @@ export class MachineDriver<State, Event, Effect> {
 
   async #perform(effects: readonly Effect[]): Promise<void> {
     for (const effect of effects) {
-      if (!this.#parts.process.point("effect")) return;
+      if (!this.#deps.process.point("effect")) return;
       try {
-        const done = this.#parts.perform(effect);
+        const done = this.#deps.perform(effect);
         if (done !== undefined) await done;
       } catch (error) {
-        const answer = this.#parts.failed(error, this.state);
+        const answer = this.#deps.failed(error, this.state);
         if (answer !== undefined) this.#queue.unshift({ event: answer });
         return;
       }

@@ -22,10 +22,10 @@ export class Process {
   #alive = true;
   readonly #open = new Set<() => void>();
 
-  constructor(parts: { clock: Clock; prng: Prng; risk: DeathRisk }) {
-    this.clock = parts.clock;
-    this.prng = parts.prng;
-    this.#risk = parts.risk;
+  constructor(deps: { clock: Clock; prng: Prng; risk: DeathRisk }) {
+    this.clock = deps.clock;
+    this.prng = deps.prng;
+    this.#risk = deps.risk;
   }
 
   get alive(): boolean {

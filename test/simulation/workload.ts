@@ -37,7 +37,7 @@ export type WorkloadParts = {
 };
 
 export class Workload {
-  readonly #parts: WorkloadParts;
+  readonly #deps: WorkloadParts;
   readonly #outstanding = new Map<number, Request>();
   #requests = 0;
   #nextToken = 1_000_000;
@@ -49,8 +49,8 @@ export class Workload {
   #life = 0;
   #isResting = false;
 
-  constructor(parts: WorkloadParts) {
-    this.#parts = parts;
+  constructor(deps: WorkloadParts) {
+    this.#deps = deps;
   }
 
   get isQuiet(): boolean {
@@ -83,7 +83,7 @@ export class Workload {
   }
 
   #step(life: number): void {
-    const { clock, prng, options } = this.#parts;
+    const { clock, prng, options } = this.#deps;
     clock.after(prng.between(1, options.guest.stepMs), () => {
       const host = this.#host;
       if (life !== this.#life || host?.hypervisor.domain?.state !== "running") return;
@@ -95,7 +95,7 @@ export class Workload {
   }
 
   #issue(): void {
-    const { prng, options, model } = this.#parts;
+    const { prng, options, model } = this.#deps;
     const extent = this.#extent();
     const id = ++this.#requests;
     let request: Request;
@@ -111,12 +111,12 @@ export class Workload {
       request = { id, kind, since: 0, extent, write, token };
     }
     this.#outstanding.set(id, request);
-    this.#parts.log("guest", () => `${describe(request)} ...`);
+    this.#deps.log("guest", () => `${describe(request)} ...`);
     this.#submit(request);
   }
 
   #extent(): Extent {
-    const { prng, options, model } = this.#parts;
+    const { prng, options, model } = this.#deps;
     const vbd = prng.between(0, options.sizes.length - 1);
     const sectors = model.sectorCount(vbd);
     const limit = prng.chance(options.guest.hotPercent) ? Math.min(sectors, 3 * SECTORS_PER_BLOCK) : sectors;
@@ -139,14 +139,14 @@ export class Workload {
   #submit(request: Request): void {
     const daemon = this.#host?.daemon;
     if (daemon?.vbds === undefined || !daemon.process.alive) return;
-    const { prng } = this.#parts;
+    const { prng } = this.#deps;
     const { process } = daemon;
     const target = new Uint8Array(request.kind === "read" ? request.extent.count * SECTOR_BYTES : 0);
     const answer = (): void => {
       process.after(prng.between(0, 2), () => this.#answered(request, target));
     };
     const fail = (error: unknown): void => {
-      if (process.alive) this.#parts.wrong(`the guest's ${request.kind} failed: ${String(error)}`);
+      if (process.alive) this.#deps.wrong(`the guest's ${request.kind} failed: ${String(error)}`);
     };
     try {
       const done = perform(request, daemon.vbds.store(request.extent.vbd), target);
@@ -159,7 +159,7 @@ export class Workload {
 
   #answered(request: Request, target: Uint8Array): void {
     if (!this.#outstanding.delete(request.id)) return;
-    const { model, wrong, log } = this.#parts;
+    const { model, wrong, log } = this.#deps;
     log("guest", () => `${describe(request)} is done`);
     switch (request.kind) {
       case "read": {

@@ -65,8 +65,8 @@ const CHANGED_BLOCKS = 2_000;
 export async function runMigrate(argv: readonly string[]): Promise<boolean> {
   const options = parse(argv);
   const status = new StatusLine(process.stderr);
-  const parts = await guestParts((what) => status.update(what));
-  const cluster = await startQemuCluster(["A", "B"], parts, { acceleration: "tcg" });
+  const deps = await guestParts((what) => status.update(what));
+  const cluster = await startQemuCluster(["A", "B"], deps, { acceleration: "tcg" });
   const netPath = join(cluster.folder, "net");
   const beats = await BeatListener.listen(netPath);
   const bench = new Bench({ cluster, options, netPath, status });
@@ -74,7 +74,7 @@ export async function runMigrate(argv: readonly string[]): Promise<boolean> {
     const image = await bench.makeImage();
     const rows = [
       ...(await bench.ours(image)),
-      ...(await bench.qemusOwn(image, parts.packages.executable)),
+      ...(await bench.qemusOwn(image, deps.packages.executable)),
       ...(await bench.rsync(image)),
     ];
     status.end();

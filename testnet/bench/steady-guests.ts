@@ -37,7 +37,7 @@ export type Figures = FioFigures & { cpuSeconds: number; othersCores: number };
 export type GuestsOptions = { seconds: number; size: number; depth: number };
 
 type Bitmap = { node: string; name: string };
-type Parts = { cluster: Cluster; executable: string; options: GuestsOptions };
+type Deps = { cluster: Cluster; executable: string; options: GuestsOptions };
 
 const DOMAIN = "linux";
 const ROOT_BYTES = 64 << 20;
@@ -65,7 +65,7 @@ export class SteadyGuests {
   #plain: { guest: PlainGuest; console: GuestConsole; qmp: QmpClient } | undefined;
   #managed: { id: string; console: GuestConsole; qmp: QmpClient } | undefined;
 
-  constructor({ cluster, executable, options }: Parts) {
+  constructor({ cluster, executable, options }: Deps) {
     this.#cluster = cluster;
     this.#executable = executable;
     this.#options = options;

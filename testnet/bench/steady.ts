@@ -71,8 +71,8 @@ export async function runSteady(argv: readonly string[]): Promise<boolean> {
   const say = (what: string): void => status.update(what);
   const { packages, image } = await guestParts(say);
   say("adding fio to the guest's initramfs");
-  const parts = { packages, image: await withFio(image) };
-  const cluster = await startQemuCluster(["A", "B"], parts, { acceleration: "tcg", extraArguments: true });
+  const deps = { packages, image: await withFio(image) };
+  const cluster = await startQemuCluster(["A", "B"], deps, { acceleration: "tcg", extraArguments: true });
   const guests = new SteadyGuests({ cluster, executable: packages.executable, options });
   try {
     await guests.boot(say);

@@ -19,7 +19,7 @@ export type Watched = {
   problem: string | undefined;
 };
 
-const LOOK_EVERY_MS = 10;
+const POLL_EVERY_MS = 10;
 
 type Look = { isRunning: boolean; operations: number };
 
@@ -42,8 +42,8 @@ export class GuestWatch {
     this.#watching = this.#watch();
   }
 
-  static start(parts: WatchParts): GuestWatch {
-    return new GuestWatch(parts);
+  static start(deps: WatchParts): GuestWatch {
+    return new GuestWatch(deps);
   }
 
   async stop(): Promise<Watched> {
@@ -64,7 +64,7 @@ export class GuestWatch {
         this.#problem = "the guest ran at the source after it had run at the destination";
       }
       this.#count(Math.max(source?.operations ?? 0, destination?.operations ?? 0));
-      await pause(LOOK_EVERY_MS);
+      await pause(POLL_EVERY_MS);
     }
   }
 

@@ -9,7 +9,7 @@ import type { ClusterHost } from "../cluster.ts";
 import { pause, until } from "../waiting.ts";
 import { type LibvirtStage, WITNESS } from "./stage.ts";
 
-const LOOK_EVERY_MS = 500;
+const POLL_EVERY_MS = 500;
 
 export type Say = (line: string) => void;
 
@@ -106,7 +106,7 @@ export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
   const firmware = await stage.firmware();
   await stage.sojourn(lost, "protect", domain, "--on", heir.name, "--restart", "--witness", WITNESS);
   await until("a host would take over", async () => {
-    await pause(LOOK_EVERY_MS);
+    await pause(POLL_EVERY_MS);
     return (await lost.call("show", { domain })).restart?.state === "ready" || undefined;
   });
   await lost.kill9();
@@ -114,7 +114,7 @@ export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
   const seconds = (): number => Math.round((performance.now() - lostAtMs) / 1000);
   const becomes = (host: ClusterHost, state: string): Promise<true> =>
     until(`${domain} is ${state} on ${host.name}`, async () => {
-      await pause(LOOK_EVERY_MS);
+      await pause(POLL_EVERY_MS);
       return (await stage.virsh(host, "domstate").catch(() => "")) === state || undefined;
     });
   await becomes(lost, "shut off");

@@ -18,7 +18,7 @@ export const NAMES = ["A", "B"] as const;
 /** A host without libvirt, which only votes. */
 export const WITNESS = "witness";
 /** Each look starts programs, which take the processors from the guest. */
-const LOOK_EVERY_MS = 500;
+const POLL_EVERY_MS = 500;
 
 export class LibvirtStage {
   readonly libvirt: LibvirtHosts;
@@ -116,7 +116,7 @@ export class LibvirtStage {
         this.at = this.cluster.host(owner.name);
         return owner.libvirt;
       }
-      await pause(LOOK_EVERY_MS);
+      await pause(POLL_EVERY_MS);
       return undefined;
     };
     return until("settled", look).catch((cause) => {
@@ -159,7 +159,7 @@ export class LibvirtStage {
     await until("the guest is off", async () =>
       (await this.virsh(this.at, "domstate")) === "shut off"
         ? true
-        : pause(LOOK_EVERY_MS).then(() => undefined),
+        : pause(POLL_EVERY_MS).then(() => undefined),
     );
     const xml = await this.virsh(this.at, "dumpxml");
     const [root, second] = readDomain(xml).disks;

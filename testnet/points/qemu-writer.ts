@@ -22,9 +22,9 @@ export async function qemuWriter(
   names: readonly string[],
   { withAgent, say }: { withAgent: boolean; say(what: string): void },
 ): Promise<Writer<ClusterHost>> {
-  const parts = await guestParts(say);
-  const image = { ...parts.image, initrd: await initrdOf(parts, withAgent) };
-  const qemu = { executable: parts.packages.executable, acceleration: "tcg" };
+  const deps = await guestParts(say);
+  const image = { ...deps.image, initrd: await initrdOf(deps, withAgent) };
+  const qemu = { executable: deps.packages.executable, acceleration: "tcg" };
   const cluster = await Cluster.start({ names, links: "data", config: { qemu } });
   for (const { dataDir } of cluster.hosts) await linkKernel(join(dataDir, "kernels"), image);
   return {

@@ -34,7 +34,7 @@ type Travels = {
  */
 async function travel(
   options: QemuRunOptions,
-  parts: {
+  deps: {
     cluster: Cluster;
     status: StatusLine;
     beats: BeatListener;
@@ -42,22 +42,22 @@ async function travel(
     plain: PlainParts;
   },
 ): Promise<Travels> {
-  const journey = new GuestJourney(parts.cluster, { ...parts, options });
+  const journey = new GuestJourney(deps.cluster, { ...deps, options });
   const hops = qemuHopsOf(options);
-  const growth = new GrowthWatch(parts.cluster.hosts);
+  const growth = new GrowthWatch(deps.cluster.hosts);
   const ring = options.route.length - 1;
   let plain: PlainGuest | undefined;
   let shared: SharedGuest | undefined;
   const baseline = { plain: [] as MemoryHop[], encrypted: [] as MemoryHop[], shared: [] as PauseReport[] };
   try {
     if (options.baseline) {
-      parts.status.update("the guest without us boots");
-      plain = await bootPlain(options, parts.plain);
+      deps.status.update("the guest without us boots");
+      plain = await bootPlain(options, deps.plain);
       plain.rest();
-      shared = await SharedGuest.boot(parts.cluster, { options, beatPath: parts.plain.beatPath });
+      shared = await SharedGuest.boot(deps.cluster, { options, beatPath: deps.plain.beatPath });
       shared.rest();
     }
-    await journey.begin(parts.beatPath);
+    await journey.begin(deps.beatPath);
     for (const hop of hops) {
       const result = await journey.hop(hop);
       if (options.json) process.stdout.write(`${JSON.stringify(result)}\n`);
@@ -66,11 +66,11 @@ async function travel(
       // Only one guest runs at a time, so that none takes the processors from another.
       journey.rest();
       const turn = `${baseline.plain.length + 1} of ${hops.length}`;
-      parts.status.update(`a guest leaves its disks where they are, ${turn}`);
+      deps.status.update(`a guest leaves its disks where they are, ${turn}`);
       shared.wake();
       baseline.shared.push(await shared.hop(hop));
       shared.rest();
-      parts.status.update(`QEMU alone migrates a guest's memory, ${turn}`);
+      deps.status.update(`QEMU alone migrates a guest's memory, ${turn}`);
       plain.wake();
       await plain.awaitStatus();
       baseline.plain.push(await plain.migrateMemory());
@@ -113,10 +113,10 @@ async function main(): Promise<boolean> {
   const startedAtMs = performance.now();
   const isSilent = options.json === true && !process.stderr.isTTY;
   const status = new StatusLine(isSilent ? { write: () => true } : process.stderr);
-  const parts = await guestParts((what) => status.update(what));
-  const { packages } = parts;
+  const deps = await guestParts((what) => status.update(what));
+  const { packages } = deps;
   status.update("starting the daemons");
-  const cluster = await startQemuCluster(hostsOf(options), parts, {
+  const cluster = await startQemuCluster(hostsOf(options), deps, {
     acceleration: options.accel,
     extraArguments: options.baseline === true,
   });

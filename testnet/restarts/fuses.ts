@@ -1,7 +1,7 @@
 /** Finds and ends the fuse of a host that a test has started. */
 
 import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { startTimeOf } from "../../node/hypervisors/domain-folder.ts";
 import { until } from "../waiting.ts";
 
@@ -35,5 +35,5 @@ export async function removeFuse(folder: string): Promise<void> {
 
 /** Removes what the ended fuse of a host has left outside the host's data folder. */
 export function removeDeadlines(dataDir: string): void {
-  if (existsSync(dataDir)) rmSync(fuseFolder(dataDir), { recursive: true, force: true });
+  if (existsSync(dataDir)) rmSync(fencingFolder(dataDir), { recursive: true, force: true });
 }

@@ -7,7 +7,7 @@ import { execFileSync, spawnSync } from "node:child_process";
 import { cpSync, mkdirSync, mkdtempSync, readdirSync, rmSync, statfsSync, symlinkSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import type { Cut } from "../cluster/namespaces.ts";
 import { Namespaces } from "../cluster/namespaces.ts";
 import { Cluster, type ClusterHost, type ClusterOptions, type Place } from "../cluster.ts";
@@ -144,7 +144,7 @@ export class Site {
 
   /** Empty if the host has no such process now. */
   pidsOf(host: ClusterHost, part: Part): number[] {
-    if (part === "fuse") return fusesOf(fuseFolder(host.dataDir));
+    if (part === "fuse") return fusesOf(fencingFolder(host.dataDir));
     if (part === "guest") return processesOf(host.runDir);
     return part === "control" ? host.pids().slice(0, 1) : host.pids().slice(1);
   }
@@ -155,7 +155,7 @@ export class Site {
     const guests = this.pidsOf(host, "guest");
     for (const pid of guests) killQuietly(pid);
     await host.kill9();
-    await removeFuse(fuseFolder(host.dataDir));
+    await removeFuse(fencingFolder(host.dataDir));
     for (const pid of this.pidsOf(host, "guest")) killQuietly(pid);
   }
 

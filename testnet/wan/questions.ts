@@ -10,7 +10,7 @@ import type { CheckedClient } from "../checked-client.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { until } from "../waiting.ts";
 
-/** A host answers at most this many questions of another one for a long time (`QUESTIONS` in `far-reading.ts`). */
+/** A host answers at most this many questions of another one for a long time (`METHODS` in `far-reading.ts`). */
 const ASK_EVERY_MS = 200;
 
 type Resident = { readonly name: string; readonly memoryBytes: number; readonly config: string };

@@ -26,11 +26,11 @@ const BUSY_PAUSE_MS = 40;
 export type GuestParts = { site: Site; model: Model; dice: Dice; domain: string };
 
 export class Guest {
-  readonly #parts: GuestParts;
+  readonly #deps: GuestParts;
   #stamp = 0;
 
-  constructor(parts: GuestParts) {
-    this.#parts = parts;
+  constructor(deps: GuestParts) {
+    this.#deps = deps;
   }
 
   /** Writes once to each disk. */
@@ -50,7 +50,7 @@ export class Guest {
 
   /** Does nothing while the VM is off, or its host's disk is full: its writes would wait there. */
   async #connected(use: (round: () => Promise<void>) => Promise<void>): Promise<void> {
-    const { site, model, domain } = this.#parts;
+    const { site, model, domain } = this.#deps;
     const { owner } = model.vm;
     if (!model.isRunning || model.full.has(owner)) return;
     const { spec } = (await new DomainFolder({ runDir: site.path(owner, "run"), id: domain }).domain())!;
@@ -68,7 +68,7 @@ export class Guest {
   }
 
   async #writeRun(disk: string, client: NbdClient): Promise<void> {
-    const { model, dice } = this.#parts;
+    const { model, dice } = this.#deps;
     const { contents } = model.history.present;
     const stamps = new Uint32Array(model.vm.disks.get(disk)! / BLOCK_SIZE_BYTES);
     stamps.set(contents.get(disk)?.subarray(0, stamps.length) ?? []);

@@ -19,7 +19,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { Api, ApiMethod } from "../../node/contract/api.ts";
 import { ControlClient } from "../../node/contract/client.ts";
-import { fuseFolder } from "../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { Cluster, type Place } from "../cluster.ts";
 import { environmentOf } from "../executable.ts";
 import { argumentsOf, isRunning, killQuietly, processesOf } from "../processes.ts";
@@ -127,7 +127,7 @@ export class Site {
     await host.kill9();
     const guests = processesOf(host.runDir);
     for (const pid of guests) killQuietly(pid);
-    await removeFuse(fuseFolder(host.dataDir));
+    await removeFuse(fencingFolder(host.dataDir));
     await until("the end of the guests", () => (guests.some(isRunning) ? undefined : true));
   }
 

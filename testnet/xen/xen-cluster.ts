@@ -69,21 +69,21 @@ export class XenCluster {
 
   static async start(
     xenHosts: readonly string[],
-    { qemu, say, countsInstructions = false, ...parts }: XenClusterParts,
+    { qemu, say, countsInstructions = false, ...deps }: XenClusterParts,
   ): Promise<XenCluster> {
-    const names = parts.hasWitness ? [...xenHosts, WITNESS] : xenHosts;
+    const names = deps.hasWitness ? [...xenHosts, WITNESS] : xenHosts;
     const folder = await mkdtemp(join(tmpdir(), "sojourn-xen-"));
     const socket = join(folder, "network");
     const network = await Switch.listen(socket);
     const ports = await freePorts(2 * names.length);
-    const { guestMemoryMib = GUEST_MEMORY_MIB, guestCount = 1 } = parts;
+    const { guestMemoryMib = GUEST_MEMORY_MIB, guestCount = 1 } = deps;
     const leastMib = DOM0_MEMORY_MIB + guestCount * guestMemoryMib + XEN_MEMORY_MIB;
     const memory = {
       debian: { memoryMib: leastMib + DEBIAN_MEMORY_MIB },
       minimal: { memoryMib: leastMib, dom0MemoryMib: DOM0_MEMORY_MIB },
     };
     const hosts = names.map((name, index) => {
-      const images = (index === 0 ? parts.firstImages : undefined) ?? parts.images;
+      const images = (index === 0 ? deps.firstImages : undefined) ?? deps.images;
       return new XenHost({
         name,
         number: index + 1,
@@ -93,7 +93,7 @@ export class XenCluster {
         network: socket,
         countsInstructions,
         isPlain: name === WITNESS,
-        hasPvhDom0: parts.hasPvhDom0 === true && name !== WITNESS,
+        hasPvhDom0: deps.hasPvhDom0 === true && name !== WITNESS,
         controlPort: ports[2 * index]!,
         apiPort: ports[2 * index + 1]!,
         ...memory[images.dom0],

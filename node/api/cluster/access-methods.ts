@@ -5,11 +5,11 @@
 
 import type { ApiHandlers } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 type Methods = "page-link" | "token-create" | "token-list" | "token-remove" | "session-list" | "session-end";
 
-export function accessHandlers({ visitors, httpUrl, httpTaken }: ApiParts): Pick<ApiHandlers, Methods> {
+export function accessHandlers({ visitors, httpUrl, httpTaken }: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
     "page-link": ({ role = "operate" }, { caller }) => {
       const url = httpUrl();

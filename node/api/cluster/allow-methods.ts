@@ -10,13 +10,13 @@ import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
 import { TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostCalled, hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 
 type Methods = "allow" | "allowed" | "disallow" | "taken-commands";
 
-export function allowHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
-  const { allowed, peers, self, hostName } = parts;
+export function allowHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
+  const { allowed, peers, self, hostName } = deps;
   const rows = (): AllowedHost[] =>
     allowed.all().map(({ commands, ...row }) => ({
       ...row,
@@ -25,7 +25,7 @@ export function allowHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     }));
   return {
     allow: async ({ host: query, only = HOST_COMMANDS }, { caller }) => {
-      const { host } = hostCalled(parts, query);
+      const { host } = hostCalled(deps, query);
       if (host === self)
         throw new NodeError("USAGE", { reason: `${hostName} is this host, which needs no permission` });
       const since = new Date().toISOString();
@@ -38,22 +38,22 @@ export function allowHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
       // Search the allowed hosts first: one of them may have left the cluster, and `hostCalled` would not find it.
       const named = known.filter(({ host, hostName: name }) => host === query || name === query);
       if (named.length === 0) {
-        const reason = `${hostCalled(parts, query).hostName} may command nothing here`;
+        const reason = `${hostCalled(deps, query).hostName} may command nothing here`;
         throw new NodeError("USAGE", { reason });
       }
       const row = namedHost(named, query);
       await allowed.withdraw((host) => host === row.host);
       return { host: row.host, hostName: row.hostName };
     },
-    "taken-commands": ({ host }) => takenCommands(parts, host),
+    "taken-commands": ({ host }) => takenCommands(deps, host),
   };
 }
 
-async function takenCommands(parts: ApiParts, query: string): Promise<TakenCommands> {
-  const { self, hostName, commands: sender } = parts;
-  const { host } = hostCalled(parts, query);
+async function takenCommands(deps: ApiDeps, query: string): Promise<TakenCommands> {
+  const { self, hostName, commands: sender } = deps;
+  const { host } = hostCalled(deps, query);
   if (host === self) return { host: self, hostName, commands: HOST_COMMANDS };
-  const there = { host, hostName: hostNameOf(parts, host) };
+  const there = { host, hostName: hostNameOf(deps, host) };
   try {
     const commands = await sender.taken(host);
     if (commands.length === HOST_COMMANDS.length) return { ...there, commands };

@@ -5,9 +5,9 @@ import { callerName } from "../../contract/caller-name.ts";
 import type { Cluster } from "../../control/cluster/cluster.ts";
 import { type Invitation, invitationId } from "../../control/cluster/invitations.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { refuseLastVoter } from "../failover/guarded-commands.ts";
+import type { ApiDeps } from "../deps.ts";
+import { refuseLastVoter } from "../failover/failover-commands.ts";
 import { hostCalled, hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { admittedRow, octets } from "./operator-methods.ts";
 
 /**
@@ -23,8 +23,8 @@ const OVERLAP_MS = 24 * 60 * 60_000;
 
 type Methods = "invite" | "invitations" | "withdraw" | "join" | "admitted" | "revoke" | "rotate-secret";
 
-export function clusterHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
-  const { cluster, hostCluster, self, hostName } = parts;
+export function clusterHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
+  const { cluster, hostCluster, self, hostName } = deps;
   const id = (): string => {
     const known = cluster.id;
     if (known === undefined) throw new NodeError("CLUSTER_NONE", {});
@@ -47,12 +47,12 @@ export function clusterHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
     },
     admitted: ({ host }) => {
       id();
-      const under = cluster.list()!.admittedUnder(hostCalled(parts, host).host);
-      return under.map((member) => admittedRow(parts, member));
+      const under = cluster.list()!.admittedUnder(hostCalled(deps, host).host);
+      return under.map((member) => admittedRow(deps, member));
     },
     revoke: (params) => {
       id();
-      return revoke(parts, params);
+      return revoke(deps, params);
     },
     "rotate-secret": async ({ overlapMs = OVERLAP_MS }) => {
       const { epoch, othersEndAtMs } = await cluster.rotateSecret(overlapMs);
@@ -62,7 +62,7 @@ export function clusterHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
 }
 
 async function revoke(
-  parts: ApiParts,
+  deps: ApiDeps,
   {
     host: query,
     reason = "no reason given",
@@ -71,24 +71,24 @@ async function revoke(
     signed = [],
   }: Api["revoke"]["params"],
 ): Promise<Api["revoke"]["result"]> {
-  const { cluster, peers, self } = parts;
+  const { cluster, peers, self } = deps;
   const gone = revokedAs(cluster, query);
   if (gone !== undefined && !cluster.members().some(({ name }) => name === query)) {
     const reason = `${gone.name} was revoked already, by ${peers.nameOf(gone.by)}: ${gone.reason}`;
     throw new NodeError("USAGE", { reason });
   }
-  const { host } = hostCalled(parts, query);
+  const { host } = hostCalled(deps, query);
   if (host === self)
     throw new NodeError("USAGE", { reason: "a host does not revoke itself: run this on another member" });
   const name = peers.nameOf(host);
-  const domains = domainsOf(parts, host);
+  const domains = domainsOf(deps, host);
   if (domains.length > 0 && !force) {
     const described = domains.map(({ name: domain, copies }) => {
       return `${domain} (${copies.length === 0 ? "no copy elsewhere" : `copies: ${copies.join(", ")}`})`;
     });
     throw new NodeError("HOST_HAS_DOMAINS", { host: name, domains: described });
   }
-  if (!force) refuseLastVoter(parts, host);
+  if (!force) refuseLastVoter(deps, host);
   const before = cluster.members().filter((member) => member.host !== host);
   await cluster.revoke(host, { reason, withAdmitted, signed: signed.map(octets) });
   const after = new Set(cluster.members().map((member) => member.host));
@@ -113,13 +113,13 @@ function revokedAs(cluster: Cluster, query: string) {
 }
 
 /** Returns the domains that a host says it has, each with the names of the other hosts that have a copy. */
-function domainsOf(parts: ApiParts, host: string): { name: string; copies: string[] }[] {
-  const claims = parts.placements.views().flatMap(({ claim }) => (claim.host === host ? [claim] : []));
+function domainsOf(deps: ApiDeps, host: string): { name: string; copies: string[] }[] {
+  const claims = deps.placements.views().flatMap(({ claim }) => (claim.host === host ? [claim] : []));
   return claims.map(({ name, replicas }) => ({
     name,
     copies: replicas
       .filter((replica) => replica.host !== host)
       .toSorted((a, b) => b.generation - a.generation)
-      .map((replica) => hostNameOf(parts, replica.host)),
+      .map((replica) => hostNameOf(deps, replica.host)),
   }));
 }

@@ -6,10 +6,10 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import type { HostHears } from "../../contract/api.ts";
 import { heardBy } from "../../control/membership/heard.ts";
-import type { Heard } from "../../control/peers/host-questions.ts";
-import { HostRefusal } from "../../control/peers/question.ts";
+import type { Heard } from "../../control/peers/host-requests.ts";
+import { HostRefusal } from "../../control/peers/request.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 
 const ANSWER_TIMEOUT_MS = 2_000;
 /** At most this many members are asked. Each answer names every member, and nobody could read a larger table. */
@@ -17,19 +17,19 @@ const ASKED_MAX = 64;
 const KEPT_MS = 5_000;
 
 /** Returns a function that makes the map. If it is called again within 5 s, it returns the same map. */
-export function hostMaps(parts: ApiParts): () => Promise<readonly HostHears[]> {
+export function hostMaps(deps: ApiDeps): () => Promise<readonly HostHears[]> {
   let kept: { map: Promise<readonly HostHears[]>; untilMs: number } | undefined;
   return () => {
     const now = performance.now();
-    if (kept === undefined || kept.untilMs <= now) kept = { map: hostMap(parts), untilMs: now + KEPT_MS };
+    if (kept === undefined || kept.untilMs <= now) kept = { map: hostMap(deps), untilMs: now + KEPT_MS };
     return kept.map;
   };
 }
 
-async function hostMap(parts: ApiParts): Promise<readonly HostHears[]> {
-  const { self, hostName, peers, membership } = parts;
+async function hostMap(deps: ApiDeps): Promise<readonly HostHears[]> {
+  const { self, hostName, peers, membership } = deps;
   const named = (heard: readonly Heard[]): HostHears["hears"] =>
-    heard.map((each) => ({ ...each, hostName: hostNameOf(parts, each.host) }));
+    heard.map((each) => ({ ...each, hostName: hostNameOf(deps, each.host) }));
   const others = membership.views().filter(({ status }) => status !== "left");
   const rows = others.slice(0, ASKED_MAX).map(async ({ host }): Promise<HostHears> => {
     const row = { host, hostName: peers.nameOf(host) };

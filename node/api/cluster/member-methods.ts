@@ -1,32 +1,32 @@
 /** The control API's methods that list the members and their states, and report changes. */
 
 import type { ApiCall, ApiHandlers, WatchEvent } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
 import { placedState } from "../domains/placed-rows.ts";
-import { refuseLeaving } from "../failover/guarded-commands.ts";
+import { refuseLeaving } from "../failover/failover-commands.ts";
 import { FarMigrations } from "../migrations/far-migrations.ts";
 import type { BookedMigration } from "../migrations/migration-book.ts";
-import type { ApiParts } from "../parts.ts";
 import { hostMaps } from "./host-map.ts";
 import { listedMembers, memberRows, quarrelEvents } from "./member-rows.ts";
 
 type Methods = "hosts" | "members" | "host-map" | "watch" | "leave";
 
-export function memberHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
-  const { self, hostName, membership } = parts;
-  const far = new FarMigrations(parts);
+export function memberHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
+  const { self, hostName, membership } = deps;
+  const far = new FarMigrations(deps);
   return {
-    hosts: () => memberRows(parts),
-    members: async () => listedMembers(parts, await memberRows(parts)),
-    "host-map": hostMaps(parts),
+    hosts: () => memberRows(deps),
+    members: async () => listedMembers(deps, await memberRows(deps)),
+    "host-map": hostMaps(deps),
     watch: async (_, call) => {
       const stop = far.watch();
-      return watch(parts, call).finally(stop);
+      return watch(deps, call).finally(stop);
     },
     leave: async () => {
-      await refuseLeaving(parts);
-      const domains = await parts.domainCount();
+      await refuseLeaving(deps);
+      const domains = await deps.domainCount();
       await membership.leave();
-      parts.stop();
+      deps.stop();
       return { host: self, hostName, domains };
     },
   };
@@ -34,9 +34,9 @@ export function memberHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
 
 type DomainEvent = Extract<WatchEvent, { kind: "domain" }>;
 
-async function watch(parts: ApiParts, { emit, signal }: ApiCall<"watch">): Promise<{ ended: true }> {
-  for (const event of quarrelEvents(parts)) emit(event);
-  const { membership, placements, peers, migrations } = parts;
+async function watch(deps: ApiDeps, { emit, signal }: ApiCall<"watch">): Promise<{ ended: true }> {
+  for (const event of quarrelEvents(deps)) emit(event);
+  const { membership, placements, peers, migrations } = deps;
   const at = (): string => new Date().toISOString();
   /**
    * The last event that was sent about each domain and migration. A domain's record also changes in fields that
@@ -44,14 +44,14 @@ async function watch(parts: ApiParts, { emit, signal }: ApiCall<"watch">): Promi
    */
   const told = new Map<string, string>();
   const tellDomain = (domain: string): void => {
-    const event = domainEvent(parts, domain);
+    const event = domainEvent(deps, domain);
     const text = JSON.stringify(event);
     if (told.get(domain) === text) return;
     told.set(domain, text);
     emit({ ...event, at: at() });
   };
   const tellMigration = (migration: BookedMigration): void => {
-    const event = migrationEvent(parts, migration);
+    const event = migrationEvent(deps, migration);
     const text = JSON.stringify(event);
     if (told.get(migration.id) === text) return;
     told.set(migration.id, text);
@@ -91,7 +91,7 @@ async function watch(parts: ApiParts, { emit, signal }: ApiCall<"watch">): Promi
  * and `list` show it.
  */
 function migrationEvent(
-  { placements }: ApiParts,
+  { placements }: ApiDeps,
   { domain, fromName, toName, state, progress }: BookedMigration,
 ): Omit<Extract<WatchEvent, { kind: "migration" }>, "at"> {
   const name = placements.view(domain)?.claim.name ?? domain;
@@ -99,8 +99,8 @@ function migrationEvent(
   return { kind: "migration", domain, name, fromName, toName, state, ...(phase !== undefined && { phase }) };
 }
 
-function domainEvent(parts: ApiParts, domain: string): Omit<DomainEvent, "at"> {
-  const view = parts.placements.view(domain);
+function domainEvent(deps: ApiDeps, domain: string): Omit<DomainEvent, "at"> {
+  const view = deps.placements.view(domain);
   if (view === undefined) return { kind: "domain", domain };
   const { claim, others } = view;
   const { name, host, hostName, generation } = claim;
@@ -112,7 +112,7 @@ function domainEvent(parts: ApiParts, domain: string): Omit<DomainEvent, "at"> {
     host,
     hostName,
     generation,
-    state: placedState(parts, claim),
+    state: placedState(deps, claim),
     ...(conflict.length === 0 ? {} : { conflict }),
   };
 }

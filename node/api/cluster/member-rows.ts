@@ -6,41 +6,41 @@
 import type { MemberRow, Revocation, WatchEvent } from "../../contract/api.ts";
 import type { MemberView } from "../../control/membership/host-membership.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
+import type { ApiDeps } from "../deps.ts";
 import { placedState } from "../domains/placed-rows.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 
 /** Returns a row for each host that the member list or gossip names, with this host first. */
-export async function memberRows(parts: ApiParts): Promise<MemberRow[]> {
-  const { self, hostName, peers, membership } = parts;
+export async function memberRows(deps: ApiDeps): Promise<MemberRow[]> {
+  const { self, hostName, peers, membership } = deps;
   const own: MemberRow = {
     host: self,
     hostName,
     self: true,
     state: "alive",
-    addresses: parts.addresses(),
-    domains: await parts.domainCount(),
-    freeBytes: await parts.freeBytes(),
+    addresses: deps.addresses(),
+    domains: await deps.domainCount(),
+    freeBytes: await deps.freeBytes(),
     incarnation: membership.incarnation,
     ...twiceFacts(membership, self),
     seenBy: hostName,
     ageSeconds: 0,
   };
   const views = new Map(membership.views().map((view) => [view.host, view]));
-  return [own, ...peers.views().map((peer) => rowOf(parts, peer, views.get(peer.host)))];
+  return [own, ...peers.views().map((peer) => rowOf(deps, peer, views.get(peer.host)))];
 }
 
-function rowOf(parts: ApiParts, peer: PeerView, view: MemberView | undefined): MemberRow {
-  const { hostName, membership } = parts;
+function rowOf(deps: ApiDeps, peer: PeerView, view: MemberView | undefined): MemberRow {
+  const { hostName, membership } = deps;
   const { host, hostName: name, addresses } = peer;
   const common = { host, hostName: name, self: false, seenBy: hostName, addresses };
   if (view === undefined) {
     // This daemon has not heard of the host since it started.
-    const stateSeconds = Math.max(0, (Date.now() - parts.startedAtMs) / 1000);
+    const stateSeconds = Math.max(0, (Date.now() - deps.startedAtMs) / 1000);
     return { ...common, state: "unknown", stateSeconds, ageSeconds: 0 };
   }
   const now = performance.now();
-  const accusers = view.accusers.map((host) => hostNameOf(parts, host));
+  const accusers = view.accusers.map((host) => hostNameOf(deps, host));
   return {
     ...common,
     state: view.status,
@@ -57,7 +57,7 @@ function rowOf(parts: ApiParts, peer: PeerView, view: MemberView | undefined): M
 }
 
 function twiceFacts(
-  membership: ApiParts["membership"],
+  membership: ApiDeps["membership"],
   host: string,
 ): Pick<MemberRow, "isTwice" | "twinAddresses"> {
   return membership.isTwice(host) ? { isTwice: true, twinAddresses: membership.twinAddresses(host) } : {};
@@ -67,17 +67,17 @@ function twiceFacts(
  * Returns the rows of members and of revoked hosts. Revoked hosts are included, because a user could take a missing
  * host for a failure.
  */
-export function listedMembers(parts: ApiParts, members: readonly MemberRow[]): MemberRow[] {
-  const rows = withConflicts(parts, members).map((row): MemberRow => {
-    const revoked = revocationOf(parts, row.host);
+export function listedMembers(deps: ApiDeps, members: readonly MemberRow[]): MemberRow[] {
+  const rows = withConflicts(deps, members).map((row): MemberRow => {
+    const revoked = revocationOf(deps, row.host);
     return revoked === undefined ? row : { ...row, state: "revoked", revoked };
   });
   const listed = new Set(rows.map(({ host }) => host));
-  return [...rows, ...revokedRows(parts).filter(({ host }) => !listed.has(host))];
+  return [...rows, ...revokedRows(deps).filter(({ host }) => !listed.has(host))];
 }
 
 /** Adds to each host's row the names of the domains that both this host and another one say they own. */
-function withConflicts({ placements }: ApiParts, rows: readonly MemberRow[]): MemberRow[] {
+function withConflicts({ placements }: ApiDeps, rows: readonly MemberRow[]): MemberRow[] {
   const quarrels = placements.views().filter(({ others }) => others.length > 0);
   return rows.map((row) => {
     const conflicts = quarrels
@@ -94,7 +94,7 @@ function withConflicts({ placements }: ApiParts, rows: readonly MemberRow[]): Me
 export function quarrelEvents({
   placements,
   membership,
-}: Pick<ApiParts, "placements" | "membership">): WatchEvent[] {
+}: Pick<ApiDeps, "placements" | "membership">): WatchEvent[] {
   const quarrels = placements.views().filter(({ others }) => others.length > 0);
   return quarrels.map(({ claim, others }) => {
     const { domain, name, host, hostName, generation } = claim;
@@ -114,25 +114,25 @@ export function quarrelEvents({
 
 /** Returns who revoked the host, and why; undefined if it was not revoked. */
 export function revocationOf(
-  parts: Pick<ApiParts, "self" | "hostName" | "peers" | "cluster">,
+  deps: Pick<ApiDeps, "self" | "hostName" | "peers" | "cluster">,
   host: string,
 ): Revocation | undefined {
-  const revoked = parts.cluster.list()?.revoked().get(host);
+  const revoked = deps.cluster.list()?.revoked().get(host);
   if (revoked === undefined) return undefined;
   const { by, reason } = revoked;
-  return { byName: hostNameOf(parts, by), reason };
+  return { byName: hostNameOf(deps, by), reason };
 }
 
-function revokedRows(parts: ApiParts): MemberRow[] {
-  const revoked = parts.cluster.list()?.revoked().values() ?? [];
+function revokedRows(deps: ApiDeps): MemberRow[] {
+  const revoked = deps.cluster.list()?.revoked().values() ?? [];
   return [...revoked].map(({ host, name }) => ({
     host,
     hostName: name,
     self: false,
     state: "revoked",
     addresses: [],
-    seenBy: parts.hostName,
+    seenBy: deps.hostName,
     ageSeconds: 0,
-    revoked: revocationOf(parts, host)!,
+    revoked: revocationOf(deps, host)!,
   }));
 }

@@ -6,12 +6,12 @@
 import type { Member } from "../../../protocol/members/member-list.ts";
 import type { AdmittedRow, ApiHandlers, OperatorReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
-export function operatorHandlers(parts: ApiParts): Pick<ApiHandlers, "operator" | "operate"> {
-  const { cluster } = parts;
+export function operatorHandlers(deps: ApiDeps): Pick<ApiHandlers, "operator" | "operate"> {
+  const { cluster } = deps;
   return {
-    operator: () => operatorReport(parts),
+    operator: () => operatorReport(deps),
     operate: async ({ key, statements, replace = false }) => {
       const present = cluster.operator()?.key;
       if (present !== undefined && present !== key && !replace) {
@@ -19,13 +19,13 @@ export function operatorHandlers(parts: ApiParts): Pick<ApiHandlers, "operator" 
       }
       const { refused } = await cluster.operate(statements.map(octets), { replace: present !== key });
       if (refused[0] !== undefined) throw new NodeError("USAGE", { reason: refused[0] });
-      return operatorReport(parts);
+      return operatorReport(deps);
     },
   };
 }
 
-async function operatorReport(parts: ApiParts): Promise<OperatorReport> {
-  const { cluster, hostCluster, peers } = parts;
+async function operatorReport(deps: ApiDeps): Promise<OperatorReport> {
+  const { cluster, hostCluster, peers } = deps;
   const { id } = cluster;
   if (id === undefined) throw new NodeError("CLUSTER_NONE", {});
   const key = cluster.operator()?.key;
@@ -35,12 +35,12 @@ async function operatorReport(parts: ApiParts): Promise<OperatorReport> {
   return {
     cluster: id,
     key,
-    waiting: waiting.map((member) => admittedRow(parts, member)),
+    waiting: waiting.map((member) => admittedRow(deps, member)),
     unaware: unaware.map((host) => peers.nameOf(host)),
   };
 }
 
-export function admittedRow({ cluster, peers }: ApiParts, { host, name, admittedBy }: Member): AdmittedRow {
+export function admittedRow({ cluster, peers }: ApiDeps, { host, name, admittedBy }: Member): AdmittedRow {
   const heardAtMs = cluster.heardAtMs(host);
   const heardAt = heardAtMs === undefined ? {} : { heardAt: new Date(heardAtMs).toISOString() };
   return { host, hostName: name, byName: peers.nameOf(admittedBy), ...heardAt };

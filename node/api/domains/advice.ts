@@ -6,7 +6,7 @@ import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import type { HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow } from "../../contract/api.ts";
-import type { DomainLook } from "../../ipc/data-side.ts";
+import type { DomainReport } from "../../ipc/data-side.ts";
 import { olderText } from "./older-rows.ts";
 
 /**
@@ -51,7 +51,7 @@ export function adviceOf(
   }: {
     isMine: boolean;
     hypervisor: string;
-    seen: DomainLook | undefined;
+    seen: DomainReport | undefined;
     ownerName: string;
     /** The domain was off when it left this host. */
     wasOff: boolean;

@@ -2,26 +2,27 @@
 
 import type { Api } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { ApiDeps } from "../deps.ts";
 import { domainHere } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 
 /** Throws DOMAIN_UNKNOWN, DOMAIN_ELSEWHERE, DOMAIN_EXISTS, KERNELS_UNGUARDED, and the errors of `DomainSide.change`. */
 export async function changeDomain(
-  parts: ApiParts,
-  { domain: query, ...wish }: Api["set"]["params"],
+  deps: ApiDeps,
+  { domain: query, ...request }: Api["set"]["params"],
 ): Promise<Api["set"]["result"]> {
-  const domain = await domainHere(parts, query);
-  const record = await parts.metadata.domains.get(domain);
-  if (wish.name !== undefined && wish.name !== record?.name) await refuseNamesake(parts, domain, wish.name);
-  if (record !== undefined && wish.config !== undefined)
-    await parts.checkKernels({ hypervisor: record.hypervisor, config: wish.config });
-  const { record: changed, notes } = await parts.data().domains.change({ domain, ...wish });
+  const domain = await domainHere(deps, query);
+  const record = await deps.metadata.domains.get(domain);
+  if (request.name !== undefined && request.name !== record?.name)
+    await refuseNamesake(deps, domain, request.name);
+  if (record !== undefined && request.config !== undefined)
+    await deps.checkKernels({ hypervisor: record.hypervisor, config: request.config });
+  const { record: changed, notes } = await deps.data().domains.change({ domain, ...request });
   return { domain, name: changed.name, notes };
 }
 
 /** Throws DOMAIN_EXISTS if another domain has this name, in the cluster or as an old copy on this host. */
 export async function refuseNamesake(
-  { metadata, placements }: Pick<ApiParts, "metadata" | "placements">,
+  { metadata, placements }: Pick<ApiDeps, "metadata" | "placements">,
   domain: string,
   name: string,
 ): Promise<void> {

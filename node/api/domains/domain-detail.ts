@@ -6,33 +6,33 @@ import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
 import { rowCalled } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { adviceOf, alarmOf, revocationAdvice } from "./advice.ts";
-import { looksOf } from "./domain-looks.ts";
+import { reportsOf } from "./domain-reports.ts";
 import { domainRow, placedRow, withRevocation } from "./domain-rows.ts";
 import { leftOver } from "./left-over.ts";
 import { spaceWarnings } from "./space-warnings.ts";
 import { withoutSecrets } from "./without-secrets.ts";
 
-export async function showDomain(parts: ApiParts, query: string): Promise<DomainDetail> {
-  const detail = withRevocation(parts, await detailOf(parts, query));
+export async function showDomain(deps: ApiDeps, query: string): Promise<DomainDetail> {
+  const detail = withRevocation(deps, await detailOf(deps, query));
   return {
     ...detail,
-    ...(parts.putAway.has(detail.id) && { isCopyPutAway: true }),
-    advice: revocationAdvice(parts, detail) ?? detail.advice,
+    ...(deps.putAway.has(detail.id) && { isCopyPutAway: true }),
+    advice: revocationAdvice(deps, detail) ?? detail.advice,
   };
 }
 
-async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
-  const { metadata, placements, self, peers } = parts;
+async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
+  const { metadata, placements, self, peers } = deps;
   const record = await metadata.domains.find(query);
   if (record === undefined) {
     const views = placements.views().filter(({ claim }) => claim.domain === query || claim.name === query);
-    const rows = await Promise.all(views.map((view) => placedRow(parts, view)));
+    const rows = await Promise.all(views.map((view) => placedRow(deps, view)));
     const placement = rowCalled(rows, query, self);
     const advice = `it is on ${placement.hostName}, as ${placement.seenBy} says; ask there for more`;
-    const stateDetail = await parts
+    const stateDetail = await deps
       .data()
       .status.problemOf(placement.id)
       .catch(() => undefined);
@@ -43,14 +43,14 @@ async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
       ...(stateDetail === undefined ? {} : { stateDetail }),
     };
   }
-  const [looked] = await looksOf(parts, [record], { guest: record.owner === self });
+  const [looked] = await reportsOf(deps, [record], { guest: record.owner === self });
   const seen = looked!.look;
-  const row = domainRow(parts, looked!);
+  const row = domainRow(deps, looked!);
   const vbds = filesOf(record, await metadata.vbds.list(record.id));
   const history = await metadata.history.list(record.id);
-  const kept = vbds.some((vbd) => vbd.kept !== undefined) ? await keptCopies(parts, record) : [];
+  const kept = vbds.some((vbd) => vbd.kept !== undefined) ? await keptCopies(deps, record) : [];
   const lastHop = history.find(({ outcome }) => outcome === "completed");
-  const lastMove = record.owner === self ? await lastMoveOf(parts, record) : undefined;
+  const lastMove = record.owner === self ? await lastMoveOf(deps, record) : undefined;
   return {
     ...row,
     hypervisor: record.hypervisor,
@@ -66,7 +66,7 @@ async function detailOf(parts: ApiParts, query: string): Promise<DomainDetail> {
       ...(seen?.uris?.[name] && { uri: seen.uris[name] }),
     })),
     ...(seen?.guest === undefined ? {} : { guest: seen.guest }),
-    ...(await spaceWarnings(parts.dataDir, vbds)),
+    ...(await spaceWarnings(deps.dataDir, vbds)),
     ...(kept.length > 0 && { kept }),
     ...(lastHop === undefined ? {} : { lastHop: JSON.parse(lastHop.figures) as HopReport }),
     ...(lastMove === undefined ? {} : { lastMove }),
@@ -87,8 +87,8 @@ export function filesOf({ vbds }: Pick<DomainRecord, "vbds">, files: readonly Vb
   return files.filter(({ name }) => vbds.some((vbd) => vbd.name === name));
 }
 
-async function keptCopies(parts: ApiParts, { id }: DomainRecord): Promise<LeftOver[]> {
-  const files = await leftOver(parts, id).catch(() => []);
+async function keptCopies(deps: ApiDeps, { id }: DomainRecord): Promise<LeftOver[]> {
+  const files = await leftOver(deps, id).catch(() => []);
   return files.filter(({ generation }) => generation > 0);
 }
 
@@ -97,7 +97,7 @@ async function keptCopies(parts: ApiParts, { id }: DomainRecord): Promise<LeftOv
  * undefined if the domain was created here.
  */
 async function lastMoveOf(
-  { recovery }: ApiParts,
+  { recovery }: ApiDeps,
   { id, generation }: DomainRecord,
 ): Promise<DomainDetail["lastMove"]> {
   const source = await recovery.cameFrom(id, generation);

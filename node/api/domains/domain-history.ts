@@ -5,8 +5,8 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { HistoryRow } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { domainRows } from "./domain-rows.ts";
 import { historyRows, withFailures } from "./history-rows.ts";
 
@@ -17,18 +17,18 @@ const ASKED_MAX = 16;
 type Told = ReadonlyMap<string, readonly HistoryRow[]>;
 
 /** Returns the domain's history, merged from all its hosts. Hosts that do not answer are skipped. */
-export async function wholeHistory(parts: ApiParts, query: string): Promise<readonly HistoryRow[]> {
-  const { metadata, self, membership } = parts;
-  const nameOf = (host: string): string => hostNameOf(parts, host);
-  const custody = await parts.recovery.custody(query);
+export async function wholeHistory(deps: ApiDeps, query: string): Promise<readonly HistoryRow[]> {
+  const { metadata, self, membership } = deps;
+  const nameOf = (host: string): string => hostNameOf(deps, host);
+  const custody = await deps.recovery.custody(query);
   const rows = await historyRows({ metadata, nameOf }, custody);
-  const stays = rows.length > 0 ? rows : await onlyStay(parts, custody.domain);
+  const stays = rows.length > 0 ? rows : await onlyStay(deps, custody.domain);
   const failures = await metadata.failures.list(custody.domain);
   const known = withFailures(stays, failures, nameOf);
   const hosts = new Set(known.toReversed().map(({ host }) => host));
   const others = [...hosts].filter((host) => host !== self && membership.statusOf(host) === "alive");
   const answers = await Promise.all(
-    others.slice(0, ASKED_MAX).map(async (host) => [host, await ask(parts, host, custody.domain)] as const),
+    others.slice(0, ASKED_MAX).map(async (host) => [host, await ask(deps, host, custody.domain)] as const),
   );
   return withTold(known, new Map(answers));
 }
@@ -37,9 +37,9 @@ export async function wholeHistory(parts: ApiParts, query: string): Promise<read
  * Returns the part of a domain's history that only this host knows: its moves from here to other hosts, and the
  * migrations from here that failed.
  */
-export async function historyHere(parts: ApiParts, domain: string): Promise<readonly HistoryRow[]> {
-  const { metadata, self, hostName } = parts;
-  const nameOf = (host: string): string => hostNameOf(parts, host);
+export async function historyHere(deps: ApiDeps, domain: string): Promise<readonly HistoryRow[]> {
+  const { metadata, self, hostName } = deps;
+  const nameOf = (host: string): string => hostNameOf(deps, host);
   const moves = await historyRows({ metadata, nameOf }, { domain, certificates: [] });
   const failures = await metadata.failures.list(domain);
   const generations = new Set(failures.map(({ generation }) => generation));
@@ -50,14 +50,14 @@ export async function historyHere(parts: ApiParts, domain: string): Promise<read
 /**
  * Returns the only row of a domain that never moved. It has no certificate, so its host is taken from the list of domains.
  */
-async function onlyStay(parts: ApiParts, domain: string): Promise<HistoryRow[]> {
-  const stay = (await domainRows(parts)).find(({ id }) => id === domain);
+async function onlyStay(deps: ApiDeps, domain: string): Promise<HistoryRow[]> {
+  const stay = (await domainRows(deps)).find(({ id }) => id === domain);
   if (stay === undefined) return [];
   const { generation, host, hostName } = stay;
   return [{ generation, host, hostName }];
 }
 
-async function ask({ reader, log }: ApiParts, host: string, domain: string): Promise<readonly HistoryRow[]> {
+async function ask({ reader, log }: ApiDeps, host: string, domain: string): Promise<readonly HistoryRow[]> {
   try {
     return await reader.read(host, { method: "history", params: { domain } }, ANSWER_TIMEOUT_MS);
   } catch (error) {

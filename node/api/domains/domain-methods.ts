@@ -5,10 +5,10 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
-import { toldOff } from "../failover/guarded-commands.ts";
+import type { ApiDeps } from "../deps.ts";
+import { toldOff } from "../failover/failover-commands.ts";
 import { domainHere } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
-import { protectNew } from "../replication/protection-methods.ts";
+import { protectNew } from "../replication/replication-methods.ts";
 import { changeDomain } from "./change-domain.ts";
 import { showDomain } from "./domain-detail.ts";
 import { domainRows, withRevocation } from "./domain-rows.ts";
@@ -37,50 +37,50 @@ type Methods =
   | "verify"
   | "map";
 
-export function domainHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
     create: async (params) => {
-      await parts.checkKernels(params);
+      await deps.checkKernels(params);
       const doubts: string[] = [];
-      const config = await settingsOfNew(parts, params, (text) => doubts.push(text));
-      const { record, notes: told } = await parts.data().domains.create({ ...params, config });
+      const config = await settingsOfNew(deps, params, (text) => doubts.push(text));
+      const { record, notes: told } = await deps.data().domains.create({ ...params, config });
       const isOff = record.state === "stopped";
       const off = isOff ? [`it stays off: ${toType`sojourn start ${record.name}`} boots it`] : [];
-      const notes = [...doubts, ...told, ...off, ...(await protectNew(parts, record))];
+      const notes = [...doubts, ...told, ...off, ...(await protectNew(deps, record))];
       return { ...done(record, isOff ? "shutoff" : "running"), ...(notes.length > 0 && { notes }) };
     },
     start: async ({ domain, generation }) => {
-      const id = await domainHere(parts, domain, generation);
-      const unheard = await parts.recovery.mayRun(id);
-      const notes = await replacedDisks(parts, id);
-      await parts.guards.beforeStart(id);
+      const id = await domainHere(deps, domain, generation);
+      const unheard = await deps.recovery.mayRun(id);
+      const notes = await replacedDisks(deps, id);
+      await deps.guards.beforeStart(id);
       // Look the domain up again: it may have moved to another host meanwhile.
       const started = done(
-        await parts.data().domains.start(await domainHere(parts, domain, generation)),
+        await deps.data().domains.start(await domainHere(deps, domain, generation)),
         "running",
       );
-      await parts.guards.told(id);
+      await deps.guards.told(id);
       return { ...started, ...(unheard.length > 0 && { unheard }), ...(notes.length > 0 && { notes }) };
     },
     stop: async ({ domain, drain = false, generation }) =>
       ended(
-        parts,
-        await parts.data().domains.halt(await domainHere(parts, domain, generation), { isDrain: drain }),
+        deps,
+        await deps.data().domains.halt(await domainHere(deps, domain, generation), { isDrain: drain }),
       ),
     destroy: async ({ domain, generation }) =>
-      ended(parts, await parts.data().domains.destroy(await domainHere(parts, domain, generation))),
-    resize: (params) => resize(parts, params),
-    set: (params) => changeDomain(parts, params),
-    purge: (params) => purge(parts, params),
-    release: async ({ domain }) => release(parts, await domainHere(parts, domain)),
-    "left-over": ({ domain }) => leftOver(parts, domain),
-    "remove-left-over": ({ domain }) => removeLeftOver(parts, domain),
+      ended(deps, await deps.data().domains.destroy(await domainHere(deps, domain, generation))),
+    resize: (params) => resize(deps, params),
+    set: (params) => changeDomain(deps, params),
+    purge: (params) => purge(deps, params),
+    release: async ({ domain }) => release(deps, await domainHere(deps, domain)),
+    "left-over": ({ domain }) => leftOver(deps, domain),
+    "remove-left-over": ({ domain }) => removeLeftOver(deps, domain),
     list: async () =>
-      (await withGuestSizes(parts, await domainRows(parts))).map((row) => withRevocation(parts, row)),
-    show: ({ domain }) => showDomain(parts, domain),
-    replicas: ({ domain }) => replicaRows(parts, domain),
-    verify: async ({ domain }) => parts.data().domains.verify(await domainHere(parts, domain)),
-    map: (params) => vbdMap(parts, params),
+      (await withGuestSizes(deps, await domainRows(deps))).map((row) => withRevocation(deps, row)),
+    show: ({ domain }) => showDomain(deps, domain),
+    replicas: ({ domain }) => replicaRows(deps, domain),
+    verify: async ({ domain }) => deps.data().domains.verify(await domainHere(deps, domain)),
+    map: (params) => vbdMap(deps, params),
   };
 }
 
@@ -88,16 +88,16 @@ function done({ id, name }: DomainRecord, state: DomainRowState): Api["start"]["
   return { domain: id, name, state };
 }
 
-async function ended(parts: ApiParts, record: DomainRecord): Promise<Api["stop"]["result"]> {
-  return { ...done(record, "shutoff"), ...(await toldOff(parts, record.id)) };
+async function ended(deps: ApiDeps, record: DomainRecord): Promise<Api["stop"]["result"]> {
+  return { ...done(record, "shutoff"), ...(await toldOff(deps, record.id)) };
 }
 
 async function resize(
-  parts: ApiParts,
-  { domain: query, ...wish }: Api["resize"]["params"],
+  deps: ApiDeps,
+  { domain: query, ...request }: Api["resize"]["params"],
 ): Promise<Api["resize"]["result"]> {
-  const domain = await domainHere(parts, query);
-  const { name: vbd, sizeBytes } = await parts.data().domains.resize(domain, wish);
-  const record = await parts.metadata.domains.get(domain);
+  const domain = await domainHere(deps, query);
+  const { name: vbd, sizeBytes } = await deps.data().domains.resize(domain, request);
+  const record = await deps.metadata.domains.get(domain);
   return { domain, name: record?.name ?? query, vbd, sizeBytes };
 }

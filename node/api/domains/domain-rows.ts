@@ -3,47 +3,47 @@
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow, DomainRowState, MigrationSummary, ReplicaSummary } from "../../contract/api.ts";
 import type { DomainView } from "../../control/placement/host-placements.ts";
-import type { DomainLook } from "../../ipc/data-side.ts";
+import type { DomainReport } from "../../ipc/data-side.ts";
 import { revocationOf } from "../cluster/member-rows.ts";
-import { withRestart } from "../failover/restart-rows.ts";
+import type { ApiDeps } from "../deps.ts";
+import { withRestart } from "../failover/failover-rows.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
-import { protections } from "../replication/protection-rows.ts";
-import { looksOf, type SeenDomain } from "./domain-looks.ts";
+import { protections } from "../replication/replication-rows.ts";
+import { reportsOf, type SeenDomain } from "./domain-reports.ts";
 import { olderRow } from "./older-rows.ts";
 import { conflictOf, lastStateOf, placedAgeSeconds, placedReplicas, placedState } from "./placed-rows.ts";
 
-export async function domainRows(parts: ApiParts): Promise<DomainRow[]> {
-  const { metadata, placements } = parts;
+export async function domainRows(deps: ApiDeps): Promise<DomainRow[]> {
+  const { metadata, placements } = deps;
   const known = await metadata.domains.list();
-  const rows = (await looksOf(parts, known)).map((seen) => domainRow(parts, seen));
+  const rows = (await reportsOf(deps, known)).map((seen) => domainRow(deps, seen));
   const ids = new Set(known.map(({ id }) => id));
   for (const view of placements.views()) {
-    if (!ids.has(view.claim.domain)) rows.push(await placedRow(parts, view));
+    if (!ids.has(view.claim.domain)) rows.push(await placedRow(deps, view));
   }
   return rows;
 }
 
 /** Makes the row of a domain of which this host has no record, from what the domain's host publishes. */
-export async function placedRow(parts: ApiParts, view: DomainView): Promise<DomainRow> {
+export async function placedRow(deps: ApiDeps, view: DomainView): Promise<DomainRow> {
   const { claim } = view;
-  const migration = askedMigration(parts, claim.domain);
-  return withRestart(parts, {
+  const migration = askedMigration(deps, claim.domain);
+  return withRestart(deps, {
     id: claim.domain,
     name: claim.name,
-    state: placedState(parts, claim),
-    ...lastStateOf(parts, claim),
+    state: placedState(deps, claim),
+    ...lastStateOf(deps, claim),
     host: claim.host,
-    hostName: claim.host === parts.self ? parts.hostName : claim.hostName,
+    hostName: claim.host === deps.self ? deps.hostName : claim.hostName,
     generation: claim.generation,
     memoryBytes: claim.memoryBytes,
     vbds: claim.vbds,
-    replicas: placedReplicas(parts, claim),
+    replicas: placedReplicas(deps, claim),
     ...(migration !== undefined && { migration }),
-    ...conflictOf(parts, view),
-    ...(claim.host === parts.self && (await olderRow(parts, { id: claim.domain, generation: 0 }))),
+    ...conflictOf(deps, view),
+    ...(claim.host === deps.self && (await olderRow(deps, { id: claim.domain, generation: 0 }))),
     seenBy: claim.hostName,
-    ageSeconds: placedAgeSeconds(parts, claim),
+    ageSeconds: placedAgeSeconds(deps, claim),
   });
 }
 
@@ -51,22 +51,22 @@ export async function placedRow(parts: ApiParts, view: DomainView): Promise<Doma
  * Returns the progress of the domain's migration between two other hosts, if this host has asked for that migration;
  * undefined otherwise.
  */
-function askedMigration(parts: ApiParts, domain: string): MigrationSummary | undefined {
-  const booked = bookedMigration(parts, domain);
-  return booked?.fromName === parts.hostName ? undefined : booked;
+function askedMigration(deps: ApiDeps, domain: string): MigrationSummary | undefined {
+  const booked = bookedMigration(deps, domain);
+  return booked?.fromName === deps.hostName ? undefined : booked;
 }
 
 /**
  * Returns the domain's migration from this host. While the data process does not answer, returns what it reported last:
  * `drain` and scripts take a row without a migration for one whose migration has ended.
  */
-function ownMigration(parts: ApiParts, domain: string, seen?: DomainLook): MigrationSummary | undefined {
+function ownMigration(deps: ApiDeps, domain: string, seen?: DomainReport): MigrationSummary | undefined {
   if (seen !== undefined && !seen.restarting && !seen.waitsForDisk) return seen.outgoing;
-  const booked = bookedMigration(parts, domain);
-  return booked?.fromName === parts.hostName ? booked : undefined;
+  const booked = bookedMigration(deps, domain);
+  return booked?.fromName === deps.hostName ? booked : undefined;
 }
 
-function bookedMigration({ migrations, hostName }: ApiParts, domain: string): MigrationSummary | undefined {
+function bookedMigration({ migrations, hostName }: ApiDeps, domain: string): MigrationSummary | undefined {
   const booked = migrations.newest(domain);
   if (booked?.progress === undefined || booked.endedAt !== undefined) return undefined;
   if (booked.state !== "running" && booked.fromName !== hostName) return undefined;
@@ -74,8 +74,8 @@ function bookedMigration({ migrations, hostName }: ApiParts, domain: string): Mi
   return { ...progress, migration: id, fromName, toName };
 }
 
-export function withRevocation<Row extends DomainRow>(parts: ApiParts, row: Row): Row {
-  const revoked = revocationOf(parts, row.host);
+export function withRevocation<Row extends DomainRow>(deps: ApiDeps, row: Row): Row {
+  const revoked = revocationOf(deps, row.host);
   return revoked === undefined ? row : { ...row, revoked };
 }
 
@@ -83,35 +83,35 @@ export function withRevocation<Row extends DomainRow>(parts: ApiParts, row: Row)
  * Makes the row of a domain of which this host has a record. That may be a domain which was handed over to another host:
  * a frozen guest and an unfinished migration may be left here.
  */
-export function domainRow(parts: ApiParts, { record, look: seen, copies, older }: SeenDomain): DomainRow {
-  const { self, hostName } = parts;
+export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: SeenDomain): DomainRow {
+  const { self, hostName } = deps;
   const isMine = record.owner === self;
-  const view = parts.placements.view(record.id);
+  const view = deps.placements.view(record.id);
   const placement = isMine ? undefined : view?.claim;
   const isPlaced = placement !== undefined && placement.generation >= record.generation;
   const host = isPlaced ? placement.host : record.owner;
   // This host's record describes the domain as it was when it left, or at its last recovery point.
   const { name, memoryBytes, vbds } = isPlaced ? placement : record;
-  const outgoing = ownMigration(parts, record.id, seen);
-  const migration = outgoing ?? (isMine ? undefined : askedMigration(parts, record.id));
-  return withRestart(parts, {
+  const outgoing = ownMigration(deps, record.id, seen);
+  const migration = outgoing ?? (isMine ? undefined : askedMigration(deps, record.id));
+  return withRestart(deps, {
     id: record.id,
     name,
     state: isMine
       ? ownState(record, seen)
-      : awayState(outgoing, isPlaced ? placedState(parts, placement) : record.state),
+      : awayState(outgoing, isPlaced ? placedState(deps, placement) : record.state),
     host,
-    hostName: hostNameOf(parts, host),
+    hostName: hostNameOf(deps, host),
     generation: isPlaced ? placement.generation : record.generation,
-    ...(isPlaced && lastStateOf(parts, placement)),
+    ...(isPlaced && lastStateOf(deps, placement)),
     memoryBytes,
     vbds,
     // Only the domain's host knows how many writes each replica (copy on another host) lacks. If the domain is on
     // another host, use the record that this other host has published.
     replicas: isPlaced
-      ? withOwnPoint(placedReplicas(parts, placement), copies, self)
+      ? withOwnPoint(placedReplicas(deps, placement), copies, self)
       : copies.map(({ summary }) => summary),
-    ...(isMine && seen?.protection && { protection: protections(parts, seen.protection) }),
+    ...(isMine && seen?.protection && { protection: protections(deps, seen.protection) }),
     ...(migration !== undefined && { migration }),
     ...(seen?.restarting && { restarting: true }),
     ...(seen?.waitsForDisk && { waitsForDisk: true }),
@@ -119,9 +119,9 @@ export function domainRow(parts: ApiParts, { record, look: seen, copies, older }
     ...(isMine && seen?.untrusted !== undefined && { untrusted: seen.untrusted }),
     ...older,
     ...(isMine && seen?.endsAtReboot && { endsAtReboot: seen.endsAtReboot }),
-    ...(view === undefined ? {} : conflictOf(parts, view)),
+    ...(view === undefined ? {} : conflictOf(deps, view)),
     seenBy: isPlaced ? placement.hostName : hostName,
-    ageSeconds: isPlaced ? placedAgeSeconds(parts, placement) : 0,
+    ageSeconds: isPlaced ? placedAgeSeconds(deps, placement) : 0,
   });
 }
 
@@ -137,7 +137,7 @@ function withOwnPoint(
     : [own, ...published.filter(({ hostName }) => hostName !== own.hostName)];
 }
 
-function ownState(record: DomainRecord, seen: DomainLook | undefined): DomainRowState {
+function ownState(record: DomainRecord, seen: DomainReport | undefined): DomainRowState {
   if (seen === undefined) return "unknown";
   if (seen.hypervisorState === "shutoff" && record.state === "crashed") return "crashed";
   return stateOfText(seen.hypervisorState);

@@ -2,10 +2,10 @@
 
 import type { DomainRow } from "../../contract/api.ts";
 import { guestSizesOf } from "../../control/placement/guest-sizes.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 export async function withGuestSizes(
-  { metadata, self }: Pick<ApiParts, "metadata" | "self">,
+  { metadata, self }: Pick<ApiDeps, "metadata" | "self">,
   rows: readonly DomainRow[],
 ): Promise<DomainRow[]> {
   const own = new Map(

@@ -7,10 +7,10 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { FailureRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { CustodyReport, HistoryRow, HopReport } from "../../contract/api.ts";
 
-export type HistoryRowsParts = { metadata: Pick<Metadata, "history">; nameOf(host: string): string };
+export type HistoryRowsDeps = { metadata: Pick<Metadata, "history">; nameOf(host: string): string };
 
 export async function historyRows(
-  { metadata, nameOf }: HistoryRowsParts,
+  { metadata, nameOf }: HistoryRowsDeps,
   { domain, certificates }: Pick<CustodyReport, "domain" | "certificates">,
 ): Promise<HistoryRow[]> {
   const rows = new Map<number, HistoryRow>();

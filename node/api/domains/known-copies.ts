@@ -1,11 +1,11 @@
 /** Lists the copies of a domain on other hosts: those that migrations have left, and those that have got points. */
 
 import { copiesOf, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 /** Returns one entry for each host, the newest copy first. */
 export async function knownCopies(
-  { metadata, self }: Pick<ApiParts, "metadata" | "self">,
+  { metadata, self }: Pick<ApiDeps, "metadata" | "self">,
   domain: string,
 ): Promise<KnownCopy[]> {
   const copies = copiesOf(await metadata.replicas.list(domain), await metadata.protections.list(domain));

@@ -6,18 +6,18 @@
 import type { Api, LeftOver } from "../../contract/api.ts";
 import { withHostNames } from "../../control/peers/host-names.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostNameOf, type Names } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 
-type Parts = Names & Pick<ApiParts, "metadata" | "placements" | "data">;
+type Deps = Names & Pick<ApiDeps, "metadata" | "placements" | "data">;
 
 /** Lists the left-over files of one domain, or of all domains. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS. */
-export async function leftOver(parts: Parts, query?: string): Promise<LeftOver[]> {
-  const { metadata, placements, data } = parts;
+export async function leftOver(deps: Deps, query?: string): Promise<LeftOver[]> {
+  const { metadata, placements, data } = deps;
   const rows: LeftOver[] = [];
   for (const file of await data().domains.leftOver()) {
     const name = (await metadata.domains.get(file.domain))?.name ?? placements.view(file.domain)?.claim.name;
-    rows.push(withHostNames({ ...file, name: name ?? file.domain }, (host) => hostNameOf(parts, host)));
+    rows.push(withHostNames({ ...file, name: name ?? file.domain }, (host) => hostNameOf(deps, host)));
   }
   if (query === undefined) return rows;
   const named = rows.filter(({ domain, name }) => domain === query || name === query);
@@ -31,13 +31,10 @@ export async function leftOver(parts: Parts, query?: string): Promise<LeftOver[]
   return found;
 }
 
-export async function removeLeftOver(
-  parts: Parts,
-  query: string,
-): Promise<Api["remove-left-over"]["result"]> {
-  const files = await leftOver(parts, query);
+export async function removeLeftOver(deps: Deps, query: string): Promise<Api["remove-left-over"]["result"]> {
+  const files = await leftOver(deps, query);
   const [first] = files;
   if (first === undefined) return { removed: [], left: [] };
-  const left = await parts.data().domains.removeLeftOver(first.domain);
+  const left = await deps.data().domains.removeLeftOver(first.domain);
   return { removed: files.filter(({ path }) => !left.includes(path)), left };
 }

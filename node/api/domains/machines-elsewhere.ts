@@ -2,7 +2,7 @@
 
 import type { CreateParams } from "../../contract/api.ts";
 import { aborted } from "../cluster/host-map.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 const ANSWER_MS = 3_000;
 /** At most this many hosts are asked. */
@@ -13,22 +13,22 @@ const ASKED_MAX = 64;
  * of hosts whose types are not known.
  */
 export async function settingsOfNew(
-  parts: Pick<ApiParts, "peers" | "membership" | "data">,
+  deps: Pick<ApiDeps, "peers" | "membership" | "data">,
   { hypervisor, config }: Pick<CreateParams, "hypervisor" | "config">,
   note: (text: string) => void,
 ): Promise<string> {
   if (hypervisor !== "qemu") return config;
-  const here = await parts.data().domains.machines(config);
+  const here = await deps.data().domains.machines(config);
   if (here.length === 0) return config;
-  const answers = await machinesElsewhere(parts);
+  const answers = await machinesElsewhere(deps);
   const silent = answers
     .filter(({ machines }) => machines === undefined)
-    .map(({ host }) => parts.peers.nameOf(host));
+    .map(({ host }) => deps.peers.nameOf(host));
   if (silent.length > 0)
     note(
       `the machine type was chosen without an answer from ${silent.join(", ")}: an older QEMU there may not be able to run this VM`,
     );
-  return parts
+  return deps
     .data()
     .domains.withMachine(config, { here, elsewhere: answers.map(({ machines = [] }) => machines) });
 }
@@ -40,7 +40,7 @@ export async function settingsOfNew(
 function machinesElsewhere({
   peers,
   membership,
-}: Pick<ApiParts, "peers" | "membership">): Promise<{ host: string; machines?: readonly string[] }[]> {
+}: Pick<ApiDeps, "peers" | "membership">): Promise<{ host: string; machines?: readonly string[] }[]> {
   const signal = AbortSignal.timeout(ANSWER_MS);
   const alive = membership.views().filter(({ status }) => status === "alive");
   return Promise.all(

@@ -5,18 +5,18 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";
 import { describeStates, olderStateOf } from "../../control/recovery/older-state.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 
 /**
  * Returns the row's field `older` if this host's state of the domain went back in time. `generation`: the domain's
  * generation in this host's journal; 0 if the journal does not know the domain.
  */
 export async function olderRow(
-  parts: ApiParts,
+  deps: ApiDeps,
   { id, generation }: { id: string; generation: number },
 ): Promise<Pick<DomainRow, "older">> {
-  const { self, metadata, placements } = parts;
+  const { self, metadata, placements } = deps;
   // Usually this host has never published a later generation. Then return without reading from the disk.
   if (placements.laterStay(id, generation) === undefined) return {};
   const laterStay = placements.laterStay.bind(placements);
@@ -29,7 +29,7 @@ export async function olderRow(
       had,
       ...(writtenAtMs !== undefined && { writtenAt: new Date(writtenAtMs).toISOString() }),
       copies: copies.map(({ host, generation, atMs }) => {
-        return { hostName: hostNameOf(parts, host), generation, at: new Date(atMs).toISOString() };
+        return { hostName: hostNameOf(deps, host), generation, at: new Date(atMs).toISOString() };
       }),
     },
   };

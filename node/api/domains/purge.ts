@@ -9,7 +9,7 @@ import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, Purged, Released } from "../../contract/api.ts";
-import type { Guards } from "../../control/failover/guards.ts";
+import type { Failover } from "../../control/failover/failover.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { Peers } from "../../control/peers/peers.ts";
 import type { HostPlacements } from "../../control/placement/host-placements.ts";
@@ -18,14 +18,14 @@ import { NodeError } from "../../errors/errors.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
 import { knownCopies } from "./known-copies.ts";
 
-export type PurgeParts = {
+export type PurgeDeps = {
   self: string;
   metadata: Metadata;
   peers: Pick<Peers, "nameOf">;
   membership: Pick<HostMembership, "statusOf">;
   placements: Pick<HostPlacements, "view">;
   recovery: Pick<Recovery, "unfenced">;
-  guards: Pick<Guards, "end" | "look">;
+  guards: Pick<Failover, "end" | "look">;
   data(): Pick<DataSide, "domains">;
 };
 
@@ -34,23 +34,23 @@ export type PurgeParts = {
  * MIGRATION_BUSY.
  */
 export async function purge(
-  parts: PurgeParts,
+  deps: PurgeDeps,
   { domain: query, onlyCopy = false }: Api["purge"]["params"],
 ): Promise<Purged> {
-  const { metadata, self } = parts;
+  const { metadata, self } = deps;
   const record = await metadata.domains.find(query);
   if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
   const { id, name } = record;
-  const loss = onlyCopy ? undefined : lossOf(parts, record);
+  const loss = onlyCopy ? undefined : lossOf(deps, record);
   if (loss !== undefined) {
     const remedy = "`--only-copy` removes it nevertheless";
     throw new NodeError("PURGE_REFUSED", { domain: name, reason: loss, remedy });
   }
-  if (record.owner === self) await refuseStray(parts, record);
-  const replicas = await replicasOf(parts, record);
+  if (record.owner === self) await refuseStray(deps, record);
+  const replicas = await replicasOf(deps, record);
   // Turn automatic restarts off only if the domain is off: the purge of a running domain is refused below.
-  if (record.owner === self && isOffState(record.state)) await parts.guards.end(id);
-  const left = await parts.data().domains.purge(id);
+  if (record.owner === self && isOffState(record.state)) await deps.guards.end(id);
+  const left = await deps.data().domains.purge(id);
   return { domain: id, name, left, replicas };
 }
 
@@ -58,10 +58,10 @@ export async function purge(
  * Gives the domain back to the tool that managed it before, such as xl. Throws RELEASE_REFUSED, PURGE_REFUSED,
  * DOMAIN_STATE, MIGRATION_BUSY.
  */
-export async function release(parts: PurgeParts, id: string): Promise<Released> {
-  const record = await parts.metadata.domains.get(id);
+export async function release(deps: PurgeDeps, id: string): Promise<Released> {
+  const record = await deps.metadata.domains.get(id);
   if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
-  if (parts.guards.look(id) !== undefined) {
+  if (deps.guards.look(id) !== undefined) {
     const remedy = `${toType`sojourn protect ${record.name} --no-restart`} ends that; then release it`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
@@ -69,16 +69,16 @@ export async function release(parts: PurgeParts, id: string): Promise<Released> 
       remedy,
     });
   }
-  await refuseStray(parts, record);
-  const replicas = await replicasOf(parts, record);
-  return { domain: id, name: record.name, ...(await parts.data().domains.release(id)), replicas };
+  await refuseStray(deps, record);
+  const replicas = await replicasOf(deps, record);
+  return { domain: id, name: record.name, ...(await deps.data().domains.release(id)), replicas };
 }
 
 /**
  * Checks that no other host would run the domain again after this host has removed it. Throws PURGE_REFUSED if one
  * would.
  */
-async function refuseStray({ recovery }: PurgeParts, { id, name: domain }: DomainRecord): Promise<void> {
+async function refuseStray({ recovery }: PurgeDeps, { id, name: domain }: DomainRecord): Promise<void> {
   const stray = await recovery.unfenced(id);
   if (stray === undefined) return;
   const reason = `it was adopted from ${stray}, which does not know that yet, and would run it again`;
@@ -87,16 +87,16 @@ async function refuseStray({ recovery }: PurgeParts, { id, name: domain }: Domai
 }
 
 /** Returns the names of the other hosts that have a copy of the domain. */
-async function replicasOf(parts: PurgeParts, record: DomainRecord): Promise<string[]> {
-  const copies = await knownCopies(parts, record.id);
-  return copies.filter(({ host }) => host !== record.owner).map(({ host }) => parts.peers.nameOf(host));
+async function replicasOf(deps: PurgeDeps, record: DomainRecord): Promise<string[]> {
+  const copies = await knownCopies(deps, record.id);
+  return copies.filter(({ host }) => host !== record.owner).map(({ host }) => deps.peers.nameOf(host));
 }
 
 /**
  * Returns a reason why this host may have the domain's only complete copy; undefined if another host certainly has
  * one.
  */
-function lossOf({ self, placements, membership }: PurgeParts, record: DomainRecord): string | undefined {
+function lossOf({ self, placements, membership }: PurgeDeps, record: DomainRecord): string | undefined {
   if (record.owner === self)
     return "this host has the domain itself, and copies on other hosts may lack its last writes";
   const claim = placements.view(record.id)?.claim;

@@ -8,8 +8,8 @@ import type { Api, ApiHandlers, PlanRow } from "../../contract/api.ts";
 import { TellsNothing } from "../../control/peers/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { AnswerCache } from "../answer-cache.ts";
+import type { ApiDeps } from "../deps.ts";
 import { type DomainElsewhere, domainElsewhere } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { historyHere, wholeHistory } from "./domain-history.ts";
 
 type Methods = "plan" | "map" | "history";
@@ -22,7 +22,7 @@ const PLAN_KEPT_MS = 10_000;
 
 /** Returns the handlers of `plan`, `map` and `history` for any domain. `own` are those for domains on this host. */
 export function readingHandlers(
-  parts: ApiParts,
+  deps: ApiDeps,
   own: Pick<ApiHandlers, "plan" | "map">,
 ): Pick<ApiHandlers, Methods> {
   const plans = new AnswerCache(PLAN_KEPT_MS, () => performance.now());
@@ -35,42 +35,42 @@ export function readingHandlers(
           (await own.plan({ domain, ...part }, call)).map(withoutPaths);
         return plans.get(`${nearest} ${domain}`, answer);
       }
-      const there = await domainElsewhere(parts, domain);
+      const there = await domainElsewhere(deps, domain);
       if (there === undefined) return own.plan(params, call);
       // A measurement sends data from the domain's host to all others. Only a user of that host may cause this.
-      if (measure) throw elsewhere(parts, there);
+      if (measure) throw elsewhere(deps, there);
       const question = { method: "plan", params: {}, timeoutMs: PLAN_TIMEOUT_MS } as const;
-      if (nearest === undefined) return ask(parts, there, question);
-      return ask(parts, there, { ...question, params: part }).catch((error: unknown) => {
+      if (nearest === undefined) return ask(deps, there, question);
+      return ask(deps, there, { ...question, params: part }).catch((error: unknown) => {
         // A host of an earlier version refuses the parameter `nearest`.
         if ((error as { code?: string }).code !== "CONTROL_BAD_PARAMS") throw error;
-        return ask(parts, there, question);
+        return ask(deps, there, question);
       });
     },
     map: async ({ domain, ...part }, call) => {
-      const there = call.caller.kind === "host" ? undefined : await domainElsewhere(parts, domain);
+      const there = call.caller.kind === "host" ? undefined : await domainElsewhere(deps, domain);
       if (there === undefined) return own.map({ domain, ...part }, call);
-      return ask(parts, there, { method: "map", params: part, timeoutMs: MAP_TIMEOUT_MS });
+      return ask(deps, there, { method: "map", params: part, timeoutMs: MAP_TIMEOUT_MS });
     },
     history: ({ domain }, { caller }) =>
-      caller.kind === "host" ? historyHere(parts, domain) : wholeHistory(parts, domain),
+      caller.kind === "host" ? historyHere(deps, domain) : wholeHistory(deps, domain),
   };
 }
 
 async function ask<M extends "plan" | "map">(
-  parts: ApiParts,
+  deps: ApiDeps,
   there: DomainElsewhere,
   { method, params, timeoutMs }: { method: M; params: object; timeoutMs: number },
 ): Promise<Api[M]["result"]> {
   const question = { method, params: { ...params, domain: there.id } };
   try {
-    return await parts.reader.read(there.host, question, timeoutMs);
+    return await deps.reader.read(there.host, question, timeoutMs);
   } catch (error) {
-    throw error instanceof TellsNothing ? elsewhere(parts, there) : error;
+    throw error instanceof TellsNothing ? elsewhere(deps, there) : error;
   }
 }
 
-function elsewhere({ peers }: ApiParts, { name, host }: DomainElsewhere): NodeError {
+function elsewhere({ peers }: ApiDeps, { name, host }: DomainElsewhere): NodeError {
   return new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: peers.nameOf(host) });
 }
 

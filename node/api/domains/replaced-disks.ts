@@ -5,23 +5,23 @@
  */
 
 import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { knownCopies } from "./known-copies.ts";
 
 /** Returns a text for the user for each replaced disk. Call it before the domain starts. */
 export async function replacedDisks(
-  parts: Pick<ApiParts, "self" | "hostName" | "peers" | "metadata">,
+  deps: Pick<ApiDeps, "self" | "hostName" | "peers" | "metadata">,
   domain: string,
 ): Promise<string[]> {
-  const [newest] = await knownCopies(parts, domain);
+  const [newest] = await knownCopies(deps, domain);
   if (newest === undefined) return [];
   const at = new Date(newest.updatedAt).toISOString();
   const notes: string[] = [];
-  for (const vbd of await parts.metadata.vbds.list(domain)) {
+  for (const vbd of await deps.metadata.vbds.list(domain)) {
     if (!(await isReplaced(vbd).catch(() => false))) continue;
     notes.push(
-      `another program wrote the disk ${vbd.name} while the domain was off; if an older state came back, ${hostNameOf(parts, newest.host)} has a copy of generation ${newest.generation}, of ${at}`,
+      `another program wrote the disk ${vbd.name} while the domain was off; if an older state came back, ${hostNameOf(deps, newest.host)} has a copy of generation ${newest.generation}, of ${at}`,
     );
   }
   return notes;

@@ -2,16 +2,16 @@
 
 import type { ReplicaRow } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { ApiParts } from "../parts.ts";
-import { looksOf } from "./domain-looks.ts";
+import type { ApiDeps } from "../deps.ts";
+import { reportsOf } from "./domain-reports.ts";
 
-export async function replicaRows(parts: ApiParts, query: string | undefined): Promise<ReplicaRow[]> {
-  const { metadata, hostName } = parts;
+export async function replicaRows(deps: ApiDeps, query: string | undefined): Promise<ReplicaRow[]> {
+  const { metadata, hostName } = deps;
   const one = query === undefined ? undefined : await metadata.domains.find(query);
   if (query !== undefined && one === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
   const records = one === undefined ? await metadata.domains.list() : [one];
   const rows: ReplicaRow[] = [];
-  for (const { record, copies } of await looksOf(parts, records)) {
+  for (const { record, copies } of await reportsOf(deps, records)) {
     for (const { host, summary } of copies) {
       const { dirtyBlocks, ageSeconds = 0 } = summary;
       rows.push({

@@ -17,13 +17,13 @@ import type {
   HopReport,
 } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
-import { QUESTIONS } from "../../contract/methods.ts";
+import { METHODS } from "../../contract/methods.ts";
 import { knownPart, MovedOn, TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { isShort } from "../../control/peers/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
+import type { ApiDeps } from "../deps.ts";
 import { type DomainElsewhere, domainElsewhere, hostCalled } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 
 type Own = Pick<ApiHandlers, FarMethod>;
 type Asked<M extends FarMethod> = { method: M; params: Api[M]["params"]; call: ApiCall<M> };
@@ -32,39 +32,37 @@ type Asked<M extends FarMethod> = { method: M; params: Api[M]["params"]; call: A
  * Returns the handlers of the commands that also work for a domain on another host. `own` are the handlers for
  * domains that are on this host.
  */
-export function travellingHandlers(parts: ApiParts, own: Own): Own & Pick<ApiHandlers, "drained"> {
+export function travellingHandlers(deps: ApiDeps, own: Own): Own & Pick<ApiHandlers, "drained"> {
   const at = <M extends FarMethod>(asked: Asked<M>): Promise<Api[M]["result"]> =>
-    atItsHost(parts, asked, async () => own[asked.method](asked.params, asked.call));
+    atItsHost(deps, asked, async () => own[asked.method](asked.params, asked.call));
   return {
     start: (params, call) => at({ method: "start", params, call }),
     stop: (params, call) => at({ method: "stop", params, call }),
     migrate: (params, call) => at({ method: "migrate", params, call }),
     cancel: (params, call) => at({ method: "cancel", params, call }),
     bandwidth: (params, call) => at({ method: "bandwidth", params, call }),
-    drained: ({ host }, { caller }) => drained(parts, { host, caller }),
+    drained: ({ host }, { caller }) => drained(deps, { host, caller }),
   };
 }
 
 async function atItsHost<M extends FarMethod>(
-  parts: ApiParts,
+  deps: ApiDeps,
   asked: Asked<M>,
   here: () => Promise<Api[M]["result"]>,
 ): Promise<Api[M]["result"]> {
   const { method, params, call } = asked;
   if (params.anywhere !== true || call.caller.kind === "host") return here();
-  const there = await domainElsewhere(parts, params.domain);
+  const there = await domainElsewhere(deps, params.domain);
   if (there === undefined) return here();
   // A mistyped destination is refused here, before the domain's host is asked.
-  if ("to" in params) hostCalled(parts, params.to);
+  if ("to" in params) hostCalled(deps, params.to);
   const isAboutMigration = method === "cancel" || method === "bandwidth";
-  if (isAboutMigration && (await isLeaving(parts, there))) return here();
+  if (isAboutMigration && (await isLeaving(deps, there))) return here();
   try {
-    return await atOtherHost(parts, there, asked);
+    return await atOtherHost(deps, there, asked);
   } catch (error) {
     if (!(error instanceof MovedOn)) throw error;
-    return error.movedTo === parts.self
-      ? here()
-      : atOtherHost(parts, { ...there, host: error.movedTo }, asked);
+    return error.movedTo === deps.self ? here() : atOtherHost(deps, { ...there, host: error.movedTo }, asked);
   }
 }
 
@@ -72,23 +70,23 @@ async function atItsHost<M extends FarMethod>(
  * Whether this host has handed the domain over but has not finished the migration yet. Until the migration is
  * finished, only this host knows how it ends.
  */
-async function isLeaving({ metadata, data }: ApiParts, { id }: DomainElsewhere): Promise<boolean> {
+async function isLeaving({ metadata, data }: ApiDeps, { id }: DomainElsewhere): Promise<boolean> {
   const record = await metadata.domains.get(id);
   if (record === undefined) return false;
   const [seen] = await data()
-    .status.lookAtAll([{ record, generations: [] }])
+    .status.reportAll([{ record, generations: [] }])
     .catch(() => []);
   return seen?.outgoing !== undefined;
 }
 
 async function atOtherHost<M extends FarMethod>(
-  parts: ApiParts,
+  deps: ApiDeps,
   { id, name, host }: DomainElsewhere,
   { method, params, call }: Asked<M>,
 ): Promise<Api[M]["result"]> {
-  const { migrations, commands, peers } = parts;
-  const { anywhere: _, ...wish } = params;
-  const command = { method, params: { ...wish, domain: id }, by: callerName(call.caller) };
+  const { migrations, commands, peers } = deps;
+  const { anywhere: _, ...request } = params;
+  const command = { method, params: { ...request, domain: id }, by: callerName(call.caller) };
   try {
     let migration: string | undefined;
     const answer = await commands.send(host, command, (event) => {
@@ -98,7 +96,7 @@ async function atOtherHost<M extends FarMethod>(
       migrations.note(id, progress, host);
       call.emit(progress as ApiEvent<M>);
     });
-    const result = knownPart<unknown>(QUESTIONS[method].result, answer) as Api[M]["result"];
+    const result = knownPart<unknown>(METHODS[method].result, answer) as Api[M]["result"];
     if (method === "migrate" && isShort(result)) migrations.completed(result as HopReport, host);
     if (method === "cancel") {
       const facts = { domain: name, host: peers.nameOf(host), reason: "the operator" };
@@ -115,7 +113,7 @@ async function atOtherHost<M extends FarMethod>(
 
 function progressIn(event: unknown): ApiEvent<"migrate"> | undefined {
   try {
-    return isShort(event) ? knownPart(QUESTIONS.migrate.event, event) : undefined;
+    return isShort(event) ? knownPart(METHODS.migrate.event, event) : undefined;
   } catch {
     // Ignore progress that cannot be read. The migration's result is more important.
     return undefined;
@@ -123,12 +121,12 @@ function progressIn(event: unknown): ApiEvent<"migrate"> | undefined {
 }
 
 async function drained(
-  parts: ApiParts,
+  deps: ApiDeps,
   { host: query, caller }: { host: string | undefined; caller: Caller },
 ): Promise<Api["drained"]["result"]> {
-  const { self, dataDir, commands } = parts;
-  const { host } = query === undefined || caller.kind === "host" ? { host: self } : hostCalled(parts, query);
+  const { self, dataDir, commands } = deps;
+  const { host } = query === undefined || caller.kind === "host" ? { host: self } : hostCalled(deps, query);
   if (host === self) return readDrainNotes(hostPaths(dataDir).drained);
   const answer = await commands.send(host, { method: "drained", params: {}, by: callerName(caller) });
-  return knownPart(QUESTIONS.drained.result, answer);
+  return knownPart(METHODS.drained.result, answer);
 }

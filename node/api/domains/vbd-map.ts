@@ -3,23 +3,23 @@
  */
 
 import type { Api } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
 import { domainHere, hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
-import { looksOf } from "./domain-looks.ts";
+import { reportsOf } from "./domain-reports.ts";
 import { historyRows } from "./history-rows.ts";
 
 const CELLS_DEFAULT = 512;
 
 export async function vbdMap(
-  parts: ApiParts,
+  deps: ApiDeps,
   { domain: query, cells = CELLS_DEFAULT, ...part }: Api["map"]["params"],
 ): Promise<Api["map"]["result"]> {
-  const domain = await domainHere(parts, query);
-  const { lanes, missing, ...map } = await parts.data().plans.vbdMap(domain, { ...part, cells });
-  const record = (await parts.metadata.domains.get(domain))!;
-  const nameOf = (host: string): string => hostNameOf(parts, host);
-  const stays = await historyRows({ metadata: parts.metadata, nameOf }, await parts.recovery.custody(domain));
-  const [seen] = await looksOf(parts, [record]);
+  const domain = await domainHere(deps, query);
+  const { lanes, missing, ...map } = await deps.data().plans.vbdMap(domain, { ...part, cells });
+  const record = (await deps.metadata.domains.get(domain))!;
+  const nameOf = (host: string): string => hostNameOf(deps, host);
+  const stays = await historyRows({ metadata: deps.metadata, nameOf }, await deps.recovery.custody(domain));
+  const [seen] = await reportsOf(deps, [record]);
   return {
     vbd: part.vbd ?? record.vbds[0]?.name ?? "",
     ...map,
@@ -35,7 +35,7 @@ export async function vbdMap(
       const lacksBytes = above.reduce((sum, { bytes }) => sum + bytes, 0);
       return { hostName, generation, ...(isBorder && { lacksBytes }) };
     }),
-    seenBy: parts.hostName,
+    seenBy: deps.hostName,
     ageSeconds: 0,
   };
 }

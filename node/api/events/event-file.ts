@@ -3,11 +3,11 @@
 import { appendFile, readFile } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { Happening } from "../../contract/api.ts";
-import { Happening as EventSchema } from "../../contract/schemas/records.ts";
+import type { ClusterEvent } from "../../contract/api.ts";
+import { ClusterEvent as EventSchema } from "../../contract/schemas/records.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import type { Happenings } from "./happenings.ts";
+import type { EventLog } from "./event-log.ts";
 
 /**
  * Maximum number of lines in the file. When a new event would exceed it, the file is replaced by a new one with the
@@ -19,7 +19,7 @@ export class EventFile {
   readonly #path: string;
   readonly #log: Pick<Log, "warn">;
   readonly #turns = new Turns();
-  #happenings: Happenings | undefined;
+  #eventLog: EventLog | undefined;
   #waiting: string[] = [];
   #lineCount = 0;
   /**
@@ -33,7 +33,7 @@ export class EventFile {
   }
 
   /** Reads the file, if there is one. Leaves out damaged lines. */
-  async load(): Promise<Happening[]> {
+  async load(): Promise<ClusterEvent[]> {
     const text = await readFile(this.#path, "utf8").catch((error: NodeJS.ErrnoException) => {
       if (error.code !== "ENOENT") this.#warn("the history of events cannot be read", error);
       return "";
@@ -44,10 +44,10 @@ export class EventFile {
     return lines.filter((event) => event !== undefined);
   }
 
-  /** From now on, writes every event of `happenings` to the file. */
-  follow(happenings: Happenings): void {
-    this.#happenings = happenings;
-    happenings.onEvent((event) => this.#add(event));
+  /** From now on, writes every event of `eventLog` to the file. */
+  follow(eventLog: EventLog): void {
+    this.#eventLog = eventLog;
+    eventLog.onEvent((event) => this.#add(event));
   }
 
   /** Resolves when all events so far have been written. */
@@ -55,7 +55,7 @@ export class EventFile {
     return this.#turns.idle();
   }
 
-  #add(event: Happening): void {
+  #add(event: ClusterEvent): void {
     this.#waiting.push(textOf(event));
     // An event reported by another host belongs between earlier events, so the whole file has to be rewritten.
     if (event.toldBy !== undefined) this.#isWhole = false;
@@ -80,7 +80,7 @@ export class EventFile {
   }
 
   async #writeAnew(): Promise<void> {
-    const lines = this.#happenings!.newest().map(textOf).reverse();
+    const lines = this.#eventLog!.newest().map(textOf).reverse();
     await replaceFile(this.#path, lines.join(""));
     this.#lineCount = lines.length;
     this.#isWhole = true;
@@ -91,11 +91,11 @@ export class EventFile {
   }
 }
 
-function textOf(event: Happening): string {
+function textOf(event: ClusterEvent): string {
   return `${JSON.stringify(event)}\n`;
 }
 
-function readLine(text: string): Happening | undefined {
+function readLine(text: string): ClusterEvent | undefined {
   try {
     return EventSchema.parse(JSON.parse(text));
   } catch {

@@ -6,15 +6,15 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { isPlainName } from "../../../protocol/names.ts";
 import { isName } from "../../../protocol/wire/fields.ts";
-import type { Happening } from "../../contract/api.ts";
+import type { ClusterEvent } from "../../contract/api.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import { type FarReader, isShort } from "../../control/peers/far-reading.ts";
 import type { Peers } from "../../control/peers/peers.ts";
 import type { Log } from "../../system/log.ts";
-import type { Absence, Happenings } from "./happenings.ts";
+import type { Absence, EventLog } from "./event-log.ts";
 
-export type MissedEventsParts = {
-  happenings: Pick<Happenings, "absence" | "addTold">;
+export type MissedEventsDeps = {
+  eventLog: Pick<EventLog, "absence" | "addTold">;
   membership: Pick<HostMembership, "views" | "onChange">;
   peers: Pick<Peers, "nameOf">;
   reader: Pick<FarReader, "read">;
@@ -43,10 +43,10 @@ const AT_ONCE_MAX = 4;
  */
 const NOTICE_MS = 60_000;
 
-/** Begins to ask. Call it when `happenings` has started. */
-export function learnMissedEvents(parts: MissedEventsParts): void {
-  const { happenings, membership, now } = parts;
-  const { absence } = happenings;
+/** Begins to ask. Call it when `eventLog` has started. */
+export function learnMissedEvents(deps: MissedEventsDeps): void {
+  const { eventLog, membership, now } = deps;
+  const { absence } = eventLog;
   /** For each dead host: the time from which its events are missing here. */
   const lost = new Map<string, number>();
   const asked = new Set<string>();
@@ -64,7 +64,7 @@ export function learnMissedEvents(parts: MissedEventsParts): void {
       if (asking.size >= AT_ONCE_MAX) return;
       waiting.delete(host);
       asking.add(time);
-      if (await askFor(parts, host, time)) told.push(time);
+      if (await askFor(deps, host, time)) told.push(time);
       asking.delete(time);
       if (told.length > TOLD_MAX) told.shift();
       void askNext();
@@ -104,8 +104,8 @@ function countOf(times: readonly Absence[], { fromMs, toMs }: Absence): number {
 }
 
 /** Asks one host for its events of the period, and adds them to this host's. Returns whether the host has answered. */
-async function askFor(parts: MissedEventsParts, host: string, time: Absence): Promise<boolean> {
-  const { happenings, peers, reader, log } = parts;
+async function askFor(deps: MissedEventsDeps, host: string, time: Absence): Promise<boolean> {
+  const { eventLog, peers, reader, log } = deps;
   try {
     const params = { since: new Date(time.fromMs).toISOString(), limit: EVENTS_MAX };
     const told = await reader.read(host, { method: "events", params }, ANSWER_TIMEOUT_MS);
@@ -115,7 +115,7 @@ async function askFor(parts: MissedEventsParts, host: string, time: Absence): Pr
       // Drop events about the reporting host's own state: this host has seen for itself when that host was silent.
       .filter(({ kind, host: about }) => kind !== "host" || about !== toldBy)
       .filter((event) => isShort(event) && hasHonestNames(event));
-    happenings.addTold(events, { toldBy, ...time });
+    eventLog.addTold(events, { toldBy, ...time });
     return true;
   } catch (error) {
     log.debug("missed events were not told", { source: host, reason: messageOf(error) });
@@ -124,7 +124,7 @@ async function askFor(parts: MissedEventsParts, host: string, time: Absence): Pr
 }
 
 /** Whether the event's host and domain names are valid. A correct host sends no other names. */
-function hasHonestNames({ host, from, domain }: Happening): boolean {
+function hasHonestNames({ host, from, domain }: ClusterEvent): boolean {
   const hosts = [host, from].filter((name) => name !== undefined);
   return hosts.every(isName) && (domain === undefined || isPlainName(domain));
 }

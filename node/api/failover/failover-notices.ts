@@ -8,11 +8,11 @@ import { partiesOf } from "../../../protocol/guard/claim.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";
 import { AnswerCache } from "../answer-cache.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 import type { Acknowledgements } from "../status/acknowledgements.ts";
 import { type Failover, failoverOf, failoverText } from "./failovers.ts";
 
-type Parts = Pick<ApiParts, "self" | "guards" | "placements" | "membership" | "recovery" | "reader">;
+type Deps = Pick<ApiDeps, "self" | "guards" | "placements" | "membership" | "recovery" | "reader">;
 
 /** `status` is asked often, and must not wait long for other hosts. */
 const ANSWER_MS = 2_000;
@@ -25,20 +25,20 @@ const EARLIER_SHOWN_MS = 7 * 24 * 3_600_000;
 type Lookup = { generation: number; retryAtMs: number; failover: Promise<Failover | undefined> };
 
 export class FailoverNotices {
-  readonly #parts: Parts;
+  readonly #deps: Deps;
   readonly #acknowledgements: Acknowledgements;
   readonly #lookups = new Map<string, Lookup>();
   readonly #answers = new AnswerCache(ANSWERS_KEPT_MS, () => performance.now());
 
-  constructor(parts: Parts, acknowledgements: Acknowledgements) {
-    this.#parts = parts;
+  constructor(deps: Deps, acknowledgements: Acknowledgements) {
+    this.#deps = deps;
     this.#acknowledgements = acknowledgements;
   }
 
   /** Returns the last failover of each domain, unless it is acknowledged. */
   async open(): Promise<Failover[]> {
     // Only an election raises the term, and only a later guard resets it.
-    const claims = [...this.#parts.guards.claims].filter(
+    const claims = [...this.#deps.guards.claims].filter(
       ([, { term, guard }]) => term > 1 || guard.number > 1,
     );
     if (claims.length === 0) return [];
@@ -63,7 +63,7 @@ export class FailoverNotices {
 
   /** Takes over the acknowledgements that another host has for the failovers in `open`. */
   async #learnFrom(host: string, open: readonly Failover[]): Promise<void> {
-    const { self, membership, reader } = this.#parts;
+    const { self, membership, reader } = this.#deps;
     if (host === self || membership.statusOf(host) !== "alive") return;
     // Ignore the error: the host runs an earlier version, or `status` will name it as silent.
     const ask = () => reader.read(host, { method: "acknowledged", params: {} }, ANSWER_MS).catch(() => []);
@@ -75,7 +75,7 @@ export class FailoverNotices {
 
   /** Returns the domain's last failover. Fetches its chain of custody once in each generation. */
   async #last(domain: string): Promise<Failover | undefined> {
-    const { placements, recovery } = this.#parts;
+    const { placements, recovery } = this.#deps;
     const generation = placements.view(domain)?.claim.generation;
     if (generation === undefined) return void this.#lookups.delete(domain);
     const known = this.#lookups.get(domain);

@@ -12,26 +12,26 @@ import { callerName } from "../../contract/caller-name.ts";
 import { explainIssues } from "../../contract/methods.ts";
 import { escapedJson } from "../../system/escaped-json.ts";
 import type { Log } from "../../system/log.ts";
-import type { DispatcherParts } from "../dispatch.ts";
+import type { DispatcherDeps } from "../dispatch.ts";
 import { readJson } from "./body.ts";
-import { type CallsParts, callsFor } from "./calls.ts";
-import { isOurHost, isOurOrigin } from "./guards.ts";
+import { type CallsDeps, callsFor } from "./calls.ts";
 import type { HttpMeter } from "./meter.ts";
 import { metricsRoute } from "./metrics-route.ts";
 import { servePage } from "./page-files.ts";
 import { HttpError, problemOf, problemResponse } from "./problem.ts";
+import { isOurHost, isOurOrigin } from "./request-checks.ts";
 import { PathPart, type Reply, type Route } from "./route.ts";
 import type { Visitor } from "./sessions.ts";
 import type { Visitors } from "./visitors.ts";
 
-export type AppParts = CallsParts & {
+export type AppDeps = CallsDeps & {
   routes: readonly Route[];
   visitors: Visitors;
   meter: HttpMeter;
   /** Further host names under which browsers reach this server, for example the name of a proxy in front of it. */
   names: readonly string[];
   log: Pick<Log, "error">;
-  audit: DispatcherParts["audit"];
+  audit: DispatcherDeps["audit"];
   /** Returns the description of the interface in OpenAPI, as JSON. */
   description(): string;
 };
@@ -59,9 +59,9 @@ const HEADERS: Readonly<Record<string, string>> = {
 
 const NOBODY: Visitor = { caller: { kind: "token", name: "none" }, role: "view" };
 
-export function httpApp(parts: AppParts): App {
+export function httpApp(deps: AppDeps): App {
   const app: App = new Hono();
-  const { meter } = parts;
+  const { meter } = deps;
   app.use(async (c, next) => {
     await next();
     for (const [name, value] of Object.entries(HEADERS)) c.res.headers.set(name, value);
@@ -69,7 +69,7 @@ export function httpApp(parts: AppParts): App {
     meter.answered(c.res.status);
   });
   app.use(async (c, next) => {
-    checkSource(c, parts);
+    checkSource(c, deps);
     if (meter.running >= REQUESTS_MAX)
       throw meter.refused("limit", new HttpError("HTTP_BUSY", "try again soon"));
     meter.running += 1;
@@ -82,7 +82,7 @@ export function httpApp(parts: AppParts): App {
   app.onError((error) => {
     const instance = `/requests/${randomUUID()}`;
     const problem = problemOf(error, instance);
-    if (problem.status === 500) parts.log.error("an HTTP request failed", { instance, error });
+    if (problem.status === 500) deps.log.error("an HTTP request failed", { instance, error });
     return problemResponse(problem, error instanceof NoSuchMethod ? { allow: error.allow } : {});
   });
   app.notFound(() => {
@@ -90,19 +90,19 @@ export function httpApp(parts: AppParts): App {
   });
   servePage(app);
   app.get("/healthz", (c) => c.text("ok\n"));
-  app.get("/openapi.json", (c) => c.body(parts.description(), 200, { "content-type": "application/json" }));
-  app.get("/metrics", (c) => answer(c, [metricsRoute(meter)], parts));
-  for (const [path, lines] of Map.groupBy(parts.routes, ({ path }) => path)) {
-    app.all(`${API_PATH}${path.replaceAll(/\{(\w+)\}/g, ":$1")}`, (c) => answer(c, lines, parts));
+  app.get("/openapi.json", (c) => c.body(deps.description(), 200, { "content-type": "application/json" }));
+  app.get("/metrics", (c) => answer(c, [metricsRoute(meter)], deps));
+  for (const [path, lines] of Map.groupBy(deps.routes, ({ path }) => path)) {
+    app.all(`${API_PATH}${path.replaceAll(/\{(\w+)\}/g, ":$1")}`, (c) => answer(c, lines, deps));
   }
   app.all(`${API_PATH}/*`, (c) => {
-    visitorOf(c, parts);
+    visitorOf(c, deps);
     return c.notFound();
   });
   return app;
 }
 
-function checkSource(c: Asking, { names, meter }: AppParts): void {
+function checkSource(c: Asking, { names, meter }: AppDeps): void {
   const { headers, method } = c.env.incoming;
   const { host, origin } = headers;
   if (!isOurHost(host, names)) {
@@ -124,7 +124,7 @@ function checkSource(c: Asking, { names, meter }: AppParts): void {
 }
 
 /** Returns the visitor to whom the request's token belongs. Throws HTTP_TOKEN, HTTP_TOKENS_WRONG. */
-function visitorOf(c: Asking, { visitors, meter }: AppParts): Visitor {
+function visitorOf(c: Asking, { visitors, meter }: AppDeps): Visitor {
   const token = tokenOf(c);
   const visitor = token === "" ? undefined : visitors.find(token);
   if (visitor !== undefined) return visitor;
@@ -144,9 +144,9 @@ function tokenOf(c: Asking): string {
   return /^Bearer ([\w-]{1,256})$/i.exec(c.env.incoming.headers.authorization ?? "")?.[1] ?? "";
 }
 
-async function answer(c: Asking, lines: readonly Route[], parts: AppParts): Promise<Response> {
+async function answer(c: Asking, lines: readonly Route[], deps: AppDeps): Promise<Response> {
   const isOpen = lines.every(({ role }) => role === "none");
-  const visitor = isOpen ? NOBODY : visitorOf(c, parts);
+  const visitor = isOpen ? NOBODY : visitorOf(c, deps);
   const verb = c.req.method === "HEAD" ? "get" : c.req.method.toLowerCase();
   const line = lines.find((each) => each.verb === verb);
   if (line === undefined) throw new NoSuchMethod(lines);
@@ -157,15 +157,15 @@ async function answer(c: Asking, lines: readonly Route[], parts: AppParts): Prom
       `${callerName(visitor.caller)} has the role ${visitor.role}`,
       remedy,
     );
-    recordRefused(c, { line, visitor, error }, parts.audit);
-    throw parts.meter.refused("role", error);
+    recordRefused(c, { line, visitor, error }, deps.audit);
+    throw deps.meter.refused("role", error);
   }
   const path = c.req.param() as Record<string, string>;
   for (const part of Object.values(path)) check(PathPart, part, "the address");
   const query = check(line.query ?? z.strictObject({}), queryOf(c), "the query");
-  const body = line.body === undefined ? undefined : check(line.body, await bodyOf(c, parts), "the body");
+  const body = line.body === undefined ? undefined : check(line.body, await bodyOf(c, deps), "the body");
   const from = addressOf(c);
-  const call = callsFor(parts, { caller: visitor.caller, from, gone: c.req.raw.signal });
+  const call = callsFor(deps, { caller: visitor.caller, from, gone: c.req.raw.signal });
   const header = (name: string): string | undefined => c.req.header(name);
   return responseOf(await line.run({ path, query, body, token: tokenOf(c), from, header, call }));
 }
@@ -173,7 +173,7 @@ async function answer(c: Asking, lines: readonly Route[], parts: AppParts): Prom
 type RefusedChange = { line: Route; visitor: Visitor; error: HttpError };
 
 /** Records in the audit log that a visitor with the role `view` has asked for a change, and was refused. */
-function recordRefused(c: Asking, { line, visitor, error }: RefusedChange, audit: AppParts["audit"]): void {
+function recordRefused(c: Asking, { line, visitor, error }: RefusedChange, audit: AppDeps["audit"]): void {
   const domain = PathPart.safeParse(c.req.param("domain"));
   const asked = {
     at: new Date().toISOString(),
@@ -190,7 +190,7 @@ function addressOf(c: Asking): string {
 }
 
 /** Reads the body. Meanwhile the request does not count as running: a slow client must not keep others out. */
-async function bodyOf(c: Asking, { meter }: AppParts): Promise<unknown> {
+async function bodyOf(c: Asking, { meter }: AppDeps): Promise<unknown> {
   meter.running -= 1;
   try {
     return await readJson(c.env.incoming);

@@ -16,9 +16,9 @@ export async function readJson(incoming: IncomingMessage): Promise<unknown> {
       "send it as Content-Type: application/json, in UTF-8, not compressed",
     );
   }
-  const octets = await read(incoming);
+  const bytes = await read(incoming);
   try {
-    return JSON.parse(new TextDecoder("utf-8", { fatal: true }).decode(octets));
+    return JSON.parse(new TextDecoder("utf-8", { fatal: true }).decode(bytes));
   } catch {
     throw new HttpError("HTTP_REQUEST", "the body is not JSON in UTF-8");
   }

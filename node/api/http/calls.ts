@@ -7,7 +7,7 @@ import type { Asked, CallHow } from "./route.ts";
 
 const REQUEST_TIMEOUT_MS = 30_000;
 
-export type CallsParts = {
+export type CallsDeps = {
   dispatcher: Pick<Dispatcher, "answer">;
   /** Aborted when the daemon stops. */
   stopping: AbortSignal;
@@ -16,10 +16,7 @@ export type CallsParts = {
 /** `gone` is aborted when the client has gone; `from` is its address. */
 export type Client = { caller: Caller; from: string; gone: AbortSignal };
 
-export function callsFor(
-  { dispatcher, stopping }: CallsParts,
-  { caller, from, gone }: Client,
-): Asked["call"] {
+export function callsFor({ dispatcher, stopping }: CallsDeps, { caller, from, gone }: Client): Asked["call"] {
   return async <M extends ApiMethod>(method: M, params: object, how: CallHow<M> = {}) => {
     const { onEvent, isDetached, until = AbortSignal.timeout(REQUEST_TIMEOUT_MS) } = how;
     const signal = isDetached ? stopping : AbortSignal.any([gone, stopping, until]);

@@ -5,7 +5,7 @@
 
 import { z } from "zod";
 import type { Migration as MigrationRow } from "../../contract/api.ts";
-import { QUESTIONS } from "../../contract/methods.ts";
+import { METHODS } from "../../contract/methods.ts";
 import { Done } from "../../contract/schemas/domains.ts";
 import { Migration } from "../../contract/schemas/records.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -13,7 +13,7 @@ import { CallError, HttpError } from "./problem.ts";
 import { type Asked, type Reply, type Route, route } from "./route.ts";
 
 const command = { role: "operate" } as const;
-const generation = QUESTIONS.start.params.shape.generation;
+const generation = METHODS.start.params.shape.generation;
 /** If a command takes longer than this, the request is answered with 202, and the command continues. */
 const PATIENCE_MS = 10_000;
 
@@ -46,7 +46,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       path: "/domains/{domain}/copy-hint",
       summary: "Whether `status` reminds of it while the domain has no copy on a second host",
       body: z.strictObject({ shown: z.boolean() }),
-      answers: { 200: QUESTIONS["put-away"].result },
+      answers: { 200: METHODS["put-away"].result },
       run: async ({ path: { domain = "" }, body: { shown }, call }) => {
         return { status: 200, body: await call("put-away", { domain, back: shown }) };
       },
@@ -57,7 +57,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       path: "/domains/{domain}/acknowledge",
       summary: "End the notices about the domain's last failover and its last failed migration",
       body: z.strictObject({}),
-      answers: { 200: QUESTIONS.acknowledge.result },
+      answers: { 200: METHODS.acknowledge.result },
       run: async ({ path: { domain = "" }, call }) => ({
         status: 200,
         body: await call("acknowledge", { domain }),
@@ -67,7 +67,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       ...command,
       verb: "post",
       path: "/migrations",
-      body: QUESTIONS.migrate.params.omit({ anywhere: true }),
+      body: METHODS.migrate.params.omit({ anywhere: true }),
       summary: "Move a domain to another host",
       answers: { 200: Migration, 202: Migration },
       run: async ({ body, call }) => {
@@ -96,16 +96,20 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
   ];
 }
 
-async function power(domain: string, wish: z.infer<typeof Power>, call: Asked["call"]): Promise<Reply> {
+async function power(domain: string, request: z.infer<typeof Power>, call: Asked["call"]): Promise<Reply> {
   const { id, name, state, ...found } = await call("show", { domain });
-  const { generation: asked = found.generation } = wish;
+  const { generation: asked = found.generation } = request;
   const done = { domain: id, name, state };
-  if (state === wish.state && asked === found.generation) return { status: 200, body: done };
+  if (state === request.state && asked === found.generation) return { status: 200, body: done };
   const params = { domain: id, generation: asked };
-  const isCut = wish.state === "shutoff" && wish.force === true;
+  const isCut = request.state === "shutoff" && request.force === true;
   const work = isCut
     ? call("destroy", params, { isDetached: true })
-    : call(wish.state === "running" ? "start" : "stop", { ...params, anywhere: true }, { isDetached: true });
+    : call(
+        request.state === "running" ? "start" : "stop",
+        { ...params, anywhere: true },
+        { isDetached: true },
+      );
   const waiting = Promise.withResolvers<undefined>();
   const timer = setTimeout(() => waiting.resolve(undefined), PATIENCE_MS);
   try {
@@ -118,7 +122,7 @@ async function power(domain: string, wish: z.infer<typeof Power>, call: Asked["c
   }
 }
 
-type Wish = z.infer<typeof QUESTIONS.migrate.params>;
+type Wish = z.infer<typeof METHODS.migrate.params>;
 
 /**
  * Looks for a running migration of the domain. Returns it if it goes to the requested host. Throws MIGRATION_BUSY if
@@ -140,10 +144,10 @@ async function runningMigration({ domain, to, generation: asked }: Wish, call: A
 }
 
 /** Starts the migration. Resolves with its id as soon as the migration runs or waits for its turn. */
-function begin(wish: Wish, call: Asked["call"]): Promise<string> {
+function begin(request: Wish, call: Asked["call"]): Promise<string> {
   const begun = Promise.withResolvers<string>();
   const onEvent = ({ migration }: { migration: string }): void => begun.resolve(migration);
-  call("migrate", { ...wish, anywhere: true }, { isDetached: true, onEvent }).then(onEvent, begun.reject);
+  call("migrate", { ...request, anywhere: true }, { isDetached: true, onEvent }).then(onEvent, begun.reject);
   return begun.promise;
 }
 

@@ -20,9 +20,9 @@ const KEPT_MAX = 100;
 /** Most migrations that are requested at a time. The daemon puts them into a queue, so more would not help. */
 const MOVES_AT_ONCE = 16;
 
-type DrainParts = { hostName: string; apiPath: string; now(): number };
+type DrainDeps = { hostName: string; apiPath: string; now(): number };
 
-const DrainWish = z.strictObject({
+const DrainRequest = z.strictObject({
   host: PathPart.describe("the host to empty; by default the one that is asked").exactOptional(),
   to: PathPart.describe("where the domains go").exactOptional(),
   nearest: z
@@ -37,7 +37,7 @@ const DrainWish = z.strictObject({
     .exactOptional(),
 });
 
-export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
+export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
   const drains = new Map<string, Begun>();
   const find = (id = ""): Begun => {
     const found = drains.get(id);
@@ -51,7 +51,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
       role: "operate",
       answers: { 202: Drain },
       summary: "Move all running domains of a host to another one, or shut them down",
-      body: DrainWish,
+      body: DrainRequest,
       run: async ({ body, call }) => {
         const { drain, work } = await drainFor(body, { call, now });
         drains.set(drain.id, { drain, work });
@@ -101,7 +101,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainParts): Route[] {
  * Throws HOST_UNKNOWN, HOST_AMBIGUOUS.
  */
 async function drainFor(
-  { host, to, nearest, all }: z.output<typeof DrainWish>,
+  { host, to, nearest, all }: z.output<typeof DrainRequest>,
   { call, now }: { call: Asked["call"]; now(): number },
 ): Promise<Begun> {
   const members = (await call("members", {})).filter(({ state }) => state !== "revoked");

@@ -7,7 +7,7 @@
 import { randomBytes } from "node:crypto";
 import type { WatchEvent } from "../../contract/api.ts";
 import { escapedJson } from "../../system/escaped-json.ts";
-import type { Happenings } from "../events/happenings.ts";
+import type { EventLog } from "../events/event-log.ts";
 import type { MigrationBook } from "../migrations/migration-book.ts";
 import type { HttpMeter } from "./meter.ts";
 import { HttpError } from "./problem.ts";
@@ -15,8 +15,8 @@ import { hostDetail, seenDomain } from "./resources.ts";
 import { type Asked, type Route, route } from "./route.ts";
 import type { Visitors } from "./visitors.ts";
 
-export type FeedParts = {
-  happenings: Pick<Happenings, "onEvent" | "nameOf">;
+export type FeedDeps = {
+  eventLog: Pick<EventLog, "onEvent" | "nameOf">;
   migrations: Pick<MigrationBook, "onChange">;
   visitors: Pick<Visitors, "follow" | "endOld">;
   meter: HttpMeter;
@@ -56,7 +56,7 @@ const UNREAD_END = 1 << 20;
 const DOMAINS_AT_ONCE = 100;
 
 export class Feed {
-  readonly #parts: FeedParts;
+  readonly #deps: FeedDeps;
   readonly #streams = new Set<Stream>();
   #life = "";
   #number = 0;
@@ -73,9 +73,9 @@ export class Feed {
   #restsUntilMs = 0;
   #isLooking = false;
 
-  constructor(parts: FeedParts) {
-    this.#parts = parts;
-    parts.stopping.addEventListener("abort", () => this.#rest());
+  constructor(deps: FeedDeps) {
+    this.#deps = deps;
+    deps.stopping.addEventListener("abort", () => this.#rest());
   }
 
   route(): Route {
@@ -95,7 +95,7 @@ export class Feed {
   }
 
   #open(token: string, last: string | undefined): ReadableStream {
-    const { meter, visitors } = this.#parts;
+    const { meter, visitors } = this.#deps;
     if (this.#streams.size >= STREAMS_MAX) {
       throw meter.refused(
         "limit",
@@ -130,7 +130,7 @@ export class Feed {
   }
 
   #run(): { stop(): void } {
-    const { happenings, migrations, call } = this.#parts;
+    const { eventLog, migrations, call } = this.#deps;
     this.#life = randomBytes(6).toString("hex");
     this.#number = 0;
     this.#told = [];
@@ -155,9 +155,9 @@ export class Feed {
       setInterval(() => this.#comment(), COMMENT_EVERY_MS),
     ];
     const forget = [
-      happenings.onEvent((event) => this.#tell("happened", event)),
+      eventLog.onEvent((event) => this.#tell("happened", event)),
       migrations.onChange(({ changedAtMs: _, ...migration }) => {
-        const name = happenings.nameOf(migration.domain) ?? migration.domain;
+        const name = eventLog.nameOf(migration.domain) ?? migration.domain;
         this.#changed.migrations.set(migration.id, { ...migration, name });
       }),
     ];
@@ -181,7 +181,7 @@ export class Feed {
    * time: changes that arrive during a reading wait for a later call.
    */
   async #step(): Promise<void> {
-    this.#parts.visitors.endOld();
+    this.#deps.visitors.endOld();
     const { domains, hosts, migrations } = this.#changed;
     for (const migration of migrations.values()) this.#tell("migration", migration);
     migrations.clear();
@@ -199,7 +199,7 @@ export class Feed {
   }
 
   async #look(domains: readonly string[], hosts: readonly string[]): Promise<void> {
-    const { call } = this.#parts;
+    const { call } = this.#deps;
     this.#changed.domains.clear();
     this.#changed.hosts.clear();
     if (domains.length > DOMAINS_AT_ONCE) this.#tell("reset", {});

@@ -2,12 +2,12 @@
 
 import type { NodeConfig } from "../../config/config.ts";
 import { HTTP_NONE, parseListen } from "../../config/listen.ts";
-import { Dispatcher, type DispatcherParts } from "../dispatch.ts";
+import { Dispatcher, type DispatcherDeps } from "../dispatch.ts";
 import { HttpMeter } from "./meter.ts";
-import type { HttpServer, HttpServerParts } from "./server.ts";
+import type { HttpServer, HttpServerDeps } from "./server.ts";
 
-export type HttpInterfaceParts = Omit<HttpServerParts, "dispatcher" | "meter"> &
-  Pick<DispatcherParts, "handlers">;
+export type HttpInterfaceDeps = Omit<HttpServerDeps, "dispatcher" | "meter"> &
+  Pick<DispatcherDeps, "handlers">;
 
 export class HttpInterface {
   readonly #config: NodeConfig["http"];
@@ -27,14 +27,14 @@ export class HttpInterface {
     return this.#server?.takenAddress;
   }
 
-  async start({ handlers, ...parts }: HttpInterfaceParts): Promise<void> {
+  async start({ handlers, ...deps }: HttpInterfaceDeps): Promise<void> {
     const { listen, names, tls } = this.#config;
     const address = listen === HTTP_NONE ? undefined : parseListen(listen);
     if (address === undefined) return;
     const { HttpServer } = await import("./server.ts");
-    const dispatcher = new Dispatcher({ handlers, audit: parts.audit, log: parts.log });
+    const dispatcher = new Dispatcher({ handlers, audit: deps.audit, log: deps.log });
     this.#server = new HttpServer(
-      { ...parts, dispatcher, meter: new HttpMeter() },
+      { ...deps, dispatcher, meter: new HttpMeter() },
       { ...address, names, tls },
     );
     await this.#server.start();

@@ -12,7 +12,7 @@ import {
   PlanRow,
   Progress,
 } from "../../contract/schemas/migrations.ts";
-import { Happening, Migration } from "../../contract/schemas/records.ts";
+import { ClusterEvent, Migration } from "../../contract/schemas/records.ts";
 import { Status, Want } from "../../contract/schemas/status.ts";
 import { VERSION } from "../../version.ts";
 import { Problem } from "./problem.ts";
@@ -23,11 +23,11 @@ type Json = Record<string, unknown>;
 const COMPONENTS = "#/components/schemas/";
 
 export function openApi(routes: readonly Route[], basePath: string): Json {
-  const parts = new Parts();
+  const deps = new Deps();
   const paths: Record<string, Json> = {};
   for (const route of routes) {
     const operations = (paths[`${basePath}${route.path}`] ??= {});
-    operations[route.verb] = operationOf(route, parts);
+    operations[route.verb] = operationOf(route, deps);
   }
   return {
     openapi: "3.1.1",
@@ -41,18 +41,18 @@ export function openApi(routes: readonly Route[], basePath: string): Json {
     servers: [{ url: "/" }],
     paths,
     components: {
-      schemas: parts.components(),
+      schemas: deps.components(),
       securitySchemes: { token: { type: "http", scheme: "bearer" } },
     },
   };
 }
 
-function operationOf({ verb, path, role, summary, query, body, answers }: Route, parts: Parts): Json {
+function operationOf({ verb, path, role, summary, query, body, answers }: Route, deps: Deps): Json {
   const pathNames = [...path.matchAll(/\{(\w+)\}/g)].map((match) => match[1]!);
   const parameters = [
-    ...pathNames.map((name) => ({ name, in: "path", required: true, schema: parts.input(PathPart) })),
+    ...pathNames.map((name) => ({ name, in: "path", required: true, schema: deps.input(PathPart) })),
     ...Object.entries(query?.shape ?? {}).map(([name, schema]) => {
-      const { description, ...rest } = parts.input(schema as z.ZodType);
+      const { description, ...rest } = deps.input(schema as z.ZodType);
       return { name, in: "query", ...(description !== undefined && { description }), schema: rest };
     }),
   ];
@@ -62,15 +62,15 @@ function operationOf({ verb, path, role, summary, query, body, answers }: Route,
     summary,
     ...(parameters.length > 0 && { parameters }),
     ...(body !== undefined && {
-      requestBody: { required: true, content: { "application/json": { schema: parts.input(body) } } },
+      requestBody: { required: true, content: { "application/json": { schema: deps.input(body) } } },
     }),
     responses: {
       ...Object.fromEntries(
-        Object.entries(answers).map(([code, schema]) => [code, answerOf(schema, operationId, parts)]),
+        Object.entries(answers).map(([code, schema]) => [code, answerOf(schema, operationId, deps)]),
       ),
       default: {
         description: "It was not done, and why",
-        content: { "application/problem+json": { schema: parts.output(Problem, "Problem") } },
+        content: { "application/problem+json": { schema: deps.output(Problem, "Problem") } },
       },
     },
     security: role === "none" ? [] : [{ token: [] }],
@@ -78,9 +78,9 @@ function operationOf({ verb, path, role, summary, query, body, answers }: Route,
   };
 }
 
-function answerOf(schema: z.ZodType | undefined, id: string, parts: Parts): Json {
+function answerOf(schema: z.ZodType | undefined, id: string, deps: Deps): Json {
   if (schema === undefined) return { description: "Done" };
-  return { description: "Done", content: { "application/json": { schema: parts.output(schema, id) } } };
+  return { description: "Done", content: { "application/json": { schema: deps.output(schema, id) } } };
 }
 
 /**
@@ -92,7 +92,7 @@ const NAMED = {
   DomainRow,
   DomainRowState,
   Forecast,
-  Happening,
+  ClusterEvent,
   HistoryRow,
   HopReport,
   MemberRow,
@@ -111,7 +111,7 @@ const NAMED = {
  * Turns the routes' schemas into JSON Schema. The schemas of answers become components, which several routes can
  * refer to.
  */
-class Parts {
+class Deps {
   readonly #schemas = z.registry<{ id: string }>();
 
   constructor() {

@@ -1,13 +1,13 @@
 /** The routes that only read: status, hosts, domains, migrations and events. */
 
 import { z } from "zod";
-import { API_METHODS, questionOf } from "../../contract/methods.ts";
+import { API_METHODS, methodOf } from "../../contract/methods.ts";
 import { TakenCommands } from "../../contract/schemas/commands.ts";
 import { DomainRow, DomainRowState } from "../../contract/schemas/domains.ts";
 import { HostHears, MemberRow } from "../../contract/schemas/hosts.ts";
 import { HostDetail, SeenDomain } from "../../contract/schemas/http.ts";
 import { PlanRow } from "../../contract/schemas/migrations.ts";
-import { Happening, Migration } from "../../contract/schemas/records.ts";
+import { ClusterEvent, Migration } from "../../contract/schemas/records.ts";
 import { VbdMap } from "../../contract/schemas/vbd-map.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import { ListQuery, listOf, partOf } from "./lists.ts";
@@ -28,14 +28,14 @@ export function readingRoutes({ hostName, now }: { hostName: string; now(): numb
     ...hostRoutes(list, kept()),
     ...domainRoutes(list, kept()),
     ...recordRoutes(list),
-    ...questionRoutes(list),
+    ...methodRoutes(list),
   ];
 }
 
 /** Makes a GET route for each method of the control API that has an `http` field. */
-function questionRoutes(list: List): Route[] {
+function methodRoutes(list: List): Route[] {
   return API_METHODS.flatMap((method) => {
-    const { http, result } = questionOf(method);
+    const { http, result } = methodOf(method);
     if (http === undefined) return [];
     const form = result instanceof z.ZodReadonly ? result.unwrap() : result;
     const row = form instanceof z.ZodArray ? (form.element as z.ZodType) : undefined;
@@ -215,7 +215,7 @@ function recordRoutes(list: List): Route[] {
     route({
       ...view,
       path: "/events",
-      answers: { 200: listOf(Happening) },
+      answers: { 200: listOf(ClusterEvent) },
       summary: "What has happened, the newest first",
       query: z.strictObject({
         host: PathPart.describe("a host's name").exactOptional(),

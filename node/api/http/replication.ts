@@ -4,9 +4,9 @@
  */
 
 import { z } from "zod";
-import { QUESTIONS } from "../../contract/methods.ts";
-import { Protected } from "../../contract/schemas/protection.ts";
-import { Restarting } from "../../contract/schemas/restarts.ts";
+import { METHODS } from "../../contract/methods.ts";
+import { Restarting } from "../../contract/schemas/failover.ts";
+import { Protected } from "../../contract/schemas/replication.ts";
 import { TriedCopy } from "../../contract/schemas/trials.ts";
 import { listOf } from "./lists.ts";
 import { type Route, route } from "./route.ts";
@@ -21,7 +21,7 @@ const Schedule = z.strictObject({
     .max(365 * 86_400)
     .describe("how often the host gets a recovery point; 60 unless given")
     .exactOptional(),
-  ...QUESTIONS.protect.params.pick({ keep: true, quiesce: true, bandwidth: true }).shape,
+  ...METHODS.protect.params.pick({ keep: true, quiesce: true, bandwidth: true }).shape,
 });
 
 export function replicationRoutes({ hostName, now }: { hostName: string; now(): number }): Route[] {
@@ -65,7 +65,7 @@ export function replicationRoutes({ hostName, now }: { hostName: string; now(): 
       path: "/domains/{domain}/failover",
       role: "operate",
       summary: "Turn automatic failover on, or change its voters",
-      body: QUESTIONS.guard.params.omit({ domain: true }),
+      body: METHODS.guard.params.omit({ domain: true }),
       answers: { 200: Restarting },
       run: async ({ path: { domain = "" }, body, call }) => ({
         status: 200,

@@ -10,29 +10,29 @@ import { getRequestListener } from "@hono/node-server";
 import { NodeError } from "../../errors/errors.ts";
 import { listening } from "../../system/listening.ts";
 import type { Log } from "../../system/log.ts";
-import type { DispatcherParts } from "../dispatch.ts";
-import type { Happenings } from "../events/happenings.ts";
+import type { DispatcherDeps } from "../dispatch.ts";
+import type { EventLog } from "../events/event-log.ts";
 import type { MigrationBook } from "../migrations/migration-book.ts";
-import { API_PATH, type AppParts, httpApp } from "./app.ts";
+import { API_PATH, type AppDeps, httpApp } from "./app.ts";
 import { callsFor } from "./calls.ts";
 import { commandRoutes } from "./commands.ts";
 import { limitConnections } from "./connections.ts";
 import { drainRoutes } from "./drains.ts";
 import { Feed } from "./feed.ts";
-import { isOurHost } from "./guards.ts";
 import { openApi } from "./openapi.ts";
 import { HttpError, problemOf, problemResponse } from "./problem.ts";
 import { readingRoutes } from "./reading.ts";
 import { replicationRoutes } from "./replication.ts";
+import { isOurHost } from "./request-checks.ts";
 import { sessionRoutes } from "./session-routes.ts";
 import { watchedKeyPair } from "./tls.ts";
 
-export type HttpServerParts = Pick<AppParts, "dispatcher" | "visitors" | "meter"> & {
-  happenings: Happenings;
+export type HttpServerDeps = Pick<AppDeps, "dispatcher" | "visitors" | "meter"> & {
+  eventLog: EventLog;
   migrations: MigrationBook;
   hostName: string;
   /** The audit log, for sign-ins and refused requests. All other changes are recorded by the dispatcher. */
-  audit: DispatcherParts["audit"];
+  audit: DispatcherDeps["audit"];
   log: Log;
   now(): number;
 };
@@ -71,7 +71,7 @@ export class HttpServer {
   #trying: NodeJS.Timeout | undefined;
 
   constructor(
-    { hostName, now, log, happenings, migrations, audit, ...parts }: HttpServerParts,
+    { hostName, now, log, eventLog, migrations, audit, ...deps }: HttpServerDeps,
     options: HttpServerOptions,
   ) {
     const { names, tls } = options;
@@ -81,25 +81,25 @@ export class HttpServer {
     }
     const { signal: stopping } = this.#stopping;
     const caller = { kind: "token", name: "the event stream" } as const;
-    const call = callsFor({ ...parts, stopping }, { caller, from: "local", gone: stopping });
+    const call = callsFor({ ...deps, stopping }, { caller, from: "local", gone: stopping });
     const routes = [
       ...readingRoutes({ hostName, now }),
       ...commandRoutes({ apiPath: API_PATH }),
       ...replicationRoutes({ hostName, now }),
       ...drainRoutes({ hostName, apiPath: API_PATH, now }),
       new Feed({
-        happenings,
+        eventLog,
         migrations,
-        visitors: parts.visitors,
-        meter: parts.meter,
+        visitors: deps.visitors,
+        meter: deps.meter,
         stopping,
         call,
       }).route(),
-      ...sessionRoutes({ visitors: parts.visitors, audit }),
+      ...sessionRoutes({ visitors: deps.visitors, audit }),
     ];
     let description: string | undefined;
     const app = httpApp({
-      ...parts,
+      ...deps,
       routes,
       names,
       log,
@@ -115,7 +115,7 @@ export class HttpServer {
       // Called when the request's first line or its headers contain no valid address.
       errorHandler: () => problemResponse(problemOf(new HttpError("HTTP_REQUEST", "it cannot be read"), "/")),
     }) as RequestListener;
-    this.#hasTokens = () => parts.visitors.tokens().length > 0;
+    this.#hasTokens = () => deps.visitors.tokens().length > 0;
     this.#log = log;
     this.#options = options;
     if (tls === undefined) {

@@ -1,7 +1,7 @@
 /** The routes with which a browser signs in, using the code from `sojourn ui`, and signs out. */
 
 import { z } from "zod";
-import type { DispatcherParts } from "../dispatch.ts";
+import type { DispatcherDeps } from "../dispatch.ts";
 import { HttpError } from "./problem.ts";
 import { type Route, route } from "./route.ts";
 import type { Visitor } from "./sessions.ts";
@@ -13,9 +13,9 @@ const Session = z.strictObject({
   expiresAt: z.iso.datetime(),
 });
 
-export type SessionParts = { visitors: Visitors; audit: DispatcherParts["audit"] };
+export type SessionDeps = { visitors: Visitors; audit: DispatcherDeps["audit"] };
 
-export function sessionRoutes({ visitors, audit }: SessionParts): Route[] {
+export function sessionRoutes({ visitors, audit }: SessionDeps): Route[] {
   const record = (change: string, from: string, { caller, role }: Visitor, session?: string): void => {
     const parameters = { role, ...(session !== undefined && { session }) };
     audit.begin({ at: new Date().toISOString(), caller, from, change, parameters })({ result: "done" });

@@ -7,7 +7,7 @@ import type { Log } from "../../system/log.ts";
 
 export type KeyPair = { cert: Buffer; key: Buffer };
 
-const LOOK_EVERY_MS = 60_000;
+const POLL_EVERY_MS = 60_000;
 
 /**
  * Reads both files and calls `use` with their contents, now and after each change. Throws FILE_UNUSABLE. If changed
@@ -39,7 +39,7 @@ export function watchedKeyPair(
     }
   };
   const files = [certificate, key];
-  for (const file of files) watchFile(file, { interval: LOOK_EVERY_MS, persistent: false }, again);
+  for (const file of files) watchFile(file, { interval: POLL_EVERY_MS, persistent: false }, again);
   return () => {
     for (const file of files) unwatchFile(file, again);
   };

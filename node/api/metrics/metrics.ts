@@ -7,45 +7,45 @@ import { offenceCounts } from "../../control/peers/offence-log.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
 import { VERSION } from "../../version.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
-import { looksOf, type SeenDomain } from "../domains/domain-looks.ts";
+import type { ApiDeps } from "../deps.ts";
+import { reportsOf, type SeenDomain } from "../domains/domain-reports.ts";
 import { domainRow } from "../domains/domain-rows.ts";
 import type { FailoverNotices } from "../failover/failover-notices.ts";
 import { newestMigrations } from "../migrations/migration-rows.ts";
-import type { ApiParts } from "../parts.ts";
 import { lostDomains } from "../status/lost-hosts.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
 import { domainFamilies, type MeasuredDomain } from "./domain-metrics.ts";
+import { takeoverFamilies } from "./failover-metrics.ts";
 import { byLabel, counter, gauge } from "./family.ts";
 import { MigrationCounts } from "./migration-counts.ts";
-import { takeoverFamilies } from "./restart-metrics.ts";
 
 const DOMAINS_MAX = 2000;
 const PEERS_MAX = 64;
 
 export class Metrics {
-  readonly #parts: ApiParts;
+  readonly #deps: ApiDeps;
   readonly #tried: TriedCopies;
   readonly #failovers: FailoverNotices;
   readonly #migrations: MigrationCounts;
 
-  constructor(parts: ApiParts, { tried, failovers }: { tried: TriedCopies; failovers: FailoverNotices }) {
+  constructor(deps: ApiDeps, { tried, failovers }: { tried: TriedCopies; failovers: FailoverNotices }) {
     this.#failovers = failovers;
-    this.#parts = parts;
+    this.#deps = deps;
     this.#tried = tried;
-    this.#migrations = new MigrationCounts(parts.migrations, parts);
+    this.#migrations = new MigrationCounts(deps.migrations, deps);
   }
 
   async families(): Promise<MetricFamily[]> {
-    const { metadata, self, placements } = this.#parts;
+    const { metadata, self, placements } = this.#deps;
     const own = (await metadata.domains.list()).filter(({ owner }) => owner === self);
     const domains: MeasuredDomain[] = [];
-    for (const seen of await looksOf(this.#parts, own.slice(0, DOMAINS_MAX))) {
+    for (const seen of await reportsOf(this.#deps, own.slice(0, DOMAINS_MAX))) {
       domains.push(await this.#measure(seen));
     }
-    const running = newestMigrations(this.#parts, own).filter(
-      ({ endedAt, fromName }) => endedAt === undefined && fromName === this.#parts.hostName,
+    const running = newestMigrations(this.#deps, own).filter(
+      ({ endedAt, fromName }) => endedAt === undefined && fromName === this.#deps.hostName,
     );
-    const members = listedMembers(this.#parts, await memberRows(this.#parts));
+    const members = listedMembers(this.#deps, await memberRows(this.#deps));
     const peers = members.filter((member) => !member.self && member.state !== "revoked");
     const views = placements.views();
     return [
@@ -68,7 +68,7 @@ export class Metrics {
       counter("offences", "what members sent and should not have", byLabel("kind", offenceCounts())),
       ...this.#links(peers),
       ...domainFamilies(domains),
-      ...(await takeoverFamilies(this.#parts, { domains, tried: this.#tried, failovers: this.#failovers })),
+      ...(await takeoverFamilies(this.#deps, { domains, tried: this.#tried, failovers: this.#failovers })),
       ...this.#migrations.families(running),
       gauge(
         "series_omitted",
@@ -79,7 +79,7 @@ export class Metrics {
   }
 
   async #daemon(): Promise<MetricFamily[]> {
-    const { data, dataRestarts, startedAtMs, freeBytes } = this.#parts;
+    const { data, dataRestarts, startedAtMs, freeBytes } = this.#deps;
     const usages: Record<string, ProcessUsage | undefined> = {
       control: processUsage(),
       data: await data()
@@ -139,9 +139,9 @@ export class Metrics {
 
   async #measure(seen: SeenDomain): Promise<MeasuredDomain> {
     const { record, writtenBlocks } = seen;
-    const files = await this.#parts.metadata.vbds.list(record.id);
+    const files = await this.#deps.metadata.vbds.list(record.id);
     const allocatedBytes = files.reduce((sum, { path }) => sum + occupied(path), 0);
-    const row = domainRow(this.#parts, seen);
+    const row = domainRow(this.#deps, seen);
     return { ...row, hypervisor: record.hypervisor, allocatedBytes, writtenBlocks };
   }
 }

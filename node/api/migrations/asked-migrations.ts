@@ -7,7 +7,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { isShort } from "../../control/peers/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { AnswerCache } from "../answer-cache.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 import type { BookedMigration } from "./migration-book.ts";
 
 /** A migration that reported something within this time still has a connection with this host. */
@@ -18,27 +18,27 @@ const ANSWER_TIMEOUT_MS = 2_000;
 /** A host that has just started may not have read its journal yet, and so not know its migrations. */
 const FORGOTTEN_AFTER_MS = 30_000;
 
-type Parts = Pick<
-  ApiParts,
+type Deps = Pick<
+  ApiDeps,
   "hostName" | "membership" | "migrations" | "peers" | "placements" | "reader" | "log"
 >;
 
 export class AskedMigrations {
-  readonly #parts: Parts;
+  readonly #deps: Deps;
   readonly #now: () => number;
   readonly #answers: AnswerCache;
   /** For each migration that its source does not know: when the source first said so. */
   readonly #unknownSince = new Map<string, number>();
 
-  constructor(parts: Parts, now: () => number = () => Date.now()) {
-    this.#parts = parts;
+  constructor(deps: Deps, now: () => number = () => Date.now()) {
+    this.#deps = deps;
     this.#now = now;
     this.#answers = new AnswerCache(ASK_AGAIN_MS, now);
   }
 
   /** Asks the source of each migration whose end is not known. Never rejects. */
   async settle(): Promise<void> {
-    const { migrations, hostName } = this.#parts;
+    const { migrations, hostName } = this.#deps;
     const open = migrations
       .all()
       .filter(
@@ -49,12 +49,12 @@ export class AskedMigrations {
   }
 
   async #settle(entry: BookedMigration): Promise<void> {
-    const { migrations, log } = this.#parts;
+    const { migrations, log } = this.#deps;
     try {
-      const source = migrations.tellerOf(entry.id) ?? this.#parts.peers.find(entry.fromName).host;
-      if (this.#parts.membership.statusOf(source) === "dead") throw new Error("the host is dead");
+      const source = migrations.tellerOf(entry.id) ?? this.#deps.peers.find(entry.fromName).host;
+      if (this.#deps.membership.statusOf(source) === "dead") throw new Error("the host is dead");
       const question = { method: "migrations", params: { migration: entry.id } } as const;
-      const [told] = await this.#parts.reader.read(source, question, ANSWER_TIMEOUT_MS);
+      const [told] = await this.#deps.reader.read(source, question, ANSWER_TIMEOUT_MS);
       if (told !== undefined && !isShort(told)) throw new Error("its answer is too long");
       if (told?.endedAt !== undefined) migrations.settled(entry.id, told);
       else if (told === undefined) this.#forgotten(entry);
@@ -72,7 +72,7 @@ export class AskedMigrations {
     const { id, domain, fromName } = entry;
     const since = this.#unknownSince.get(id) ?? this.#now();
     this.#unknownSince.set(id, since);
-    const { migrations, placements } = this.#parts;
+    const { migrations, placements } = this.#deps;
     if (this.#isAtDestination(entry)) {
       migrations.settled(id, { state: "completed", domainIs: "at-destination" });
     } else if (this.#now() - since >= FORGOTTEN_AFTER_MS) {
@@ -90,7 +90,7 @@ export class AskedMigrations {
   }
 
   #isAtDestination({ domain, toName }: BookedMigration): boolean {
-    const view = this.#parts.placements.view(domain);
+    const view = this.#deps.placements.view(domain);
     return view?.claim.hostName === toName && view.others.length === 0;
   }
 }

@@ -6,10 +6,10 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Migration } from "../../contract/api.ts";
 import { isShort } from "../../control/peers/far-reading.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 /** How often this host looks for new migrations. */
-const LOOK_EVERY_MS = 10_000;
+const POLL_EVERY_MS = 10_000;
 /** How often a host is asked while one of its migrations runs. */
 const FOLLOW_EVERY_MS = 2_000;
 const ANSWER_TIMEOUT_MS = 2_000;
@@ -22,13 +22,13 @@ const HOSTS_MAX = 64;
 /** At most this many migrations of one host are followed. */
 const MIGRATIONS_MAX = 32;
 
-export type FarMigrationsParts = Pick<
-  ApiParts,
+export type FarMigrationsDeps = Pick<
+  ApiDeps,
   "membership" | "peers" | "placements" | "migrations" | "reader" | "log" | "hostName"
 >;
 
 export class FarMigrations {
-  readonly #parts: FarMigrationsParts;
+  readonly #deps: FarMigrationsDeps;
   readonly #now: () => number;
   #watchers = 0;
   #timer: NodeJS.Timeout | undefined;
@@ -38,8 +38,8 @@ export class FarMigrations {
   /** The hosts on which a migration ran when they were last asked. */
   readonly #moving = new Set<string>();
 
-  constructor(parts: FarMigrationsParts, now: () => number = () => performance.now()) {
-    this.#parts = parts;
+  constructor(deps: FarMigrationsDeps, now: () => number = () => performance.now()) {
+    this.#deps = deps;
     this.#now = now;
   }
 
@@ -54,7 +54,7 @@ export class FarMigrations {
       this.#watchers -= 1;
       if (this.#watchers > 0) return;
       clearTimeout(this.#timer);
-      this.#parts.migrations.forgetWatched();
+      this.#deps.migrations.forgetWatched();
     };
   }
 
@@ -62,8 +62,8 @@ export class FarMigrations {
     clearTimeout(this.#timer);
     this.#timer = setTimeout(async () => {
       const isMoving = await this.ask();
-      if (this.#watchers > 0) this.#next(isMoving ? FOLLOW_EVERY_MS : LOOK_EVERY_MS);
-      else this.#parts.migrations.forgetWatched();
+      if (this.#watchers > 0) this.#next(isMoving ? FOLLOW_EVERY_MS : POLL_EVERY_MS);
+      else this.#deps.migrations.forgetWatched();
     }, afterMs).unref();
   }
 
@@ -72,7 +72,7 @@ export class FarMigrations {
    * of them. Never rejects.
    */
   async ask(): Promise<boolean> {
-    const views = this.#parts.membership.views();
+    const views = this.#deps.membership.views();
     const alive = views.filter(({ status }) => status === "alive").map(({ host }) => host);
     if (alive.length > HOSTS_MAX) return false;
     const followed = alive.filter((host) => this.#moving.has(host)).slice(0, ASKED_MAX);
@@ -90,14 +90,14 @@ export class FarMigrations {
   #look(alive: readonly string[]): readonly string[] {
     const now = this.#now();
     if (now < this.#lookAtMs) return [];
-    this.#lookAtMs = now + LOOK_EVERY_MS;
+    this.#lookAtMs = now + POLL_EVERY_MS;
     const first = this.#turn < alive.length ? this.#turn : 0;
     this.#turn = first + ASKED_MAX;
     return alive.slice(first, this.#turn);
   }
 
   async #askHost(host: string): Promise<boolean> {
-    const { peers, migrations, reader, log, hostName } = this.#parts;
+    const { peers, migrations, reader, log, hostName } = this.#deps;
     try {
       const question = { method: "migrations", params: { lately: true } } as const;
       const rows = await reader.read(host, question, ANSWER_TIMEOUT_MS);
@@ -117,7 +117,7 @@ export class FarMigrations {
 
   /** Whether the host has the domain, or had it until the last move. No other host can be the source of a migration. */
   #isSource(host: string, { domain }: Migration): boolean {
-    const view = this.#parts.placements.view(domain);
+    const view = this.#deps.placements.view(domain);
     const claims = view === undefined ? [] : [view.claim, ...view.others];
     return claims.some(({ host: owner, generation, replicas }) => {
       return (

@@ -3,10 +3,10 @@
  * anything is copied.
  */
 
-import type { HostAsker } from "../../control/peers/host-questions.ts";
+import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
+import type { ApiDeps } from "../deps.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
-import type { ApiParts } from "../parts.ts";
 
 const ANSWER_MS = 30_000;
 
@@ -16,7 +16,7 @@ const ANSWER_MS = 30_000;
  * away or runs an earlier version, the function returns an empty list.
  */
 export async function differencesOf(
-  { data, metadata, peers }: Pick<ApiParts, "data" | "metadata" | "peers">,
+  { data, metadata, peers }: Pick<ApiDeps, "data" | "metadata" | "peers">,
   id: string,
 ): Promise<(host: string, asked?: Promise<HostAsker>) => Promise<readonly HostDifference[]>> {
   const needs = await data()

@@ -6,14 +6,14 @@
 import { createHash } from "node:crypto";
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 /**
  * Returns the hosts to which the domain could go, the likeliest first: those with a copy, the newest copy first; then
  * those with room for it. Leaves out hosts that are dead or have left, unless there are no others.
  */
 export async function likelyFirst(
-  { metadata, membership, peers }: Pick<ApiParts, "metadata" | "membership" | "peers">,
+  { metadata, membership, peers }: Pick<ApiDeps, "metadata" | "membership" | "peers">,
   { id, bytesNeeded }: { id: string; bytesNeeded: number },
 ): Promise<PeerView[]> {
   const members = new Map(membership.views().map((view) => [view.host, view]));

@@ -4,56 +4,56 @@ import type { Api, ApiCall, ApiHandlers, HopReport } from "../../contract/api.ts
 import { callerName } from "../../contract/caller-name.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
-import { recoverGuarded, refuseLeaseless } from "../failover/guarded-commands.ts";
+import type { ApiDeps } from "../deps.ts";
+import { recoverGuarded, refuseLeaseless } from "../failover/failover-commands.ts";
 import { domainHere, hostCalled } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { differencesOf } from "./host-differences.ts";
 import { learnMoves, plan } from "./plan.ts";
 
 type Methods = "plan" | "differences" | "migrate" | "cancel" | "bandwidth" | "recover" | "custody";
 
-export function migrationHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+export function migrationHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
-    plan: async ({ domain, ...options }) => plan(parts, await domainHere(parts, domain), options),
+    plan: async ({ domain, ...options }) => plan(deps, await domainHere(deps, domain), options),
     differences: async ({ domain, to }) => {
-      const id = await domainHere(parts, domain);
-      return (await differencesOf(parts, id))(targetOf(parts, to).host);
+      const id = await domainHere(deps, domain);
+      return (await differencesOf(deps, id))(targetOf(deps, to).host);
     },
-    migrate: (params, call) => migrate(parts, params, call),
-    cancel: (params) => cancel(parts, params),
-    bandwidth: (params) => limitBandwidth(parts, params),
+    migrate: (params, call) => migrate(deps, params, call),
+    cancel: (params) => cancel(deps, params),
+    bandwidth: (params) => limitBandwidth(deps, params),
     recover: ({ domain, adopt }, { caller }) =>
       adopt === undefined
-        ? recoverGuarded(parts, domain)
-        : parts.recovery.recover(domain, { adopt: { ...adopt, user: callerName(caller) } }),
-    custody: ({ domain }) => parts.recovery.custody(domain),
+        ? recoverGuarded(deps, domain)
+        : deps.recovery.recover(domain, { adopt: { ...adopt, user: callerName(caller) } }),
+    custody: ({ domain }) => deps.recovery.custody(domain),
   };
 }
 
 async function migrate(
-  parts: ApiParts,
+  deps: ApiDeps,
   { domain, to, options, first = false, generation }: Api["migrate"]["params"],
   { emit, signal }: ApiCall<"migrate">,
 ): Promise<HopReport> {
-  const id = await domainHere(parts, domain, generation);
-  const host = targetOf(parts, to);
-  const stopListening = parts.onProgress(id, emit);
+  const id = await domainHere(deps, domain, generation);
+  const host = targetOf(deps, to);
+  const stopListening = deps.onProgress(id, emit);
   signal.addEventListener("abort", stopListening, { once: true });
   try {
     // Do not wait for this answer. It only improves the forecast, and normally arrives before the forecast is made.
-    void parts.peers.ask(host.host).then(
-      (asker) => learnMoves(parts, asker),
+    void deps.peers.ask(host.host).then(
+      (asker) => learnMoves(deps, asker),
       () => undefined,
     );
-    await parts.recovery.knowCustody(id);
-    await refuseUnfit(parts, id, host);
-    await refuseLeaseless(parts, id, host);
+    await deps.recovery.knowCustody(id);
+    await refuseUnfit(deps, id, host);
+    await refuseLeaseless(deps, id, host);
     const to = { host: host.host, name: host.hostName };
-    const report = await parts.data().migrations.migrate(id, to, { ...options, first });
-    parts.migrations.completed(report);
+    const report = await deps.data().migrations.migrate(id, to, { ...options, first });
+    deps.migrations.completed(report);
     return report;
   } catch (error) {
-    parts.migrations.failed(id, nodeErrorOf(error));
+    deps.migrations.failed(id, nodeErrorOf(error));
     if ((error as { code?: string }).code !== "RPC_LOST") throw error;
     throw new NodeError("MIGRATION_INTERRUPTED", { domain, host: host.hostName }, { cause: error });
   } finally {
@@ -66,12 +66,12 @@ async function migrate(
  * destination would notice it only when everything was copied.
  */
 async function refuseUnfit(
-  parts: ApiParts,
+  deps: ApiDeps,
   id: string,
   { host, hostName }: { host: string; hostName: string },
 ): Promise<void> {
-  const differences = await (await differencesOf(parts, id))(host);
-  for (const { text } of differences) parts.log.info("the hosts differ", { domain: id, to: hostName, text });
+  const differences = await (await differencesOf(deps, id))(host);
+  for (const { text } of differences) deps.log.info("the hosts differ", { domain: id, to: hostName, text });
   const reasons = differences.filter(({ isFatal }) => isFatal).map(({ text }) => text);
   if (reasons.length > 0) throw new NodeError("HOST_UNFIT", { host: hostName, reasons });
 }
@@ -81,9 +81,9 @@ async function refuseUnfit(
  * it is dead, the migration waits or ends. Throws HOST_UNKNOWN, HOST_AMBIGUOUS, HOST_DEAD, and HOST_TWICE, because the
  * domain could arrive at either of two machines.
  */
-function targetOf(parts: ApiParts, to: string): { host: string; hostName: string } {
-  const { self, membership, log } = parts;
-  const peer = hostCalled(parts, to);
+function targetOf(deps: ApiDeps, to: string): { host: string; hostName: string } {
+  const { self, membership, log } = deps;
+  const peer = hostCalled(deps, to);
   if (peer.host === self) return peer;
   const view = membership.view(peer.host);
   if (membership.isTwice(peer.host)) throw new NodeError("HOST_TWICE", { host: peer.hostName });
@@ -102,29 +102,29 @@ function targetOf(parts: ApiParts, to: string): { host: string; hostName: string
  * migration. `domainHere` would refuse such a domain.
  */
 async function domainOfMigration(
-  parts: ApiParts,
+  deps: ApiDeps,
   { domain: query, generation }: Api["cancel"]["params"],
 ): Promise<{ id: string; name: string }> {
-  if (generation !== undefined) await domainHere(parts, query, generation);
-  const found = await parts.metadata.domains.find(query);
-  return found ?? { id: await domainHere(parts, query), name: query };
+  if (generation !== undefined) await domainHere(deps, query, generation);
+  const found = await deps.metadata.domains.find(query);
+  return found ?? { id: await domainHere(deps, query), name: query };
 }
 
 async function limitBandwidth(
-  parts: ApiParts,
+  deps: ApiDeps,
   params: Api["bandwidth"]["params"],
 ): Promise<Api["bandwidth"]["result"]> {
-  const { id, name } = await domainOfMigration(parts, params);
-  const migration = await parts.data().migrations.limitBandwidth(id, params.bandwidth);
+  const { id, name } = await domainOfMigration(deps, params);
+  const migration = await deps.data().migrations.limitBandwidth(id, params.bandwidth);
   if (migration !== undefined) return { domain: id, name, migration };
-  await domainHere(parts, id);
+  await domainHere(deps, id);
   throw new NodeError("MIGRATION_UNKNOWN", { migration: `of ${name}` });
 }
 
-async function cancel(parts: ApiParts, params: Api["cancel"]["params"]): Promise<Api["cancel"]["result"]> {
-  const { id, name } = await domainOfMigration(parts, params);
-  const migration = await parts.data().migrations.cancel(id);
-  if (migration !== undefined) return { domain: id, name, migration, hostName: parts.hostName };
-  await domainHere(parts, id);
+async function cancel(deps: ApiDeps, params: Api["cancel"]["params"]): Promise<Api["cancel"]["result"]> {
+  const { id, name } = await domainOfMigration(deps, params);
+  const migration = await deps.data().migrations.cancel(id);
+  if (migration !== undefined) return { domain: id, name, migration, hostName: deps.hostName };
+  await domainHere(deps, id);
   throw new NodeError("MIGRATION_UNKNOWN", { migration: `of ${name}` });
 }

@@ -5,8 +5,8 @@
 
 import type { FailureRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { HopReport, Migration } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import type { BookedMigration } from "./migration-book.ts";
 
 /** If a migration has reported nothing for this long, this host checks whether it has ended. */
@@ -14,12 +14,12 @@ const SILENT_MS = 10_000;
 const LATELY_MS = 60_000;
 
 /** Returns all migrations, the newest first. */
-export async function migrationRows(parts: ApiParts): Promise<Migration[]> {
-  const { metadata, migrations, placements } = parts;
+export async function migrationRows(deps: ApiDeps): Promise<Migration[]> {
+  const { metadata, migrations, placements } = deps;
   const records = await metadata.domains.list();
   const names = new Map(records.map(({ id, name }) => [id, name]));
   const past = (await metadata.history.list()).filter(({ domain }) => names.has(domain));
-  settle(parts, past);
+  settle(deps, past);
   const nameOf = (domain: string): string | undefined =>
     names.get(domain) ?? placements.view(domain)?.claim.name;
   const booked = migrations.all().map((entry) => named(entry, nameOf(entry.domain)));
@@ -27,15 +27,15 @@ export async function migrationRows(parts: ApiParts): Promise<Migration[]> {
   const failed = (await metadata.failures.list()).filter(({ domain }) => names.has(domain));
   const older = past
     .filter(({ migration, outcome }) => outcome === "completed" && !known.has(migration))
-    .map((record) => recorded(parts, record, names.get(record.domain)));
+    .map((record) => recorded(deps, record, names.get(record.domain)));
   const failedBefore = failed
     .filter(({ migration }) => !known.has(migration))
-    .map((record) => failure(parts, record, names.get(record.domain)));
+    .map((record) => failure(deps, record, names.get(record.domain)));
   return [...booked, ...older, ...failedBefore].sort((a, b) => order(b).localeCompare(order(a)));
 }
 
 /** Returns the migrations from this host that run, or have ended within the last minute. Reads no records. */
-export function latelyMoving({ migrations, placements, hostName }: ApiParts): Migration[] {
+export function latelyMoving({ migrations, placements, hostName }: ApiDeps): Migration[] {
   return migrations
     .all()
     .filter(({ fromName, endedAt, changedAtMs }) => {
@@ -46,7 +46,7 @@ export function latelyMoving({ migrations, placements, hostName }: ApiParts): Mi
 
 /** Returns the newest migration of each of this host's domains, if it began or ended since the daemon's start. */
 export function newestMigrations(
-  { migrations }: Pick<ApiParts, "migrations">,
+  { migrations }: Pick<ApiDeps, "migrations">,
   domains: readonly { id: string; name: string }[],
 ): Migration[] {
   return domains.flatMap(({ id, name }) => {
@@ -60,16 +60,16 @@ export function newestMigrations(
  * returns its last failed migration from before, unless the domain has moved to another host since.
  */
 export async function lastMigrations(
-  parts: ApiParts,
+  deps: ApiDeps,
   domains: readonly { id: string; name: string; generation: number }[],
 ): Promise<Migration[]> {
-  const booked = newestMigrations(parts, domains);
+  const booked = newestMigrations(deps, domains);
   const known = new Set(booked.map(({ domain }) => domain));
   // The newest failure of a domain comes first.
-  const failed = Map.groupBy(await parts.metadata.failures.list(), ({ domain }) => domain);
+  const failed = Map.groupBy(await deps.metadata.failures.list(), ({ domain }) => domain);
   const failures = domains.flatMap(({ id, name, generation }) => {
     const newest = known.has(id) ? undefined : failed.get(id)?.[0];
-    return newest?.generation === generation ? [failure(parts, newest, name)] : [];
+    return newest?.generation === generation ? [failure(deps, newest, name)] : [];
   });
   return [...booked, ...failures];
 }
@@ -78,7 +78,7 @@ export async function lastMigrations(
  * Marks migrations as completed that the history lists as completed. This is needed for migrations whose end no
  * client has waited for: those that a restarted daemon continued, and those whose outcome was undecided.
  */
-function settle({ migrations }: ApiParts, past: readonly HistoryRecord[]): void {
+function settle({ migrations }: ApiDeps, past: readonly HistoryRecord[]): void {
   const open = new Set(
     migrations
       .all()
@@ -96,13 +96,13 @@ function named({ changedAtMs: _, ...entry }: BookedMigration, name: string | und
   return { ...entry, name: name ?? entry.domain };
 }
 
-function recorded(parts: ApiParts, record: HistoryRecord, name: string | undefined): Migration {
+function recorded(deps: ApiDeps, record: HistoryRecord, name: string | undefined): Migration {
   return {
     id: record.migration,
     domain: record.domain,
     name: name ?? record.domain,
-    fromName: hostNameOf(parts, record.from),
-    toName: hostNameOf(parts, record.to),
+    fromName: hostNameOf(deps, record.from),
+    toName: hostNameOf(deps, record.to),
     state: "completed",
     domainIs: "at-destination",
     startedAt: new Date(record.startedAt).toISOString(),
@@ -111,14 +111,14 @@ function recorded(parts: ApiParts, record: HistoryRecord, name: string | undefin
   };
 }
 
-function failure(parts: ApiParts, record: FailureRecord, name: string | undefined): Migration {
+function failure(deps: ApiDeps, record: FailureRecord, name: string | undefined): Migration {
   const { migration, domain, to, endedAt, code, message, remedy } = record;
   return {
     id: migration,
     domain,
     name: name ?? domain,
-    fromName: parts.hostName,
-    toName: hostNameOf(parts, to),
+    fromName: deps.hostName,
+    toName: hostNameOf(deps, to),
     state: code === "MIGRATION_CANCELLED" ? "cancelled" : "failed",
     domainIs: "at-source",
     endedAt: new Date(endedAt).toISOString(),

@@ -7,18 +7,18 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
-import type { ProtectionRecord } from "../../../storage/metadata/records.ts";
+import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
 import type { PlanRow } from "../../contract/api.ts";
 import { isUnfit } from "../../contract/nearest-host.ts";
-import type { HostAsker } from "../../control/peers/host-questions.ts";
+import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
-import { HostRefusal } from "../../control/peers/question.ts";
+import { HostRefusal } from "../../control/peers/request.ts";
 import { TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../errors/peer-words.ts";
 import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
+import type { ApiDeps } from "../deps.ts";
 import { filesOf } from "../domains/domain-detail.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
-import type { ApiParts } from "../parts.ts";
-import { protectionOf } from "../replication/protection-methods.ts";
+import { protectionOf } from "../replication/replication-methods.ts";
 import { differencesOf } from "./host-differences.ts";
 import { likelyFirst } from "./likely-hosts.ts";
 
@@ -47,12 +47,12 @@ export type PlanOptions = {
 
 /** Forecasts a migration of the domain to each host, or to the nearest ones. */
 export async function plan(
-  parts: ApiParts,
+  deps: ApiDeps,
   id: string,
   { measure = false, nearest }: PlanOptions = {},
 ): Promise<PlanRow[]> {
-  const { metadata, membership } = parts;
-  const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await parts
+  const { metadata, membership } = deps;
+  const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await deps
     .data()
     .domains.fitting(id);
   const files = filesOf({ vbds }, await metadata.vbds.list(id));
@@ -61,29 +61,29 @@ export async function plan(
     generation,
     bytesNeeded: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
   };
-  const differencesAt = await differencesOf(parts, id);
+  const differencesAt = await differencesOf(deps, id);
   const protections = await metadata.protections.list(id);
-  const answers = await askInTurn(parts, { candidate, nearest }, async (peer) => {
-    const asked = parts.peers.ask(peer.host);
+  const answers = await askInTurn(deps, { candidate, nearest }, async (peer) => {
+    const asked = deps.peers.ask(peer.host);
     const [answer, differences] = await Promise.all([
-      ask(parts, { ...peer, asked }, { candidate, state }),
+      ask(deps, { ...peer, asked }, { candidate, state }),
       differencesAt(peer.host, asked),
     ]);
     return { ...(await withPoints(answer, { asked, protections })), differences };
   });
-  const plans = await parts.data().plans.plan(
+  const plans = await deps.data().plans.plan(
     id,
     answers.map(({ probe }) => probe),
   );
-  const unmeasured = measure ? await measureLinks(parts, answers) : new Map<string, string>();
-  const foretold = await parts.data().plans.forecast(
+  const unmeasured = measure ? await measureLinks(deps, answers) : new Map<string, string>();
+  const foretold = await deps.data().plans.forecast(
     id,
     answers.map(({ host }, index) => {
       const roundTripMs = membership.view(host)?.rttMs;
       return { host, vbds: plans[index]!, ...(roundTripMs !== undefined && { roundTripMs }) };
     }),
   );
-  const fresh = protections.length === 0 ? [] : await protectionOf(parts, id);
+  const fresh = protections.length === 0 ? [] : await protectionOf(deps, id);
   return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
     const rows = plans[index]!;
     const protection = fresh.find((copy) => copy.host === host);
@@ -109,7 +109,7 @@ export async function plan(
  */
 async function withPoints(
   answer: Answer,
-  { asked, protections }: { asked: Promise<HostAsker>; protections: readonly ProtectionRecord[] },
+  { asked, protections }: { asked: Promise<HostAsker>; protections: readonly ReplicationRecord[] },
 ): Promise<Answer> {
   const { host, probe } = answer;
   if (protections[0] === undefined || !("copies" in probe)) return answer;
@@ -132,14 +132,14 @@ type Compared = Answer & { differences: readonly HostDifference[] };
  * would take the domain. Returns the answers sorted by host name.
  */
 async function askInTurn(
-  parts: ApiParts,
+  deps: ApiDeps,
   { candidate, nearest }: { candidate: Candidate; nearest: number | undefined },
   askOne: (peer: PeerView) => Promise<Compared>,
 ): Promise<Compared[]> {
-  const all = parts.peers.views();
+  const all = deps.peers.views();
   const isForAll = nearest === undefined || all.length <= nearest;
   const { domain, bytesNeeded } = candidate;
-  const left = isForAll ? [...all] : await likelyFirst(parts, { id: domain.id, bytesNeeded });
+  const left = isForAll ? [...all] : await likelyFirst(deps, { id: domain.id, bytesNeeded });
   const answers: Compared[] = [];
   for (let takers = 0; left.length > 0 && (isForAll || takers < nearest); ) {
     answers.push(...(await Promise.all(left.splice(0, isForAll ? left.length : nearest).map(askOne))));
@@ -149,13 +149,13 @@ async function askInTurn(
 }
 
 async function ask(
-  parts: ApiParts,
+  deps: ApiDeps,
   { host, hostName, asked }: PeerView & { asked: Promise<HostAsker> },
-  wish: { candidate: Candidate; state: string },
+  request: { candidate: Candidate; state: string },
 ): Promise<Answer> {
   try {
     const asker = await asked;
-    const [probe] = await Promise.all([probeOf(asker, wish), learnMoves(parts, asker)]);
+    const [probe] = await Promise.all([probeOf(asker, request), learnMoves(deps, asker)]);
     const told = "refusal" in probe ? { refusal: wordsOf(hostName, probe.refusal) } : probe;
     return { host, hostName, probe: told, reachable: true };
   } catch (error) {
@@ -190,7 +190,7 @@ async function probeOf(
  * Asks a host how fast its migrations to this host were. This improves the forecast for a migration to that host.
  * Never rejects.
  */
-export async function learnMoves({ data }: Pick<ApiParts, "data">, asker: HostAsker): Promise<void> {
+export async function learnMoves({ data }: Pick<ApiDeps, "data">, asker: HostAsker): Promise<void> {
   try {
     await data().plans.learnMoves(asker.host, await asker.moves(AbortSignal.timeout(ASKED_FOR_MS)));
   } catch {
@@ -202,10 +202,10 @@ export async function learnMoves({ data }: Pick<ApiParts, "data">, asker: HostAs
  * Measures one link after the other, because all of them share this host's own network link. Returns the reasons why
  * some could not be measured.
  */
-async function measureLinks(parts: ApiParts, answers: readonly Answer[]): Promise<Map<string, string>> {
+async function measureLinks(deps: ApiDeps, answers: readonly Answer[]): Promise<Map<string, string>> {
   const failures = new Map<string, string>();
   for (const { host, probe } of answers) {
-    const failure = "copies" in probe ? await parts.data().plans.measureLink(host) : undefined;
+    const failure = "copies" in probe ? await deps.data().plans.measureLink(host) : undefined;
     if (failure !== undefined) failures.set(host, failure);
   }
   return failures;

@@ -4,14 +4,14 @@ import { toType } from "../../../protocol/command-text.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { Want } from "../../contract/api.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 export type LaterState = { name: string; point: string; atMs: number; untilMs: number };
 
 export async function laterStates({
   metadata,
   self,
-}: Pick<ApiParts, "metadata" | "self">): Promise<LaterState[]> {
+}: Pick<ApiDeps, "metadata" | "self">): Promise<LaterState[]> {
   const found: LaterState[] = [];
   for (const { domain, older } of await metadata.keptPoints.list()) {
     for (const state of older) {

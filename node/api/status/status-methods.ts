@@ -2,8 +2,9 @@
 
 import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
-import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
+import type { Api, ApiHandlers, ClusterEvent, DomainRow, Migration, Status } from "../../contract/api.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
+import type { ApiDeps } from "../deps.ts";
 import { domainRows } from "../domains/domain-rows.ts";
 import { placedState } from "../domains/placed-rows.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
@@ -12,11 +13,10 @@ import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
 import { rowCalled } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { laterStates } from "../replication/later-states.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
 import { Acknowledgements } from "./acknowledgements.ts";
-import type { ClockFacts } from "./clock-wants.ts";
+import type { ClockFacts } from "./clock-problems.ts";
 import { failureText, statusOf } from "./status.ts";
 
 type Methods =
@@ -24,79 +24,79 @@ type Methods =
 
 type Notices = { acknowledgements: Acknowledgements; failovers: FailoverNotices };
 
-export function statusHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHandlers, Methods> {
-  const since = new StateClock(parts);
-  const acknowledgements = new Acknowledgements(hostPaths(parts.dataDir).acknowledged, parts.log);
-  const notices: Notices = { acknowledgements, failovers: new FailoverNotices(parts, acknowledgements) };
-  const metrics = new Metrics(parts, { tried, failovers: notices.failovers });
-  const asked = new AskedMigrations(parts);
+export function statusHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandlers, Methods> {
+  const since = new StateClock(deps);
+  const acknowledgements = new Acknowledgements(hostPaths(deps.dataDir).acknowledged, deps.log);
+  const notices: Notices = { acknowledgements, failovers: new FailoverNotices(deps, acknowledgements) };
+  const metrics = new Metrics(deps, { tried, failovers: notices.failovers });
+  const asked = new AskedMigrations(deps);
   return {
-    status: () => status(parts, { since, tried, notices }),
-    "put-away": (params) => putAway(parts, params),
-    acknowledge: ({ domain }) => acknowledge(parts, notices, domain),
+    status: () => status(deps, { since, tried, notices }),
+    "put-away": (params) => putAway(deps, params),
+    acknowledge: ({ domain }) => acknowledge(deps, notices, domain),
     acknowledged: async () =>
       [...(await acknowledgements.all())].flatMap(([domain, { failover }]) =>
         failover === undefined ? [] : [{ domain, generation: failover }],
       ),
-    events: (params) => events(parts, params),
+    events: (params) => events(deps, params),
     migrations: async ({ migration, lately }, { caller }) => {
-      if (lately) return latelyMoving(parts);
+      if (lately) return latelyMoving(deps);
       // Ask other hosts for missing results only for a local caller: another host's question is never passed on.
       if (caller.kind !== "host") await asked.settle();
-      const rows = await migrationRows(parts);
+      const rows = await migrationRows(deps);
       return migration === undefined ? rows : rows.filter(({ id }) => id === migration);
     },
-    rates: ({ migration }) => parts.migrations.rates.of(migration),
+    rates: ({ migration }) => deps.migrations.rates.of(migration),
     metrics: () => metrics.families(),
   };
 }
 
 async function status(
-  parts: ApiParts,
+  deps: ApiDeps,
   { since, tried, notices }: { since: StateClock; tried: TriedCopies; notices: Notices },
 ): Promise<Status> {
-  const [domains, members] = [await domainRows(parts), listedMembers(parts, await memberRows(parts))];
-  const { bavail, blocks, bsize } = await statfs(parts.dataDir);
+  const [domains, members] = [await domainRows(deps), listedMembers(deps, await memberRows(deps))];
+  const { bavail, blocks, bsize } = await statfs(deps.dataDir);
   return statusOf({
-    hostName: parts.hostName,
+    hostName: deps.hostName,
     now: new Date(),
     members,
     domains,
-    migrations: await unacknowledgedMigrations(parts, notices, domains),
+    migrations: await unacknowledgedMigrations(deps, notices, domains),
     failovers: await notices.failovers.open(),
     stateSeconds: since.of(domains),
-    isPutAway: (domain) => parts.putAway.has(domain),
-    http: { url: parts.httpUrl(), takenAddress: parts.httpTaken() },
+    isPutAway: (domain) => deps.putAway.has(domain),
+    http: { url: deps.httpUrl(), takenAddress: deps.httpTaken() },
     disk: { freeBytes: bavail * bsize, sizeBytes: blocks * bsize },
-    doubts: await parts.doubts(),
-    clock: clockFacts(parts),
-    later: await laterStates(parts),
+    doubts: await deps.doubts(),
+    clock: clockFacts(deps),
+    later: await laterStates(deps),
     tried: await tried.all(),
-    self: parts.self,
-    narrowPaths: parts.narrowPaths(),
+    self: deps.self,
+    narrowPaths: deps.narrowPaths(),
   });
 }
 
 /** Returns the last migration of each of this host's domains, unless it has failed and is acknowledged. */
 async function unacknowledgedMigrations(
-  parts: ApiParts,
+  deps: ApiDeps,
   { acknowledgements }: Notices,
   domains: readonly DomainRow[],
 ): Promise<Migration[]> {
-  const own = domains.filter(({ host }) => host === parts.self);
-  const [migrations, acknowledged] = [await lastMigrations(parts, own), await acknowledgements.all()];
+  const own = domains.filter(({ host }) => host === deps.self);
+  const [migrations, acknowledged] = [await lastMigrations(deps, own), await acknowledgements.all()];
   return migrations.filter(({ id, domain }) => acknowledged.get(domain)?.migration !== id);
 }
 
 async function acknowledge(
-  parts: ApiParts,
+  deps: ApiDeps,
   notices: Notices,
   query: string,
 ): Promise<Api["acknowledge"]["result"]> {
-  const row = rowCalled(await domainRows(parts), query, parts.self);
+  const row = rowCalled(await domainRows(deps), query, deps.self);
   const { id, name } = row;
   const failover = (await notices.failovers.open()).find(({ domain }) => domain === id);
-  const failed = (await unacknowledgedMigrations(parts, notices, [row])).find(
+  const failed = (await unacknowledgedMigrations(deps, notices, [row])).find(
     ({ state }) => state === "failed",
   );
   const acknowledged = [
@@ -111,7 +111,7 @@ async function acknowledge(
   return { domain: id, name, acknowledged };
 }
 
-function clockFacts({ clock, peers }: ApiParts): ClockFacts {
+function clockFacts({ clock, peers }: ApiDeps): ClockFacts {
   const ahead = clock.ahead().map(({ host, aheadMs }) => ({
     host,
     hostName: peers.nameOf(host),
@@ -121,24 +121,24 @@ function clockFacts({ clock, peers }: ApiParts): ClockFacts {
 }
 
 async function putAway(
-  parts: ApiParts,
+  deps: ApiDeps,
   { domain: query, back = false }: Api["put-away"]["params"],
 ): Promise<Api["put-away"]["result"]> {
-  const found = rowCalled(await domainRows(parts), query, parts.self);
-  await parts.putAway.set(found.id, !back);
+  const found = rowCalled(await domainRows(deps), query, deps.self);
+  await deps.putAway.set(found.id, !back);
   return { domain: found.id, name: found.name, isPutAway: !back };
 }
 
-function events({ happenings }: ApiParts, params: Api["events"]["params"]): readonly Happening[] {
+function events({ eventLog }: ApiDeps, params: Api["events"]["params"]): readonly ClusterEvent[] {
   const { host, domain, since, wrong, before = Infinity, limit = 100 } = params;
   const sinceMs = since === undefined ? 0 : Date.parse(since);
-  const fits = (event: Happening): boolean =>
+  const fits = (event: ClusterEvent): boolean =>
     event.number < before &&
     (host === undefined || event.host === host || event.from === host) &&
     (domain === undefined || event.domain === domain || event.domainId === domain) &&
     (wrong !== true || event.isWrong) &&
     Date.parse(event.at) >= sinceMs;
-  return happenings.newest().filter(fits).slice(0, limit);
+  return eventLog.newest().filter(fits).slice(0, limit);
 }
 
 /**
@@ -146,11 +146,11 @@ function events({ happenings }: ApiParts, params: Api["events"]["params"]): read
  * after an interrupted migration.
  */
 class StateClock {
-  readonly #parts: Pick<ApiParts, "placements" | "membership">;
+  readonly #deps: Pick<ApiDeps, "placements" | "membership">;
   #since = new Map<string, { state: string; atMs: number }>();
 
-  constructor(parts: Pick<ApiParts, "placements" | "membership">) {
-    this.#parts = parts;
+  constructor(deps: Pick<ApiDeps, "placements" | "membership">) {
+    this.#deps = deps;
   }
 
   /** Compares the domains with those of the last call. Returns how long each of them has been in its state. */
@@ -168,8 +168,8 @@ class StateClock {
 
   /** Returns when the domain's host published this state; undefined if the last published state is another one. */
   #publishedAt(domain: string, state: string): number | undefined {
-    const claim = this.#parts.placements.view(domain)?.claim;
-    if (claim === undefined || placedState(this.#parts, claim) !== state) return undefined;
+    const claim = this.#deps.placements.view(domain)?.claim;
+    if (claim === undefined || placedState(this.#deps, claim) !== state) return undefined;
     return Math.min(claim.timeMs, Date.now());
   }
 }

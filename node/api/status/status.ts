@@ -8,10 +8,10 @@ import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { failoverWants } from "../failover/failover-notices.ts";
 import type { Failover } from "../failover/failovers.ts";
-import { stuckRestarts, unreadyRestarts } from "../failover/restart-wants.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
-import { type ClockFacts, wrongClocks } from "./clock-wants.ts";
+import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
+import { stuckRestarts, unreadyRestarts } from "./failover-problems.ts";
 import { lostAmong, lostHosts, NAMED_MAX } from "./lost-hosts.ts";
 import { named, roughly } from "./status-words.ts";
 

@@ -2,43 +2,43 @@
 
 import type { ApiHandlers, Backup } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { BackupWish, ServedPoint } from "../../ipc/reader-side.ts";
+import type { BackupRequest, ServedPoint } from "../../ipc/reader-side.ts";
+import type { ApiDeps } from "../deps.ts";
 import { domainHere } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
-import { protectionOf } from "../replication/protection-methods.ts";
+import { protectionOf } from "../replication/replication-methods.ts";
 import { replicaAge } from "./replica-age.ts";
 
 type Methods = "backup" | "end-backup" | "replication-state";
 
-export function backupHandlers(parts: ApiParts): Pick<ApiHandlers, Methods> {
+export function backupHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
-    "replication-state": async ({ domain }) => protectionOf(parts, await domainHere(parts, domain)),
-    backup: async ({ domain: query, since, ...wish }, { emit, signal }) => {
-      const record = await parts.metadata.domains.find(query);
-      const domain = record?.id ?? (await domainHere(parts, query));
-      const isNewest = wish.point === undefined;
-      const isReplica = record !== undefined && record.owner !== parts.self;
-      const age = isNewest && (isReplica ? await replicaAge(parts, record) : { isCurrent: true });
-      const { backups } = parts.data();
+    "replication-state": async ({ domain }) => protectionOf(deps, await domainHere(deps, domain)),
+    backup: async ({ domain: query, since, ...request }, { emit, signal }) => {
+      const record = await deps.metadata.domains.find(query);
+      const domain = record?.id ?? (await domainHere(deps, query));
+      const isNewest = request.point === undefined;
+      const isReplica = record !== undefined && record.owner !== deps.self;
+      const age = isNewest && (isReplica ? await replicaAge(deps, record) : { isCurrent: true });
+      const { backups } = deps.data();
       const { warning, ...served } = await backups.begin({
-        ...wish,
+        ...request,
         domain,
         ...(since !== undefined && baseOf(since)),
       });
       const backup: Backup = { ...backupOf(served), ...age };
       if (warning !== undefined) backup.notes = [warning, ...(backup.notes ?? [])];
       const reason = await endingWith(signal, {
-        end: () => backups.end(wish.id),
+        end: () => backups.end(request.id),
         work: () => {
           emit(backup);
-          return backups.outcome(wish.id);
+          return backups.outcome(request.id);
         },
       });
       if (reason === undefined) return backup;
       throw new NodeError("BACKUP_CUT_SHORT", { domain: backup.name, reason });
     },
     "end-backup": async ({ id }) => {
-      await parts.data().backups.end(id);
+      await deps.data().backups.end(id);
       return {};
     },
   };
@@ -61,7 +61,7 @@ export async function endingWith<T>(
 }
 
 /** Splits `POINT@TIME`. Any other text is the name of a point. */
-function baseOf(since: string): Pick<BackupWish, "since" | "sinceAtMs"> {
+function baseOf(since: string): Pick<BackupRequest, "since" | "sinceAtMs"> {
   const [name = "", time = ""] = since.split("@");
   const sinceAtMs = Date.parse(time);
   return Number.isNaN(sinceAtMs) ? { since } : { since: name, sinceAtMs };

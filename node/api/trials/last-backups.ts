@@ -7,9 +7,9 @@ import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import type { Api, ApiHandlers, BackupRecord, LastBackup, MetricFamily, Want } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
 import { gauge } from "../metrics/family.ts";
 import { domainHere } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { roughly } from "../status/status-words.ts";
 import { BackupRecords, lastBackupOf } from "./backup-records.ts";
 
@@ -30,10 +30,10 @@ const FUTURE_MS_MAX = 10 * 60_000;
 
 /** Returns the handlers about backups, and those of `plain` with the backups added to their results. */
 export function lastBackupHandlers(
-  parts: ApiParts,
+  deps: ApiDeps,
   plain: Reporting,
 ): Reporting & Pick<ApiHandlers, "note-backup" | "backup-records"> {
-  const backups = new LastBackups(parts);
+  const backups = new LastBackups(deps);
   return {
     "note-backup": (params) => backups.note(params),
     "backup-records": () => backups.told(),
@@ -51,7 +51,7 @@ export function lastBackupHandlers(
       };
     },
     metrics: async (params, call) => {
-      const own = backups.of(({ host }) => host === parts.self);
+      const own = backups.of(({ host }) => host === deps.self);
       const [families, all] = await Promise.all([plain.metrics(params, call), own]);
       return [...families, ...familiesOf(all)];
     },
@@ -59,13 +59,13 @@ export function lastBackupHandlers(
 }
 
 class LastBackups {
-  readonly #parts: ApiParts;
+  readonly #deps: ApiDeps;
   readonly #records: BackupRecords;
   readonly #asked = new Map<string, { atMs: number; answered: Promise<void> }>();
 
-  constructor(parts: ApiParts) {
-    this.#parts = parts;
-    this.#records = new BackupRecords(join(parts.dataDir, "last-backups.json"), parts.log);
+  constructor(deps: ApiDeps) {
+    this.#deps = deps;
+    this.#records = new BackupRecords(join(deps.dataDir, "last-backups.json"), deps.log);
   }
 
   async note({
@@ -74,9 +74,9 @@ class LastBackups {
     failure,
     forget,
   }: Api["note-backup"]["params"]): Promise<Api["note-backup"]["result"]> {
-    const { metadata, placements, hostName } = this.#parts;
+    const { metadata, placements, hostName } = this.#deps;
     const found = (await metadata.domains.find(query))?.id ?? placements.find(query)?.claim.domain;
-    const domain = found ?? (await domainHere(this.#parts, query));
+    const domain = found ?? (await domainHere(this.#deps, query));
     const now = new Date().toISOString();
     const news: BackupRecord = {
       domain,
@@ -99,7 +99,7 @@ class LastBackups {
   }
 
   async of(isWanted: (vm: KnownVm) => boolean): Promise<LastBackup[]> {
-    const { self, membership } = this.#parts;
+    const { self, membership } = this.#deps;
     const vms = this.#vms().filter(isWanted);
     const ownFirst = vms.toSorted((one, other) => Number(other.host === self) - Number(one.host === self));
     const hosts = [...new Set(ownFirst.flatMap(({ hosts }) => hosts))]
@@ -118,7 +118,7 @@ class LastBackups {
 
   /** Returns the VMs that exist, from the placements that their hosts publish. */
   #vms(): KnownVm[] {
-    return this.#parts.placements
+    return this.#deps.placements
       .views()
       .flatMap(({ claim: { domain: id, name, host, state, replicas } }) =>
         state === "gone"
@@ -138,7 +138,7 @@ class LastBackups {
 
   /** Rejects if the host does not answer, or runs an earlier version. */
   async #learn(host: string): Promise<void> {
-    const told = await this.#parts.reader.read(host, { method: "backup-records", params: {} }, ANSWER_MS);
+    const told = await this.#deps.reader.read(host, { method: "backup-records", params: {} }, ANSWER_MS);
     const known = new Set(this.#vms().map(({ id }) => id));
     const isCredible = ({ domain, last, madeAt, failure, forgottenAt }: BackupRecord): boolean =>
       known.has(domain) &&
@@ -149,7 +149,7 @@ class LastBackups {
   }
 
   #add(news: readonly BackupRecord[]): Promise<void> {
-    const { placements, metadata } = this.#parts;
+    const { placements, metadata } = this.#deps;
     const exists = async (domain: string): Promise<boolean> =>
       placements.view(domain) !== undefined || (await metadata.domains.get(domain)) !== undefined;
     return this.#records.add(news, exists);

@@ -4,8 +4,8 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Backup, Protection } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { roughly } from "../status/status-words.ts";
 
 const ANSWER_MS = 5_000;
@@ -17,17 +17,17 @@ const LATE_MS_MAX = 60 * 60_000;
  * points, or is far behind.
  */
 export async function replicaAge(
-  parts: ApiParts,
+  deps: ApiDeps,
   record: DomainRecord,
 ): Promise<Pick<Backup, "isCurrent" | "notes">> {
-  const { self, hostName: host, placements, membership } = parts;
+  const { self, hostName: host, placements, membership } = deps;
   const { id, name } = record;
-  const [newest] = (await parts.data().replication.heldPoints(id)).points;
+  const [newest] = (await deps.data().replication.heldPoints(id)).points;
   // The backup itself reports that there is no point.
   if (newest === undefined) return {};
   const claim = placements.view(id)?.claim;
   const owner = claim !== undefined && claim.generation >= record.generation ? claim.host : record.owner;
-  const ownerName = hostNameOf(parts, owner);
+  const ownerName = hostNameOf(deps, owner);
   const ageMs = Math.max(0, Date.now() - newest.atMs);
   const age = `${roughly(ageMs / 1000)} old`;
   const anyway = `${toType`--point ${newest.name}`} backs up this old state all the same`;
@@ -37,10 +37,10 @@ export async function replicaAge(
   if (record.state === "gone" || claim?.state === "gone")
     refuse(`the VM was removed on ${ownerName}, and the replica here is ${age}`, anyway);
 
-  const told = await askOwner(parts, { owner, id });
+  const told = await askOwner(deps, { owner, id });
   const own = told?.find((replica) => replica.host === self);
   const everyMs =
-    told === undefined ? await storedInterval(parts, { owner, id }) : (own?.everySeconds ?? 0) * 1000;
+    told === undefined ? await storedInterval(deps, { owner, id }) : (own?.everySeconds ?? 0) * 1000;
   if (everyMs === 0)
     refuse(
       `the VM is on ${ownerName}, and the replica here gets no more points; it is ${age}`,
@@ -60,7 +60,7 @@ export async function replicaAge(
 
 /** Returns undefined if the VM's host does not answer, or runs an earlier version. */
 async function askOwner(
-  { reader, membership }: ApiParts,
+  { reader, membership }: ApiDeps,
   { owner, id }: { owner: string; id: string },
 ): Promise<readonly Protection[] | undefined> {
   if (membership.statusOf(owner) === "dead") return undefined;
@@ -71,7 +71,7 @@ async function askOwner(
 
 /** Returns how often `owner` last said that it sends points here; 0 if it sends none. */
 async function storedInterval(
-  { metadata, self }: ApiParts,
+  { metadata, self }: ApiDeps,
   { owner, id }: { owner: string; id: string },
 ): Promise<number> {
   const terms = await metadata.terms.get(id);

@@ -8,11 +8,11 @@ import type { Api, ApiCall, ApiHandlers, Restored } from "../../contract/api.ts"
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { RestoredState, RestoreOrigin, RestoreSide, RestoreTarget } from "../../ipc/restore-side.ts";
+import type { ApiDeps } from "../deps.ts";
 import { refuseNamesake } from "../domains/change-domain.ts";
-import { toldOff } from "../failover/guarded-commands.ts";
+import { toldOff } from "../failover/failover-commands.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
-import { protectNew } from "../replication/protection-methods.ts";
+import { protectNew } from "../replication/replication-methods.ts";
 import { roughly } from "../status/status-words.ts";
 import { endingWith } from "./backup-methods.ts";
 
@@ -29,7 +29,7 @@ type Run = {
 const PROGRESS_EVERY_MS = 500;
 
 export function restoreHandlers(
-  parts: ApiParts,
+  deps: ApiDeps,
   { points }: Pick<ApiHandlers, "points">,
 ): Pick<ApiHandlers, "restore" | "confirm-restore"> {
   const waiting = new Map<string, (isConfirmed: boolean) => void>();
@@ -37,7 +37,7 @@ export function restoreHandlers(
     restore: async (params, call) => {
       const { id } = params;
       if (waiting.has(id)) throw new NodeError("USAGE", { reason: `the id ${id} is in use` });
-      const { restores } = parts.data();
+      const { restores } = deps.data();
       const { promise: answer, resolve } = Promise.withResolvers<boolean>();
       waiting.set(id, resolve);
       const pointsOf = async (domain: string) => points({ domain }, { ...call, emit: () => undefined });
@@ -45,7 +45,7 @@ export function restoreHandlers(
       try {
         return await endingWith(call.signal, {
           end,
-          work: () => restore(parts, { params, call, restores, answer, pointsOf }),
+          work: () => restore(deps, { params, call, restores, answer, pointsOf }),
         });
       } finally {
         waiting.delete(id);
@@ -60,17 +60,17 @@ export function restoreHandlers(
   };
 }
 
-async function restore(parts: ApiParts, run: Run): Promise<Restored> {
+async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   const { params, call, restores } = run;
   const { id } = params;
-  const origin = params.point === undefined ? "folder" : await pointOrigin(parts, run, params.point);
+  const origin = params.point === undefined ? "folder" : await pointOrigin(deps, run, params.point);
   if (origin === "folder") call.emit({ socket: await restores.listen(id) });
   const state = await restores.open(id, origin);
-  const { target, name, doubts } = await targetOf(parts, params, state);
+  const { target, name, doubts } = await targetOf(deps, params, state);
   const { config, losses, notes } = await restores.plan(id, target);
-  await parts.checkKernels({ hypervisor: state.settings.hypervisor, config });
+  await deps.checkKernels({ hypervisor: state.settings.hypervisor, config });
   const domain = "domain" in target ? target.domain : undefined;
-  const isOn = domain !== undefined && (await isRunning(parts, domain));
+  const isOn = domain !== undefined && (await isRunning(deps, domain));
   const takenAt = new Date(state.atMs).toISOString();
   const age = roughly(Math.max(0, Date.now() - state.atMs) / 1000);
   const written = `all that it has written since ${takenAt.slice(0, 19).replace("T", " ")} UTC, ${age} ago`;
@@ -80,7 +80,7 @@ async function restore(parts: ApiParts, run: Run): Promise<Restored> {
     name,
     point: state.point,
     takenAt,
-    from: origin === "folder" ? params.from! : hostNameOf(parts, origin.host),
+    from: origin === "folder" ? params.from! : hostNameOf(deps, origin.host),
     isNew: domain === undefined,
     isDone: false,
     losses: domain === undefined ? [] : [written, ...losses],
@@ -92,15 +92,15 @@ async function restore(parts: ApiParts, run: Run): Promise<Restored> {
   await fetch(run);
   call.signal.throwIfAborted();
   const stopped =
-    domain === undefined ? [] : await stop(parts, { domain, name, force: params.force === true });
+    domain === undefined ? [] : await stop(deps, { domain, name, force: params.force === true });
   const outcome = await restores.commit(id).catch((error: unknown) => {
     // If the data process has died, it is not known whether the commit was written.
     if (!isOn || nodeErrorOf(error).code === "DATA_PROCESS_DOWN") throw error;
     const remedy = `it is off now: run the same command again, or ${toType`sojourn start ${name}`} boots it as it was`;
     throw new NodeError("RESTORE_REFUSED", { domain: name, reason: nodeErrorOf(error).message, remedy });
   });
-  const record = await parts.metadata.domains.get(outcome.domain);
-  const replicated = domain === undefined && record !== undefined ? await protectNew(parts, record) : [];
+  const record = await deps.metadata.domains.get(outcome.domain);
+  const replicated = domain === undefined && record !== undefined ? await protectNew(deps, record) : [];
   return {
     ...plan,
     ...outcome,
@@ -116,44 +116,40 @@ async function fetch({ params: { id }, call, restores }: Run): Promise<void> {
   await restores.fetch(id).finally(() => clearInterval(timer));
 }
 
-async function isRunning({ metadata, data }: ApiParts, domain: string): Promise<boolean> {
+async function isRunning({ metadata, data }: ApiDeps, domain: string): Promise<boolean> {
   const record = await metadata.domains.get(domain);
-  const [look] = record === undefined ? [] : await data().status.lookAtAll([{ record, generations: [] }]);
+  const [look] = record === undefined ? [] : await data().status.reportAll([{ record, generations: [] }]);
   return look !== undefined && look.hypervisorState !== "shutoff" && look.hypervisorState !== "crashed";
 }
 
 /** Ends the guest, and tells the voters of automatic failover that it is meant to be off. Returns notes for the user. */
 async function stop(
-  parts: ApiParts,
+  deps: ApiDeps,
   { domain, name, force }: { domain: string; name: string; force: boolean },
 ): Promise<string[]> {
-  const { domains } = parts.data();
-  if (!force && (await isRunning(parts, domain)))
+  const { domains } = deps.data();
+  if (!force && (await isRunning(deps, domain)))
     await domains.halt(domain).catch((error: unknown) => {
       if (nodeErrorOf(error).code === "MIGRATION_BUSY") throw error;
       const reason = `it did not shut down: ${messageOf(error)}; its disks are unchanged`;
       throw new NodeError("RESTORE_REFUSED", { domain: name, reason, remedy: "--force powers it off" });
     });
   // A VM that has crashed would be restarted by automatic failover. This makes it one that is meant to be off.
-  else if (force || (await parts.metadata.domains.get(domain))?.state !== "stopped")
+  else if (force || (await deps.metadata.domains.get(domain))?.state !== "stopped")
     await domains.destroy(domain);
-  return (await toldOff(parts, domain)).notes ?? [];
+  return (await toldOff(deps, domain)).notes ?? [];
 }
 
 /** Finds the host that keeps the point. Throws RESTORE_REFUSED. */
-async function pointOrigin(
-  parts: ApiParts,
-  { params, pointsOf }: Run,
-  point: string,
-): Promise<RestoreOrigin> {
-  const { self, metadata } = parts;
+async function pointOrigin(deps: ApiDeps, { params, pointsOf }: Run, point: string): Promise<RestoreOrigin> {
+  const { self, metadata } = deps;
   const replica = params.as === undefined ? undefined : await metadata.domains.find(params.domain);
   // A new VM may be made of this host's replica. Other hosts give their points only to the VM's own host.
   if (replica !== undefined && replica.owner !== self && params.host === undefined)
     return { host: self, domain: replica.id, point };
-  const wanted = params.host === undefined ? undefined : hostCalled(parts, params.host).host;
+  const wanted = params.host === undefined ? undefined : hostCalled(deps, params.host).host;
   const domain =
-    wanted === self && replica !== undefined ? replica.id : await domainHere(parts, params.domain);
+    wanted === self && replica !== undefined ? replica.id : await domainHere(deps, params.domain);
   if (wanted !== undefined) return { host: wanted, domain, point };
   const keepers = (await pointsOf(domain)).flatMap(({ host, hostName, kept = [] }) =>
     kept.filter(({ name }) => name === point).map(({ at }) => ({ host, hostName, at })),
@@ -178,11 +174,11 @@ async function pointOrigin(
 
 /** Decides which VM the state is restored to. `doubts` are for the user. */
 async function targetOf(
-  parts: ApiParts,
+  deps: ApiDeps,
   { domain: query, as }: Params,
   state: RestoredState,
 ): Promise<{ target: RestoreTarget; name: string; doubts: string[] }> {
-  const { metadata, placements } = parts;
+  const { metadata, placements } = deps;
   const here = (await metadata.domains.list()).filter((record) => record.state !== "gone");
   const placed = placements.views().flatMap(({ claim }) => (claim.state === "gone" ? [] : [claim]));
   const living = [...here, ...placed.map(({ domain: id, name }) => ({ id, name }))];
@@ -203,12 +199,12 @@ async function targetOf(
     if (!isMeant) refuseOther();
     const name = as ?? state.name;
     if (!isPlainName(name)) refuseOther();
-    await refuseNamesake(parts, "", name);
+    await refuseNamesake(deps, "", name);
     // The original may also have been restored before, under a new id.
     const isClone = living.some((each) => each.id === state.domain || each.name === state.name);
     return { target: { name, isClone }, name, doubts: [] };
   }
-  const domain = await domainHere(parts, query);
+  const domain = await domainHere(deps, query);
   const { name } = (await metadata.domains.get(domain))!;
   if (domain === state.domain) return { target: { domain }, name, doubts: [] };
   if (name !== state.name) refuseOther();

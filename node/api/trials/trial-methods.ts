@@ -6,12 +6,12 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { Api, ApiCall, ApiHandlers, Caller, TrialNews, TrialReport } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
-import { questionOf } from "../../contract/methods.ts";
+import { methodOf } from "../../contract/methods.ts";
 import { TrialNews as News } from "../../contract/schemas/trials.ts";
 import { knownPart, TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { ApiDeps } from "../deps.ts";
 import { hostCalled } from "../names.ts";
-import type { ApiParts } from "../parts.ts";
 import { endingWith } from "./backup-methods.ts";
 import { type TriedCopies, triedHere } from "./tried-copies.ts";
 
@@ -21,57 +21,57 @@ type Host = { host: string; hostName: string };
 /** Default time limit of a trial that another host requested. That host may disappear without ending the trial. */
 const FAR_TRIAL_MS = 60 * 60_000;
 
-export function trialHandlers(parts: ApiParts, tried: TriedCopies): Pick<ApiHandlers, Far | "tried"> {
+export function trialHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandlers, Far | "tried"> {
   return {
-    try: async ({ host, ...wish }, call) => {
+    try: async ({ host, ...request }, call) => {
       const { caller, signal } = call;
-      const there = otherHost(parts, host, caller);
-      const domain = await copiedDomain(parts, wish.domain, there);
+      const there = otherHost(deps, host, caller);
+      const domain = await copiedDomain(deps, request.domain, there);
       const work = async (): Promise<TrialReport> => {
-        if (there === undefined) return tryHere(parts, { ...wish, domain }, call);
-        return ask(parts, there, { method: "try", params: { ...wish, domain }, caller }, (event) => {
+        if (there === undefined) return tryHere(deps, { ...request, domain }, call);
+        return ask(deps, there, { method: "try", params: { ...request, domain }, caller }, (event) => {
           // Drop `consoleSocket`: it is a path on the other host, and the client must not connect to that path here.
           const { consoleSocket: _, ...news } = News.safeParse(event).data ?? {};
           if ("text" in news) call.emit(news as TrialNews);
         });
       };
-      const end = (): Promise<unknown> => endTry(parts, there, { id: wish.id, caller });
+      const end = (): Promise<unknown> => endTry(deps, there, { id: request.id, caller });
       return endingWith(signal, { end, work }).finally(() => tried.forget());
     },
-    "end-try": ({ id, host }, { caller }) => endTry(parts, otherHost(parts, host, caller), { id, caller }),
+    "end-try": ({ id, host }, { caller }) => endTry(deps, otherHost(deps, host, caller), { id, caller }),
     "try-every": async ({ host, domain: query, schedule }, { caller }) => {
-      const there = otherHost(parts, host, caller);
-      const domain = await copiedDomain(parts, query, there);
+      const there = otherHost(deps, host, caller);
+      const domain = await copiedDomain(deps, query, there);
       try {
         const params = { domain, ...(schedule && { schedule }) };
-        if (there !== undefined) return await ask(parts, there, { method: "try-every", params, caller });
-        await parts.data().trials.schedule(domain, schedule);
-        const { name } = (await parts.metadata.domains.get(domain))!;
+        if (there !== undefined) return await ask(deps, there, { method: "try-every", params, caller });
+        await deps.data().trials.schedule(domain, schedule);
+        const { name } = (await deps.metadata.domains.get(domain))!;
         return (
-          (await triedHere(parts)).find((row) => row.domain === domain) ?? {
+          (await triedHere(deps)).find((row) => row.domain === domain) ?? {
             domain,
             name,
-            hostName: parts.hostName,
+            hostName: deps.hostName,
           }
         );
       } finally {
         tried.forget();
       }
     },
-    tried: (_, { caller }) => (caller.kind === "host" ? triedHere(parts) : tried.all({ isFresh: true })),
+    tried: (_, { caller }) => (caller.kind === "host" ? triedHere(deps) : tried.all({ isFresh: true })),
   };
 }
 
 /** Returns the host that `query` names, unless it is this one. A command of another host is never passed on. */
-function otherHost(parts: ApiParts, query: string | undefined, caller: Caller): Host | undefined {
+function otherHost(deps: ApiDeps, query: string | undefined, caller: Caller): Host | undefined {
   if (query === undefined || caller.kind === "host") return undefined;
-  const found = hostCalled(parts, query);
-  return found.host === parts.self ? undefined : found;
+  const found = hostCalled(deps, query);
+  return found.host === deps.self ? undefined : found;
 }
 
 /** Returns the domain's id. Throws DOMAIN_UNKNOWN, and TRIAL_REFUSED if the trial is to be here, where there is no copy. */
-async function copiedDomain(parts: ApiParts, query: string, there: Host | undefined): Promise<string> {
-  const { metadata, placements, hostName: host } = parts;
+async function copiedDomain(deps: ApiDeps, query: string, there: Host | undefined): Promise<string> {
+  const { metadata, placements, hostName: host } = deps;
   const record = await metadata.domains.find(query);
   if (record !== undefined) return record.id;
   const claim = placements.find(query)?.claim;
@@ -82,23 +82,23 @@ async function copiedDomain(parts: ApiParts, query: string, there: Host | undefi
 }
 
 async function tryHere(
-  parts: ApiParts,
-  wish: Omit<Api["try"]["params"], "host">,
+  deps: ApiDeps,
+  request: Omit<Api["try"]["params"], "host">,
   { caller, emit, signal }: ApiCall<"try">,
 ): Promise<TrialReport> {
-  const { hostName } = parts;
-  const { trials } = parts.data();
+  const { hostName } = deps;
+  const { trials } = deps.data();
   const isFar = caller.kind === "host";
   const { atMs, consoleSocket, warning, ...point } = await trials.begin({
     ...(isFar && { forMs: FAR_TRIAL_MS }),
-    ...wish,
+    ...request,
   });
-  if (signal.aborted) await trials.end(wish.id);
+  if (signal.aborted) await trials.end(request.id);
   const begun = { ...point, takenAt: new Date(atMs).toISOString(), hostName };
   emit({ ...begun, text: "", ...(consoleSocket !== undefined && !isFar && { consoleSocket }) });
   if (warning !== undefined) emit({ ...begun, text: `sojourn: ${warning}\n` });
   for (;;) {
-    const { text, outcome } = await trials.news(wish.id);
+    const { text, outcome } = await trials.news(request.id);
     if (text !== "") emit({ ...begun, text });
     if (outcome === undefined) continue;
     const { verdict, reason, ms } = outcome;
@@ -107,7 +107,7 @@ async function tryHere(
     if (verdict === "cut-short") throw new NodeError("TRIAL_CUT_SHORT", facts);
     return {
       ...begun,
-      ...(wish.expect !== undefined && { hasBooted: verdict === "booted" }),
+      ...(request.expect !== undefined && { hasBooted: verdict === "booted" }),
       reason,
       seconds: ms / 1000,
     };
@@ -115,24 +115,24 @@ async function tryHere(
 }
 
 async function endTry(
-  parts: ApiParts,
+  deps: ApiDeps,
   there: Host | undefined,
   { id, caller }: { id: string; caller: Caller },
 ): Promise<Api["end-try"]["result"]> {
-  if (there !== undefined) return ask(parts, there, { method: "end-try", params: { id }, caller });
-  await parts.data().trials.end(id);
+  if (there !== undefined) return ask(deps, there, { method: "end-try", params: { id }, caller });
+  await deps.data().trials.end(id);
   return {};
 }
 
 async function ask<M extends Far>(
-  { commands }: ApiParts,
+  { commands }: ApiDeps,
   { host, hostName }: Host,
   { method, params, caller }: { method: M; params: Api[M]["params"]; caller: Caller },
   onEvent?: (event: unknown) => void,
 ): Promise<Api[M]["result"]> {
   try {
     const answer = await commands.send(host, { method, params, by: callerName(caller) }, onEvent);
-    return knownPart<unknown>(questionOf(method).result, answer) as Api[M]["result"];
+    return knownPart<unknown>(methodOf(method).result, answer) as Api[M]["result"];
   } catch (error) {
     // An earlier version that takes other commands, but not this one, answers CONTROL_BAD_REQUEST.
     if (!(error instanceof TakesNoCommands) && (error as { code?: string }).code !== "CONTROL_BAD_REQUEST")

@@ -3,14 +3,14 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, TriedCopy, Want } from "../../contract/api.ts";
 import { isShort } from "../../control/peers/far-reading.ts";
-import type { ApiParts } from "../parts.ts";
+import type { ApiDeps } from "../deps.ts";
 
 /** How long other hosts' answers about trials are cached. `status` is asked often, and must not wait long for them. */
 const KEPT_MS = 30_000;
 const ANSWER_MS = 2_000;
 
 /** Lists the copies on this host that were tried, or will be, and the schedules of domains that have moved here. */
-export async function triedHere({ metadata, self, hostName }: ApiParts): Promise<TriedCopy[]> {
+export async function triedHere({ metadata, self, hostName }: ApiDeps): Promise<TriedCopy[]> {
   const rows: TriedCopy[] = [];
   for (const { domain, schedule, ...stored } of await metadata.trials.list()) {
     const record = await metadata.domains.get(domain);
@@ -37,11 +37,11 @@ export async function triedHere({ metadata, self, hostName }: ApiParts): Promise
 }
 
 export class TriedCopies {
-  readonly #parts: ApiParts;
+  readonly #deps: ApiDeps;
   #far: { atMs: number; rows: Promise<TriedCopy[]> } | undefined;
 
-  constructor(parts: ApiParts) {
-    this.#parts = parts;
+  constructor(deps: ApiDeps) {
+    this.#deps = deps;
   }
 
   /** Lists the trials of the copies on this host, and of the copies of this host's domains on other hosts. */
@@ -49,7 +49,7 @@ export class TriedCopies {
     const now = performance.now();
     if (isFresh || this.#far === undefined || now - this.#far.atMs > KEPT_MS)
       this.#far = { atMs: now, rows: this.#ask() };
-    const [here, far] = await Promise.all([triedHere(this.#parts), this.#far.rows]);
+    const [here, far] = await Promise.all([triedHere(this.#deps), this.#far.rows]);
     return [...here, ...far];
   }
 
@@ -59,7 +59,7 @@ export class TriedCopies {
   }
 
   async #ask(): Promise<TriedCopy[]> {
-    const { metadata, self, peers, membership, reader } = this.#parts;
+    const { metadata, self, peers, membership, reader } = this.#deps;
     const own = new Map(
       (await metadata.domains.list()).flatMap(({ id, name, owner }) =>
         owner === self ? [[id, name] as const] : [],

@@ -13,18 +13,18 @@ import type { Finding, Run } from "./finding.ts";
 import { examineSetup } from "./service.ts";
 
 /** `root`: the folder below which the checks look for the host's system files. */
-type Parts = { run: Run; root: string };
+type Deps = { run: Run; root: string };
 
 export async function examineDom0(
   { xl, ...unit }: UnitOptions & { xl: string },
-  parts: Parts,
+  deps: Deps,
 ): Promise<Finding[]> {
-  const capabilities = await readFile(`${parts.root}proc/xen/capabilities`, "latin1").catch(() => "");
+  const capabilities = await readFile(`${deps.root}proc/xen/capabilities`, "latin1").catch(() => "");
   if (!capabilities.includes("control_d")) return [];
   return [
-    await examineDom0Memory(xl, parts),
-    await examineLvmFilter(parts),
-    await examineSetup(unit, parts.root),
+    await examineDom0Memory(xl, deps),
+    await examineLvmFilter(deps),
+    await examineSetup(unit, deps.root),
   ];
 }
 
@@ -32,7 +32,7 @@ export async function examineDom0(
  * Checks whether xl takes memory from dom0 when a domain starts. It does if xl's `autoballoon` is on, or if
  * it is `auto` or missing and Xen gave dom0 no fixed size.
  */
-export async function examineDom0Memory(xl: string, { run, root }: Parts): Promise<Finding> {
+export async function examineDom0Memory(xl: string, { run, root }: Deps): Promise<Finding> {
   const what = "dom0's memory";
   const commandLine = /^xen_commandline\s*:(.*)$/m.exec((await run(xl, ["info"])) ?? "")?.[1] ?? "";
   const settings = await readFile(`${root}etc/xen/xl.conf`, "utf8").catch(() => "");
@@ -68,7 +68,7 @@ const FILTER = '"r|^/dev/mapper/sojourn-|", "r|^/dev/nbd|", "r|^/dev/loop|"';
 export async function examineLvmFilter({
   run,
   root = "/",
-}: Pick<Parts, "run"> & Partial<Parts>): Promise<Finding> {
+}: Pick<Deps, "run"> & Partial<Deps>): Promise<Finding> {
   const what = "LVM's filter";
   const names = ["devices/global_filter", "devices/filter", "devices/use_devicesfile", "devices/devicesfile"];
   const said = await run("lvmconfig", ["--type", "full", ...names]);
@@ -89,7 +89,7 @@ export async function examineLvmFilter({
  * Asks LVM which of the guests' disks that are attached here it sees. Returns undefined if there are none, or LVM does not
  * answer.
  */
-async function devicesSeenNow({ run, root }: Parts): Promise<string[] | undefined> {
+async function devicesSeenNow({ run, root }: Deps): Promise<string[] | undefined> {
   const numbers = await guestDeviceNumbers(root);
   if (numbers.size === 0) return undefined;
   // LVM lists devices without its label only if the output has a column about volume groups.

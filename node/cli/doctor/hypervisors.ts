@@ -10,8 +10,8 @@ import { hasLibvirt } from "../../hypervisors/libvirt/elsewhere.ts";
 import { isOlder, QEMU_EMULATING_MIN, versionIn, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { XEN_CAPABILITIES, xenRole } from "../../hypervisors/xen/dom0.ts";
 import { type Finding, type Run, run } from "./finding.ts";
-import { examineGuard } from "./qemu-guard.ts";
 import { howToInstallQemu } from "./qemu-package.ts";
+import { examineSandbox } from "./qemu-sandbox.ts";
 
 /** The system files that the checks read. Tests replace them by files of their own. */
 export type SystemPaths = {
@@ -30,26 +30,26 @@ export const SYSTEM_PATHS: SystemPaths = {
   osRelease: "/etc/os-release",
 };
 
-type Parts = { run: Run; paths: SystemPaths };
+type Deps = { run: Run; paths: SystemPaths };
 
 export async function examineHypervisors(
   { qemu, xen }: Pick<NodeConfig, "qemu" | "xen">,
-  parts: Parts,
+  deps: Deps,
 ): Promise<Finding[]> {
-  const kvm = await examineKvm(parts);
-  const ofQemu = await examineQemu(qemu, { ...parts, isKvmUsable: kvm.state === "ok" });
+  const kvm = await examineKvm(deps);
+  const ofQemu = await examineQemu(qemu, { ...deps, isKvmUsable: kvm.state === "ok" });
   return [
     { what: "WebAssembly", state: "ok", found: "domains of kind wasm, on any host" },
     ofQemu,
-    ...(ofQemu.state === "missing" ? [] : [await examineGuard(qemu)]),
+    ...(ofQemu.state === "missing" ? [] : [await examineSandbox(qemu)]),
     kvm,
-    await examineQemuImg(parts),
-    await examineXen(xen.xl, parts),
-    ...(await examineXenQemu(parts)),
+    await examineQemuImg(deps),
+    await examineXen(xen.xl, deps),
+    ...(await examineXenQemu(deps)),
     ...(await Promise.all(
-      MODULES.map(({ name, use }) => examineModule(name, { use, root: parts.paths.modules })),
+      MODULES.map(({ name, use }) => examineModule(name, { use, root: deps.paths.modules })),
     )),
-    await examineTracker({ root: parts.paths.modules }),
+    await examineTracker({ root: deps.paths.modules }),
   ];
 }
 
@@ -59,17 +59,17 @@ export async function examineHypervisors(
  */
 export async function usableKinds(
   { qemu }: Pick<NodeConfig, "qemu">,
-  parts: Parts = { run, paths: SYSTEM_PATHS },
+  deps: Deps = { run, paths: SYSTEM_PATHS },
 ): Promise<string[]> {
-  const kvm = await examineKvm(parts);
+  const kvm = await examineKvm(deps);
   const isKvmUsable = kvm.state !== "missing";
   // Only QEMU's state is needed here. So `install` does nothing: asking apt how to install QEMU takes a while.
-  const { state } = await examineQemu(qemu, { ...parts, isKvmUsable, install: async () => "" });
+  const { state } = await examineQemu(qemu, { ...deps, isKvmUsable, install: async () => "" });
   const isUsable: Record<HypervisorKind, boolean> = {
     libvirt: hasLibvirt(),
     qemu: state !== "missing",
     wasm: true,
-    xen: xenRole(parts.paths.xenCapabilities) === "dom0",
+    xen: xenRole(deps.paths.xenCapabilities) === "dom0",
   };
   return Object.entries(isUsable).flatMap(([kind, isOne]) => (isOne ? [kind] : []));
 }
@@ -81,7 +81,7 @@ export async function examineQemu(
     run,
     isKvmUsable,
     install = () => howToInstallQemu(run, SYSTEM_PATHS.osRelease, { isEmulating: acceleration !== "kvm" }),
-  }: Pick<Parts, "run"> & { isKvmUsable: boolean; install?: () => Promise<string> },
+  }: Pick<Deps, "run"> & { isKvmUsable: boolean; install?: () => Promise<string> },
 ): Promise<Finding> {
   const what = "QEMU";
   const said = await run(executable, ["--version"]);
@@ -120,7 +120,7 @@ export async function examineQemu(
   return { what, state: "limited", found, costs, remedy };
 }
 
-export async function examineKvm({ paths }: Pick<Parts, "paths">): Promise<Finding> {
+export async function examineKvm({ paths }: Pick<Deps, "paths">): Promise<Finding> {
   const what = "KVM";
   const costs = "QEMU runs guests by emulation, many times slower";
   const reason = await access(paths.kvm, constants.R_OK | constants.W_OK).then(
@@ -149,7 +149,7 @@ export async function examineKvm({ paths }: Pick<Parts, "paths">): Promise<Findi
   };
 }
 
-async function examineQemuImg({ run }: Pick<Parts, "run">): Promise<Finding> {
+async function examineQemuImg({ run }: Pick<Deps, "run">): Promise<Finding> {
   const what = "qemu-img";
   const version = /version (\S+)/.exec((await run("qemu-img", ["--version"])) ?? "")?.[1];
   if (version !== undefined) return { what, state: "ok", found: version };
@@ -162,7 +162,7 @@ async function examineQemuImg({ run }: Pick<Parts, "run">): Promise<Finding> {
   };
 }
 
-export async function examineXen(xl: string, { run, paths }: Parts): Promise<Finding> {
+export async function examineXen(xl: string, { run, paths }: Deps): Promise<Finding> {
   const what = "Xen";
   const role = xenRole(paths.xenCapabilities);
   const costs = "no domains of kind xen";
@@ -201,7 +201,7 @@ const XEN_QEMUS = [
  * Checks the QEMU that Xen starts for some of its domains. Returns nothing unless this system is Xen's dom0, which
  * controls the host.
  */
-export async function examineXenQemu({ run, paths }: Parts): Promise<Finding[]> {
+export async function examineXenQemu({ run, paths }: Deps): Promise<Finding[]> {
   if (xenRole(paths.xenCapabilities) !== "dom0") return [];
   const what = "Xen's QEMU";
   for (const path of XEN_QEMUS) {

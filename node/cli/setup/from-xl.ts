@@ -77,13 +77,13 @@ async function defaultsOf(file: string): Promise<XlDefaults> {
 }
 
 async function importFile(file: string, options: XlImportOptions): Promise<XlImport> {
-  const octets = await readFile(file).catch((cause: NodeJS.ErrnoException) => {
+  const bytes = await readFile(file).catch((cause: NodeJS.ErrnoException) => {
     const reasons: Record<string, string> = { ENOENT: "there is no such file", EISDIR: "it is a folder" };
     const reason = `${file} cannot be read: ${reasons[cause.code ?? ""] ?? cause.message}`;
     throw new NodeError("USAGE", { reason }, { cause });
   });
   try {
-    return importXl(decodeText(octets), options);
+    return importXl(decodeText(bytes), options);
   } catch (cause) {
     if (!(cause instanceof XlImportError)) throw cause;
     const problems = cause.problems.map(({ line, reason, remedy }) => `line ${line}: ${reason} (${remedy})`);

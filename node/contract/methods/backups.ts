@@ -2,20 +2,20 @@
 
 import { z } from "zod";
 import { domainParams, name, noParams, path, reference } from "../fields.ts";
-import { question } from "../method.ts";
+import { method } from "../method.ts";
 import { BackupRecord, Restored, RestoreNews } from "../schemas/backups.ts";
-import { Protection } from "../schemas/protection.ts";
+import { Protection } from "../schemas/replication.ts";
 
-export const backupQuestions = {
+export const backupMethods = {
   /** Says how up to date the replicas of one of this host's VMs are. A replica's host asks this before a backup. */
-  "replication-state": question({
+  "replication-state": method({
     params: domainParams,
     result: z.array(Protection).readonly(),
     audited: false,
     isOpenToMembers: true,
   }),
   /** Records how a backup has ended. Only its caller knows whether the data reached its place. */
-  "note-backup": question({
+  "note-backup": method({
     params: z.strictObject({
       domain: reference,
       made: BackupRecord.shape.last.unwrap().omit({ hostName: true }).exactOptional(),
@@ -26,7 +26,7 @@ export const backupQuestions = {
     audited: ["made", "failure", "forget"],
   }),
   /** Lists what this host knows of all VMs' backups, without asking another host. */
-  "backup-records": question({
+  "backup-records": method({
     params: noParams,
     result: z.array(BackupRecord).readonly(),
     audited: false,
@@ -36,7 +36,7 @@ export const backupQuestions = {
    * Restores a VM of this host, or creates one. Sends what it is going to do as an event, and waits for `confirm-restore`.
    * The caller has the folder `from`, and offers it as `sojourn restore` does.
    */
-  restore: question({
+  restore: method({
     params: z
       .strictObject({
         id: z.uuid().describe("chosen by the caller, for `confirm-restore`"),
@@ -56,7 +56,7 @@ export const backupQuestions = {
     audited: ["id", "from", "point", "host", "as", "force"],
   }),
   /** Lets a restore go on, or ends it before it has changed anything. */
-  "confirm-restore": question({
+  "confirm-restore": method({
     params: z.strictObject({ id: z.uuid(), isConfirmed: z.boolean() }),
     result: z.strictObject({}),
     audited: ["id", "isConfirmed"],

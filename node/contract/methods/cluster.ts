@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { DAY_MS, noParams, reference } from "../fields.ts";
-import { question } from "../method.ts";
+import { method } from "../method.ts";
 import {
   AdmittedRow,
   Invitation,
@@ -49,25 +49,25 @@ const rotateSecret = z.strictObject({
     .exactOptional(),
 });
 
-export const clusterQuestions = {
-  hosts: question({
+export const clusterMethods = {
+  hosts: method({
     params: noParams,
     result: z.array(MemberRow).readonly(),
     audited: false,
   }),
-  members: question({
+  members: method({
     params: noParams,
     result: z.array(MemberRow).readonly(),
     audited: false,
   }),
   /** Asks every host how well it receives the others' messages. */
-  "host-map": question({
+  "host-map": method({
     params: noParams,
     result: z.array(HostHears).readonly(),
     audited: false,
   }),
   /** Reports changes in the cluster until the client disconnects. */
-  watch: question({
+  watch: method({
     params: noParams,
     /** This result comes when the daemon stops. Normally the client disconnects before that. */
     result: z.strictObject({ ended: z.literal(true) }),
@@ -75,47 +75,47 @@ export const clusterQuestions = {
     audited: false,
   }),
   /** Tells the cluster that this host leaves, and stops the daemon. The host's domains keep running. */
-  leave: question({
+  leave: method({
     params: noParams,
     result: Left,
     audited: [],
   }),
-  invite: question({
+  invite: method({
     params: invite,
     result: Invitation,
     audited: ["expiresMs", "uses"],
   }),
   /** Lists the open invitations that this host made. */
-  invitations: question({
+  invitations: method({
     params: noParams,
     result: z.array(InvitationRow).readonly(),
     audited: false,
   }),
   /** Withdraws an open invitation of this host; with `all`, withdraws every one. */
-  withdraw: question({
+  withdraw: method({
     params: z.strictObject({ invitation: z.string().min(1).max(64) }),
     result: z.strictObject({ withdrawn: z.int().min(0) }),
     audited: ["invitation"],
   }),
-  join: question({
+  join: method({
     params: z.strictObject({ token: z.string().min(1).max(8192) }),
     result: Joined,
     audited: [],
   }),
   /** Lists the members that a host admitted, and those that these members admitted in turn. */
-  admitted: question({
+  admitted: method({
     params: z.strictObject({ host: reference }),
     result: z.array(AdmittedRow).readonly(),
     audited: false,
   }),
   /** Excludes a host from the cluster for ever. `force`: even if the host has domains. */
-  revoke: question({
+  revoke: method({
     params: revoke,
     result: Revoked,
     audited: ["host", "withAdmitted", "force"],
   }),
   /** Returns the operator's key that this host follows: only this key can then admit and revoke hosts. */
-  operator: question({
+  operator: method({
     params: noParams,
     result: OperatorReport,
     audited: false,
@@ -124,7 +124,7 @@ export const clusterQuestions = {
    * Makes the cluster follow the operator's key that signed these statements. `replace`: even if it follows another
    * key already.
    */
-  operate: question({
+  operate: method({
     params: z.strictObject({
       key: z.string().min(1).max(64),
       statements: operatorStatements,
@@ -133,7 +133,7 @@ export const clusterQuestions = {
     result: OperatorReport,
     audited: ["key", "replace"],
   }),
-  "rotate-secret": question({
+  "rotate-secret": method({
     params: rotateSecret,
     result: Rotation,
     audited: ["overlapMs"],

@@ -15,7 +15,7 @@ import {
   Texts,
   travellingParams,
 } from "../fields.ts";
-import { question } from "../method.ts";
+import { method } from "../method.ts";
 import { CustodyReport, RecoverReport } from "../schemas/custody.ts";
 import {
   DomainDetail,
@@ -126,15 +126,15 @@ const Ended = Done.extend({
   ).exactOptional(),
 });
 
-export const domainQuestions = {
-  create: question({
+export const domainMethods = {
+  create: method({
     params: create,
     result: Done.extend({
       notes: Texts.describe("how the new domain differs from the request").exactOptional(),
     }),
     audited: ["hypervisor", "memoryBytes", "vbds"],
   }),
-  start: question({
+  start: method({
     params: travellingParams,
     result: Done.extend({
       unheard: Texts.describe(
@@ -148,12 +148,12 @@ export const domainQuestions = {
    * Stops a domain. `drain`: only because the host is shutting down. `undrain` later starts it again, unless a user
    * has started or stopped it since.
    */
-  stop: question({
+  stop: method({
     params: z.strictObject({ ...travellingParams.shape, drain: z.boolean().exactOptional() }),
     result: Ended,
     audited: ["drain"],
   }),
-  destroy: question({
+  destroy: method({
     params: commandParams,
     result: Ended,
     audited: [],
@@ -162,7 +162,7 @@ export const domainQuestions = {
    * Enlarges a virtual disk. If it is a file, Sojourn enlarges the file; a device must have the new size already. A
    * running guest sees the new size at once.
    */
-  resize: question({
+  resize: method({
     params: z.strictObject({ domain: reference, vbd: reference, sizeBytes: vbdSizeBytes }),
     result: z.strictObject({
       domain: z.string(),
@@ -173,7 +173,7 @@ export const domainQuestions = {
     audited: ["vbd", "sizeBytes"],
   }),
   /** Changes a domain: its name, and while it is off also its memory, processors, disks and network cards. */
-  set: question({
+  set: method({
     params: set,
     result: z.strictObject({
       domain: z.string(),
@@ -193,27 +193,27 @@ export const domainQuestions = {
     ],
   }),
   /** Removes the domain, or this host's replica of it, from this host for good. */
-  purge: question({
+  purge: method({
     params: z.strictObject({ domain: reference, onlyCopy: z.boolean().exactOptional() }),
     result: Purged,
     audited: ["onlyCopy"],
     findsRemovedDomains: true,
   }),
   /** Ends Sojourn's management of a domain. From its next start on, the domain runs on this host without Sojourn. */
-  release: question({
+  release: method({
     params: domainParams,
     result: Released,
     audited: [],
   }),
   /** Lists left-over files: files of domains that are still on this host, although it does not use them any more. */
-  "left-over": question({
+  "left-over": method({
     params: z.strictObject({ domain: reference.exactOptional() }),
     result: z.array(LeftOver).readonly(),
     audited: false,
     findsRemovedDomains: true,
   }),
   /** Deletes the left-over files of one domain. */
-  "remove-left-over": question({
+  "remove-left-over": method({
     params: domainParams,
     result: z.strictObject({
       removed: z.array(LeftOver).readonly(),
@@ -222,17 +222,17 @@ export const domainQuestions = {
     audited: [],
     findsRemovedDomains: true,
   }),
-  list: question({
+  list: method({
     params: noParams,
     result: z.array(DomainRow).readonly(),
     audited: false,
   }),
-  show: question({
+  show: method({
     params: domainParams,
     result: DomainDetail,
     audited: false,
   }),
-  recover: question({
+  recover: method({
     params: z.strictObject({
       domain: reference,
       adopt: z
@@ -255,13 +255,13 @@ export const domainQuestions = {
     result: RecoverReport,
     audited: ["adopt", "althoughAlive", "althoughOlder"],
   }),
-  replicas: question({
+  replicas: method({
     params: z.strictObject({ domain: reference.exactOptional() }),
     result: z.array(ReplicaRow).readonly(),
     audited: false,
     findsRemovedDomains: true,
   }),
-  history: question({
+  history: method({
     params: domainParams,
     result: z.array(HistoryRow).readonly(),
     audited: false,
@@ -271,7 +271,7 @@ export const domainQuestions = {
       summary: "The domain's stays on hosts, and what each migration has cost",
     },
   }),
-  custody: question({
+  custody: method({
     params: domainParams,
     result: CustodyReport,
     audited: false,
@@ -280,7 +280,7 @@ export const domainQuestions = {
       summary: "The signed record of the domain's moves, and its problems",
     },
   }),
-  verify: question({
+  verify: method({
     params: domainParams,
     result: VerifyReport,
     audited: false,
@@ -289,7 +289,7 @@ export const domainQuestions = {
    * Returns a map of a virtual disk (the first one, if `vbd` is absent): which generation last wrote each part. The
    * map has at most `cells` parts.
    */
-  map: question({
+  map: method({
     params: z.strictObject({
       domain: reference,
       vbd: reference.exactOptional(),

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { anywhere, bandwidth, generation, reference, travellingParams } from "../fields.ts";
-import { question } from "../method.ts";
+import { method } from "../method.ts";
 import { DrainedDomain } from "../schemas/commands.ts";
 import { HopReport, HostDifference, MigrationSummary, PlanRow, RatePoint } from "../schemas/migrations.ts";
 import { Migration } from "../schemas/records.ts";
@@ -61,13 +61,13 @@ const migrate = z.strictObject({
 
 export type MigrateOptions = z.output<typeof migrateOptions>;
 
-export const migrationQuestions = {
+export const migrationMethods = {
   /**
    * Forecasts a migration to each host. `measure`: first measures the links that were not measured within the last
    * hour. `nearest`: asks the hosts that are likely to lack least of the domain, until this many would take it.
    * Daemons of earlier versions refuse these two parameters.
    */
-  plan: question({
+  plan: method({
     params: z.strictObject({
       domain: reference,
       measure: z.boolean().exactOptional(),
@@ -77,7 +77,7 @@ export const migrationQuestions = {
     audited: false,
     isOpenToMembers: true,
   }),
-  differences: question({
+  differences: method({
     params: z.strictObject({ domain: reference, to: reference }),
     /**
      * The differences between the two hosts that matter to the domain. Empty if there are none, or if the other host
@@ -90,14 +90,14 @@ export const migrationQuestions = {
    * Moves a domain. The migration continues when the client disconnects. `cancel` can end it until the destination
    * takes the domain over.
    */
-  migrate: question({
+  migrate: method({
     params: migrate,
     result: HopReport,
     event: MigrationSummary,
     audited: ["to", "first", "options"],
   }),
   /** Cancels a migration. Answers when it is certain that the domain stays on this host. */
-  cancel: question({
+  cancel: method({
     params: travellingParams,
     result: z.strictObject({
       domain: z.string(),
@@ -108,13 +108,13 @@ export const migrationQuestions = {
     audited: [],
   }),
   /** Lists the domains that `drain` has shut down on a host, by default on this one. */
-  drained: question({
+  drained: method({
     params: z.strictObject({ host: reference.exactOptional() }),
     result: z.array(DrainedDomain).readonly(),
     audited: false,
   }),
   /** Changes the speed limit of a migration that runs or waits. An empty list removes all limits. */
-  bandwidth: question({
+  bandwidth: method({
     params: z.strictObject({ ...travellingParams.shape, bandwidth }),
     result: z.strictObject({ domain: z.string(), name: z.string(), migration: z.string() }),
     audited: ["bandwidth"],
@@ -123,7 +123,7 @@ export const migrationQuestions = {
    * Lists the migrations of this host's domains, the newest first. `migration`: only the one with this id. `lately`:
    * only those from this host that run, or ended within the last minute.
    */
-  migrations: question({
+  migrations: method({
     params: z.strictObject({
       migration: reference.exactOptional(),
       lately: z.literal(true).exactOptional(),
@@ -133,7 +133,7 @@ export const migrationQuestions = {
     isOpenToMembers: true,
   }),
   /** Returns how fast a migration was over its whole time. Empty if it ended before this daemon started. */
-  rates: question({
+  rates: method({
     params: z.strictObject({ migration: reference }),
     result: z.array(RatePoint).readonly(),
     audited: false,

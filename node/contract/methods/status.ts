@@ -2,9 +2,9 @@
 
 import { z } from "zod";
 import { noParams, reference } from "../fields.ts";
-import { question } from "../method.ts";
+import { method } from "../method.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
-import { Happening } from "../schemas/records.ts";
+import { ClusterEvent } from "../schemas/records.ts";
 import { Status } from "../schemas/status.ts";
 import { GenerationNumber } from "../schemas/values.ts";
 
@@ -17,9 +17,9 @@ const events = z.strictObject({
   limit: z.int().min(1).max(1000).describe("100 unless given").exactOptional(),
 });
 
-export const statusQuestions = {
+export const statusMethods = {
   /** Returns one sentence that says whether all is fine, and a list of what needs attention. */
-  status: question({
+  status: method({
     params: noParams,
     result: Status,
     audited: false,
@@ -29,13 +29,13 @@ export const statusQuestions = {
    * Tells `status` that the domain is meant to have a single copy, so that it stops warning about that. `back`: it
    * warns again.
    */
-  "put-away": question({
+  "put-away": method({
     params: z.strictObject({ domain: reference, back: z.boolean().exactOptional() }),
     result: z.strictObject({ domain: z.string(), name: z.string(), isPutAway: z.boolean() }),
     audited: ["back"],
   }),
   /** Ends the notices about the domain's last failover and its last failed migration. */
-  acknowledge: question({
+  acknowledge: method({
     params: z.strictObject({ domain: reference }),
     result: z.strictObject({
       domain: z.string(),
@@ -48,22 +48,22 @@ export const statusQuestions = {
     audited: [],
   }),
   /** Lists the last acknowledged failover of each domain, by the generation that began with it. */
-  acknowledged: question({
+  acknowledged: method({
     params: noParams,
     result: z.array(z.strictObject({ domain: z.string(), generation: GenerationNumber })).readonly(),
     audited: false,
     isOpenToMembers: true,
   }),
   /** Lists the events that this host has kept, the newest first. */
-  events: question({
+  events: method({
     params: events,
-    result: z.array(Happening).readonly(),
+    result: z.array(ClusterEvent).readonly(),
     audited: false,
     isOpenToMembers: true,
     findsRemovedDomains: true,
   }),
   /** Returns metrics for a monitoring system. */
-  metrics: question({
+  metrics: method({
     params: noParams,
     result: z.array(MetricFamily).readonly(),
     audited: false,

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { DAY_MS, noParams, reference } from "../fields.ts";
-import { question } from "../method.ts";
+import { method } from "../method.ts";
 import { Backup, TrialNews, TrialReport, TriedCopy } from "../schemas/trials.ts";
 
 /** The caller chooses the id of a backup or trial, so that it can end one that has not answered yet. */
@@ -16,12 +16,12 @@ const forMs = z
 const host = reference.exactOptional();
 const Nothing = z.strictObject({});
 
-export const trialQuestions = {
+export const trialMethods = {
   /**
    * Serves the domain's disks over NBD, and sends one event when they can be read. Answers after `end-backup`. The data
    * read is valid only if this call succeeds. The backup also ends when the client disconnects.
    */
-  backup: question({
+  backup: method({
     params: z.strictObject({
       id,
       domain: reference,
@@ -32,9 +32,9 @@ export const trialQuestions = {
     result: Backup,
     audited: ["point", "since"],
   }),
-  "end-backup": question({ params: z.strictObject({ id }), result: Nothing, audited: [] }),
+  "end-backup": method({ params: z.strictObject({ id }), result: Nothing, audited: [] }),
   /** Boots a throw-away guest from a copy. Answers when that guest is gone. Throws TRIAL_FAILED if it did not boot. */
-  try: question({
+  try: method({
     params: z.strictObject({
       id,
       domain: reference,
@@ -51,9 +51,9 @@ export const trialQuestions = {
     result: TrialReport,
     audited: ["host", "point", "expect", "bridge"],
   }),
-  "end-try": question({ params: z.strictObject({ id, host }), result: Nothing, audited: ["host"] }),
+  "end-try": method({ params: z.strictObject({ id, host }), result: Nothing, audited: ["host"] }),
   /** Sets the schedule on which a host boots its copy as a trial. Without `schedule`, removes it. */
-  "try-every": question({
+  "try-every": method({
     params: z.strictObject({
       domain: reference,
       host,
@@ -72,7 +72,7 @@ export const trialQuestions = {
     audited: ["host", "schedule"],
   }),
   /** Lists the last trials of the copies on this host, and of the copies of this host's domains on other hosts. */
-  tried: question({
+  tried: method({
     params: noParams,
     result: z.array(TriedCopy).readonly(),
     audited: false,

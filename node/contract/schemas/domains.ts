@@ -2,10 +2,10 @@
 
 import { z } from "zod";
 import { LastBackup } from "./backups.ts";
+import { Restart } from "./failover.ts";
 import { Revocation } from "./hosts.ts";
 import { HopReport, MigrationSummary } from "./migrations.ts";
-import { Protection } from "./protection.ts";
-import { Restart } from "./restarts.ts";
+import { Protection } from "./replication.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Seen, Time } from "./values.ts";
 
 export const DomainRowState = z

@@ -1,12 +1,12 @@
 /** Schemas of migrations: forecasts, progress, and results. */
 
 import { z } from "zod";
-import type { Rung } from "../../../protocol/messages.ts";
-import { Protection } from "./protection.ts";
+import type { SyncMethod } from "../../../protocol/messages.ts";
+import { Protection } from "./replication.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Time } from "./values.ts";
 
-const RungName = z
-  .enum(["bitmaps", "hashes", "allocated", "everything"] satisfies readonly Rung[])
+const SyncMethodName = z
+  .enum(["bitmaps", "hashes", "allocated", "everything"] satisfies readonly SyncMethod[])
   .describe("how the blocks to send are found, the cheapest way first");
 
 /** A predicted time. Nine of ten migrations should take between `lowMs` and `highMs`. */
@@ -95,7 +95,7 @@ export const HopReport = z.strictObject({
   from: z.string(),
   to: z.string(),
   generation: GenerationNumber,
-  rung: RungName.describe("that of the most expensive disk"),
+  rung: SyncMethodName.describe("that of the most expensive disk"),
   reason: z.string(),
   diskBytesSent: Bytes,
   blocksChanged: Count,
@@ -148,7 +148,7 @@ export type HopReport = z.infer<typeof HopReport>;
 
 export const PlanVbd = z.strictObject({
   name: z.string(),
-  rung: RungName,
+  rung: SyncMethodName,
   reason: z.string(),
   blocks: Count,
   bytes: Bytes,

@@ -8,7 +8,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { AuditEntry } from "../../contract/api.ts";
 import type { AuditLog } from "./audit-log.ts";
 
-export type DomainMovesParts = {
+export type DomainMovesDeps = {
   self: string;
   hostName: string;
   metadata: Pick<Metadata, "domains" | "replicas" | "history" | "custody" | "journal">;
@@ -26,7 +26,7 @@ type Arrival = {
 };
 
 export class DomainMoves {
-  readonly #parts: DomainMovesParts;
+  readonly #deps: DomainMovesDeps;
   /**
    * The domains that this host owns, with the generation of each (a number that grows with each move between hosts).
    */
@@ -34,13 +34,13 @@ export class DomainMoves {
   #finding: Promise<void> | undefined;
   #isStopped = false;
 
-  constructor(parts: DomainMovesParts) {
-    this.#parts = parts;
+  constructor(deps: DomainMovesDeps) {
+    this.#deps = deps;
   }
 
   /** Reads which domains are here. Call it before a domain can arrive. */
   async load(): Promise<void> {
-    const { self, metadata } = this.#parts;
+    const { self, metadata } = this.#deps;
     for (const record of await metadata.domains.list()) {
       if (record.owner === self) this.#owned.set(record.id, record.generation);
     }
@@ -56,7 +56,7 @@ export class DomainMoves {
   }
 
   async #findMissing(): Promise<void> {
-    const { metadata, audit } = this.#parts;
+    const { metadata, audit } = this.#deps;
     const missing = new Map<string, Arrival>();
     const idOf = new Map<string, string>();
     for (const { role, domain, record } of await metadata.journal.list()) {
@@ -89,7 +89,7 @@ export class DomainMoves {
 
   /** Checks whether the domain has arrived or left since the last call, and records it. */
   async changed(domain: string): Promise<void> {
-    const { self, metadata } = this.#parts;
+    const { self, metadata } = this.#deps;
     const record = await metadata.domains.get(domain);
     const before = this.#owned.get(domain);
     if (record?.owner === self) {
@@ -99,7 +99,7 @@ export class DomainMoves {
   }
 
   async #arrived(record: DomainRecord): Promise<void> {
-    const { self, hostName, metadata, isAskedFor } = this.#parts;
+    const { self, hostName, metadata, isAskedFor } = this.#deps;
     const { id, generation } = record;
     const replicas = await metadata.replicas.list(id);
     const source = replicas.find((replica) => replica.host !== self && replica.generation === generation - 1);
@@ -112,7 +112,7 @@ export class DomainMoves {
   }
 
   async #left(record: DomainRecord): Promise<void> {
-    const [last] = await this.#parts.metadata.history.list(record.id);
+    const [last] = await this.#deps.metadata.history.list(record.id);
     if (last?.outcome !== "fenced") return;
     const { generation } = record;
     this.#record(record, record.owner, { change: "recover", parameters: { adopt: true, generation } });
@@ -123,7 +123,7 @@ export class DomainMoves {
     host: string,
     what: Pick<AuditEntry, "change"> & { parameters: Record<string, unknown> },
   ): void {
-    const { audit, nameOf } = this.#parts;
+    const { audit, nameOf } = this.#deps;
     const hostName = nameOf(host);
     const caller = { kind: "host", host, name: hostName } as const;
     const at = new Date().toISOString();

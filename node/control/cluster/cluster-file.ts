@@ -11,7 +11,7 @@
 import { z } from "zod";
 import type { Invitation as OpenInvitation } from "../../network/cluster-keys.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { readGuarded } from "./guarded-file.ts";
+import { readPrivate } from "./private-file.ts";
 
 const FORMAT = "sojourn-cluster-v1";
 
@@ -43,7 +43,7 @@ export type ClusterRecord = {
  * CLUSTER_FILE_CORRUPT.
  */
 export function readClusterFile(file: string): Promise<ClusterRecord | undefined> {
-  return readGuarded(file, ClusterRecord);
+  return readPrivate(file, ClusterRecord);
 }
 
 export async function writeClusterFile(file: string, record: ClusterRecord): Promise<void> {

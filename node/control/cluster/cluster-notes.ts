@@ -8,8 +8,8 @@
 import { z } from "zod";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { readGuarded } from "./guarded-file.ts";
 import { type Invitation, invitationId } from "./invitations.ts";
+import { readPrivate } from "./private-file.ts";
 
 const FORMAT = "sojourn-cluster-notes-v1";
 const TimeMs = z.number().min(0);
@@ -43,7 +43,7 @@ export class ClusterNotes {
    */
   static async load(clusterFile: string, log: Log): Promise<ClusterNotes> {
     const file = clusterFile.replace(/(?:\.json)?$/, "-notes.json");
-    const found = await readGuarded(file, Notes).catch(({ message }: Error) => {
+    const found = await readPrivate(file, Notes).catch(({ message }: Error) => {
       log.warn("the notes about the cluster are begun anew", { reason: message });
       return undefined;
     });

@@ -22,26 +22,26 @@ export type ClusterState = {
   operator: OperatorList | undefined;
 };
 
-type WriterParts = { file: string; clock: Clock; log: Log; notes: ClusterNotes; turns: Turns };
+type WriterDeps = { file: string; clock: Clock; log: Log; notes: ClusterNotes; turns: Turns };
 type Change = Pick<ClusterChange, "operator">;
 
 const RETRY_MS = 1000;
 
 /** Call `write` and `writeOrRetry` only within `turns`. */
 export class ClusterWriter {
-  readonly #parts: WriterParts;
+  readonly #deps: WriterDeps;
   /** The state that is in force but could not be written yet; undefined if the files are up to date. */
   #unwritten: { state: ClusterState; operator: boolean } | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isClosed = false;
 
-  constructor(parts: WriterParts) {
-    this.#parts = parts;
+  constructor(deps: WriterDeps) {
+    this.#deps = deps;
   }
 
   /** The state is safely on the disk when this resolves. */
   async write(state: ClusterState, change: Change): Promise<void> {
-    const { file, clock, log, notes } = this.#parts;
+    const { file, clock, log, notes } = this.#deps;
     const { list, secrets, invitations, operator } = state;
     const now = clock.wallMs();
     for (const host of list.members().keys()) notes.heard(host, now);
@@ -60,7 +60,7 @@ export class ClusterWriter {
 
   /** Like `write`, but returns STORAGE_FAILED instead of throwing, and retries in the background until a write succeeds. */
   async writeOrRetry(state: ClusterState, change: Change): Promise<NodeError | undefined> {
-    const { file, log } = this.#parts;
+    const { file, log } = this.#deps;
     try {
       await this.write(state, change);
       return undefined;
@@ -84,7 +84,7 @@ export class ClusterWriter {
   }
 
   #retry(): Promise<void> {
-    return this.#parts.turns.run(async () => {
+    return this.#deps.turns.run(async () => {
       if (this.#unwritten !== undefined) await this.writeOrRetry(this.#unwritten.state, {});
     });
   }

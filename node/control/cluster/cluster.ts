@@ -60,7 +60,7 @@ export type Membership = {
 
 export type Described = { readonly name: string; readonly addresses: Addresses };
 
-export type ClusterParts = {
+export type ClusterDeps = {
   file: string;
   identity: Identity;
   clock: Clock;
@@ -70,34 +70,34 @@ export type ClusterParts = {
 };
 
 export class Cluster {
-  readonly #parts: ClusterParts;
+  readonly #deps: ClusterDeps;
   readonly #notes: ClusterNotes;
   readonly #turns = new Turns();
   readonly #writer: ClusterWriter;
   readonly #listeners = new Set<(change: ClusterChange) => void>();
   #state: ClusterState | undefined;
 
-  private constructor(parts: ClusterParts, notes: ClusterNotes, state: ClusterState | undefined) {
-    this.#parts = parts;
+  private constructor(deps: ClusterDeps, notes: ClusterNotes, state: ClusterState | undefined) {
+    this.#deps = deps;
     this.#notes = notes;
-    this.#writer = new ClusterWriter({ ...parts, notes, turns: this.#turns });
+    this.#writer = new ClusterWriter({ ...deps, notes, turns: this.#turns });
     this.#state = state;
   }
 
   /** Reads the cluster's file. Throws CLUSTER_FILE_EXPOSED, CLUSTER_FILE_CORRUPT. */
-  static async load(parts: ClusterParts): Promise<Cluster> {
-    const record = await readClusterFile(parts.file);
-    const notes = await ClusterNotes.load(parts.file, parts.log);
-    if (record === undefined) return new Cluster(parts, notes, undefined);
+  static async load(deps: ClusterDeps): Promise<Cluster> {
+    const record = await readClusterFile(deps.file);
+    const notes = await ClusterNotes.load(deps.file, deps.log);
+    if (record === undefined) return new Cluster(deps, notes, undefined);
     try {
       const invitations = record.invitations.map((each) => notes.of(each));
       const { list, secrets } = stateOf(record);
-      const operator = await readOperator(parts.file, list.cluster);
+      const operator = await readOperator(deps.file, list.cluster);
       list.follow(operator);
-      return new Cluster(parts, notes, { list, secrets, invitations, operator });
+      return new Cluster(deps, notes, { list, secrets, invitations, operator });
     } catch (cause) {
       if (!(cause instanceof ProtocolError)) throw cause;
-      throw new NodeError("CLUSTER_FILE_CORRUPT", { file: parts.file, reason: cause.message }, { cause });
+      throw new NodeError("CLUSTER_FILE_CORRUPT", { file: deps.file, reason: cause.message }, { cause });
     }
   }
 
@@ -107,7 +107,7 @@ export class Cluster {
   }
 
   get self(): string {
-    return this.#parts.identity.hostId;
+    return this.#deps.identity.hostId;
   }
 
   members(): readonly Member[] {
@@ -345,7 +345,7 @@ export class Cluster {
       const { added, refused } = operator.add(statements);
       if (added === 0) return { refused };
       if (kept === undefined)
-        this.#parts.log.warn("this host follows an operator's key", { key: operator.key, from });
+        this.#deps.log.warn("this host follows an operator's key", { key: operator.key, from });
       state.list.follow(operator);
       const change = { news: [], from, secrets: false, operator: true };
       const failure = await this.#enforce({ ...state, operator }, change);
@@ -383,7 +383,7 @@ export class Cluster {
       const { bytes } = await this.#sign({ kind: "renew", ...facts, name, addresses });
       const { refused } = list.add([bytes]);
       if (refused.length > 0) {
-        this.#parts.log.warn("our own addresses are not listed", { reason: refused[0] });
+        this.#deps.log.warn("our own addresses are not listed", { reason: refused[0] });
         return;
       }
       await this.#commit(this.#state, { news: [bytes], from: undefined, secrets: false });
@@ -404,8 +404,8 @@ export class Cluster {
       const { added, refused, wrong } = state.list.add(items);
       if (added.length > 0) {
         for (const signed of added) {
-          logStatement(this.#parts.log, signed.statement, { ...state, self: this.self, from });
-          recordMember(this.#parts.audit, signed, { from, list: state.list });
+          logStatement(this.#deps.log, signed.statement, { ...state, self: this.self, from });
+          recordMember(this.#deps.audit, signed, { from, list: state.list });
         }
         // Gossip a revocation at once, also if this host found it when it compared its list with another member's.
         // Otherwise the other members would learn of it only at their next comparison.
@@ -431,7 +431,7 @@ export class Cluster {
         }
       }
       if (news > 0) {
-        this.#parts.log.info("the cluster's secret was rotated", {
+        this.#deps.log.info("the cluster's secret was rotated", {
           from,
           epoch: state.secrets.all()[0]?.epoch,
         });
@@ -456,7 +456,7 @@ export class Cluster {
   }
 
   #sign(statement: Statement): Promise<SignedStatement> {
-    return signStatement(this.#parts.identity.privateKey, statement);
+    return signStatement(this.#deps.identity.privateKey, statement);
   }
 
   #needed(): ClusterState {
@@ -485,7 +485,7 @@ export class Cluster {
   }
 
   #now(): number {
-    return this.#parts.clock.wallMs();
+    return this.#deps.clock.wallMs();
   }
 }
 

@@ -13,9 +13,9 @@ import {
   decodeExchange,
   type ExchangeFrame,
   encodeExchange,
+  encodeSummaryFields,
   ITEM_ID_SIZE,
   itemFrames,
-  summaryOctets,
 } from "../../../protocol/members/exchange.ts";
 import type { Channel, Connection, Network } from "../../network/network.ts";
 import { sha256 } from "../../network/signing.ts";
@@ -173,5 +173,5 @@ function* itemsOf(
 }
 
 function summaryOf(ids: readonly string[]): Buffer {
-  return sha256(summaryOctets(ids.filter((id) => id.length === 2 * ITEM_ID_SIZE)));
+  return sha256(encodeSummaryFields(ids.filter((id) => id.length === 2 * ITEM_ID_SIZE)));
 }

@@ -33,10 +33,10 @@ const NEWS_SIZE_MAX = 32 << 10;
 /** Stands for an empty set of operator's statements, on a host that follows no operator's key. */
 const NONE = { ids: () => [], get: () => undefined };
 
-export type ClusterGossipParts = { cluster: Cluster; keys: ClusterKeys; network: KeyedNetwork; log: Log };
+export type ClusterGossipDeps = { cluster: Cluster; keys: ClusterKeys; network: KeyedNetwork; log: Log };
 
 export class ClusterGossip {
-  readonly #parts: ClusterGossipParts;
+  readonly #deps: ClusterGossipDeps;
   readonly #members: Exchange;
   readonly #secrets: Exchange;
   /**
@@ -47,9 +47,9 @@ export class ClusterGossip {
   readonly #offences: OffenceLog;
   #timer: NodeJS.Timeout | undefined;
 
-  constructor(parts: ClusterGossipParts) {
-    const { cluster, log } = parts;
-    this.#parts = parts;
+  constructor(deps: ClusterGossipDeps) {
+    const { cluster, log } = deps;
+    this.#deps = deps;
     this.#offences = new OffenceLog(log, "members");
     this.#members = new Exchange(
       {
@@ -90,7 +90,7 @@ export class ClusterGossip {
    * them missing.
    */
   async start(): Promise<void> {
-    const { cluster, network } = this.#parts;
+    const { cluster, network } = this.#deps;
     await this.#members.serve(network);
     await this.#secrets.serve(network);
     await this.#operator.serve(network);
@@ -129,8 +129,8 @@ export class ClusterGossip {
    * FAREWELL_TIMEOUT_MS.
    */
   tellRevoked(): Promise<unknown> | undefined {
-    const list = this.#parts.cluster.list();
-    const told = this.#parts.network.connections().flatMap((connection) => {
+    const list = this.#deps.cluster.list();
+    const told = this.#deps.network.connections().flatMap((connection) => {
       const revocation = list?.revocationOf(connection.peer);
       if (revocation === undefined) return [];
       const told = this.#members.push(connection, [revocation], { timeoutMs: FAREWELL_TIMEOUT_MS });
@@ -157,7 +157,7 @@ export class ClusterGossip {
   }
 
   #spread({ news, secrets, operator, from }: ClusterChange): void {
-    const { cluster, network } = this.#parts;
+    const { cluster, network } = this.#deps;
     for (const frame of itemFrames(news, { sizeMax: NEWS_SIZE_MAX })) {
       network.gossip.publish(MEMBERS_PROTOCOL, encodeExchange(frame));
     }
@@ -193,7 +193,7 @@ export class ClusterGossip {
   }
 
   async #learn(items: readonly Uint8Array[], heard: { from: string; by: HeardBy }): Promise<Learned> {
-    const learned = await this.#parts.cluster.learnStatements(items, heard);
+    const learned = await this.#deps.cluster.learnStatements(items, heard);
     this.#name(heard.from, learned.wrong > 0 ? "wrong-statement" : "too-much", learned.refused);
     return learned;
   }
@@ -206,19 +206,19 @@ export class ClusterGossip {
   /** Returns one connection for each connected member. */
   #connections(): Connection[] {
     const byPeer = new Map<string, Connection>();
-    for (const connection of this.#parts.network.connections()) {
+    for (const connection of this.#deps.network.connections()) {
       if (this.#isMember(connection)) byPeer.set(connection.peer, connection);
     }
     return [...byPeer.values()];
   }
 
   #isMember(connection: Connection): boolean {
-    const key = this.#parts.network.keyOf(connection);
-    return key !== undefined && this.#parts.keys.isMemberKey(key);
+    const key = this.#deps.network.keyOf(connection);
+    return key !== undefined && this.#deps.keys.isMemberKey(key);
   }
 
   #failed({ peer }: Connection, error: unknown): void {
-    this.#parts.log.debug("members were not compared", { peer, reason: messageOf(error) });
+    this.#deps.log.debug("members were not compared", { peer, reason: messageOf(error) });
   }
 }
 

@@ -20,7 +20,7 @@ import { requestMembership, serveJoins } from "./join.ts";
 import { isLocal, reachable } from "./reachable.ts";
 import { parseToken } from "./token.ts";
 
-export type HostClusterParts = {
+export type HostClusterDeps = {
   dataDir: string;
   hostName: string;
   identity: Identity;
@@ -45,20 +45,20 @@ const RENEW_DELAY_MS = 2_000;
 export class HostCluster {
   readonly cluster: Cluster;
   readonly keys: ClusterKeys;
-  readonly #parts: HostClusterParts;
+  readonly #deps: HostClusterDeps;
   #attached: Attached | undefined;
   #gossip: ClusterGossip | undefined;
   #renewal: NodeJS.Timeout | undefined;
 
-  private constructor(parts: HostClusterParts, cluster: Cluster) {
-    this.#parts = parts;
+  private constructor(deps: HostClusterDeps, cluster: Cluster) {
+    this.#deps = deps;
     this.cluster = cluster;
-    this.keys = new ClusterKeys(parts.clock, cluster.admission());
+    this.keys = new ClusterKeys(deps.clock, cluster.admission());
   }
 
   /** Reads this host's cluster from the data folder. Throws CLUSTER_FILE_EXPOSED, CLUSTER_FILE_CORRUPT. */
-  static async load(parts: HostClusterParts): Promise<HostCluster> {
-    const { dataDir, identity, clock, log, audit } = parts;
+  static async load(deps: HostClusterDeps): Promise<HostCluster> {
+    const { dataDir, identity, clock, log, audit } = deps;
     const cluster = await Cluster.load({ file: clusterFile(dataDir), identity, clock, log, audit });
     if (cluster.id === undefined) log.info("no cluster: this host is alone until `sojourn join`");
     else log.info("cluster", { cluster: cluster.id, members: cluster.members().length });
@@ -67,7 +67,7 @@ export class HostCluster {
       const { by, reason } = revoked;
       log.error("this host was revoked: it comes back with a new key and a new token only", { by, reason });
     }
-    return new HostCluster(parts, cluster);
+    return new HostCluster(deps, cluster);
   }
 
   /**
@@ -99,7 +99,7 @@ export class HostCluster {
    */
   async attach(attached: Attached): Promise<void> {
     const { network, peers } = attached;
-    const { log, audit } = this.#parts;
+    const { log, audit } = this.#deps;
     const { cluster, keys } = this;
     this.#attached = attached;
     this.#act();
@@ -154,7 +154,7 @@ export class HostCluster {
    * PEER_UNREACHABLE.
    */
   async join(text: string): Promise<void> {
-    const { identity, log } = this.#parts;
+    const { identity, log } = this.#deps;
     const token = parseToken(text);
     this.cluster.refuseJoining(token.cluster);
     const membership = await requestMembership(token, { identity, log, described: this.#described() });
@@ -187,7 +187,7 @@ export class HostCluster {
 
   #renewNow(): void {
     this.#renewal = undefined;
-    this.announce().catch((error: unknown) => this.#parts.log.warn("our addresses were not told", { error }));
+    this.announce().catch((error: unknown) => this.#deps.log.warn("our addresses were not told", { error }));
   }
 
   #described(): Described {
@@ -196,7 +196,7 @@ export class HostCluster {
       control: reachable(network?.addresses() ?? []),
       data: reachable(data?.addresses() ?? []),
     };
-    return { name: this.#parts.hostName, addresses };
+    return { name: this.#deps.hostName, addresses };
   }
 }
 

@@ -16,11 +16,11 @@
  * and the host can join with another token.
  */
 
+import { badField } from "../../../protocol/bytes.ts";
 import { NAME_LENGTH_MAX } from "../../../protocol/limits.ts";
 import { decodeExchange, encodeExchange, itemFrames } from "../../../protocol/members/exchange.ts";
 import { ADDRESS_LENGTH_MAX, ADDRESSES_MAX, hexOf } from "../../../protocol/members/statement.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
-import { badField } from "../../../protocol/octets.ts";
 import { FieldReader, FieldWriter } from "../../../protocol/wire/fields.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
@@ -46,7 +46,7 @@ const DIAL_TIMEOUT_MIN_MS = 4_000;
 const ANSWER_SIZE_MAX = 20 << 20;
 const NO_VBDS = { vbds: undefined, bitmapBytesMax: 0 } as const;
 
-export type JoinsParts = {
+export type JoinsDeps = {
   cluster: Cluster;
   log: Log;
   audit: Pick<AuditLog, "add">;
@@ -57,7 +57,7 @@ export type JoinsParts = {
 /** Answers hosts that want to join. */
 export async function serveJoins(
   network: KeyedNetwork,
-  { cluster, log, audit, isElsewhere = async () => false }: JoinsParts,
+  { cluster, log, audit, isElsewhere = async () => false }: JoinsDeps,
 ): Promise<void> {
   await network.handle(JOIN_PROTOCOL, async (channel, connection) => {
     const signal = AbortSignal.timeout(JOIN_TIMEOUT_MS);

@@ -10,7 +10,7 @@ import { OperatorList } from "../../../protocol/members/operator.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { statementCrypto } from "../../network/signing.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { readGuarded } from "./guarded-file.ts";
+import { readPrivate } from "./private-file.ts";
 
 const FORMAT = "sojourn-operator-v1";
 const Octets = z.base64().transform((text) => new Uint8Array(Buffer.from(text, "base64")));
@@ -31,7 +31,7 @@ function fileBeside(clusterFile: string): string {
  */
 export async function readOperator(clusterFile: string, cluster: string): Promise<OperatorList | undefined> {
   const file = fileBeside(clusterFile);
-  const record = await readGuarded(file, Record);
+  const record = await readPrivate(file, Record);
   // Ignore the file if it belongs to another cluster, which this host has left.
   if (record === undefined || record.cluster !== cluster) return undefined;
   const operator = new OperatorList(record, statementCrypto);

@@ -101,13 +101,13 @@ export class AllowedHosts {
  */
 export async function allowMembersOnly(
   allowed: AllowedHosts,
-  parts: {
+  deps: {
     cluster: Pick<Cluster, "members" | "onChange">;
     membership: Pick<HostMembership, "onChange">;
     log: Pick<Log, "error">;
   },
 ): Promise<void> {
-  const { cluster, membership, log } = parts;
+  const { cluster, membership, log } = deps;
   const withdraw = (isGone: (host: string) => boolean): Promise<void> =>
     allowed.withdraw(isGone).catch((error: unknown) => {
       log.error("the list of hosts that may command this one was not written", { error });

@@ -11,12 +11,12 @@ import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Channel } from "../../network/network.ts";
 import type { Links } from "../peers/links.ts";
-import { decodeJson, encodeJson } from "../peers/question.ts";
+import { decodeJson, encodeJson } from "../peers/request.ts";
 import { type Asked, COMMANDS_PROTOCOL, type Do, Said, type TravellingMethod } from "./frames.ts";
 
 export type Command = { method: TravellingMethod; params: Record<string, unknown>; by: string };
 
-export type CommandSenderParts = {
+export type CommandSenderDeps = {
   links: Pick<Links, "connect">;
   nameOf(host: string): string;
   nowMs(): number;
@@ -44,11 +44,11 @@ export class MovedOn extends ApiError {
 }
 
 export class CommandSender {
-  readonly #parts: CommandSenderParts;
+  readonly #deps: CommandSenderDeps;
   readonly #stopping = new AbortController();
 
-  constructor(parts: CommandSenderParts) {
-    this.#parts = parts;
+  constructor(deps: CommandSenderDeps) {
+    this.#deps = deps;
   }
 
   /** Asks a host which commands it accepts from this one. Throws TakesNoCommands, PEER_UNREACHABLE. */
@@ -82,7 +82,7 @@ export class CommandSender {
   }
 
   async #untilAnswered(host: string, command: Do, onEvent: (event: unknown) => void): Promise<Said> {
-    const { nowMs } = this.#parts;
+    const { nowMs } = this.#deps;
     const { signal } = this.#stopping;
     let lostAtMs: number | undefined;
     const heard = (event: unknown): void => {
@@ -116,7 +116,7 @@ export class CommandSender {
       if (error instanceof NodeError) throw error;
       if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL") throw new TakesNoCommands();
       const reason = messageOf(error);
-      throw new NodeError("PEER_UNREACHABLE", { host: this.#parts.nameOf(host), reason }, { cause: error });
+      throw new NodeError("PEER_UNREACHABLE", { host: this.#deps.nameOf(host), reason }, { cause: error });
     }
   }
 
@@ -126,7 +126,7 @@ export class CommandSender {
     { signal, onEvent }: { signal: AbortSignal; onEvent?(event: unknown): void },
   ): Promise<Said> {
     const opening = AbortSignal.any([AbortSignal.timeout(ANSWER_TIMEOUT_MS), signal]);
-    const connection = await this.#parts.links.connect(host, COMMANDS_PROTOCOL, opening);
+    const connection = await this.#deps.links.connect(host, COMMANDS_PROTOCOL, opening);
     const channel = await connection.open(COMMANDS_PROTOCOL, opening);
     try {
       await channel.send(encodeJson(asked), signal);
@@ -158,7 +158,7 @@ export class CommandSender {
   }
 
   #unanswered(host: string, reason: string, cause?: unknown): NodeError {
-    const facts = { host: this.#parts.nameOf(host), reason };
+    const facts = { host: this.#deps.nameOf(host), reason };
     return new NodeError("COMMAND_UNANSWERED", facts, { cause });
   }
 }

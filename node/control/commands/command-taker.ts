@@ -13,11 +13,11 @@ import { NodeError } from "../../errors/errors.ts";
 import { NetworkError } from "../../network/errors.ts";
 import type { Channel, Network } from "../../network/network.ts";
 import { Allowance } from "../peers/allowance.ts";
-import { decodeJson, encodeJson } from "../peers/question.ts";
+import { decodeJson, encodeJson } from "../peers/request.ts";
 import type { AllowedHosts } from "./allowed-hosts.ts";
 import { Asked, COMMANDS_PROTOCOL, type Do, type Said, type TravellingMethod } from "./frames.ts";
 
-export type CommandTakerParts = {
+export type CommandTakerDeps = {
   hostName: string;
   allowed: Pick<AllowedHosts, "allows" | "all">;
   dispatcher: Answerer;
@@ -71,13 +71,13 @@ const RIGHTS: Readonly<Record<TravellingMethod, readonly HostCommand[]>> = {
 };
 
 export class CommandTaker {
-  readonly #parts: CommandTakerParts;
+  readonly #deps: CommandTakerDeps;
   readonly #tickets = new Map<string, Ticket>();
   readonly #refusals = new Allowance(RECORDED_REFUSALS);
   readonly #stopping = new AbortController();
 
-  constructor(parts: CommandTakerParts) {
-    this.#parts = parts;
+  constructor(deps: CommandTakerDeps) {
+    this.#deps = deps;
   }
 
   /**
@@ -109,7 +109,7 @@ export class CommandTaker {
       return say({ say: "error", error: controlError({ code: "CONTROL_BAD_REQUEST", reason }).toBody() });
     }
     if (asked.data.ask === "taken") {
-      const allowed = this.#parts.allowed.all().find(({ host }) => host === peer);
+      const allowed = this.#deps.allowed.all().find(({ host }) => host === peer);
       return say({ say: "taken", commands: allowed?.commands ?? [] });
     }
     if (asked.data.ask === "ticket") return say(this.#newTicket(peer));
@@ -117,7 +117,7 @@ export class CommandTaker {
   }
 
   #newTicket(peer: string): Said {
-    const now = this.#parts.nowMs();
+    const now = this.#deps.nowMs();
     for (const [id, ticket] of this.#tickets) if (isExpired(ticket, now)) this.#tickets.delete(id);
     const own = this.#tickets.values().filter((ticket) => ticket.peer === peer);
     if (own.toArray().length >= TICKETS_MAX) {
@@ -132,7 +132,7 @@ export class CommandTaker {
   /** Starts the command, unless it has been started already. Sends its progress and its answer. */
   async #follow(command: Do, peer: string, say: (said: Said) => Promise<void>): Promise<void> {
     const ticket = this.#tickets.get(command.ticket);
-    if (ticket?.peer !== peer || isExpired(ticket, this.#parts.nowMs())) return say({ say: "forgotten" });
+    if (ticket?.peer !== peer || isExpired(ticket, this.#deps.nowMs())) return say({ say: "forgotten" });
     let isSending = false;
     const listener = (event: unknown): void => {
       // While an earlier event is still being sent, leave out new ones. Only progress can be lost in this way, never
@@ -147,7 +147,7 @@ export class CommandTaker {
     ticket.listeners.add(listener);
     try {
       ticket.answer ??= this.#carryOut(command, ticket).finally(() => {
-        ticket.endedAtMs = this.#parts.nowMs();
+        ticket.endedAtMs = this.#deps.nowMs();
       });
       await say(await ticket.answer);
     } finally {
@@ -156,7 +156,7 @@ export class CommandTaker {
   }
 
   async #carryOut({ method, params, by }: Do, ticket: Ticket): Promise<Said> {
-    const { allowed, dispatcher, nameOf, hostOf } = this.#parts;
+    const { allowed, dispatcher, nameOf, hostOf } = this.#deps;
     const { peer, listeners } = ticket;
     const from = nameOf(peer);
     const lacked = RIGHTS[method].find((right) => !allowed.allows(peer, right));
@@ -184,7 +184,7 @@ export class CommandTaker {
   }
 
   #refusal(from: string, command: HostCommand): NodeError {
-    return new NodeError("COMMANDS_NOT_TAKEN", { host: this.#parts.hostName, from, command });
+    return new NodeError("COMMANDS_NOT_TAKEN", { host: this.#deps.hostName, from, command });
   }
 }
 

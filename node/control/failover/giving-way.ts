@@ -1,7 +1,7 @@
 /** A host that cannot boot its guarded domain asks for no more leases, so that another host is elected. */
 
-import type { GuardUpkeep } from "./guard-upkeep.ts";
-import type { GuardedDomain } from "./guarded-domain.ts";
+import type { FailoverDomain } from "./failover-domain.ts";
+import type { FailoverUpkeep } from "./failover-upkeep.ts";
 import type { Restarts } from "./restarts.ts";
 
 /**
@@ -9,8 +9,8 @@ import type { Restarts } from "./restarts.ts";
  * takes over, this host asks for leases again as soon as it may retry the boot.
  */
 export function givesWayTo(
-  { restarts, upkeep }: { restarts: Restarts; upkeep: GuardUpkeep },
-  { id, state, read, isHolder }: GuardedDomain,
+  { restarts, upkeep }: { restarts: Restarts; upkeep: FailoverUpkeep },
+  { id, state, read, isHolder }: FailoverDomain,
 ): string | undefined {
   const claim = state.record?.claim;
   if (!isHolder || claim?.wish !== "on" || read?.record?.state !== "crashed") return undefined;

@@ -2,8 +2,8 @@
 
 import type { Facts } from "../../../protocol/guard/state.ts";
 import { COPIES_MAX } from "../../../storage/metadata/guard-repository.ts";
-import type { DomainRecord, ProtectionRecord } from "../../../storage/metadata/records.ts";
-import type { GuardParts } from "./guard-parts.ts";
+import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
+import type { FailoverDeps } from "./failover-deps.ts";
 
 export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
   record: DomainRecord | undefined;
@@ -18,7 +18,7 @@ const MISSED_MAX = 3;
 /** Intervals up to this length count as equally short, so a host without older points is preferred among them. */
 const SHORT_INTERVAL_MS = 60_000;
 
-export async function readFacts({ metadata, self }: GuardParts, domain: string): Promise<JournalFacts> {
+export async function readFacts({ metadata, self }: FailoverDeps, domain: string): Promise<JournalFacts> {
   // Read the migrations first: if one ends between the two reads, the domain's record already shows its result.
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
   const record = await metadata.domains.get(domain);
@@ -53,7 +53,7 @@ export async function readFacts({ metadata, self }: GuardParts, domain: string):
  * which host has the newest point, because every change of the order costs a synced write on all voters. `OwnCopies`
  * compares the points when the owner is lost.
  */
-export function bestFirst(protections: readonly ProtectionRecord[], archives: readonly string[]): string[] {
+export function bestFirst(protections: readonly ReplicationRecord[], archives: readonly string[]): string[] {
   const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));
   const ranked = protections.flatMap(({ host, everyMs, point }) => {
     if (everyMs === undefined) return [];

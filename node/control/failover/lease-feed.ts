@@ -7,16 +7,16 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { isGuarded, isOver, type Lease, leaseOf } from "../../../protocol/guard/guard.ts";
 import { timesIn } from "../../../protocol/guard/state.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { LeaseLook } from "../../ipc/lease-side.ts";
-import type { GuardParts } from "./guard-parts.ts";
-import type { GuardedDomain } from "./guarded-domain.ts";
+import type { LeaseStatus } from "../../ipc/lease-side.ts";
+import type { FailoverDeps } from "./failover-deps.ts";
+import type { FailoverDomain } from "./failover-domain.ts";
 
-export type LeaseFeedParts = GuardParts & {
-  domains: ReadonlyMap<string, GuardedDomain>;
+export type LeaseFeedDeps = FailoverDeps & {
+  domains: ReadonlyMap<string, FailoverDomain>;
 };
 
 export class LeaseFeed {
-  readonly #parts: LeaseFeedParts;
+  readonly #deps: LeaseFeedDeps;
   readonly #turns = new Turns();
   /**
    * Changes of marks have their own queue, because they wait for disks and hypervisors. If renewals waited behind them, the
@@ -24,16 +24,16 @@ export class LeaseFeed {
    */
   readonly #markTurns = new Turns();
   /** The lease state of each domain that needs a lease here; undefined until the data process has first answered. */
-  #looks: ReadonlyMap<string, LeaseLook> | undefined;
+  #looks: ReadonlyMap<string, LeaseStatus> | undefined;
   /** `feed` does not change the marks of these domains, because a command is doing that (see `leavingAlone`). */
   readonly #leftAlone = new Set<string>();
   #answeredAtMs: number;
   #next: Promise<void> | undefined;
   #nextMarks: Promise<void> | undefined;
 
-  constructor(parts: LeaseFeedParts) {
-    this.#parts = parts;
-    this.#answeredAtMs = parts.nowMs();
+  constructor(deps: LeaseFeedDeps) {
+    this.#deps = deps;
+    this.#answeredAtMs = deps.nowMs();
   }
 
   /** True if any domain needs a lease on this host, or if the data process has not answered yet. */
@@ -41,23 +41,23 @@ export class LeaseFeed {
     return this.#looks === undefined || this.#looks.size > 0;
   }
 
-  look(domain: string): LeaseLook | undefined {
+  look(domain: string): LeaseStatus | undefined {
     return this.#looks?.get(domain);
   }
 
   /** Whether the fuse has a lease for the domain that lasts for at least `forMs`. */
   hasLease(domain: string, forMs: number): boolean {
-    return (this.look(domain)?.lease.suspendAtMs ?? 0) - this.#parts.nowMs() >= forMs;
+    return (this.look(domain)?.lease.suspendAtMs ?? 0) - this.#deps.nowMs() >= forMs;
   }
 
   /** False if leases do not reach the fuse any more. The guest does not run then, and another host should take over. */
-  isFit({ id, state }: GuardedDomain): boolean {
+  isFit({ id, state }: FailoverDomain): boolean {
     if (!isGuarded(state)) return true;
     const look = this.look(id);
     const isRefused =
       look?.problem !== undefined && look.isHeld && look.lease.endAtMs < (leaseOf(state)?.endAtMs ?? 0);
     const isNeeded = look !== undefined || state.record.claim.owner === state.self;
-    return !isRefused && (!isNeeded || this.#parts.nowMs() - this.#answeredAtMs < timesIn(state).endMs);
+    return !isRefused && (!isNeeded || this.#deps.nowMs() - this.#answeredAtMs < timesIn(state).endMs);
   }
 
   /** Sends the present leases to the data process, and updates the marks. Never rejects. */
@@ -74,7 +74,7 @@ export class LeaseFeed {
       .run(renew)
       .then(() => (this.#nextMarks ??= this.#markTurns.run(fitMarks)))
       .catch((error: unknown) =>
-        this.#parts.log.debug("the data process takes no leases", { reason: messageOf(error) }),
+        this.#deps.log.debug("the data process takes no leases", { reason: messageOf(error) }),
       );
     return this.#next;
   }
@@ -96,8 +96,8 @@ export class LeaseFeed {
     }
   }
 
-  get #leased(): GuardedDomain[] {
-    return [...this.#parts.domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
+  get #leased(): FailoverDomain[] {
+    return [...this.#deps.domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
   }
 
   /**
@@ -105,7 +105,7 @@ export class LeaseFeed {
    * has normally expired already, but not if this host's clock stood still, as in a paused virtual machine.
    */
   async #renew(): Promise<void> {
-    const { domains, leases, nowMs } = this.#parts;
+    const { domains, leases, nowMs } = this.#deps;
     const renewals = this.#leased.flatMap(({ id, state }) => {
       const lease = leaseOf(state);
       return lease === undefined ? [] : [{ domain: id, ...lease }];
@@ -120,7 +120,7 @@ export class LeaseFeed {
 
   /** Marks the domains that need a lease here, and unmarks the others. */
   async #fitMarks(): Promise<void> {
-    const { log } = this.#parts;
+    const { log } = this.#deps;
     const [leased, looks] = [this.#leased, [...(this.#looks?.values() ?? [])]];
     const needed = new Set(leased.map(({ id }) => id));
     const changes = [
@@ -139,8 +139,8 @@ export class LeaseFeed {
     }
   }
 
-  async #mark(domain: GuardedDomain): Promise<void> {
-    const { data, leases, nowMs, self } = this.#parts;
+  async #mark(domain: FailoverDomain): Promise<void> {
+    const { data, leases, nowMs, self } = this.#deps;
     const { id, state, read } = domain;
     const found = await data().recovery.find(id);
     if (found === undefined || !isGuarded(state) || !(domain.isHolder || domain.isHeir)) return;
@@ -152,7 +152,7 @@ export class LeaseFeed {
 
   /** Removes the domain's mark. If another host was elected, the mark stays until this host has given the domain up. */
   async #unmark(id: string): Promise<void> {
-    const { domains, leases, metadata, self } = this.#parts;
+    const { domains, leases, metadata, self } = this.#deps;
     const journal = await metadata.domains.get(id);
     const domain = domains.get(id);
     if (domain?.isHolder || domain?.isHeir || this.#leftAlone.has(id)) return;

@@ -3,11 +3,11 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { type Claim, timesOf } from "../../../protocol/guard/claim.ts";
 import { adoptionOf } from "../../../protocol/recovery.ts";
-import type { Guardable } from "../../ipc/lease-side.ts";
+import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { type Copy, compareCopies, datedCopy } from "../recovery/copies.ts";
-import type { Fitness, GuardLink } from "./guard-link.ts";
-import type { GuardParts } from "./guard-parts.ts";
+import type { FailoverDeps } from "./failover-deps.ts";
+import type { FailoverLink, Fitness } from "./failover-link.ts";
 
 /**
  * The generation of the state that this host would start, or why it would start none. `yieldsTo`: the host that takes over
@@ -15,14 +15,14 @@ import type { GuardParts } from "./guard-parts.ts";
  */
 export type OwnCopy = { generation: number } | { obstacle: string; yieldsTo?: string };
 
-type OwnCopiesParts = GuardParts & {
-  link: Pick<GuardLink, "outlook">;
+type OwnCopiesDeps = FailoverDeps & {
+  link: Pick<FailoverLink, "outlook">;
   restarts: { look(domain: string): { isUnable: boolean } };
 };
 
 const OWNER_WITHIN_MS = 1_500;
 const OTHER_WITHIN_MS = 2_000;
-const LOOK_EVERY_MS = 2_000;
+const POLL_EVERY_MS = 2_000;
 /** A check of the copy is valid for this long. A data process that takes longer to answer could not start the domain. */
 const VALID_MS = 10_000;
 /**
@@ -32,22 +32,22 @@ const VALID_MS = 10_000;
 export const NEWER_BY_MS = 30_000;
 
 export class OwnCopies {
-  readonly #parts: OwnCopiesParts;
+  readonly #deps: OwnCopiesDeps;
   readonly #found = new Map<string, { copy: OwnCopy; atMs: number }>();
   readonly #looking = new Set<string>();
   /** Since when, and in which term, this host has left each domain to a host with a newer replica. */
   readonly #yielding = new Map<string, { term: number; sinceMs: number; atMs: number }>();
 
-  constructor(parts: OwnCopiesParts) {
-    this.#parts = parts;
+  constructor(deps: OwnCopiesDeps) {
+    this.#deps = deps;
   }
 
   /** Returns the cached result of `now`, unless it is too old, and refreshes it in the background when that is due. */
   lately(domain: string, claim: Claim): OwnCopy | undefined {
-    const { nowMs } = this.#parts;
+    const { nowMs } = this.#deps;
     const found = this.#found.get(domain);
     const ageMs = found === undefined ? Infinity : nowMs() - found.atMs;
-    if (ageMs >= LOOK_EVERY_MS && !this.#looking.has(domain)) {
+    if (ageMs >= POLL_EVERY_MS && !this.#looking.has(domain)) {
       this.#looking.add(domain);
       void this.now(domain, claim).finally(() => this.#looking.delete(domain));
     }
@@ -57,12 +57,12 @@ export class OwnCopies {
   /** Checks whether this host could start its copy of the domain, and caches the result. Never rejects. */
   async now(domain: string, claim: Claim): Promise<OwnCopy> {
     const copy = await this.#look(domain, claim).catch((error: unknown) => ({ obstacle: messageOf(error) }));
-    this.#found.set(domain, { copy, atMs: this.#parts.nowMs() });
+    this.#found.set(domain, { copy, atMs: this.#deps.nowMs() });
     return copy;
   }
 
-  async fitness(domain: Guardable): Promise<Fitness> {
-    const { leases, data, restarts, shutdown } = this.#parts;
+  async fitness(domain: FailoverCandidate): Promise<Fitness> {
+    const { leases, data, restarts, shutdown } = this.#deps;
     if (restarts.look(domain.id).isUnable) return { obstacle: "it has lately failed to boot the domain" };
     const obstacle = shutdown.obstacle ?? (await leases().obstacle(domain));
     if (obstacle !== undefined) return { obstacle };
@@ -75,7 +75,7 @@ export class OwnCopies {
    * off.
    */
   async #isLeaseless(domain: string, owner: string): Promise<boolean> {
-    const { link, living } = this.#parts;
+    const { link, living } = this.#deps;
     if (!living().includes(owner)) return false;
     return link.outlook(owner, domain, OWNER_WITHIN_MS).then(
       ({ isLeaseless = false }) => isLeaseless,
@@ -84,8 +84,8 @@ export class OwnCopies {
   }
 
   async #look(domain: string, claim: Claim): Promise<OwnCopy> {
-    const { data, nowMs, afterBootMs, nameOf } = this.#parts;
-    const adopter = adopterOf(this.#parts, domain, claim);
+    const { data, nowMs, afterBootMs, nameOf } = this.#deps;
+    const adopter = adopterOf(this.#deps, domain, claim);
     if (adopter !== undefined) return { obstacle: `${nameOf(adopter.host)} has the domain` };
     const [found, mine] = [await data().recovery.find(domain), await data().recovery.testify(domain)];
     const adoption = adoptionOf({ mine, theirs: "unreachable", heard: 0 })?.adoption;
@@ -110,7 +110,7 @@ export class OwnCopies {
     const lack = mine.guest === "none" ? lackOfMemory(fitness, found.description) : undefined;
     if (lack !== undefined) return { obstacle: `it ${lack}` };
     if (adoption.from !== "replica") return { generation };
-    const own = await datedCopy(this.#parts, domain, { host: mine.host, generation });
+    const own = await datedCopy(this.#deps, domain, { host: mine.host, generation });
     if (own === undefined) return { obstacle: "another program has changed its copy" };
     const better = await this.#betterHost(domain, claim, own);
     if (better === undefined) return { generation };
@@ -122,12 +122,12 @@ export class OwnCopies {
    * twice as long as a voter's promise lasts. If no election has taken place by then, that host cannot win one.
    */
   async #betterHost(domain: string, claim: Claim, own: Copy): Promise<string | undefined> {
-    const { link, living, nowMs, replicaOn } = this.#parts;
+    const { link, living, nowMs, replicaOn } = this.#deps;
     const isBetter = async (host: string): Promise<boolean> => {
       const signal = AbortSignal.timeout(OTHER_WITHIN_MS);
       const generation = await replicaOn(host, domain, signal).catch(() => undefined);
       const copy =
-        generation === undefined ? undefined : await datedCopy(this.#parts, domain, { host, generation });
+        generation === undefined ? undefined : await datedCopy(this.#deps, domain, { host, generation });
       if (copy === undefined || !isMuchNewer(copy, own)) return false;
       // That host makes the same check, but never asks back: each question goes to a newer replica.
       return (await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined))?.mayTakeOver === true;
@@ -161,7 +161,7 @@ export function lackOfMemory(
 
 /** Returns a host that publishes a later generation than the claim's, and is neither the claim's owner nor its heir. */
 export function adopterOf(
-  { claimants }: Pick<GuardParts, "claimants">,
+  { claimants }: Pick<FailoverDeps, "claimants">,
   domain: string,
   { generation, owner, heir }: Claim,
 ): { host: string; generation: number } | undefined {

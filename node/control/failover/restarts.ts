@@ -4,8 +4,8 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { electionDue, isGuarded } from "../../../protocol/guard/guard.ts";
 import type { Election } from "../../../protocol/guard/state.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { GuardParts } from "./guard-parts.ts";
-import type { GuardedDomain } from "./guarded-domain.ts";
+import type { FailoverDeps } from "./failover-deps.ts";
+import type { FailoverDomain } from "./failover-domain.ts";
 import type { LeaseFeed } from "./lease-feed.ts";
 
 export const BOOTS_MAX = 3;
@@ -28,13 +28,13 @@ type Attempts = {
 };
 
 export class Restarts {
-  readonly #parts: GuardParts & { feed: LeaseFeed };
+  readonly #deps: FailoverDeps & { feed: LeaseFeed };
   /** Guests start one by one, so that each start sees how much memory the previous guest has taken. */
   readonly #turns = new Turns();
   readonly #attempts = new Map<string, Attempts>();
 
-  constructor(parts: GuardParts & { feed: LeaseFeed }) {
-    this.#parts = parts;
+  constructor(deps: FailoverDeps & { feed: LeaseFeed }) {
+    this.#deps = deps;
   }
 
   /**
@@ -44,7 +44,7 @@ export class Restarts {
   look(domain: string): { problem: string | undefined; isExhausted: boolean; isUnable: boolean } {
     const { problem, bootsAtMs = [], failedAtMs = [] } = this.#attempts.get(domain) ?? {};
     const allWithin = (times: readonly number[], ms: number): boolean =>
-      times.filter((atMs) => this.#parts.nowMs() - atMs < ms).length >= BOOTS_MAX;
+      times.filter((atMs) => this.#deps.nowMs() - atMs < ms).length >= BOOTS_MAX;
     return {
       problem,
       isExhausted: allWithin(bootsAtMs, BOOTS_WITHIN_MS),
@@ -53,8 +53,8 @@ export class Restarts {
   }
 
   /** Starts to adopt the domain if this host was elected, or to boot it if it is down here. Does not wait for either. */
-  tend(domain: GuardedDomain): void {
-    const { nowMs, log } = this.#parts;
+  tend(domain: FailoverDomain): void {
+    const { nowMs, log } = this.#deps;
     const { id } = domain;
     // Forget the failed boots once the domain runs here, for example after a migration to this host.
     if (domain.isHolder && domain.read?.record?.state === "running")
@@ -99,17 +99,17 @@ export class Restarts {
     return this.#attempts.get(domain)!;
   }
 
-  #due({ id, state, read, isHolder }: GuardedDomain): Election | "boot" | undefined {
+  #due({ id, state, read, isHolder }: FailoverDomain): Election | "boot" | undefined {
     if (!isGuarded(state) || !isHolder || read === undefined) return undefined;
-    if (!this.#parts.feed.hasLease(id, LEASE_LEFT_MS)) return undefined;
+    if (!this.#deps.feed.hasLease(id, LEASE_LEFT_MS)) return undefined;
     const election = electionDue(state, read);
     if (election !== undefined || read.journal?.owner !== state.self) return election;
     const isDown = read.record?.state === "crashed" || this.#attempts.get(id)?.isOwed === true;
     return isDown && read.leavingFor === undefined && !this.look(id).isExhausted ? "boot" : undefined;
   }
 
-  async #adopt(domain: GuardedDomain, election: Election, attempts: Attempts): Promise<void> {
-    const { data, nameOf, living, log } = this.#parts;
+  async #adopt(domain: FailoverDomain, election: Election, attempts: Attempts): Promise<void> {
+    const { data, nameOf, living, log } = this.#deps;
     const { id } = domain;
     const silentSinceMs = domain.silentSinceMs(election.from);
     const voters = election.votes.map(({ host }) => nameOf(host)).join(", ");
@@ -130,7 +130,7 @@ export class Restarts {
   }
 
   async #boot(id: string, attempts: Attempts): Promise<void> {
-    const { data, mayRun, nowMs, log } = this.#parts;
+    const { data, mayRun, nowMs, log } = this.#deps;
     await mayRun(id);
     attempts.bootsAtMs = [...attempts.bootsAtMs, nowMs()].slice(-BOOTS_MAX);
     try {

@@ -3,7 +3,7 @@
  * cluster.
  */
 
-import type { Heard } from "../peers/host-questions.ts";
+import type { Heard } from "../peers/host-requests.ts";
 import type { HostMembership } from "./host-membership.ts";
 
 export function heardBy(membership: Pick<HostMembership, "views">): Heard[] {

@@ -37,7 +37,7 @@ import type { GossipClock } from "./cluster-clock.ts";
 import { readIncarnation, writeIncarnation } from "./incarnation-file.ts";
 import { TwinAddresses } from "./twin-addresses.ts";
 
-export type HostMembershipParts = {
+export type HostMembershipDeps = {
   self: string;
   network: Network;
   links: Links;
@@ -95,7 +95,7 @@ const TWIN_EVERY_MS = 60_000;
 const FRAMES_PER_SECOND_MAX = 500;
 
 export class HostMembership {
-  readonly #parts: HostMembershipParts;
+  readonly #deps: HostMembershipDeps;
   readonly #options: HostMembershipOptions;
   readonly #state: MembershipState;
   readonly #channels: PeerChannels;
@@ -113,10 +113,10 @@ export class HostMembership {
   #saidTwinAtMs = Number.NEGATIVE_INFINITY;
   #isStopped = false;
 
-  constructor(parts: HostMembershipParts, options: HostMembershipOptions) {
-    const { self, network, links, log } = parts;
+  constructor(deps: HostMembershipDeps, options: HostMembershipOptions) {
+    const { self, network, links, log } = deps;
     const { config } = options;
-    this.#parts = parts;
+    this.#deps = deps;
     this.#options = options;
     this.#state = initial({ self, config });
     this.#offences = new OffenceLog(log, "membership");
@@ -146,7 +146,7 @@ export class HostMembership {
    * addresses.
    */
   async start(): Promise<void> {
-    const { clock } = this.#parts;
+    const { clock } = this.#deps;
     const { incarnationFile } = this.#options;
     const former = (await readIncarnation(incarnationFile)) + 1;
     clock.heard?.(() => former);
@@ -188,7 +188,7 @@ export class HostMembership {
   }
 
   isMember(host: string): boolean {
-    return host === this.#parts.self || this.#members.has(host);
+    return host === this.#deps.self || this.#members.has(host);
   }
 
   /** Gossips this host's name, addresses and free space, if they have changed. Never rejects. */
@@ -200,7 +200,7 @@ export class HostMembership {
       this.#described = description;
       this.#step({ type: "announce", description });
     } catch (error) {
-      this.#parts.log.warn("this host cannot be described", { error });
+      this.#deps.log.warn("this host cannot be described", { error });
     }
   }
 
@@ -243,13 +243,13 @@ export class HostMembership {
    */
   isTwice(host: string): boolean {
     const { table, lives } = this.#state;
-    const heard = host === this.#parts.self ? lives : table.get(host)?.lives;
-    return heard !== undefined && areTwins(heard, this.#parts.clock.nowMs());
+    const heard = host === this.#deps.self ? lives : table.get(host)?.lives;
+    return heard !== undefined && areTwins(heard, this.#deps.clock.nowMs());
   }
 
   /** The addresses that the two daemons with the key of `host` have announced. */
   twinAddresses(host: string): readonly string[] {
-    return this.#twins.of(host, host === this.#parts.self ? this.#state.own?.record : undefined);
+    return this.#twins.of(host, host === this.#deps.self ? this.#state.own?.record : undefined);
   }
 
   /** Returns the hosts that are alive or suspect. Gossip goes to these. */
@@ -292,7 +292,7 @@ export class HostMembership {
       if (error instanceof ProtocolError) this.#offences.note(host, "malformed", { reason: error.message });
       throw error;
     }
-    const { clock } = this.#parts;
+    const { clock } = this.#deps;
     this.#heard.set(host, clock.nowMs());
     if (message === undefined) return;
     const updates = "updates" in message ? message.updates : [];
@@ -308,24 +308,24 @@ export class HostMembership {
   }
 
   #context(): MembershipContext {
-    const { clock, sign, verify } = this.#parts;
+    const { clock, sign, verify } = this.#deps;
     return {
       config: this.#options.config,
       nowMs: clock.nowMs(),
       random: Math.random,
       sign,
-      verify: (host, octets, signature) => this.isMember(host) && verify(host, octets, signature),
+      verify: (host, bytes, signature) => this.isMember(host) && verify(host, bytes, signature),
       incarnationMax: clock.wallMs() + FUTURE_INCARNATION_MS,
       incarnationNow: clock.wallMs(),
     };
   }
 
   #isFuture(incarnation: number): boolean {
-    return incarnation > this.#parts.clock.wallMs() + FUTURE_INCARNATION_MS;
+    return incarnation > this.#deps.clock.wallMs() + FUTURE_INCARNATION_MS;
   }
 
   #perform(effect: MembershipEffect): void {
-    const { log } = this.#parts;
+    const { log } = this.#deps;
     switch (effect.type) {
       case "send":
         this.#channels.send(effect.to, encodeMessage(effect.message));
@@ -350,12 +350,12 @@ export class HostMembership {
         // entry has not arrived yet.
         if (effect.offence.kind === "forged" && !this.isMember(effect.offence.host)) return;
         if (effect.offence.kind === "future-dated")
-          this.#parts.clock.refused?.(effect.offence.host, effect.offence.incarnation);
+          this.#deps.clock.refused?.(effect.offence.host, effect.offence.incarnation);
         this.#offences.note(effect.peer, kind, detail);
         return;
       }
       case "twin": {
-        const nowMs = this.#parts.clock.nowMs();
+        const nowMs = this.#deps.clock.nowMs();
         if (nowMs - this.#saidTwinAtMs < TWIN_EVERY_MS) return;
         this.#saidTwinAtMs = nowMs;
         log.error(
@@ -379,7 +379,7 @@ export class HostMembership {
   }
 
   #changed({ host, from, to, by }: Extract<MembershipEffect, { type: "changed" }>): void {
-    const { log, links } = this.#parts;
+    const { log, links } = this.#deps;
     const name = this.#state.table.get(host)?.update.record.name;
     if (from !== to)
       log.info("member", { member: host, name, from: from ?? "unknown", to: to ?? "forgotten", by });
@@ -407,7 +407,7 @@ export class HostMembership {
   }
 
   async #describe(): Promise<HostDescription> {
-    const { name, addresses, freeBytes, domainCount } = await this.#parts.describe();
+    const { name, addresses, freeBytes, domainCount } = await this.#deps.describe();
     return {
       name: name.slice(0, HOST_NAME_LENGTH_MAX).toWellFormed(),
       addresses: addresses.filter(({ length }) => length <= ADDRESS_LENGTH_MAX).slice(0, ADDRESSES_MAX),

@@ -15,11 +15,11 @@
 
 import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { DialBack, HostAnswers } from "./host-questions.ts";
+import type { DialBack, HostAnswers } from "./host-requests.ts";
 import type { Links, Summon } from "./links.ts";
 import type { Peers } from "./peers.ts";
 
-export type DialBackParts = {
+export type DialBackDeps = {
   self: string;
   peers: Pick<Peers, "askToDial" | "dataAddressOf" | "nameOf">;
   links: Links;
@@ -40,11 +40,11 @@ const PING_TIMEOUT_MS = 1_000;
 const DIALS_PER_HOST_MAX = 4;
 
 export class HostDialBack {
-  readonly #parts: DialBackParts;
+  readonly #deps: DialBackDeps;
   readonly #running = new Map<string, number>();
 
-  constructor(parts: DialBackParts) {
-    this.#parts = parts;
+  constructor(deps: DialBackDeps) {
+    this.#deps = deps;
   }
 
   /**
@@ -52,7 +52,7 @@ export class HostDialBack {
    * member to forward the request.
    */
   readonly summon: Summon = async (host, signal) => {
-    const { self, peers, links, active } = this.#parts;
+    const { self, peers, links, active } = this.#deps;
     const relays = active().filter((each) => each !== host && links.addressesOf(each).length > 0);
     const some = relays.sort(() => Math.random() - 0.5).slice(0, RELAYS_MAX);
     await peers.askToDial({ ask: "dial-back", from: host, to: self }, some, signal);
@@ -63,25 +63,25 @@ export class HostDialBack {
    * text, so that this host knows which request the connection answers.
    */
   async askForBulk(host: string, nonce: string): Promise<void> {
-    const { self, peers } = this.#parts;
-    const wish: DialBack = { ask: "dial-back", from: host, to: self, data: { nonce } };
-    await peers.askToDial(wish, [host], AbortSignal.timeout(ASK_TIMEOUT_MS));
+    const { self, peers } = this.#deps;
+    const request: DialBack = { ask: "dial-back", from: host, to: self, data: { nonce } };
+    await peers.askToDial(request, [host], AbortSignal.timeout(ASK_TIMEOUT_MS));
   }
 
-  readonly answer: HostAnswers["dialBack"] = async (peer, wish) => {
-    const { self, peers, links } = this.#parts;
-    const { from, to } = wish;
+  readonly answer: HostAnswers["dialBack"] = async (peer, request) => {
+    const { self, peers, links } = this.#deps;
+    const { from, to } = request;
     if (from !== self) {
-      const isMeant = to === peer && wish.data === undefined;
+      const isMeant = to === peer && request.data === undefined;
       const isConnected = links.existing(from, HOSTS_PROTOCOL) !== undefined;
       if (!isMeant || !isConnected) throw new Error(`no connection with ${peers.nameOf(from)} here`);
-      return peers.askToDial(wish, [from], AbortSignal.timeout(ASK_TIMEOUT_MS));
+      return peers.askToDial(request, [from], AbortSignal.timeout(ASK_TIMEOUT_MS));
     }
     const running = this.#running.get(to) ?? 0;
     if (running >= DIALS_PER_HOST_MAX) throw new Error("it dials already");
     this.#running.set(to, running + 1);
     try {
-      await (wish.data === undefined ? this.#dialControl(to) : this.#dialBulk(peer, wish.data.nonce));
+      await (request.data === undefined ? this.#dialControl(to) : this.#dialBulk(peer, request.data.nonce));
     } finally {
       const rest = (this.#running.get(to) ?? 1) - 1;
       if (rest > 0) this.#running.set(to, rest);
@@ -90,7 +90,7 @@ export class HostDialBack {
   };
 
   async #dialControl(to: string): Promise<void> {
-    const { links, peers } = this.#parts;
+    const { links, peers } = this.#deps;
     if (links.addressesOf(to).length === 0) throw neither(peers.nameOf(to));
     // The host `to` asks to be dialled because it has no connection with this host. If this host still sees an open
     // connection, `to` may have restarted since. So test the connection, and drop it if there is no answer.
@@ -100,7 +100,7 @@ export class HostDialBack {
   }
 
   async #dialBulk(to: string, nonce: string): Promise<void> {
-    const { peers, dialBulk } = this.#parts;
+    const { peers, dialBulk } = this.#deps;
     // Leave out the placeholder that means "ask the host to dial": then both hosts would only ask each other.
     const addresses = (await peers.dataAddressOf(to)).split(",").filter((each) => !each.startsWith("/p2p/"));
     if (addresses.length === 0) throw neither(peers.nameOf(to));

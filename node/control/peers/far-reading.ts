@@ -8,7 +8,7 @@ import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Answerer } from "../../contract/answerer.ts";
 import type { Api, ReadableMethod } from "../../contract/api.ts";
-import { API_METHODS, questionOf } from "../../contract/methods.ts";
+import { API_METHODS, methodOf } from "../../contract/methods.ts";
 import { ApiError, controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../network/network.ts";
@@ -16,23 +16,23 @@ import { knownPart } from "../commands/command-sender.ts";
 import { ErrorBody } from "../commands/frames.ts";
 import { Allowance } from "./allowance.ts";
 import type { Links } from "./links.ts";
-import { answerOn, askHost } from "./question.ts";
+import { answerOn, askHost } from "./request.ts";
 
 export const READING_PROTOCOL = "/sojourn/reading/1.0.0";
 
 const Question = z.strictObject({
-  method: z.enum(API_METHODS.filter((method) => questionOf(method).isOpenToMembers)),
+  method: z.enum(API_METHODS.filter((method) => methodOf(method).isOpenToMembers)),
   params: z.record(z.string(), z.unknown()),
 });
 
 const Answer = z.union([z.strictObject({ result: z.unknown() }), z.strictObject({ error: ErrorBody })]);
 
 /** Rate limit for the questions of one host. A browser that shows Sojourn's page asks less than once a second. */
-const QUESTIONS = { burst: 100, perSecond: 5 };
+const METHODS = { burst: 100, perSecond: 5 };
 /** A request for a migration plan counts as this many questions, because this host must ask all others to answer it. */
 const PLAN_COST = 5;
 
-export type ReadingAnswerParts = {
+export type ReadingAnswerDeps = {
   dispatcher: Answerer;
   nameOf(host: string): string;
   /** Aborted when the daemon stops. */
@@ -40,13 +40,13 @@ export type ReadingAnswerParts = {
 };
 
 /** Answers other hosts' questions. Call it before the network starts, like `CommandTaker.serve`. */
-export function answerReading(network: Pick<Network, "handle">, parts: ReadingAnswerParts): Promise<void> {
-  const { dispatcher, nameOf, signal } = parts;
-  const allowance = new Allowance(QUESTIONS);
+export function answerReading(network: Pick<Network, "handle">, deps: ReadingAnswerDeps): Promise<void> {
+  const { dispatcher, nameOf, signal } = deps;
+  const allowance = new Allowance(METHODS);
   return answerOn(network, { protocol: READING_PROTOCOL, question: Question }, async (peer, question) => {
     if (!allowance.take(peer, question.method === "plan" ? PLAN_COST : 1)) {
       return {
-        error: controlError({ code: "CONTROL_TOO_MANY_REQUESTS", requestsMax: QUESTIONS.burst }).toBody(),
+        error: controlError({ code: "CONTROL_TOO_MANY_REQUESTS", requestsMax: METHODS.burst }).toBody(),
       };
     }
     const name = nameOf(peer);
@@ -72,10 +72,10 @@ export class TellsNothing extends Error {
 }
 
 export class FarReader {
-  readonly #parts: { links: Pick<Links, "connect">; nameOf(host: string): string };
+  readonly #deps: { links: Pick<Links, "connect">; nameOf(host: string): string };
 
-  constructor(parts: { links: Pick<Links, "connect">; nameOf(host: string): string }) {
-    this.#parts = parts;
+  constructor(deps: { links: Pick<Links, "connect">; nameOf(host: string): string }) {
+    this.#deps = deps;
   }
 
   /**
@@ -87,7 +87,7 @@ export class FarReader {
     question: { method: M; params: Record<string, unknown> },
     timeoutMs: number,
   ): Promise<Api[M]["result"]> {
-    const { links, nameOf } = this.#parts;
+    const { links, nameOf } = this.#deps;
     const answer = await askHost(
       links,
       { host, protocol: READING_PROTOCOL },
@@ -104,6 +104,6 @@ export class FarReader {
     const said = Answer.safeParse(answer);
     if (!said.success) throw new NodeError("PEER_MISBEHAVED", { reason: "its answer cannot be read" });
     if ("error" in said.data) throw new ApiError(said.data.error);
-    return knownPart<unknown>(questionOf(question.method).result, said.data.result) as Api[M]["result"];
+    return knownPart<unknown>(methodOf(question.method).result, said.data.result) as Api[M]["result"];
   }
 }

@@ -12,7 +12,7 @@ import type { Channel, Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
 import type { Links } from "./links.ts";
 
-export type PeerChannelsParts = { network: Network; links: Links; log: Log };
+export type PeerChannelsDeps = { network: Network; links: Links; log: Log };
 
 export type PeerChannelsOptions = {
   protocol: string;
@@ -42,19 +42,19 @@ type Peer = {
 };
 
 export class PeerChannels {
-  readonly #parts: PeerChannelsParts;
+  readonly #deps: PeerChannelsDeps;
   readonly #options: PeerChannelsOptions;
   readonly #peers = new Map<string, Peer>();
   readonly #stopped = new AbortController();
 
-  constructor(parts: PeerChannelsParts, options: PeerChannelsOptions) {
-    this.#parts = parts;
+  constructor(deps: PeerChannelsDeps, options: PeerChannelsOptions) {
+    this.#deps = deps;
     this.#options = options;
   }
 
   /** Registers the handler of channels that other hosts open. Call it before the network starts. */
   async serve(): Promise<void> {
-    await this.#parts.network.handle(this.#options.protocol, async (channel) => {
+    await this.#deps.network.handle(this.#options.protocol, async (channel) => {
       if (!this.#options.isMember(channel.peer)) throw new Error("not a member");
       this.#adopt(channel);
       await this.#read(channel).catch((error: unknown) => {
@@ -99,7 +99,7 @@ export class PeerChannels {
   }
 
   #isReachable(host: string): boolean {
-    const { links } = this.#parts;
+    const { links } = this.#deps;
     return links.existing(host, this.#options.protocol) !== undefined || links.isDue(host);
   }
 
@@ -117,7 +117,7 @@ export class PeerChannels {
     } catch (error) {
       clear(peer);
       if (this.#stopped.signal.aborted) return;
-      this.#parts.log.debug("peer is not told", { peer: host, reason: messageOf(error) });
+      this.#deps.log.debug("peer is not told", { peer: host, reason: messageOf(error) });
       if (peer.channel === undefined) this.#options.onLost(host);
     } finally {
       peer.isPumping = false;
@@ -127,7 +127,7 @@ export class PeerChannels {
   async #open(host: string): Promise<Channel> {
     const { protocol, openTimeoutMs } = this.#options;
     const signal = AbortSignal.any([AbortSignal.timeout(openTimeoutMs), this.#stopped.signal]);
-    const connection = await this.#parts.links.connect(host, protocol, signal);
+    const connection = await this.#deps.links.connect(host, protocol, signal);
     const known = this.#peers.get(host)?.channel;
     if (known !== undefined) return known;
     const channel = await connection.open(protocol, signal);
@@ -183,7 +183,7 @@ export class PeerChannels {
     peer.frames += 1;
     const { framesPerSecondMax, protocol } = this.#options;
     if (peer.frames === framesPerSecondMax + 1) {
-      this.#parts.log.warn("a member floods this host", { peer: host, protocol });
+      this.#deps.log.warn("a member floods this host", { peer: host, protocol });
     }
     return peer.frames > framesPerSecondMax;
   }

@@ -12,7 +12,7 @@ import { nowhere } from "../../network/dial-back.ts";
 import { ipOf, portOf } from "../../network/own-addresses.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
-import { type DialBack, HostAsker, type HostFacts } from "./host-questions.ts";
+import { type DialBack, HostAsker, type HostFacts } from "./host-requests.ts";
 import type { Links } from "./links.ts";
 
 export type PeerView = {
@@ -146,17 +146,17 @@ export class Peers {
   }
 
   /** Asks the hosts in `by`, one after the other, to make `from` dial `to`. Throws PEER_UNREACHABLE. */
-  async askToDial(wish: DialBack, by: readonly string[], signal: AbortSignal): Promise<void> {
+  async askToDial(request: DialBack, by: readonly string[], signal: AbortSignal): Promise<void> {
     let failure: unknown;
     for (const host of by) {
       try {
-        return await this.#peers.get(host)?.asker.dialBack(wish, signal);
+        return await this.#peers.get(host)?.asker.dialBack(request, signal);
       } catch (error) {
         failure = error;
       }
     }
     const reason = failure instanceof Error ? failure.message : "no other host is reached";
-    throw new NodeError("PEER_UNREACHABLE", { host: this.nameOf(wish.from), reason }, { cause: failure });
+    throw new NodeError("PEER_UNREACHABLE", { host: this.nameOf(request.from), reason }, { cause: failure });
   }
 
   /**

@@ -8,7 +8,7 @@ import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
 import type { Network } from "../../network/network.ts";
 import type { Links } from "./links.ts";
 
-export type RedialParts = {
+export type RedialDeps = {
   network: Network;
   links: Links;
   isMember(host: string): boolean;
@@ -31,13 +31,13 @@ const REDIAL_EVERY_MS = 2_000;
 const AT_ONCE = 4;
 
 export class Redial {
-  readonly #parts: RedialParts;
+  readonly #deps: RedialDeps;
   readonly #seeds: readonly string[];
   #timer: NodeJS.Timeout | undefined;
 
-  constructor(parts: RedialParts, { seeds }: RedialOptions) {
-    this.#parts = parts;
-    for (const seed of seeds) parts.links.hint(hostOf(seed), [seed]);
+  constructor(deps: RedialDeps, { seeds }: RedialOptions) {
+    this.#deps = deps;
+    for (const seed of seeds) deps.links.hint(hostOf(seed), [seed]);
     this.#seeds = [...new Set(seeds.map(hostOf))];
   }
 
@@ -57,7 +57,7 @@ export class Redial {
 
   /** Called when mDNS reports a host. The handshake then proves which host it is. */
   found(host: string, addresses: readonly string[]): void {
-    const { links, isMember } = this.#parts;
+    const { links, isMember } = this.#deps;
     if (!isMember(host)) return;
     links.hint(
       host,
@@ -67,19 +67,19 @@ export class Redial {
   }
 
   #round(): void {
-    const { active, members, network } = this.#parts;
+    const { active, members, network } = this.#deps;
     if (this.#isAlone()) this.#dial(some([...this.#seeds, ...members()]));
     // Other hosts cannot dial a host without an address, such as one behind a NAT. So it has to dial all of them.
     else if (network.addresses().length === 0) this.#dial(active());
   }
 
   #isAlone(): boolean {
-    const { network, isMember } = this.#parts;
+    const { network, isMember } = this.#deps;
     return !network.connections().some(({ peer }) => isMember(peer));
   }
 
   #dial(hosts: readonly string[]): void {
-    const { network, links, isMember } = this.#parts;
+    const { network, links, isMember } = this.#deps;
     const due = hosts.filter(
       (host) =>
         host !== network.self &&

@@ -14,7 +14,7 @@ import type { Log } from "../../system/log.ts";
 const DISPUTE_AFTER_MS = 3_000;
 const DISPUTE_RENEW_MS = 10 * 60_000;
 
-export type DisputesParts = {
+export type DisputesDeps = {
   self: string;
   metadata: Pick<Metadata, "domains">;
   log: Log;
@@ -30,12 +30,12 @@ export type DisputesParts = {
 };
 
 export class Disputes {
-  readonly #parts: DisputesParts;
+  readonly #deps: DisputesDeps;
   readonly #timers = new Map<string, NodeJS.Timeout>();
   #isStopped = false;
 
-  constructor(parts: DisputesParts) {
-    this.#parts = parts;
+  constructor(deps: DisputesDeps) {
+    this.#deps = deps;
   }
 
   /** True while this host disputes another host's claim to the domain, or waits a moment before it does so. */
@@ -57,7 +57,7 @@ export class Disputes {
   }
 
   #lookLater(domain: string, generation: number, afterMs: number): void {
-    const { afterUpdates, log } = this.#parts;
+    const { afterUpdates, log } = this.#deps;
     const timer = setTimeout(() => {
       void afterUpdates(() => this.#look(domain)).catch((error: unknown) =>
         log.error("placement", { domain, generation, error }),
@@ -68,7 +68,7 @@ export class Disputes {
   }
 
   async #look(domain: string): Promise<void> {
-    const { metadata, self, log, claims, renew } = this.#parts;
+    const { metadata, self, log, claims, renew } = this.#deps;
     this.#timers.delete(domain);
     const record = await metadata.domains.get(domain);
     const [top] = claims(domain);

@@ -3,7 +3,7 @@
  * from a backup, these records are newer than the journal. No domain starts before some hosts have answered.
  */
 
-export type FirstAnswersParts = {
+export type FirstAnswersDeps = {
   /** All other members, those known to be alive first. The rest is included because a host that just started knows few. */
   members(): readonly string[];
   /** Sends the question. The question or its answer may be lost, so it is repeated. */
@@ -19,14 +19,14 @@ const WITHIN_MS = 3_000;
 const AGAIN_MS = 1_100;
 
 export class FirstAnswers {
-  readonly #parts: FirstAnswersParts;
+  readonly #deps: FirstAnswersDeps;
   readonly #answered = new Set<string>();
   readonly #options: { withinMs: number; againMs: number };
   #asking: Promise<void> | undefined;
   #settle: (() => void) | undefined;
 
-  constructor(parts: FirstAnswersParts, options = { withinMs: WITHIN_MS, againMs: AGAIN_MS }) {
-    this.#parts = parts;
+  constructor(deps: FirstAnswersDeps, options = { withinMs: WITHIN_MS, againMs: AGAIN_MS }) {
+    this.#deps = deps;
     this.#options = options;
   }
 
@@ -43,12 +43,12 @@ export class FirstAnswers {
   }
 
   async #ask(): Promise<void> {
-    const { members } = this.#parts;
+    const { members } = this.#deps;
     const isEnough = (): boolean => this.#answered.size >= Math.min(ENOUGH, members().length);
     if (isEnough()) return;
     const ask = (): void => {
       const silent = members().filter((host) => !this.#answered.has(host));
-      for (const host of silent.slice(0, ASKED_MAX)) this.#parts.ask(host);
+      for (const host of silent.slice(0, ASKED_MAX)) this.#deps.ask(host);
     };
     const { promise, resolve } = Promise.withResolvers<void>();
     this.#settle = () => isEnough() && resolve();

@@ -11,7 +11,7 @@ import {
   decodePlacement,
   joinPlacement,
   type Placement,
-  placementOctets,
+  placementBytes,
 } from "../../../protocol/placement.ts";
 import {
   encodePlacementMessage,
@@ -39,7 +39,7 @@ import { allOwnRecords, type MeasureReplicas, type OwnRecords, ownRecords } from
 import { StoredPlacements } from "./stored-placements.ts";
 import { StrandedPlacements } from "./stranded.ts";
 
-export type HostPlacementsParts = {
+export type HostPlacementsDeps = {
   self: string;
   hostName: string;
   metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "protections">;
@@ -67,7 +67,7 @@ export type DomainView = { claim: Placement; others: readonly Placement[] };
 const ANSWER_EVERY_MS = 1_000;
 
 export class HostPlacements {
-  readonly #parts: HostPlacementsParts;
+  readonly #deps: HostPlacementsDeps;
   readonly #options: HostPlacementsOptions;
   readonly #table: PlacementTable;
   readonly #stranded = new StrandedPlacements();
@@ -90,17 +90,17 @@ export class HostPlacements {
   #isStopped = false;
   #measure: MeasureReplicas = async () => [];
 
-  constructor(parts: HostPlacementsParts, options: HostPlacementsOptions) {
-    const { self, membership, network, links, log, verify } = parts;
-    this.#parts = parts;
+  constructor(deps: HostPlacementsDeps, options: HostPlacementsOptions) {
+    const { self, membership, network, links, log, verify } = deps;
+    this.#deps = deps;
     this.#options = options;
-    this.#stored = new StoredPlacements(parts);
+    this.#stored = new StoredPlacements(deps);
     this.#table = new PlacementTable({
       isMember: (host) => membership.isMember(host),
       verify: (host, octets, signature) => verify(host, octets, signature),
     });
     this.#disputes = new Disputes({
-      ...parts,
+      ...deps,
       claims: (domain) => this.#table.claims(domain),
       afterUpdates: (work) => this.#turns.run(work),
       renew: (domain) => this.#update(domain, { isRenewed: true }),
@@ -131,7 +131,7 @@ export class HostPlacements {
 
   /** Registers the handlers of other hosts' records. Call it before the network starts. */
   async serve(): Promise<void> {
-    const { network, membership } = this.#parts;
+    const { network, membership } = this.#deps;
     await this.#channels.serve();
     this.#news.serve();
     // Let only the host that dialled start the comparison of records: once for each connection is enough.
@@ -170,7 +170,7 @@ export class HostPlacements {
 
   /** Returns this host's own record of the domain, if it is of a later generation than the given one. */
   laterStay(domain: string, generation: number): Placement | undefined {
-    const said = [this.#table.claimOf(domain, this.#parts.self), this.#early.get(domain)];
+    const said = [this.#table.claimOf(domain, this.#deps.self), this.#early.get(domain)];
     return said.find((record) => record !== undefined && record.generation > generation);
   }
 
@@ -218,11 +218,11 @@ export class HostPlacements {
 
   async updateAll(): Promise<void> {
     const known = [...this.#table.all()].map(({ placement }) => placement);
-    const mine = known.filter(({ host }) => host === this.#parts.self).map(({ domain }) => domain);
+    const mine = known.filter(({ host }) => host === this.#deps.self).map(({ domain }) => domain);
     // `lostPlacement` may have published these as crashed before the restart, so do not publish them as gone now.
     for (const { domain, state } of known) if (state === "crashed") this.#returned.add(domain);
     await this.#turns.run(async () => {
-      const own = await allOwnRecords(this.#parts.metadata);
+      const own = await allOwnRecords(this.#deps.metadata);
       for (const domain of new Set([...mine, ...own.ids]))
         await this.#update(domain, { read: own.of(domain) });
     });
@@ -234,7 +234,7 @@ export class HostPlacements {
    * are renewed by a timer of their own.
    */
   async #measureAgain(): Promise<void> {
-    const { self } = this.#parts;
+    const { self } = this.#deps;
     const mine = [...this.#table.all()].filter(({ placement: { host, replicas, domain, state } }) => {
       // Measure only running domains: the others write nothing.
       return host === self && state === "running" && replicas.length > 0 && !this.#disputes.has(domain);
@@ -270,7 +270,7 @@ export class HostPlacements {
     { isRenewed = false, read }: { isRenewed?: boolean; read?: OwnRecords } = {},
   ): Promise<void> {
     if (this.#isStopped) return;
-    const { metadata, membership, self, hostName, clock } = this.#parts;
+    const { metadata, membership, self, hostName, clock } = this.#deps;
     if (this.#lastSeq > clock.wallMs() + FUTURE_MAX_MS) this.#sweep();
     const known = this.#table.claimOf(domain, self);
     const { record, replicas } = read ?? (await ownRecords(metadata, domain));
@@ -305,7 +305,7 @@ export class HostPlacements {
   }
 
   #publish(said: Word): void {
-    const { log, self, clock } = this.#parts;
+    const { log, self, clock } = this.#deps;
     const timeMs = Math.floor(clock.wallMs());
     this.#lastSeq = Math.max(this.#lastSeq + 1, timeMs);
     const placement = { ...said, seq: this.#lastSeq, timeMs };
@@ -314,8 +314,8 @@ export class HostPlacements {
       log.error("this host would contradict itself", { domain: placement.domain, reason: wrong });
       return;
     }
-    const octets = placementOctets(placement);
-    const signed = joinPlacement(placement, { octets, signature: this.#parts.sign(octets) });
+    const octets = placementBytes(placement);
+    const signed = joinPlacement(placement, { octets, signature: this.#deps.sign(octets) });
     const { kind } = this.#judge(self, signed.octets, { broughtBy: self });
     if (kind === "news") this.#news.tell(signed);
   }
@@ -326,7 +326,7 @@ export class HostPlacements {
    */
   #rivalOf(domain: string, generation: number | undefined): Placement | undefined {
     if (generation === undefined || !this.#disputes.has(domain)) return undefined;
-    const { self } = this.#parts;
+    const { self } = this.#deps;
     return this.#table.claims(domain).find((claim) => claim.host !== self && claim.generation > generation);
   }
 
@@ -359,7 +359,7 @@ export class HostPlacements {
   }
 
   #judge(from: string, bytes: Uint8Array, { broughtBy }: { broughtBy: string }): Verdict {
-    const { clock } = this.#parts;
+    const { clock } = this.#deps;
     clock.heard?.(() => dateOfPlacement(bytes));
     const verdict = this.#table.offer(bytes, { from, nowMs: clock.wallMs() });
     if (verdict.kind === "refused" || (verdict.kind === "news" && verdict.offence !== undefined)) {
@@ -367,9 +367,9 @@ export class HostPlacements {
       this.#offences.note(by, kind, { reason, broughtBy });
       if (kind === "future-dated") {
         const { placement } = decodePlacement(bytes);
-        if (by === this.#parts.self) this.#early.set(placement.domain, placement);
+        if (by === this.#deps.self) this.#early.set(placement.domain, placement);
         else clock.refused?.(by, Math.max(placement.seq, placement.timeMs));
-        if (by === this.#parts.self) this.#tellListeners(placement.domain);
+        if (by === this.#deps.self) this.#tellListeners(placement.domain);
       }
     }
     if (verdict.kind !== "news") return verdict;
@@ -380,7 +380,7 @@ export class HostPlacements {
     const stranded = this.#stranded.take(placement.domain);
     if (stranded !== undefined && stranded.host !== placement.host) this.#stored.remove(stranded);
     // If a second machine has that host's key, the domain may be gone on one of the two only.
-    const isTwice = this.#parts.membership.isTwice(placement.host);
+    const isTwice = this.#deps.membership.isTwice(placement.host);
     if (placement.state === "gone" && !isTwice) this.#stored.bury(placement);
     else if (this.#table.claims(placement.domain).length === 1) this.#stored.rename(placement);
     this.#watchForRivals(placement, broughtBy);
@@ -389,7 +389,7 @@ export class HostPlacements {
   }
 
   #watchForRivals(placement: Placement, broughtBy: string): void {
-    const { self, log } = this.#parts;
+    const { self, log } = this.#deps;
     const { domain, generation } = placement;
     const [top, ...others] = this.#table.claims(domain);
     if (top !== undefined && others.length > 0) {
@@ -419,7 +419,7 @@ export class HostPlacements {
   }
 
   #mayAnswer(host: string): boolean {
-    const now = this.#parts.clock.nowMs();
+    const now = this.#deps.clock.nowMs();
     if (now - (this.#answeredAtMs.get(host) ?? Number.NEGATIVE_INFINITY) < ANSWER_EVERY_MS) return false;
     this.#answeredAtMs.set(host, now);
     return true;
@@ -429,10 +429,10 @@ export class HostPlacements {
     const { exchangeEveryMs } = this.#options;
     this.#exchange = setTimeout(
       () => {
-        const active = this.#parts.membership.active();
+        const active = this.#deps.membership.active();
         const host = active[Math.floor(Math.random() * active.length)];
         if (host !== undefined) this.compareWith(host);
-        this.#measureAgain().catch((error: unknown) => this.#parts.log.error("placement", { error }));
+        this.#measureAgain().catch((error: unknown) => this.#deps.log.error("placement", { error }));
         this.#sweep();
         this.#armExchange();
       },
@@ -445,7 +445,7 @@ export class HostPlacements {
    * hosts refuse such records, so this host publishes new ones.
    */
   #sweep(): void {
-    const { self, clock, log } = this.#parts;
+    const { self, clock, log } = this.#deps;
     const nowMs = clock.wallMs();
     const dropped = [...this.#table.sweep(nowMs), ...this.#stranded.sweep(nowMs)];
     for (const claim of dropped) {
@@ -464,7 +464,7 @@ export class HostPlacements {
   }
 
   async #load(): Promise<void> {
-    const { metadata, self, clock, log } = this.#parts;
+    const { metadata, self, clock, log } = this.#deps;
     let lost = 0;
     const strangers: Placement[] = [];
     for (const { signed } of await metadata.placements.list()) {

@@ -19,7 +19,7 @@ import type { HostMembership } from "../membership/host-membership.ts";
 import type { OffenceLog } from "../peers/offence-log.ts";
 import type { NewsBudget } from "./news-budget.ts";
 
-export type PlacementNewsParts = {
+export type PlacementNewsDeps = {
   gossip: Gossip;
   membership: Pick<HostMembership, "isMember">;
   offences: OffenceLog;
@@ -35,18 +35,18 @@ export type PlacementNewsParts = {
 const GATHER_MS = 10;
 
 export class PlacementNews {
-  readonly #parts: PlacementNewsParts;
+  readonly #deps: PlacementNewsDeps;
   /** Records to publish, by domain: a newer one replaces an older one. */
   #outbox = new Map<string, SignedPlacement>();
   #gathering: NodeJS.Timeout | undefined;
 
-  constructor(parts: PlacementNewsParts) {
-    this.#parts = parts;
+  constructor(deps: PlacementNewsDeps) {
+    this.#deps = deps;
   }
 
   /** Starts to listen to other hosts' gossip about domains. Call it before the network starts. */
   serve(): void {
-    this.#parts.gossip.listen(PLACEMENT_TOPIC, (message) => this.#overhear(message));
+    this.#deps.gossip.listen(PLACEMENT_TOPIC, (message) => this.#overhear(message));
   }
 
   stop(): void {
@@ -64,7 +64,7 @@ export class PlacementNews {
     const news = [...this.#outbox.values()];
     this.#outbox = new Map();
     for (const message of recordMessages(news, { sizeMax: NEWS_SIZE_MAX })) {
-      this.#parts.gossip.publish(PLACEMENT_TOPIC, encodePlacementMessage(message));
+      this.#deps.gossip.publish(PLACEMENT_TOPIC, encodePlacementMessage(message));
     }
   }
 
@@ -73,7 +73,7 @@ export class PlacementNews {
    * message must be those of its author.
    */
   #overhear({ author, from, data }: GossipMessage): GossipVerdict {
-    const { membership, offences, budget, judge } = this.#parts;
+    const { membership, offences, budget, judge } = this.#deps;
     if (!membership.isMember(author)) {
       // The author is not in this host's member list. It may have been admitted just now. Then its records arrive
       // with the next comparison between members.

@@ -6,7 +6,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 
 export type Word = Omit<Placement, "seq" | "timeMs">;
 
-export type OwnPlacementParts = {
+export type OwnPlacementDeps = {
   self: string;
   hostName: string;
   /** The domain as this host's journal has it; undefined when it no longer exists. */
@@ -28,8 +28,8 @@ export type OwnPlacementParts = {
 };
 
 /** Makes the record to publish. Returns undefined when this host has nothing to say about the domain. */
-export function ownPlacement(parts: OwnPlacementParts): Word | undefined {
-  const { self, hostName, record, replicas, dirtyBlocks, known, rival } = parts;
+export function ownPlacement(deps: OwnPlacementDeps): Word | undefined {
+  const { self, hostName, record, replicas, dirtyBlocks, known, rival } = deps;
   if (record === undefined) {
     if (known === undefined) return undefined;
     const { seq: _, timeMs: __, disputes: ___, ...said } = known;

@@ -2,9 +2,9 @@
 
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { DomainRecord, ProtectionRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { guestSizesOf } from "./guest-sizes.ts";
-import type { OwnPlacementParts } from "./own-placement.ts";
+import type { OwnPlacementDeps } from "./own-placement.ts";
 
 /**
  * Counts how many disk blocks a domain's older copies (replicas) lack now: one number for each generation
@@ -15,7 +15,7 @@ export type MeasureReplicas = (
   generations: readonly number[],
 ) => Promise<(number | undefined)[]>;
 
-export type OwnRecords = Pick<OwnPlacementParts, "record" | "replicas">;
+export type OwnRecords = Pick<OwnPlacementDeps, "record" | "replicas">;
 
 type Journal = Pick<Metadata, "domains" | "vbds" | "replicas" | "protections">;
 
@@ -61,7 +61,7 @@ async function asPublished(journal: Journal, record: DomainRecord): Promise<Doma
   return { ...record, vbds };
 }
 
-function rounded(protections: readonly ProtectionRecord[]): ProtectionRecord[] {
+function rounded(protections: readonly ReplicationRecord[]): ReplicationRecord[] {
   return protections.map(({ point, ...record }) => ({
     ...record,
     ...(point && { point: { ...point, atMs: Math.floor(point.atMs / FRESH_UNIT_MS) * FRESH_UNIT_MS } }),

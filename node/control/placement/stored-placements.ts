@@ -6,27 +6,27 @@ import { Turns } from "../../../storage/turns.ts";
 import type { Log } from "../../system/log.ts";
 
 export class StoredPlacements {
-  readonly #parts: { metadata: Pick<Metadata, "placements" | "domains">; log: Log };
+  readonly #deps: { metadata: Pick<Metadata, "placements" | "domains">; log: Log };
   readonly #turns = new Turns();
 
-  constructor(parts: { metadata: Pick<Metadata, "placements" | "domains">; log: Log }) {
-    this.#parts = parts;
+  constructor(deps: { metadata: Pick<Metadata, "placements" | "domains">; log: Log }) {
+    this.#deps = deps;
   }
 
   keep({ placement, octets }: SignedPlacement, from: string): void {
     const { domain, name, host, hostName, generation, state, seq, timeMs } = placement;
     const signed = Buffer.from(octets).toString("base64");
     const record = { domain, name, host, hostName, generation, state, seq, updatedAt: timeMs, from, signed };
-    this.write(() => this.#parts.metadata.placements.put(record, { sync: false }));
+    this.write(() => this.#deps.metadata.placements.put(record, { sync: false }));
   }
 
   remove({ domain, host }: Placement): void {
-    this.write(() => this.#parts.metadata.placements.remove(domain, { host, sync: false }));
+    this.write(() => this.#deps.metadata.placements.remove(domain, { host, sync: false }));
   }
 
   /** The domain was purged: marks this host's old copy of it, so that no migration uses that copy. */
   bury({ domain, host, generation }: Placement): void {
-    const { domains } = this.#parts.metadata;
+    const { domains } = this.#deps.metadata;
     this.write(async () => {
       const record = await domains.get(domain);
       if (record?.owner !== host || record.generation > generation) return;
@@ -39,7 +39,7 @@ export class StoredPlacements {
    * former name is free for another domain.
    */
   rename({ domain, name, generation }: Placement): void {
-    const { domains } = this.#parts.metadata;
+    const { domains } = this.#deps.metadata;
     this.write(async () => {
       const record = await domains.get(domain);
       if (record?.state !== "away" || record.name === name || record.generation > generation) return;
@@ -51,7 +51,7 @@ export class StoredPlacements {
   write(work: () => Promise<void>): void {
     this.#turns
       .run(work)
-      .catch((error: unknown) => this.#parts.log.warn("a placement was not written", { error }));
+      .catch((error: unknown) => this.#deps.log.warn("a placement was not written", { error }));
   }
 
   async idle(): Promise<void> {

@@ -8,7 +8,7 @@ import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import {
-  type CopiesParts,
+  type CopiesDeps,
   type Copy,
   compareCopies,
   datedCopy,
@@ -20,7 +20,7 @@ import {
 const DOUBTED_WITHIN_MS = 15_000;
 const DOUBT_POLL_MS = 100;
 
-export type AdoptionParts = CopiesParts & {
+export type AdoptionDeps = CopiesDeps & {
   clock: Clock;
   nameOf(host: string): string;
   /** Whether the host is alive according to gossip. It may be alive and still not answer this host's questions. */
@@ -32,11 +32,11 @@ export type AdoptionParts = CopiesParts & {
  * its data process hangs, `peer` does not answer, but its guests still run. Waits long enough for membership to
  * notice a dead host.
  */
-export async function refuseAlive(parts: AdoptionParts, peer: string): Promise<void> {
-  const { nameOf, isAlive } = parts;
-  const deadlineMs = parts.clock.nowMs() + DOUBTED_WITHIN_MS;
+export async function refuseAlive(deps: AdoptionDeps, peer: string): Promise<void> {
+  const { nameOf, isAlive } = deps;
+  const deadlineMs = deps.clock.nowMs() + DOUBTED_WITHIN_MS;
   while (isAlive(peer)) {
-    if (parts.clock.nowMs() > deadlineMs) {
+    if (deps.clock.nowMs() > deadlineMs) {
       const host = nameOf(peer);
       const reason = `${host} does not answer this question, and is alive, as \`members\` says: the domain most likely runs there. End it on ${host} by hand; only then add --although-alive`;
       throw new NodeError("USAGE", { reason });
@@ -51,14 +51,14 @@ export async function refuseAlive(parts: AdoptionParts, peer: string): Promise<v
  * what the operator has to know: the newer copy that is given up, and the copies that could not be compared.
  */
 export async function refuseOlder(
-  parts: AdoptionParts,
+  deps: AdoptionDeps,
   id: string,
   { mine, althoughOlder }: { mine: Testimony; althoughOlder: boolean },
 ): Promise<string[]> {
-  const { newer, own, silent } = await compareWithOthers(parts, id, mine);
-  const notes = silent.length === 0 ? [] : [unheardText(silent.map(parts.nameOf))];
+  const { newer, own, silent } = await compareWithOthers(deps, id, mine);
+  const notes = silent.length === 0 ? [] : [unheardText(silent.map(deps.nameOf))];
   if (newer === undefined) return notes;
-  const host = parts.nameOf(newer.host);
+  const host = deps.nameOf(newer.host);
   if (althoughOlder) return [`${host} has a newer copy, ${describeCopy(newer)}, which is given up`, ...notes];
   const here = own === undefined ? "there is none here" : `the one here is ${describeOwn(own, newer)}`;
   const reason = `${host} has a copy ${describeCopy(newer)}, and ${here}: adopt the domain on ${host}. Where this copy is to go on nevertheless, add --although-older`;
@@ -81,23 +81,23 @@ function isOlderOwner({ host, claim, had }: Testimony): boolean {
 
 /** Finds a newer copy on another host, if this host has only an old copy of the domain or none. */
 export async function newerCopy(
-  parts: CopiesParts,
+  deps: CopiesDeps,
   domain: string,
   mine: Testimony,
 ): Promise<Copy | undefined> {
-  return (await compareWithOthers(parts, domain, mine)).newer;
+  return (await compareWithOthers(deps, domain, mine)).newer;
 }
 
 /** `newer`: the newest copy elsewhere, if it is newer than `own`. `silent`: the hosts whose copies could not be compared. */
 type Comparison = { newer: Copy | undefined; own: Copy | undefined; silent: string[] };
 
-async function compareWithOthers(parts: CopiesParts, domain: string, mine: Testimony): Promise<Comparison> {
+async function compareWithOthers(deps: CopiesDeps, domain: string, mine: Testimony): Promise<Comparison> {
   const { host, claim, outgoing, incoming, replica } = mine;
   const isRestored = claim !== undefined && isOlderOwner(mine);
   const hasMore = claim?.owner === host || incoming !== undefined || outgoing?.phase === "handed-over";
   if (!isRestored && (hasMore || claim?.owner === NOBODY))
     return { newer: undefined, own: undefined, silent: [] };
-  const survey = await surveyCopies(parts, domain);
+  const survey = await surveyCopies(deps, domain);
   const [newest] = survey.copies;
   const silent = survey.silent.filter((other) => other !== host);
   // A journal from a backup has a state from the middle of a generation. So any copy of that generation may be newer.
@@ -106,7 +106,7 @@ async function compareWithOthers(parts: CopiesParts, domain: string, mine: Testi
     return { newer: isNewer ? newest : undefined, own: { host, generation: claim.generation }, silent };
   }
   const own =
-    replica === undefined ? undefined : await datedCopy(parts, domain, { host, generation: replica });
+    replica === undefined ? undefined : await datedCopy(deps, domain, { host, generation: replica });
   const isNewer = newest !== undefined && (own === undefined || compareCopies(newest, own) > 0);
   return { newer: isNewer ? newest : undefined, own, silent };
 }

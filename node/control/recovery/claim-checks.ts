@@ -8,7 +8,7 @@ import { Lanes } from "../../../storage/turns.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 
-export type ClaimChecksParts = {
+export type ClaimChecksDeps = {
   metadata: Pick<Metadata, "domains">;
   clock: Clock;
   log: Log;
@@ -25,7 +25,7 @@ const CHECK_EVERY_MS = 10_000;
 const CHECKS_AT_ONCE_MAX = 8;
 
 export class ClaimChecks {
-  readonly #parts: ClaimChecksParts;
+  readonly #deps: ClaimChecksDeps;
   readonly #checking = new Map<string, Promise<void>>();
   /** For each domain: the time until which it needs no check. */
   readonly #quietUntilMs = new Map<string, number>();
@@ -35,8 +35,8 @@ export class ClaimChecks {
   #timer: NodeJS.Timeout | undefined;
   #isStopped = false;
 
-  constructor(parts: ClaimChecksParts) {
-    this.#parts = parts;
+  constructor(deps: ClaimChecksDeps) {
+    this.#deps = deps;
   }
 
   async start(): Promise<void> {
@@ -55,24 +55,24 @@ export class ClaimChecks {
     this.#quietUntilMs.delete(domain);
     if (this.#isStopped || this.#checking.has(domain)) return;
     const check = this.#check(domain)
-      .catch((error: unknown) => this.#parts.log.warn("a claim could not be looked into", { domain, error }))
+      .catch((error: unknown) => this.#deps.log.warn("a claim could not be looked into", { domain, error }))
       .finally(() => this.#checking.delete(domain));
     this.#checking.set(domain, check);
   }
 
   async #check(domain: string): Promise<void> {
     this.#quietUntilMs.set(domain, 0);
-    const quietMs = await this.#parts.check(domain);
+    const quietMs = await this.#deps.check(domain);
     // `heard` deletes the entry. If it did so during this check, the result may be outdated: leave the domain due.
     if (this.#quietUntilMs.has(domain)) {
-      this.#quietUntilMs.set(domain, this.#parts.clock.nowMs() + quietMs);
+      this.#quietUntilMs.set(domain, this.#deps.clock.nowMs() + quietMs);
     }
   }
 
   /** Checks the domains that have not been checked lately, or whose last check left a claim open. */
   async checkDue(): Promise<void> {
-    const nowMs = this.#parts.clock.nowMs();
-    const ids = (await this.#parts.metadata.domains.list()).map(({ id }) => id);
+    const nowMs = this.#deps.clock.nowMs();
+    const ids = (await this.#deps.metadata.domains.list()).map(({ id }) => id);
     const known = new Set(ids);
     for (const id of this.#quietUntilMs.keys()) if (!known.has(id)) this.#quietUntilMs.delete(id);
     this.#checkAll(ids.filter((id) => (this.#quietUntilMs.get(id) ?? 0) <= nowMs));
@@ -95,7 +95,7 @@ export class ClaimChecks {
       this.#quietUntilMs.set(id, 0);
     }
     void this.#quietTimesOf(free).then((quietMs) => {
-      const nowMs = this.#parts.clock.nowMs();
+      const nowMs = this.#deps.clock.nowMs();
       for (const id of free) {
         const ms = quietMs.get(id);
         if (ms === undefined) void this.#lanes.run(() => this.#checkOne(id));
@@ -111,9 +111,9 @@ export class ClaimChecks {
 
   async #quietTimesOf(domains: readonly string[]): Promise<ReadonlyMap<string, number>> {
     try {
-      return await this.#parts.checkAll(domains);
+      return await this.#deps.checkAll(domains);
     } catch (error) {
-      if (!this.#isStopped) this.#parts.log.warn("claims could not be looked into", { error });
+      if (!this.#isStopped) this.#deps.log.warn("claims could not be looked into", { error });
       return new Map();
     }
   }

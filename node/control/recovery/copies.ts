@@ -6,9 +6,9 @@
 
 import type { DataSide } from "../../ipc/data-side.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
-import { HostAsker } from "../peers/host-questions.ts";
+import { HostAsker } from "../peers/host-requests.ts";
 import type { Links } from "../peers/links.ts";
-import type { RecoveryAsker } from "./questions.ts";
+import type { RecoveryAsker } from "./requests.ts";
 
 export type Copy = {
   host: string;
@@ -17,12 +17,12 @@ export type Copy = {
   point?: { name: string; atMs: number } | "end";
 };
 
-export type PointsParts = {
+export type PointsDeps = {
   /** Asks a host, which may be this one, for its recovery points of the domain. */
   pointsOf(host: string, domain: string, signal: AbortSignal): Promise<HeldPoints>;
 };
 
-export type CopiesParts = PointsParts & {
+export type CopiesDeps = PointsDeps & {
   asker: Pick<RecoveryAsker, "custody">;
   /** The live members, without this host. */
   living(): readonly string[];
@@ -35,38 +35,38 @@ const ANSWER_WITHIN_MS = 3_000;
 const ASKED_MAX = 64;
 
 /** Makes `pointsOf` for a running daemon. */
-export function pointsAsker(parts: {
+export function pointsAsker(deps: {
   self: string;
   links: Links;
   data(): { replication: Pick<DataSide["replication"], "heldPoints"> };
-}): PointsParts["pointsOf"] {
+}): PointsDeps["pointsOf"] {
   return async (host, domain, signal) =>
-    host === parts.self
-      ? parts.data().replication.heldPoints(domain)
-      : new HostAsker(parts.links, host).points(domain, signal);
+    host === deps.self
+      ? deps.data().replication.heldPoints(domain)
+      : new HostAsker(deps.links, host).points(domain, signal);
 }
 
 /** Returns the complete copies of the hosts that answer, the newest first. */
-export async function findCopies(parts: CopiesParts, domain: string): Promise<Copy[]> {
-  return (await surveyCopies(parts, domain)).copies;
+export async function findCopies(deps: CopiesDeps, domain: string): Promise<Copy[]> {
+  return (await surveyCopies(deps, domain)).copies;
 }
 
 /** Like `findCopies`. `silent`: the hosts that are known to have a copy, and are down or do not answer. */
 export async function surveyCopies(
-  parts: CopiesParts,
+  deps: CopiesDeps,
   domain: string,
 ): Promise<{ copies: Copy[]; silent: string[] }> {
-  const alive = new Set(parts.living());
-  const known = parts.copiesOf(domain);
+  const alive = new Set(deps.living());
+  const known = deps.copiesOf(domain);
   const asked = [...new Set([...known.filter((host) => alive.has(host)), ...alive])].slice(0, ASKED_MAX);
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
   const answered = new Set<string>();
   const copies = await Promise.all(
     asked.map(async (host) => {
-      const answer = await parts.asker.custody(host, domain, signal).catch(() => undefined);
+      const answer = await deps.asker.custody(host, domain, signal).catch(() => undefined);
       if (answer !== undefined) answered.add(host);
       const generation = answer?.testimony.replica;
-      return generation === undefined ? [] : ((await datedCopy(parts, domain, { host, generation })) ?? []);
+      return generation === undefined ? [] : ((await datedCopy(deps, domain, { host, generation })) ?? []);
     }),
   );
   return {
@@ -76,9 +76,9 @@ export async function surveyCopies(
 }
 
 /** Adds the newest recovery point to a copy. Returns undefined if another program has changed the copy. */
-export async function datedCopy(parts: PointsParts, domain: string, copy: Copy): Promise<Copy | undefined> {
+export async function datedCopy(deps: PointsDeps, domain: string, copy: Copy): Promise<Copy | undefined> {
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
-  const held = await parts.pointsOf(copy.host, domain, signal).catch(() => undefined);
+  const held = await deps.pointsOf(copy.host, domain, signal).catch(() => undefined);
   if (held === undefined) return copy;
   const [newest] = held.points;
   if (newest?.isChanged) return undefined;

@@ -14,7 +14,7 @@ import { custodyCrypto } from "../../network/certificates.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { CustodyKeeper, ShownChain } from "./custody-keeper.ts";
 
-export type ArrivalParts = {
+export type ArrivalDeps = {
   self: string;
   metadata: Pick<Metadata, "domains" | "terms">;
   custody: Pick<CustodyKeeper, "chain" | "shownBy">;
@@ -40,10 +40,10 @@ const NOTHING_SHOWN: ShownChain = { chain: [], crypto: { ...custodyCrypto, verif
 
 /** Returns the reason why the source has not proved that the domain is its own; undefined if it has proved it. */
 export async function doubtOfArrival(
-  parts: ArrivalParts,
+  deps: ArrivalDeps,
   { domain, source }: { domain: string; source: ArrivalSource },
 ): Promise<string | undefined> {
-  const { self, metadata, custody, isMember } = parts;
+  const { self, metadata, custody, isMember } = deps;
   const record = await metadata.domains.get(domain);
   const recorded = record && { owner: record.owner, generation: record.generation };
   const terms = await metadata.terms.get(domain);
@@ -54,7 +54,7 @@ export async function doubtOfArrival(
   // that is enough.
   let doubt = judge(NOTHING_SHOWN, facts);
   if (doubt === undefined) return undefined;
-  const shown = await askSource(parts, { domain, host: source.owner });
+  const shown = await askSource(deps, { domain, host: source.owner });
   let all: ShownChain = shown ?? NOTHING_SHOWN;
   doubt = shown === undefined ? "it does not show its chain of custody" : judge(all, facts);
   const asked = new Set([self, source.owner, NOBODY]);
@@ -79,7 +79,7 @@ function judge(
 }
 
 async function askSource(
-  { custody, clock }: ArrivalParts,
+  { custody, clock }: ArrivalDeps,
   { domain, host }: { domain: string; host: string },
 ): Promise<ShownChain | undefined> {
   const deadlineMs = clock.nowMs() + SOURCE_WITHIN_MS;

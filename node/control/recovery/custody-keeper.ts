@@ -19,10 +19,10 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { countersigned, custodyCrypto } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Log } from "../../system/log.ts";
-import type { RecoveryAsker } from "./questions.ts";
+import type { RecoveryAsker } from "./requests.ts";
 import { SignatureChecks } from "./signature-checks.ts";
 
-export type CustodyKeeperParts = {
+export type CustodyKeeperDeps = {
   self: string;
   metadata: Metadata;
   asker: Pick<RecoveryAsker, "chain" | "signed">;
@@ -40,7 +40,7 @@ const ASK_TIMEOUT_MS = 5_000;
 const CERTIFICATES_PER_MESSAGE_MAX = 16;
 
 export class CustodyKeeper {
-  readonly #parts: CustodyKeeperParts;
+  readonly #deps: CustodyKeeperDeps;
   readonly #checks: SignatureChecks;
   /**
    * By domain: the generation up to which its chain of custody is complete and signed by this host. (A domain's
@@ -48,13 +48,13 @@ export class CustodyKeeper {
    */
   readonly #settled = new Map<string, number>();
 
-  constructor(parts: CustodyKeeperParts) {
-    this.#parts = parts;
-    this.#checks = new SignatureChecks(parts.log);
+  constructor(deps: CustodyKeeperDeps) {
+    this.#deps = deps;
+    this.#checks = new SignatureChecks(deps.log);
   }
 
   chain(domain: string): Promise<SignedCertificate[]> {
-    return this.#parts.metadata.custody.list(domain);
+    return this.#deps.metadata.custody.list(domain);
   }
 
   /**
@@ -63,11 +63,11 @@ export class CustodyKeeper {
    */
   async shownBy(host: string, domain: string): Promise<ShownChain | undefined> {
     try {
-      const chain = await this.#parts.asker.chain(host, domain, AbortSignal.timeout(ASK_TIMEOUT_MS));
+      const chain = await this.#deps.asker.chain(host, domain, AbortSignal.timeout(ASK_TIMEOUT_MS));
       const known = await this.chain(domain);
       return { chain, crypto: await this.#checks.cryptoFor(chain, { peer: host, known }) };
     } catch (error) {
-      this.#parts.log.debug("a chain of custody was not told", {
+      this.#deps.log.debug("a chain of custody was not told", {
         domain,
         source: host,
         reason: messageOf(error),
@@ -81,7 +81,7 @@ export class CustodyKeeper {
    * certificate counts only if it names `peer` as one of its two hosts.
    */
   async signed(peer: string, records: readonly SignedCertificate[]): Promise<void> {
-    const { metadata } = this.#parts;
+    const { metadata } = this.#deps;
     for (const record of records) {
       const { domain, generation, from, to } = record.certificate;
       if (peer !== from && peer !== to) continue;
@@ -99,13 +99,13 @@ export class CustodyKeeper {
    * Returns false if a part of this has to be tried again.
    */
   async complete(domain: string): Promise<boolean> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const generation = await this.#generationOf(domain);
     if (generation === undefined || this.#settled.get(domain) === generation) return true;
     if (!(await this.reach(domain))) return false;
     const chain = await this.chain(domain);
     const mine = chain.filter((known) => isUnsignedBy(known, self));
-    const signed = mine.map((certificate) => countersigned(certificate, this.#parts));
+    const signed = mine.map((certificate) => countersigned(certificate, this.#deps));
     await metadata.custody.put(signed, { sync: true });
     const last = chain.at(-1);
     const news = last === undefined || mine.includes(last) ? signed : [...signed, last];
@@ -120,7 +120,7 @@ export class CustodyKeeper {
    * signatures are missing here.
    */
   async completeAll(domains: readonly string[]): Promise<ReadonlyMap<string, boolean>> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const done = new Map<string, boolean>();
     const records = new Map((await metadata.domains.list()).map((record) => [record.id, record]));
     const unsettled = domains.flatMap((id) => {
@@ -173,12 +173,11 @@ export class CustodyKeeper {
    * handed over to this host or adopted here.
    */
   async #generationOf(domain: string): Promise<number | undefined> {
-    return this.#movedGeneration(await this.#parts.metadata.domains.get(domain));
+    return this.#movedGeneration(await this.#deps.metadata.domains.get(domain));
   }
 
   #movedGeneration(record: DomainRecord | undefined): number | undefined {
-    if (record === undefined || record.owner !== this.#parts.self || record.generation === 1)
-      return undefined;
+    if (record === undefined || record.owner !== this.#deps.self || record.generation === 1) return undefined;
     return record.generation;
   }
 
@@ -187,7 +186,7 @@ export class CustodyKeeper {
    * they form a valid chain together with the `known` ones.
    */
   async #fetch(domain: string, source: string, known: readonly SignedCertificate[]): Promise<boolean> {
-    const { metadata, log } = this.#parts;
+    const { metadata, log } = this.#deps;
     const theirs = await this.shownBy(source, domain);
     if (theirs === undefined) return false;
     const { chain, problems } = merged(known, theirs.chain, { domain, crypto: theirs.crypto });
@@ -220,13 +219,13 @@ export class CustodyKeeper {
 
   /** Returns the other host that signs the certificate; undefined if only this one does. */
   #otherHostOf({ certificate: { from, to, kind } }: SignedCertificate): string | undefined {
-    const { self } = this.#parts;
+    const { self } = this.#deps;
     const peer = from === self ? to : from;
     return peer === self || kind === "adopted" ? undefined : peer;
   }
 
   async #send(peer: string, records: readonly SignedCertificate[]): Promise<boolean> {
-    const { asker, log } = this.#parts;
+    const { asker, log } = this.#deps;
     try {
       await asker.signed(peer, records, AbortSignal.timeout(ASK_TIMEOUT_MS));
       return true;
@@ -237,7 +236,7 @@ export class CustodyKeeper {
   }
 
   async #sourceOf(domain: string, generation: number): Promise<string | undefined> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     for (const { role, domain: of, record } of await metadata.journal.list()) {
       if (
         role === "destination" &&

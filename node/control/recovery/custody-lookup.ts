@@ -10,10 +10,10 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { reportOf } from "./chain-report.ts";
 import type { CustodyKeeper } from "./custody-keeper.ts";
-import type { RecoveryAsker } from "./questions.ts";
+import type { RecoveryAsker } from "./requests.ts";
 import { cryptoFor } from "./signature-checks.ts";
 
-export type CustodyLookupParts = {
+export type CustodyLookupDeps = {
   self: string;
   hostName: string;
   log: Log;
@@ -33,13 +33,13 @@ const ASK_TIMEOUT_MS = 5_000;
  * Returns the domain's chain of custody, the signed record of its moves, as the domain's present host has it. If that
  * copy is not valid, returns this host's own copy and the problems of the other one. Throws DOMAIN_UNKNOWN.
  */
-export async function lookUpCustody(parts: CustodyLookupParts, query: string): Promise<CustodyReport> {
-  const { self, hostName, custody, nameOf } = parts;
-  const found = await parts.find(query);
+export async function lookUpCustody(deps: CustodyLookupDeps, query: string): Promise<CustodyReport> {
+  const { self, hostName, custody, nameOf } = deps;
+  const found = await deps.find(query);
   if (found === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
   const { id, name, owner } = found;
   const known = await custody.chain(id);
-  const told = owner === undefined || owner === self ? undefined : await ask(parts, { id, owner });
+  const told = owner === undefined || owner === self ? undefined : await ask(deps, { id, owner });
   const crypto = await cryptoFor([...known, ...(told ?? [])]);
   if (told === undefined) {
     const note = owner === undefined || owner === self ? {} : { unreached: nameOf(owner) };
@@ -68,7 +68,7 @@ export async function lookUpCustody(parts: CustodyLookupParts, query: string): P
 }
 
 async function ask(
-  { asker, log }: CustodyLookupParts,
+  { asker, log }: CustodyLookupDeps,
   { id, owner }: { id: string; owner: string },
 ): Promise<readonly SignedCertificate[] | undefined> {
   try {

@@ -7,12 +7,12 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { RecoverReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { HostRefusal } from "../peers/question.ts";
-import { type CopiesParts, findCopies } from "./copies.ts";
-import { describeStates, type OlderStateParts, olderStateOf } from "./older-state.ts";
-import type { RecoveryAsker } from "./questions.ts";
+import { HostRefusal } from "../peers/request.ts";
+import { type CopiesDeps, findCopies } from "./copies.ts";
+import { describeStates, type OlderStateDeps, olderStateOf } from "./older-state.ts";
+import type { RecoveryAsker } from "./requests.ts";
 
-export type ElsewhereParts = CopiesParts & {
+export type ElsewhereDeps = CopiesDeps & {
   hostName: string;
   asker: Pick<RecoveryAsker, "recover" | "custody">;
   nameOf(host: string): string;
@@ -25,22 +25,21 @@ const TURN_TIMEOUT_MS = 30_000;
  * adopt the domain (take it over for this host).
  */
 export async function recoverElsewhere(
-  parts: ElsewhereParts,
+  deps: ElsewhereDeps,
   { id, name, owner }: { id: string; name: string; owner: string },
   { isAdoption }: { isAdoption: boolean },
 ): Promise<RecoverReport> {
-  const { hostName, asker, nameOf } = parts;
+  const { hostName, asker, nameOf } = deps;
   const host = nameOf(owner);
   // Only a host with a copy can take the domain over, so the user must run the command on such a host.
-  if (isAdoption)
-    throw new NodeError("NO_COPY_HERE", { domain: name, host, copies: await copies(parts, id) });
+  if (isAdoption) throw new NodeError("NO_COPY_HERE", { domain: name, host, copies: await copies(deps, id) });
   try {
     return await asker.recover(owner, id, AbortSignal.timeout(TURN_TIMEOUT_MS));
   } catch (cause) {
     const reason = messageOf(cause);
     if (cause instanceof HostRefusal) throw new NodeError("PEER_REFUSED", { host, reason }, { cause });
     const found = [`${hostName}: nothing of it is here`, `${host}: does not answer (${reason})`];
-    const [newest, ...older] = await copies(parts, id);
+    const [newest, ...older] = await copies(deps, id);
     const others = older.length === 0 ? "" : `; older ones are on ${older.join(" and ")}`;
     const advice =
       newest === undefined
@@ -55,14 +54,14 @@ export async function recoverElsewhere(
  * Throws DOMAIN_UNKNOWN if this host never had it.
  */
 export async function recoverLost(
-  parts: ElsewhereParts & OlderStateParts,
+  deps: ElsewhereDeps & OlderStateDeps,
   domain: string,
 ): Promise<RecoverReport> {
-  const { hostName, nameOf } = parts;
-  const older = await olderStateOf(parts, domain);
+  const { hostName, nameOf } = deps;
+  const older = await olderStateOf(deps, domain);
   if (older === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: domain });
   const { name } = older;
-  const [newest] = await copies(parts, domain);
+  const [newest] = await copies(deps, domain);
   const advice =
     newest === undefined
       ? "no other host is known to have a copy: restore a newer backup"
@@ -75,8 +74,8 @@ export async function recoverLost(
  * Returns the names of the hosts that have a copy, the newest copy first. Asks the hosts for this. If none answers,
  * returns the hosts that have a copy according to the domain's last published record.
  */
-async function copies(parts: ElsewhereParts, domain: string): Promise<string[]> {
-  const found = await findCopies(parts, domain);
-  const hosts = found.length === 0 ? parts.copiesOf(domain) : found.map(({ host }) => host);
-  return hosts.map(parts.nameOf);
+async function copies(deps: ElsewhereDeps, domain: string): Promise<string[]> {
+  const found = await findCopies(deps, domain);
+  const hosts = found.length === 0 ? deps.copiesOf(domain) : found.map(({ host }) => host);
+  return hosts.map(deps.nameOf);
 }

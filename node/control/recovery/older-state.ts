@@ -12,7 +12,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { timeOf } from "./copies.ts";
 
-export type OlderStateParts = {
+export type OlderStateDeps = {
   self: string;
   metadata: Pick<Metadata, "domains" | "vbds" | "replicas">;
   /** Returns this host's own record of the domain, if it is of a later generation than the given one. */
@@ -33,7 +33,7 @@ export type OlderState = {
 
 /** Returns undefined if the journal is up to date, as far as this host knows. */
 export async function olderStateOf(
-  { self, metadata, laterStay }: OlderStateParts,
+  { self, metadata, laterStay }: OlderStateDeps,
   domain: string,
 ): Promise<OlderState | undefined> {
   const record = await metadata.domains.get(domain);
@@ -60,10 +60,10 @@ export async function olderStateOf(
 
 /** Throws DOMAIN_OUTDATED if this host has an older state of the domain. */
 export async function refuseOlderState(
-  { nameOf, ...parts }: OlderStateParts & { nameOf(host: string): string },
+  { nameOf, ...deps }: OlderStateDeps & { nameOf(host: string): string },
   domain: string,
 ): Promise<void> {
-  const older = await olderStateOf(parts, domain);
+  const older = await olderStateOf(deps, domain);
   if (older === undefined) return;
   throw new NodeError("DOMAIN_OUTDATED", { domain: older.name, states: describeStates(older, nameOf) });
 }

@@ -29,24 +29,24 @@ import { type ArrivalSource, doubtOfArrival } from "./custody-arrival.ts";
 import { lookUpCustody } from "./custody-lookup.ts";
 import { recoverElsewhere, recoverLost } from "./elsewhere.ts";
 import { describeStates, olderStateOf, refuseOlderState } from "./older-state.ts";
-import { answerRecovery, type Custody, type RecoveryAnswers } from "./questions.ts";
 import { outcomeOf, told } from "./recover-report.ts";
-import { type LocalParts, type RecoveryParts, recoveryParts } from "./recovery-parts.ts";
+import { type LocalDeps, type RecoveryDeps, recoveryParts } from "./recovery-deps.ts";
+import { answerRecovery, type Custody, type RecoveryAnswers } from "./requests.ts";
 import { FOUND_FOR_MS, Rivals } from "./rivals.ts";
 
-type AdoptWish = {
+type AdoptRequest = {
   reason: string;
   user: string;
   althoughAlive?: boolean;
   althoughOlder?: boolean;
   point?: string;
 };
-export type RecoverWish = { adopt?: AdoptWish };
+export type RecoverRequest = { adopt?: AdoptRequest };
 
 type Turning = {
   peer: string | undefined;
   mayAsk: boolean;
-  adopt?: AdoptWish | undefined;
+  adopt?: AdoptRequest | undefined;
   /** If set, the recovery may carry out only this kind of decision. It stops when another kind would be needed. */
   only?: Decision["do"];
 };
@@ -78,21 +78,21 @@ const TURNS_MAX = 6;
 const SIGNATURE_RETRY_MS = 60_000;
 
 export class Recovery {
-  readonly #parts: RecoveryParts;
+  readonly #deps: RecoveryDeps;
   readonly #checks: ClaimChecks;
   readonly #rivals: Rivals;
   readonly #started = Promise.withResolvers<void>();
   #isStarted = false;
 
-  constructor(parts: RecoveryParts) {
-    this.#parts = parts;
+  constructor(deps: RecoveryDeps) {
+    this.#deps = deps;
     this.#rivals = new Rivals({
-      ...parts,
-      testify: (domain) => parts.data().recovery.testify(domain),
+      ...deps,
+      testify: (domain) => deps.data().recovery.testify(domain),
       idle: async (records) => {
-        const looks = await parts
+        const looks = await deps
           .data()
-          .status.lookAtAll(records.map((record) => ({ record, generations: [] })));
+          .status.reportAll(records.map((record) => ({ record, generations: [] })));
         const isIdle = (index: number): boolean => {
           const look = looks[index];
           return look !== undefined && look.hypervisorState !== "running";
@@ -104,15 +104,15 @@ export class Recovery {
       },
     });
     this.#checks = new ClaimChecks({
-      ...parts,
+      ...deps,
       check: (domain) => this.#check(domain),
       checkAll: (domains) => this.#checkAll(domains),
     });
   }
 
   /** Creates the `Recovery` of a running daemon, which asks other hosts over the control connections. */
-  static over(view: Parameters<typeof recoveryParts>[0], parts: LocalParts): Recovery {
-    const recovery = new Recovery(recoveryParts(view, parts));
+  static over(view: Parameters<typeof recoveryParts>[0], deps: LocalDeps): Recovery {
+    const recovery = new Recovery(recoveryParts(view, deps));
     view.placements.onChange((domain) => recovery.heard(domain));
     return recovery;
   }
@@ -124,7 +124,7 @@ export class Recovery {
       this.#started.promise
         .then(() => this.#rivals.met(peer))
         .then((domains) => this.#checks.met(domains))
-        .catch((error: unknown) => this.#parts.log.warn("a host was met and not asked", { peer, error }));
+        .catch((error: unknown) => this.#deps.log.warn("a host was met and not asked", { peer, error }));
     });
   }
 
@@ -147,16 +147,16 @@ export class Recovery {
     return {
       custody: (domain) => this.#custody(domain),
       claims: async (domains) => {
-        const records = await Promise.all(domains.map((domain) => this.#parts.metadata.domains.get(domain)));
+        const records = await Promise.all(domains.map((domain) => this.#deps.metadata.domains.get(domain)));
         return records.map((record) => record && { owner: record.owner, generation: record.generation });
       },
-      chain: (domain) => this.#parts.custody.chain(domain),
-      signed: (peer, certificates) => this.#parts.custody.signed(peer, certificates),
+      chain: (domain) => this.#deps.custody.chain(domain),
+      signed: (peer, certificates) => this.#deps.custody.signed(peer, certificates),
       recover: async (domain) => {
-        const found = await this.#parts.data().recovery.find(domain);
+        const found = await this.#deps.data().recovery.find(domain);
         // Another host has asked this one, but there is no copy of the domain here either. Refuse: a request is
         // forwarded only once.
-        if (found === undefined) return recoverLost(this.#parts, domain);
+        if (found === undefined) return recoverLost(this.#deps, domain);
         return this.#recoverHere(found, {});
       },
       yourTurn: async (peer, domain) => (await this.#turns(domain, { peer, mayAsk: false })).did,
@@ -168,7 +168,7 @@ export class Recovery {
    * DOMAIN_UNKNOWN.
    */
   custody(query: string): Promise<CustodyReport> {
-    return lookUpCustody({ ...this.#parts, find: (name) => this.#find(name) }, query);
+    return lookUpCustody({ ...this.#deps, find: (name) => this.#find(name) }, query);
   }
 
   /**
@@ -176,8 +176,8 @@ export class Recovery {
    * the domain moves on. Throws DOMAIN_OUTDATED, because a move would replace the newer copy of another host.
    */
   async knowCustody(domain: string): Promise<void> {
-    await refuseOlderState(this.#parts, domain);
-    await this.#parts.custody.reach(domain);
+    await refuseOlderState(this.#deps, domain);
+    await this.#deps.custody.reach(domain);
   }
 
   /**
@@ -188,14 +188,14 @@ export class Recovery {
     domain: string,
     generation: Generation,
   ): Promise<{ name: string; timeMs: number } | undefined> {
-    const { custody, nameOf } = this.#parts;
+    const { custody, nameOf } = this.#deps;
     const chain = await custody.chain(domain);
     const last = chain.find(({ certificate }) => certificate.generation === generation)?.certificate;
     return last && { name: nameOf(last.from), timeMs: last.timeMs };
   }
 
   doubtOfArrival(domain: string, source: ArrivalSource): Promise<string | undefined> {
-    return doubtOfArrival(this.#parts, { domain, source });
+    return doubtOfArrival(this.#deps, { domain, source });
   }
 
   /**
@@ -203,7 +203,7 @@ export class Recovery {
    * the domain up.
    */
   async unfenced(domain: string): Promise<string | undefined> {
-    const { custody, self, nameOf, isMember } = this.#parts;
+    const { custody, self, nameOf, isMember } = this.#deps;
     const adoptions = (await custody.chain(domain)).filter(
       ({ certificate }) => certificate.kind === "adopted",
     );
@@ -219,8 +219,8 @@ export class Recovery {
    * Finishes or undoes an interrupted handover, or adopts the domain (takes it over for this host). Throws
    * DOMAIN_UNKNOWN, NO_COPY_HERE, PEER_REFUSED, OWNERSHIP_UNCERTAIN, USAGE.
    */
-  async recover(query: string, { adopt }: RecoverWish): Promise<RecoverReport> {
-    const { data, nameOf } = this.#parts;
+  async recover(query: string, { adopt }: RecoverRequest): Promise<RecoverReport> {
+    const { data, nameOf } = this.#deps;
     try {
       const found = await data().recovery.find(query);
       const report = found ? this.#recoverHere(found, { adopt }) : this.#elsewhere(query, { adopt });
@@ -232,29 +232,29 @@ export class Recovery {
 
   async #recoverHere(
     { id, name }: { id: string; name: string },
-    { adopt }: { adopt?: RecoverWish["adopt"] | undefined },
+    { adopt }: { adopt?: RecoverRequest["adopt"] | undefined },
   ): Promise<RecoverReport> {
-    const first = await this.#parts.data().recovery.testify(id);
+    const first = await this.#deps.data().recovery.testify(id);
     const peer = this.#peerOf(id, first);
     const turns = await this.#turns(id, { peer, mayAsk: true, adopt });
     const { found, did, decision, mine } = turns;
-    const newer = decision.do === "wait" ? await newerCopy(this.#parts, id, mine) : undefined;
-    const outcome = outcomeOf({ ...turns, name, newer }, this.#parts);
-    const older = await olderStateOf(this.#parts, id);
-    if (older !== undefined) found.push(describeStates(older, this.#parts.nameOf));
+    const newer = decision.do === "wait" ? await newerCopy(this.#deps, id, mine) : undefined;
+    const outcome = outcomeOf({ ...turns, name, newer }, this.#deps);
+    const older = await olderStateOf(this.#deps, id);
+    if (older !== undefined) found.push(describeStates(older, this.#deps.nameOf));
     return { domain: id, name, found, did, decision: decision.do, ...outcome };
   }
 
   /** Recovers a domain of which this host has no copy, by asking the host that says it has the domain. */
   async #elsewhere(
     query: string,
-    { adopt }: { adopt?: RecoverWish["adopt"] | undefined },
+    { adopt }: { adopt?: RecoverRequest["adopt"] | undefined },
   ): Promise<RecoverReport> {
     const found = await this.#find(query);
     if (found?.owner === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
-    if (found.owner === this.#parts.self && adopt === undefined) return recoverLost(this.#parts, found.id);
+    if (found.owner === this.#deps.self && adopt === undefined) return recoverLost(this.#deps, found.id);
     const { id, name, owner } = found;
-    return recoverElsewhere(this.#parts, { id, name, owner }, { isAdoption: adopt !== undefined });
+    return recoverElsewhere(this.#deps, { id, name, owner }, { isAdoption: adopt !== undefined });
   }
 
   /**
@@ -279,7 +279,7 @@ export class Recovery {
   /** Returns after how long the domain has to be checked again. */
   async #check(domain: string): Promise<number> {
     const { claims } = await this.#rivals.look(domain);
-    const isSigned = await this.#parts.custody.complete(domain);
+    const isSigned = await this.#deps.custody.complete(domain);
     if (claims.length > 0) return 0;
     // A host that did not answer needs no early retry: the domain is checked again as soon as that host connects.
     return isSigned ? FOUND_FOR_MS : SIGNATURE_RETRY_MS;
@@ -287,8 +287,8 @@ export class Recovery {
 
   /** Like `#check` for many domains. Leaves out those that have to be checked one by one. */
   async #checkAll(domains: readonly string[]): Promise<ReadonlyMap<string, number>> {
-    const open = await this.#rivals.lookAtAll(domains);
-    const signed = await this.#parts.custody.completeAll(domains.filter((domain) => !open.has(domain)));
+    const open = await this.#rivals.reportAll(domains);
+    const signed = await this.#deps.custody.completeAll(domains.filter((domain) => !open.has(domain)));
     return new Map(
       [...signed].map(([domain, isSigned]) => [domain, isSigned ? FOUND_FOR_MS : SIGNATURE_RETRY_MS]),
     );
@@ -299,11 +299,11 @@ export class Recovery {
    * to the newest record.
    */
   async #find(query: string): Promise<{ id: string; name: string; owner: string | undefined } | undefined> {
-    const { metadata, claimants, heardOf } = this.#parts;
+    const { metadata, claimants, heardOf } = this.#deps;
     // The data process also knows domains of unfinished migrations. Ask it last: it may wait for a disk.
     const found =
       (await metadata.domains.find(query)) ??
-      (await this.#parts.data().recovery.find(query)) ??
+      (await this.#deps.data().recovery.find(query)) ??
       heardOf(query);
     if (found === undefined) return undefined;
     const { id, name } = found;
@@ -314,7 +314,7 @@ export class Recovery {
   }
 
   async #custody(domain: string): Promise<Custody> {
-    const data = this.#parts.data();
+    const data = this.#deps.data();
     const found = await data.recovery.find(domain);
     return { testimony: await data.recovery.testify(domain), description: found?.description };
   }
@@ -324,8 +324,8 @@ export class Recovery {
    * journal has, adds that.
    */
   async #testify(id: string): Promise<Testimony> {
-    const mine = await this.#parts.data().recovery.testify(id);
-    const later = this.#parts.laterStay(id, mine.claim?.generation ?? 0);
+    const mine = await this.#deps.data().recovery.testify(id);
+    const later = this.#deps.laterStay(id, mine.claim?.generation ?? 0);
     return later ? { ...mine, had: later.generation } : mine;
   }
 
@@ -336,9 +336,7 @@ export class Recovery {
   async #ends(id: string, peer: string | undefined, liars: readonly string[]): Promise<Ends> {
     const mine = await this.#testify(id);
     const theirs = peer === undefined ? undefined : await this.#ask(peer, id);
-    const others = this.#parts
-      .claimants(id)
-      .filter(({ host }) => host !== mine.host && !liars.includes(host));
+    const others = this.#deps.claimants(id).filter(({ host }) => host !== mine.host && !liars.includes(host));
     const heard = Math.max(0, ...others.map(({ generation }) => generation));
     const decision = decide({ mine, theirs: theirs?.testimony ?? "unreachable", heard });
     const known = highest(mine, theirs?.testimony);
@@ -351,14 +349,14 @@ export class Recovery {
   }
 
   async #turns(id: string, { peer, mayAsk, adopt, only }: Turning): Promise<Outcome> {
-    const { self, asker } = this.#parts;
+    const { self, asker } = this.#deps;
     const did: string[] = [];
     const found: string[] = [];
     const liars: string[] = [];
     for (let turn = 0; ; turn++) {
       const ends = await this.#ends(id, liars.length === 0 ? peer : undefined, liars);
       const { mine, decision, claim } = ends;
-      if (turn === 0) found.push(...told(ends, this.#parts));
+      if (turn === 0) found.push(...told(ends, this.#deps));
       const end = { did, found, decision, mine, claim };
       const adopted = adopt === undefined ? undefined : await this.#adopt(id, ends, adopt);
       adopt = undefined;
@@ -395,11 +393,11 @@ export class Recovery {
   async #adopt(
     id: string,
     ends: Ends,
-    { althoughAlive, althoughOlder = false, ...word }: AdoptWish,
+    { althoughAlive, althoughOlder = false, ...word }: AdoptRequest,
   ): Promise<{ found: string[]; did: string } | undefined> {
-    const { nameOf, hostName } = this.#parts;
+    const { nameOf, hostName } = this.#deps;
     const { peer, mine, theirs, decision } = ends;
-    const guards = this.#parts.guards?.();
+    const guards = this.#deps.guards?.();
     const heard = Math.max(ends.heard, (await guards?.beforeAdoption(id)) ?? 0);
     const rival = theirs?.testimony;
     const isNeeded = adoptionOf({ mine, theirs: rival ?? "unreachable", heard }) !== undefined;
@@ -412,25 +410,25 @@ export class Recovery {
     }
     if (!isNeeded) return undefined;
     if (rival === undefined && peer !== undefined && althoughAlive !== true)
-      await refuseAlive(this.#parts, peer);
-    const found = await refuseOlder(this.#parts, id, { mine, althoughOlder });
+      await refuseAlive(this.#deps, peer);
+    const found = await refuseOlder(this.#deps, id, { mine, althoughOlder });
     const known = Math.max(heard, mine.had ?? 0);
-    const adopt = () => this.#parts.data().recovery.adopt(id, { ...word, heard: known, rival });
+    const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, heard: known, rival });
     const { did } = await (guards?.adopting(id, adopt) ?? adopt());
     return { found, did: `${hostName} ${did}` };
   }
 
   async #carryOut(id: string, { mine, theirs, decision }: Ends): Promise<string[]> {
-    const data = this.#parts.data();
+    const data = this.#deps.data();
     if (decision.do === "resume" || decision.do === "boot") await this.mayRun(id);
     const heard = { asked: mine, theirs: theirs?.testimony ?? mine, description: theirs?.description };
     const deed =
       theirs === undefined ? await data.recovery.carryOutAlone(id) : await data.recovery.carryOut(id, heard);
-    return "did" in deed ? [`${this.#parts.hostName} ${deed.did}`] : [];
+    return "did" in deed ? [`${this.#deps.hostName} ${deed.did}`] : [];
   }
 
   #disbelieve(domain: string, by: string, doubt: string): string {
-    const { log, nameOf, hostName } = this.#parts;
+    const { log, nameOf, hostName } = this.#deps;
     log.error("a claim of a domain of this host is not believed", { domain, by, doubt });
     return `${nameOf(by)} says that the domain is not ${hostName}'s any more, and is not believed: ${doubt}`;
   }
@@ -444,7 +442,7 @@ export class Recovery {
     decision: Extract<Decision, { at: string }>,
     { claim }: Testimony,
   ): Promise<string | undefined> {
-    if (claim?.owner !== this.#parts.self) return undefined;
+    if (claim?.owner !== this.#deps.self) return undefined;
     if (decision.do === "renounce") return "by its journal this host has it";
     if (decision.do !== "fence") return undefined;
     return this.#rivals.doubt(domain, { host: decision.owner, generation: decision.generation });
@@ -452,9 +450,9 @@ export class Recovery {
 
   async #ask(peer: string, domain: string): Promise<Custody | undefined> {
     try {
-      return await this.#parts.asker.custody(peer, domain, AbortSignal.timeout(ASK_TIMEOUT_MS));
+      return await this.#deps.asker.custody(peer, domain, AbortSignal.timeout(ASK_TIMEOUT_MS));
     } catch (error) {
-      this.#parts.log.info("the other end does not answer", {
+      this.#deps.log.info("the other end does not answer", {
         peer,
         domain,
         reason: messageOf(error),
@@ -468,11 +466,11 @@ export class Recovery {
    * says so.
    */
   #peerOf(domain: string, { outgoing, incoming, claim }: Testimony): string | undefined {
-    const { self } = this.#parts;
+    const { self } = this.#deps;
     if (outgoing !== undefined && (outgoing.phase === "handed-over" || incoming === undefined))
       return outgoing.peer;
     if (incoming !== undefined) return incoming.peer;
-    const rival = this.#parts.claimants(domain).find(({ host }) => host !== self);
+    const rival = this.#deps.claimants(domain).find(({ host }) => host !== self);
     if (claim !== undefined && claim.owner !== self) {
       if (claim.owner === NOBODY) return rival?.host;
       // The owner in this host's journal may be outdated. Prefer a host that claims the domain under a higher

@@ -17,10 +17,10 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import type { CustodyKeeper } from "./custody-keeper.ts";
-import { type OlderStateParts, refuseOlderState } from "./older-state.ts";
-import type { RecoveryAsker } from "./questions.ts";
+import { type OlderStateDeps, refuseOlderState } from "./older-state.ts";
+import type { RecoveryAsker } from "./requests.ts";
 
-export type RivalsParts = {
+export type RivalsDeps = {
   self: string;
   metadata: Metadata;
   asker: Pick<RecoveryAsker, "custody" | "claims">;
@@ -40,7 +40,7 @@ export type RivalsParts = {
   claimants(domain: string): readonly Claim[];
   /** Resolves when other hosts have sent back the records that this host published earlier, or have failed to answer. */
   ownPast(): Promise<void>;
-  laterStay: OlderStateParts["laterStay"];
+  laterStay: OlderStateDeps["laterStay"];
   testify(domain: string): Promise<Testimony>;
   /** Returns the ids of those domains that have no running guest here. */
   idle(domains: readonly DomainRecord[]): Promise<readonly string[]>;
@@ -76,7 +76,7 @@ const ASKED_MAX = 64;
 const UNSHOWN = "it does not show its chain of custody";
 
 export class Rivals {
-  readonly #parts: RivalsParts;
+  readonly #deps: RivalsDeps;
   readonly #answerWithinMs: number;
   /**
    * When each host last said that it knows of no rival owner of a domain. The outer key is the domain, the inner one
@@ -87,8 +87,8 @@ export class Rivals {
   readonly #silentAtMs = new Map<string, number>();
   readonly #metAtMs = new Map<string, number>();
 
-  constructor(parts: RivalsParts, { answerWithinMs = ANSWER_WITHIN_MS } = {}) {
-    this.#parts = parts;
+  constructor(deps: RivalsDeps, { answerWithinMs = ANSWER_WITHIN_MS } = {}) {
+    this.#deps = deps;
     this.#answerWithinMs = answerWithinMs;
   }
 
@@ -97,7 +97,7 @@ export class Rivals {
    * have adopted (taken over).
    */
   async met(host: string): Promise<string[]> {
-    const { metadata, self, clock } = this.#parts;
+    const { metadata, self, clock } = this.#deps;
     this.#metAtMs.set(host, clock.nowMs());
     const had = new Set(await this.#domainsOf(host));
     const domains = await metadata.domains.list();
@@ -111,13 +111,13 @@ export class Rivals {
    * said to do so and does not answer. Throws DOMAIN_OUTDATED if this host has had a later one. Throws HOST_TWICE.
    */
   async refuse(domain: string): Promise<string[]> {
-    const { metadata, nameOf, log, self, isTwice } = this.#parts;
+    const { metadata, nameOf, log, self, isTwice } = this.#deps;
     if (isTwice(self)) throw new NodeError("HOST_TWICE", { host: nameOf(self) });
-    await this.#parts.ownPast();
+    await this.#deps.ownPast();
     const { claims, silent } = await this.look(domain);
     const [rival] = claims;
     if (rival === undefined) {
-      await refuseOlderState(this.#parts, domain);
+      await refuseOlderState(this.#deps, domain);
       if (silent.length > 0)
         log.warn("hosts that may have adopted a domain do not answer", { domain, peers: silent });
       return silent.map(nameOf);
@@ -133,7 +133,7 @@ export class Rivals {
    * open, and the hosts that did not answer.
    */
   async look(domain: string): Promise<Found> {
-    const { metadata, self, log, nameOf, giveUp } = this.#parts;
+    const { metadata, self, log, nameOf, giveUp } = this.#deps;
     const nothing = { claims: [], silent: [] };
     const record = await metadata.domains.get(domain);
     if (record?.owner !== self) {
@@ -175,8 +175,8 @@ export class Rivals {
    * Looks at many domains, with one question to each host that may have adopted some of them. Returns the domains that
    * have to be checked one by one, because the answers do not rule out that another host owns them.
    */
-  async lookAtAll(domains: readonly string[]): Promise<ReadonlySet<string>> {
-    const { metadata, self, isMember, claimants } = this.#parts;
+  async reportAll(domains: readonly string[]): Promise<ReadonlySet<string>> {
+    const { metadata, self, isMember, claimants } = this.#deps;
     const records = new Map((await metadata.domains.list()).map((record) => [record.id, record]));
     const stays = Map.groupBy(await this.#stays(undefined), ({ domain }) => domain);
     const open = new Set<string>();
@@ -206,7 +206,7 @@ export class Rivals {
     const ids = records.map(({ id }) => id);
     const signal = AbortSignal.timeout(this.#answerWithinMs);
     // A host of an earlier version refuses the question. It is asked about each domain then.
-    const claims = await this.#parts.asker.claims(host, ids, signal).catch(() => undefined);
+    const claims = await this.#deps.asker.claims(host, ids, signal).catch(() => undefined);
     if (claims === undefined) return ids;
     return records.flatMap((record, index) => {
       const claim = claims[index];
@@ -219,7 +219,7 @@ export class Rivals {
 
   /** `records` are domains that other hosts own. Returns those that may still have a running guest here. */
   async #clearStrays(records: readonly DomainRecord[]): Promise<string[]> {
-    const { self, idle } = this.#parts;
+    const { self, idle } = this.#deps;
     const unsure = records.filter(({ id }) => !this.#isCleared(id, self));
     if (unsure.length === 0) return [];
     const found = new Set(await idle(unsure).catch(() => []));
@@ -229,7 +229,7 @@ export class Rivals {
 
   /** Whether the claim gives the domain's present generation, or a later one, to another host. */
   #isRival({ host, generation }: Claim, record: DomainRecord): boolean {
-    return host !== this.#parts.self && host !== NOBODY && generation >= record.generation;
+    return host !== this.#deps.self && host !== NOBODY && generation >= record.generation;
   }
 
   /**
@@ -237,7 +237,7 @@ export class Rivals {
    * other host proves it by the domain's chain of custody, the signed record of its moves.
    */
   async doubt(domain: string, { host: owner, generation }: Claim): Promise<string | undefined> {
-    const { metadata, self, custody } = this.#parts;
+    const { metadata, self, custody } = this.#deps;
     const shown = await custody.shownBy(owner, domain);
     if (shown === undefined) return UNSHOWN;
     const record = await metadata.domains.get(domain);
@@ -255,7 +255,7 @@ export class Rivals {
    */
   async #ask(record: DomainRecord): Promise<Found> {
     const { id } = record;
-    const { self, isMember, claimants } = this.#parts;
+    const { self, isMember, claimants } = this.#deps;
     const had = (await this.#hostsThatHad(id)).filter((host) => !this.#isCleared(id, host));
     const said = new Map<string, Claim>();
     const answers = new Map<string, Claim | "silent" | undefined>();
@@ -294,7 +294,7 @@ export class Rivals {
    * daemon may still be starting.
    */
   async #claimKnownTo(host: string, domain: string): Promise<Claim | "silent" | undefined> {
-    const { asker, clock, log } = this.#parts;
+    const { asker, clock, log } = this.#deps;
     const askedAtMs = clock.nowMs();
     const signal = AbortSignal.timeout(this.#answerWithinMs);
     for (;;) {
@@ -322,7 +322,7 @@ export class Rivals {
 
   /** Ends a guest that runs here although this host's journal gives the domain to another host. */
   async #endStray({ id, owner }: DomainRecord): Promise<void> {
-    const { self, testify, giveUp } = this.#parts;
+    const { self, testify, giveUp } = this.#deps;
     if (this.#isCleared(id, self)) return;
     if ((await testify(id)).guest !== "running") return this.#clear(id, self);
     const heir = owner === NOBODY ? await this.#provenOwner(id) : owner;
@@ -334,7 +334,7 @@ export class Rivals {
    * since the host has a new key.
    */
   async #provenOwner(domain: string): Promise<string | undefined> {
-    const { self, claimants } = this.#parts;
+    const { self, claimants } = this.#deps;
     for (const claim of claimants(domain)) {
       if (claim.host !== self && (await this.doubt(domain, claim)) === undefined) return claim.host;
     }
@@ -343,7 +343,7 @@ export class Rivals {
 
   #clear(domain: string, host: string): void {
     const hosts = this.#clearedAtMs.get(domain) ?? new Map<string, number>();
-    this.#clearedAtMs.set(domain, hosts.set(host, this.#parts.clock.nowMs()));
+    this.#clearedAtMs.set(domain, hosts.set(host, this.#deps.clock.nowMs()));
   }
 
   #isCleared(domain: string, host: string): boolean {
@@ -356,7 +356,7 @@ export class Rivals {
    */
   #isRecent(host: string, atMs: number | undefined, forMs = FOUND_FOR_MS): boolean {
     if (atMs === undefined || atMs <= (this.#metAtMs.get(host) ?? 0)) return false;
-    return this.#parts.clock.nowMs() - atMs < forMs;
+    return this.#deps.clock.nowMs() - atMs < forMs;
   }
 
   /**
@@ -376,12 +376,12 @@ export class Rivals {
   }
 
   async #stays(of: string | undefined): Promise<{ domain: string; host: string }[]> {
-    const { metadata } = this.#parts;
+    const { metadata } = this.#deps;
     const holders = (await metadata.replicas.list(of)).map(({ domain, host }) => ({ domain, host }));
     const fresh = (await metadata.protections.list(of)).map(({ domain, host }) => ({ domain, host }));
     // Any member may have imported an exported file, so all members count as hosts that may have a copy.
     const carried = (await metadata.exports.list(of)).flatMap(({ domain }) =>
-      this.#parts.members().map((host) => ({ domain, host })),
+      this.#deps.members().map((host) => ({ domain, host })),
     );
     const hops = (await metadata.history.list(of)).flatMap(({ domain, from, to }) => {
       return [from, to].map((host) => ({ domain, host }));

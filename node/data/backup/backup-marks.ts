@@ -37,7 +37,7 @@ const MarksFile = z.object({
 });
 type MarksFile = z.infer<typeof MarksFile>;
 
-export type BackupMarksParts = {
+export type BackupMarksDeps = {
   metadata: Pick<Metadata, "domains">;
   paths: HostPaths;
   clock: Clock;
@@ -68,22 +68,22 @@ export type MarkedPoint = {
 };
 
 export class BackupMarks {
-  readonly #parts: BackupMarksParts;
+  readonly #deps: BackupMarksDeps;
   readonly #folder: string;
   readonly #turns = new Turns();
   /** For each domain: the newest point that `beforeWhole` was called for. It is whole, or about to become so. */
   readonly #coming = new Map<string, string>();
 
-  constructor(parts: BackupMarksParts) {
-    this.#parts = parts;
-    this.#folder = join(parts.paths.dataDir, "backup-marks");
+  constructor(deps: BackupMarksDeps) {
+    this.#deps = deps;
+    this.#folder = join(deps.paths.dataDir, "backup-marks");
   }
 
   /** Deletes the files of domains that this host no longer has, and those that a killed daemon has half written. */
   start(): Promise<void> {
     return this.#turns.run(async () => {
       for (const name of await readdir(this.#folder).catch(() => []))
-        if ((await this.#parts.metadata.domains.get(name)) === undefined)
+        if ((await this.#deps.metadata.domains.get(name)) === undefined)
           await rm(join(this.#folder, name), { force: true });
     });
   }
@@ -119,7 +119,7 @@ export class BackupMarks {
       const coming = this.#coming.get(domain);
       await this.#write(domain, {
         upTo: coming === undefined ? [state] : [state, coming],
-        usedAtMs: this.#parts.clock.wallMs(),
+        usedAtMs: this.#deps.clock.wallMs(),
         marks: [...marks, { point: point.name, atMs: point.atMs, vbds }].slice(-MARKS_MAX),
       });
       return from < 0 ? undefined : changed;
@@ -131,7 +131,7 @@ export class BackupMarks {
     domain: string,
     step: { from: WholeState; to: Point; changed: readonly BlockBitmap[] },
   ): Promise<void> {
-    const { metadata, clock, log } = this.#parts;
+    const { metadata, clock, log } = this.#deps;
     const { generation, point } = step.from;
     const from = stateOf(
       point ? { ...point, name: nameOfPoint(point) } : { name: `${generation}.end`, atMs: 0 },

@@ -19,20 +19,20 @@ import { NbdServer } from "../../../storage/nbd/server.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
-import type { BackupSide, BackupWish, ServedPoint } from "../../ipc/reader-side.ts";
+import type { BackupRequest, BackupSide, ServedPoint } from "../../ipc/reader-side.ts";
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
-import { type CopyInstantParts, copyInstant } from "./copy-instant.ts";
-import type { Instant } from "./instant.ts";
-import { cutInstant, type OwnInstantParts, restingInstant } from "./own-instant.ts";
+import type { DiskSnapshot } from "./disk-snapshot.ts";
+import { cutInstant, type OwnSnapshotDeps, restingInstant } from "./own-snapshot.ts";
 import { Reading, Readings } from "./reading.ts";
+import { type ReplicaSnapshotDeps, replicaSnapshot } from "./replica-snapshot.ts";
 
-export type BackupsParts = CopyInstantParts &
-  OwnInstantParts & {
+export type BackupsDeps = ReplicaSnapshotDeps &
+  OwnSnapshotDeps & {
     self: string;
     hostName: string;
     metadata: Metadata;
@@ -47,17 +47,17 @@ export type BackupsParts = CopyInstantParts &
 const SOCKET = /^backup-[0-9a-f]{8}$/;
 
 export class Backups implements BackupSide {
-  readonly #parts: BackupsParts;
+  readonly #deps: BackupsDeps;
   readonly #open = new Readings<Reading<string | undefined>>();
-  readonly #instants = new WeakMap<Reading<string | undefined>, Instant>();
+  readonly #instants = new WeakMap<Reading<string | undefined>, DiskSnapshot>();
 
-  constructor(parts: BackupsParts) {
-    this.#parts = parts;
+  constructor(deps: BackupsDeps) {
+    this.#deps = deps;
   }
 
   /** Removes the sockets that a killed daemon has left. */
   async start(): Promise<void> {
-    const { paths, marks } = this.#parts;
+    const { paths, marks } = this.#deps;
     for (const name of await readdir(paths.runDir).catch(() => []))
       if (SOCKET.test(name)) await rm(join(paths.runDir, name), { force: true });
     await marks.start();
@@ -67,10 +67,10 @@ export class Backups implements BackupSide {
     await Promise.all(this.#open.all().map((backup) => backup.end("the daemon stops")));
   }
 
-  begin(wish: BackupWish): Promise<ServedPoint> {
+  begin(request: BackupRequest): Promise<ServedPoint> {
     const backup = new Reading<string | undefined>();
-    return this.#open.add(wish.id, backup, async () => {
-      const { instant, source } = await this.#instantOf(wish, (reason) => backup.end(reason));
+    return this.#open.add(request.id, backup, async () => {
+      const { instant, source } = await this.#instantOf(request, (reason) => backup.end(reason));
       backup.defer(() => instant.close());
       this.#instants.set(backup, instant);
       const changed =
@@ -85,10 +85,10 @@ export class Backups implements BackupSide {
         source,
         socketPath,
         ...(instant.warning !== undefined && { warning: instant.warning }),
-        ...(instant.changed && { since: wish.since! }),
+        ...(instant.changed && { since: request.since! }),
         // The name of a replica's point begins with its generation.
         generation: source === "copy" ? Number.parseInt(instant.name, 10) : instant.domain.generation,
-        reserves: await this.#parts.room.reserves(await this.#parts.metadata.vbds.list()),
+        reserves: await this.#deps.room.reserves(await this.#deps.metadata.vbds.list()),
         settings: { hypervisor, memoryBytes, config },
         vbds: withFormats(instant.domain, instant.vbds).map(
           ({ name, isQcow2, store: { sizeBytes } }, vbd) => {
@@ -118,10 +118,10 @@ export class Backups implements BackupSide {
   }
 
   async #instantOf(
-    { domain: id, point, since, sinceAtMs }: BackupWish,
+    { domain: id, point, since, sinceAtMs }: BackupRequest,
     onEnd: (reason: string) => Promise<void>,
-  ): Promise<{ instant: Instant; source: ServedPoint["source"] }> {
-    const { metadata, self, hostName: host, domains, marks, isMoving } = this.#parts;
+  ): Promise<{ instant: DiskSnapshot; source: ServedPoint["source"] }> {
+    const { metadata, self, hostName: host, domains, marks, isMoving } = this.#deps;
     const domain = await metadata.domains.get(id);
     if (domain === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const refuse = (reason: string, remedy: string): never => {
@@ -131,10 +131,10 @@ export class Backups implements BackupSide {
     const entries = await metadata.journal.list();
     const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
     if (isMoving(id) || isArriving) refuse("the domain migrates", "try again when the migration is over");
-    const { setAside = [] } = point === undefined ? {} : await this.#parts.points.held(id);
+    const { setAside = [] } = point === undefined ? {} : await this.#deps.points.held(id);
     if (domain.owner !== self || setAside.some(({ name }) => name === point))
       return {
-        instant: await copyInstant(this.#parts, id, { point, since, sinceAtMs, onEnd, marks }),
+        instant: await replicaSnapshot(this.#deps, id, { point, since, sinceAtMs, onEnd, marks }),
         source: "copy",
       };
     if (point !== undefined)
@@ -148,8 +148,8 @@ export class Backups implements BackupSide {
     });
     const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
     if (isOff(state) && !isSilent)
-      return { instant: await restingInstant(this.#parts, present), source: "off" };
-    const instant = await cutInstant(this.#parts, present, { since, onEnd }).catch((error: unknown) =>
+      return { instant: await restingInstant(this.#deps, present), source: "off" };
+    const instant = await cutInstant(this.#deps, present, { since, onEnd }).catch((error: unknown) =>
       refuse(messageOf(error), "try again when that is over"),
     );
     return { instant, source: "running" };
@@ -161,7 +161,7 @@ export class Backups implements BackupSide {
    * migrate, and a backup does not need that.
    */
   #present(known: DomainRecord): Promise<DomainRecord> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     return domains.promptly(known, async () => {
       const record = await domains.mine(known.id);
       const { manager } = domains.hypervisor(record.hypervisor);
@@ -172,7 +172,7 @@ export class Backups implements BackupSide {
   /** Exports the vbds under their names. Returns the path of the socket. */
   async #serve(
     backup: Reading<string | undefined>,
-    instant: Instant,
+    instant: DiskSnapshot,
     changed: readonly BlockBitmap[],
   ): Promise<string> {
     const exports = new ExportRegistry();
@@ -194,7 +194,7 @@ export class Backups implements BackupSide {
       await Promise.all(exports.names().map((name) => exports.remove(name)));
       await server.stop();
     });
-    const unixPath = join(this.#parts.paths.runDir, `backup-${randomBytes(4).toString("hex")}`);
+    const unixPath = join(this.#deps.paths.runDir, `backup-${randomBytes(4).toString("hex")}`);
     await server.listen({ unixPath });
     return unixPath;
   }

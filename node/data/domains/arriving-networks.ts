@@ -22,7 +22,7 @@ import type { ControlSide } from "../../ipc/control-side.ts";
  */
 const ALLOWED_BY_DEFAULT = ["bridge:*", "network:*", "tap:*", "vif:*", "user"] as const;
 
-export type ArrivingNetworksParts = {
+export type ArrivingNetworksDeps = {
   metadata: Pick<Metadata, "domains">;
   control: Pick<ControlSide, "doubtOfArrival">;
   self: string;
@@ -51,7 +51,7 @@ export function isNetworkAllowed(
  * that it had during its last stay here.
  */
 export async function refuseNetworks(
-  { metadata, control, self, hostName, networksAllowed = ALLOWED_BY_DEFAULT }: ArrivingNetworksParts,
+  { metadata, control, self, hostName, networksAllowed = ALLOWED_BY_DEFAULT }: ArrivingNetworksDeps,
   { domain, generation, source }: { domain: DomainDescription; generation: Generation; source: string },
 ): Promise<void> {
   const { hypervisor } = domain;

@@ -35,25 +35,25 @@ import { type VbdChanges, vbdChanges } from "./vbd-changes.ts";
 import { changeOf, identified } from "./vbd-identity.ts";
 import { refuseOtherDomains } from "./vbd-users.ts";
 
-export type ChangeParts = { domains: HostDomains; metadata: Metadata; paths: HostPaths };
+export type ChangeDeps = { domains: HostDomains; metadata: Metadata; paths: HostPaths };
 
 /**
  * The caller holds the domain's lock, and no migration needs the domain. Throws DOMAIN_STATE, USAGE, HYPERVISOR_BAD_SPEC,
  * and the errors of `newVbds`.
  */
 export async function changeDomain(
-  parts: ChangeParts,
+  deps: ChangeDeps,
   known: DomainRecord,
   { domain: _, name = known.name, ...machine }: SetParams,
 ): Promise<ChangedDomain> {
-  const { domains } = parts;
+  const { domains } = deps;
   const hypervisor = domains.hypervisor(known.hypervisor);
   const { state, isSilent, isRebooting } = await hypervisor.status(known.id);
   const isOn = !isOff(state) || isSilent === true || isRebooting === true;
   if (Object.keys(machine).length === 0) {
     const record = { ...known, name };
-    if (!isTheirs(hypervisor, known)) await refuseName(parts, record, hypervisor);
-    const notes = name === known.name ? [] : await renameGuest(parts, record, { isOn });
+    if (!isTheirs(hypervisor, known)) await refuseName(deps, record, hypervisor);
+    const notes = name === known.name ? [] : await renameGuest(deps, record, { isOn });
     await domains.store({ domain: record });
     return { record, notes };
   }
@@ -63,12 +63,12 @@ export async function changeDomain(
     const now = isOff(state) ? "running" : state;
     throw new NodeError("DOMAIN_STATE", { domain: known.name, state: now, wanted: "shutoff" });
   }
-  return changeMachine(parts, { record: await closed(parts, known), name, hypervisor, machine });
+  return changeMachine(deps, { record: await closed(deps, known), name, hypervisor, machine });
 }
 
 /** Throws HYPERVISOR_BAD_SPEC if the hypervisor could not start a domain of this name. */
 async function refuseName(
-  { domains }: ChangeParts,
+  { domains }: ChangeDeps,
   record: DomainRecord,
   hypervisor: Hypervisor,
 ): Promise<void> {
@@ -79,7 +79,7 @@ async function refuseName(
 
 /** Tells the hypervisor of a running domain's new name. Returns a note for the user if that is not possible. */
 async function renameGuest(
-  { domains }: ChangeParts,
+  { domains }: ChangeDeps,
   record: DomainRecord,
   { isOn }: { isOn: boolean },
 ): Promise<string[]> {
@@ -94,7 +94,7 @@ async function renameGuest(
 }
 
 /** If the guest has ended by itself, closes its vbds and ends its process. Returns the record with the vbds' sizes now. */
-async function closed({ domains }: ChangeParts, known: DomainRecord): Promise<DomainRecord> {
+async function closed({ domains }: ChangeDeps, known: DomainRecord): Promise<DomainRecord> {
   if (domains.vbds.attachment(known.id) !== undefined) {
     await domains.closeLeft(known);
     // End the guest's process, which may still have the files open.
@@ -106,7 +106,7 @@ async function closed({ domains }: ChangeParts, known: DomainRecord): Promise<Do
 type Machine = Omit<SetParams, "domain" | "name">;
 
 async function changeMachine(
-  parts: ChangeParts,
+  deps: ChangeDeps,
   {
     record,
     name,
@@ -114,7 +114,7 @@ async function changeMachine(
     machine,
   }: { record: DomainRecord; name: string; hypervisor: Hypervisor; machine: Machine },
 ): Promise<ChangedDomain> {
-  const { domains, metadata, paths } = parts;
+  const { domains, metadata, paths } = deps;
   const { id } = record;
   const { memoryBytes = record.memoryBytes } = machine;
   const vbds = await domains.vbds.vbdsOf(record);
@@ -132,7 +132,7 @@ async function changeMachine(
   const settings = configAfter({ ...record, name, memoryBytes }, { hypervisor, machine, changes, note });
   const config = withQcow2Names(settings, qcow2);
   hypervisor.check({ memoryBytes, config });
-  const { after, removed } = await storeNew(parts, id, changes, async () => {
+  const { after, removed } = await storeNew(deps, id, changes, async () => {
     const made = await newVbds(changes.added, { domain: id, paths, mayBeOpen: false, qcow2, note });
     refuseSameFile(vbds, made);
     // Do this for one domain at a time: two could want the same file.
@@ -140,7 +140,7 @@ async function changeMachine(
       await refuseOtherDomains(metadata, made);
       await enlargeVbds(metadata, changes.grown);
       const next = { ...(await domains.fit(record)), name, memoryBytes, config };
-      return storeVbds(parts, next, { changes, made });
+      return storeVbds(deps, next, { changes, made });
     });
   });
   for (const vbd of removed) {
@@ -171,7 +171,7 @@ function copyNotes({ kept, removed }: VbdChanges): string[] {
 
 /** Runs `store`. If it fails, deletes the files that it has created for new vbds. */
 async function storeNew<T>(
-  { metadata, paths }: ChangeParts,
+  { metadata, paths }: ChangeDeps,
   id: string,
   { added }: VbdChanges,
   store: () => Promise<T>,
@@ -233,21 +233,21 @@ function refuseSameFile(vbds: readonly VbdRecord[], made: readonly VbdRecord[]):
  * vbds with the new paths of their files.
  */
 async function storeVbds(
-  parts: ChangeParts,
+  deps: ChangeDeps,
   record: DomainRecord,
   { changes, made }: { changes: VbdChanges; made: readonly VbdRecord[] },
 ): Promise<{ after: DomainRecord; removed: readonly VbdRecord[] }> {
-  const { domains, metadata, paths } = parts;
+  const { domains, metadata, paths } = deps;
   const { id, generation } = record;
   const removed: VbdRecord[] = [];
   for (const vbd of changes.removed)
-    removed.push(await moveFile(parts, vbd, releasedPlace(vbd, { paths, record })));
+    removed.push(await moveFile(deps, vbd, releasedPlace(vbd, { paths, record })));
   const renamed: VbdRecord[] = [];
   const former: VbdRecord[] = [];
   for (const { vbd, name } of changes.kept) {
     if (vbd.name === name) continue;
     former.push(vbd);
-    renamed.push({ ...(await renamedFile(parts, vbd, name)), name });
+    renamed.push({ ...(await renamedFile(deps, vbd, name)), name });
   }
   for (const { name, sizeBytes } of made) {
     const path = paths.dirtyLog(id, name);
@@ -300,20 +300,20 @@ async function logAfter(
  * Moves the file of a renamed vbd, because a later vbd with the old name would get the same path. Copies its log of
  * written blocks to the new name.
  */
-async function renamedFile(parts: ChangeParts, vbd: VbdRecord, name: string): Promise<VbdRecord> {
-  const { paths } = parts;
+async function renamedFile(deps: ChangeDeps, vbd: VbdRecord, name: string): Promise<VbdRecord> {
+  const { paths } = deps;
   const folder = paths.domainFolder(vbd.domain);
   const isOurs = dirname(vbd.path) === folder;
   // Files of new and arriving vbds end in `.raw` or `.qcow2`, so they never collide with a `.disk` file.
   const place = isOurs ? freePlace(join(folder, name), ".disk", vbd.path) : vbd.path;
-  const moved = await moveFile(parts, vbd, place);
+  const moved = await moveFile(deps, vbd, place);
   const log = paths.dirtyLog(vbd.domain, vbd.name);
   if (existsSync(log)) await copyFile(log, paths.dirtyLog(vbd.domain, name));
   return moved;
 }
 
 /** Moves the vbd's file, and returns its new record. At each moment, the stored record names an existing file. */
-async function moveFile({ metadata }: ChangeParts, vbd: VbdRecord, to: string): Promise<VbdRecord> {
+async function moveFile({ metadata }: ChangeDeps, vbd: VbdRecord, to: string): Promise<VbdRecord> {
   if (vbd.path === to) return vbd;
   const isKnown = vbd.identity !== undefined && (await changeOf(vbd)) === undefined;
   await nameAlso(vbd.path, to);

@@ -19,12 +19,12 @@ import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { Need, ReceptionRoom } from "../transfer/reception-room.ts";
-import { type ArrivingNetworksParts, refuseNetworks } from "./arriving-networks.ts";
+import { type ArrivingNetworksDeps, refuseNetworks } from "./arriving-networks.ts";
 import { KEPT_MAX } from "./kept-copies.ts";
 import { changeOf } from "./vbd-identity.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
-export type CopiesParts = ArrivingNetworksParts & {
+export type CopiesDeps = ArrivingNetworksDeps & {
   metadata: Metadata;
   paths: HostPaths;
   room: Pick<ReceptionRoom, "refuse">;
@@ -46,7 +46,7 @@ type Place = { vbd: VbdDescription; record: VbdRecord | undefined; path: string 
  * that the vbds take at the source, from which the space of copies that are here already is subtracted.
  */
 export async function examineCopies(
-  parts: CopiesParts,
+  deps: CopiesDeps,
   {
     domain,
     generation,
@@ -64,10 +64,10 @@ export async function examineCopies(
     hypervisor: Hypervisor;
   },
 ): Promise<ExaminedCopies> {
-  const { metadata, paths, self, hostName, control, room } = parts;
+  const { metadata, paths, self, hostName, control, room } = deps;
   const memoryBytes = isOff ? 0 : domain.memoryBytes;
   refuseUnsafeNames(domain);
-  await refuseNetworks(parts, { domain, generation, source });
+  await refuseNetworks(deps, { domain, generation, source });
   const known = await metadata.domains.get(domain.id);
   // A generation (one stay of a domain on one host) has one owner. If this host knows the owner of this generation,
   // only that owner may hand the domain over. A later generation may have any owner.
@@ -81,7 +81,7 @@ export async function examineCopies(
       ...(known.owner === self && { isHere: true }),
     });
   }
-  await refuseNamesake(parts, domain, { isNew: known === undefined });
+  await refuseNamesake(deps, domain, { isNew: known === undefined });
   await hypervisor.compatibility?.tryOut(domain);
   const replica = await metadata.replicas.get(domain.id, self);
   const places: Place[] = [];
@@ -131,7 +131,7 @@ export function newFileOf(
  * return if the other one is only an old copy.
  */
 async function refuseNamesake(
-  { metadata, self, hostName }: CopiesParts,
+  { metadata, self, hostName }: CopiesDeps,
   { id, name }: Pick<DomainDescription, "id" | "name">,
   { isNew }: { isNew: boolean },
 ): Promise<void> {

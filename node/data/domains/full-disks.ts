@@ -26,7 +26,7 @@ export async function fullDisksOf(
 
 type Asked = { domains: { vbds: HostVbds }; status(): Promise<DomainStatus> };
 
-const LOOK_EVERY_MS = 1000;
+const POLL_EVERY_MS = 1000;
 
 /** Throws DOMAIN_DISK_FULL if a vbd's disk is full: the guest could not finish its last writes. */
 export async function refuseFullDisks(record: DomainRecord, { domains, status }: Asked): Promise<void> {
@@ -42,7 +42,7 @@ export async function refuseFullDisks(record: DomainRecord, { domains, status }:
 export async function unlessFull(record: DomainRecord, asked: Asked, ending: Promise<void>): Promise<void> {
   const ended = ending.then(() => true);
   ended.catch(() => undefined);
-  while (!(await Promise.race([ended, pause(LOOK_EVERY_MS, false, { ref: false })]))) {
+  while (!(await Promise.race([ended, pause(POLL_EVERY_MS, false, { ref: false })]))) {
     await refuseFullDisks(record, asked);
   }
 }

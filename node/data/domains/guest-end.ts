@@ -16,7 +16,7 @@ type RunningMigrations = {
   recheck(domain: string): Promise<void>;
 };
 
-export type GuestEndParts = {
+export type GuestEndDeps = {
   self: string;
   metadata: Metadata;
   domains: HostDomains;
@@ -26,52 +26,52 @@ export type GuestEndParts = {
 };
 
 /** Guests that an earlier process of this daemon has started end without an event: they are checked at this interval. */
-const LOOK_EVERY_MS = 30_000;
+const POLL_EVERY_MS = 30_000;
 /**
  * Migrating domains are checked more often, unless their hypervisor reports ends itself. Until the end of its guest is
  * recorded, such a domain can neither migrate nor be started.
  */
-const LOOK_AT_MOVING_EVERY_MS = 3_000;
+const POLL_MOVING_EVERY_MS = 3_000;
 /** A killed process still seems to exist for a moment, so check again after this delay. */
 const AGAIN_MS = 100;
 const TRIES_MAX = 10;
 
 /** Checks regularly for guests that ended without an event. Returns a function that stops the checks. */
-export function lookForEnds(parts: GuestEndParts): () => void {
+export function watchGuestEnds(deps: GuestEndDeps): () => void {
   const looking = new Set<string>();
   const look = (domain: string): void => {
     if (looking.has(domain)) return;
     looking.add(domain);
-    void noteEnd(domain, parts).finally(() => looking.delete(domain));
+    void noteEnd(domain, deps).finally(() => looking.delete(domain));
   };
   /** Rejects when the metadata has been closed, because the daemon stops. */
   const lookAtMoving = async (): Promise<void> => {
-    for (const domain of parts.migrations.moving) {
-      const record = await parts.metadata.domains.get(domain);
-      if (record && parts.domains.hypervisor(record.hypervisor).tellsEnds !== true) look(domain);
+    for (const domain of deps.migrations.moving) {
+      const record = await deps.metadata.domains.get(domain);
+      if (record && deps.domains.hypervisor(record.hypervisor).tellsEnds !== true) look(domain);
     }
   };
   const timers = [
-    setInterval(() => parts.domains.vbds.attached.forEach(look), LOOK_EVERY_MS),
-    setInterval(() => void lookAtMoving().catch(() => undefined), LOOK_AT_MOVING_EVERY_MS),
+    setInterval(() => deps.domains.vbds.attached.forEach(look), POLL_EVERY_MS),
+    setInterval(() => void lookAtMoving().catch(() => undefined), POLL_MOVING_EVERY_MS),
   ];
   for (const timer of timers) timer.unref();
   return () => timers.forEach(clearInterval);
 }
 
 /** Call this whenever a guest may have ended. Changes nothing if it still runs or was ended on purpose. Never rejects. */
-export async function noteEnd(domain: string, parts: GuestEndParts): Promise<void> {
+export async function noteEnd(domain: string, deps: GuestEndDeps): Promise<void> {
   try {
     for (let left = TRIES_MAX; left > 0; left--) {
-      await endMigration(domain, parts);
-      if (await parts.domains.exclusive(domain, () => note(domain, parts))) {
-        return await parts.migrations.recheck(domain);
+      await endMigration(domain, deps);
+      if (await deps.domains.exclusive(domain, () => note(domain, deps))) {
+        return await deps.migrations.recheck(domain);
       }
       await pause(AGAIN_MS);
     }
   } catch (error) {
     const reason = messageOf(error);
-    parts.log.warn("the end of a guest could not be recorded", { domain, reason });
+    deps.log.warn("the end of a guest could not be recorded", { domain, reason });
   }
 }
 
@@ -79,7 +79,7 @@ export async function noteEnd(domain: string, parts: GuestEndParts): Promise<voi
  * Cancels the migration of a guest that has ended, because nothing is left to move. After the handover this changes
  * nothing: the domain runs at the destination, and only the frozen guest that stayed behind has ended here.
  */
-async function endMigration(id: string, { metadata, domains, migrations }: GuestEndParts): Promise<void> {
+async function endMigration(id: string, { metadata, domains, migrations }: GuestEndDeps): Promise<void> {
   const outgoing = migrations.outgoing(id);
   const record = outgoing && (await metadata.domains.get(id));
   if (outgoing === undefined || outgoing.isOff || record === undefined) return;
@@ -95,7 +95,7 @@ async function endMigration(id: string, { metadata, domains, migrations }: Guest
  */
 async function note(
   id: string,
-  { self, metadata, domains, migrations, changed, log }: GuestEndParts,
+  { self, metadata, domains, migrations, changed, log }: GuestEndDeps,
 ): Promise<boolean> {
   const record = await metadata.domains.get(id);
   if (record?.owner !== self || (record.state !== "running" && record.state !== "suspended")) return true;

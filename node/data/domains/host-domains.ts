@@ -25,7 +25,7 @@ import { boot, isTheirs, takeOver } from "./boot.ts";
 import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
 import { HostLocks } from "./host-locks.ts";
-import { HostVbds, type HostVbdsParts, hypervisorOf } from "./host-vbds.ts";
+import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./host-vbds.ts";
 import { newVbds, qcow2Among } from "./new-vbd.ts";
 import { refuseUnlessOff, removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
@@ -35,7 +35,7 @@ import { sharedFiles, twinsOf } from "./twins.ts";
 import { fitRecord } from "./vbd-growth.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
-export type HostDomainsParts = HostVbdsParts & {
+export type HostDomainsDeps = HostVbdsDeps & {
   /** Called when a domain's record has changed, so that watchers read it again. */
   changed(domain: string): void;
   /** True while the domain migrates. Its vbds must not be changed then. */
@@ -54,7 +54,7 @@ type Note = (text: string) => void;
 const LAST_WINDOW_TIMEOUT_MS = 3_000;
 
 export class HostDomains {
-  readonly #parts: HostDomainsParts;
+  readonly #deps: HostDomainsDeps;
   readonly #areOwnedOpen = Promise.withResolvers<void>();
   readonly #drained: DrainNotes;
   readonly #shutdowns = new Shutdowns();
@@ -62,21 +62,21 @@ export class HostDomains {
   readonly locks = new HostLocks();
   readonly startUp: StartUpChecks;
 
-  constructor(parts: HostDomainsParts) {
-    this.vbds = new HostVbds(parts);
-    this.#parts = parts;
-    this.#drained = new DrainNotes(parts.paths.drained, parts.log);
-    this.startUp = new StartUpChecks(this, parts);
+  constructor(deps: HostDomainsDeps) {
+    this.vbds = new HostVbds(deps);
+    this.#deps = deps;
+    this.#drained = new DrainNotes(deps.paths.drained, deps.log);
+    this.startUp = new StartUpChecks(this, deps);
   }
 
   /** Returns this host's adapter of that kind. Throws HYPERVISOR_UNSUPPORTED. */
   hypervisor(kind: string): Hypervisor {
-    return hypervisorOf(this.#parts, kind);
+    return hypervisorOf(this.#deps, kind);
   }
 
   /** True if this hypervisor's domains do not share the kernel's free memory with this host's processes. */
   hasOwnMemory(kind: string): boolean {
-    return this.#parts.hypervisors.get(kind)?.freeMemoryBytes !== undefined;
+    return this.#deps.hypervisors.get(kind)?.freeMemoryBytes !== undefined;
   }
 
   describe(record: DomainRecord): DomainDescription {
@@ -107,7 +107,7 @@ export class HostDomains {
 
   /** Returns the record of a domain that this host owns. Throws DOMAIN_UNKNOWN, DOMAIN_ELSEWHERE. */
   async mine(query: string): Promise<DomainRecord> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const record = await metadata.domains.find(query);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
     if (record.owner !== self)
@@ -121,7 +121,7 @@ export class HostDomains {
    * vbds.
    */
   async openOwned(): Promise<void> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const incoming = new Set(
       (await metadata.journal.list()).flatMap(({ role, domain, record }) =>
         role === "destination" && record.phase === "owner" ? [domain] : [],
@@ -142,7 +142,7 @@ export class HostDomains {
    * guest cannot be told the new size.
    */
   fit(record: DomainRecord): Promise<DomainRecord> {
-    return fitRecord(this, this.#parts, record);
+    return fitRecord(this, this.#deps, record);
   }
 
   /**
@@ -152,7 +152,7 @@ export class HostDomains {
   async fitIfPossible(record: DomainRecord): Promise<DomainRecord> {
     return this.fit(record).catch((error: unknown) => {
       const reason = messageOf(error);
-      this.#parts.log.error("the size of a domain's vbds could not be checked", {
+      this.#deps.log.error("the size of a domain's vbds could not be checked", {
         domain: record.id,
         reason,
       });
@@ -163,7 +163,7 @@ export class HostDomains {
   // The next methods create, start and end domains.
 
   async create(params: CreateParams, note: Note = () => {}): Promise<DomainRecord> {
-    const { metadata } = this.#parts;
+    const { metadata } = this.#deps;
     const hypervisor = this.hypervisorFor(params);
     const namesake = await metadata.domains.find(params.name);
     if (namesake !== undefined && namesake.name === params.name && namesake.state !== "gone") {
@@ -179,7 +179,7 @@ export class HostDomains {
     id: string,
     { params, hypervisor, note }: { params: CreateParams; hypervisor: Hypervisor; note: Note },
   ): Promise<DomainRecord> {
-    const { metadata, paths, self, clock } = this.#parts;
+    const { metadata, paths, self, clock } = this.#deps;
     makeDomainFolder(paths, id);
     try {
       const mayBeOpen = hypervisor.adoption?.adopts(params.config) ?? false;
@@ -215,7 +215,7 @@ export class HostDomains {
         await boot(hypervisor, { record, spec, attachment: await open() });
       else if (!(await takeOver(hypervisor, { spec, open }))) return await this.#setState(record, "stopped");
       await this.endWindow(id);
-      this.#parts.changed(id);
+      this.#deps.changed(id);
       return record;
     } catch (error) {
       await this.vbds.close(id);
@@ -244,13 +244,13 @@ export class HostDomains {
       const config = await hypervisor.compatibility.survey(spec);
       if (config === record.config) return record;
       const completed = withSurvey(hypervisor, record, config);
-      await this.#parts.metadata.journal.commit({ domain: completed });
+      await this.#deps.metadata.journal.commit({ domain: completed });
       return completed;
     } catch (error) {
       // This host cannot check whether the domain can migrate, but the destination may be able to: let the migration
       // go on.
       if (!(error instanceof HypervisorError) || error.code !== "HYPERVISOR_PROCESS_FAILED") throw error;
-      this.#parts.log.warn("this host cannot check whether the domain can migrate", {
+      this.#deps.log.warn("this host cannot check whether the domain can migrate", {
         domain: record.id,
         reason: error.message,
       });
@@ -269,7 +269,7 @@ export class HostDomains {
       else {
         // A domain that is off may migrate, too, and its disks must not change then. The migration may have begun while
         // this call waited for the lock.
-        this.#parts.refuseBusy(record);
+        this.#deps.refuseBusy(record);
         await this.boot(record);
       }
       return this.#setState(record, "running");
@@ -286,7 +286,7 @@ export class HostDomains {
     const vbds = await this.vbds.vbdsOf(record);
     // Refuse files that another process has open: we could not track its writes.
     if (!isTheirs(hypervisor, record)) for (const { path } of vbds) await refuseOpenElsewhere(path);
-    await refuseOtherDomains(this.#parts.metadata, vbds, ({ id }) => this.vbds.attachment(id) !== undefined);
+    await refuseOtherDomains(this.#deps.metadata, vbds, ({ id }) => this.vbds.attachment(id) !== undefined);
     try {
       const isLeft = this.vbds.attachment(record.id) !== undefined;
       const attachment = await this.vbds.open(record);
@@ -380,7 +380,7 @@ export class HostDomains {
    * domain. Throws DOMAIN_STATE if the domain is not off.
    */
   async purge(record: DomainRecord, spared: readonly string[] = []): Promise<string[]> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const hypervisor = this.hypervisor(record.hypervisor);
     // A copy may share its guest, definition and firmware state with another domain (see twins.ts). Keep those.
     const twins = record.owner === self ? [] : await twinsOf(metadata, hypervisor, record);
@@ -390,8 +390,8 @@ export class HostDomains {
     await this.vbds.close(record.id);
     await this.#drained.remove(record.id);
     await hypervisor.manager?.forget(record.id, shared && { files: shared });
-    const left = await removeDomain(this.#parts, record.id, [...spared, ...(shared ?? [])]);
-    this.#parts.changed(record.id);
+    const left = await removeDomain(this.#deps, record.id, [...spared, ...(shared ?? [])]);
+    this.#deps.changed(record.id);
     return left;
   }
 
@@ -417,8 +417,8 @@ export class HostDomains {
 
   /** Stores the domain's record and related changes in one commit, and notifies watchers. */
   async store(changes: Commit & { domain: DomainRecord }): Promise<void> {
-    await this.#parts.metadata.journal.commit(changes);
-    this.#parts.changed(changes.domain.id);
+    await this.#deps.metadata.journal.commit(changes);
+    this.#deps.changed(changes.domain.id);
   }
 
   async #setState({ id }: DomainRecord, state: DomainRecord["state"]): Promise<DomainRecord> {
@@ -437,7 +437,7 @@ export class HostDomains {
       await this.vbds.attachment(domain)?.endWindow();
     } catch (error) {
       const reason = messageOf(error);
-      this.#parts.log.warn("the domain's vbds stay on our exports", { domain, reason });
+      this.#deps.log.warn("the domain's vbds stay on our exports", { domain, reason });
     }
   }
 
@@ -467,7 +467,7 @@ export class HostDomains {
       return true;
     } catch (error) {
       const reason = messageOf(error);
-      this.#parts.log.warn("the domain's last writes are not known: every block counts as written", {
+      this.#deps.log.warn("the domain's last writes are not known: every block counts as written", {
         domain,
         reason,
       });
@@ -484,7 +484,7 @@ export class HostDomains {
     if (attachment === undefined) return;
     // Otherwise a loss of power could change the files later, and that would look like another program's writes.
     if (isKnown) await attachment.flush().catch(() => undefined);
-    if (isKnown) await this.#parts.metadata.journal.commit({ vbds: await this.vbds.identify(record) });
+    if (isKnown) await this.#deps.metadata.journal.commit({ vbds: await this.vbds.identify(record) });
     else await this.vbds.close(record.id);
   }
 

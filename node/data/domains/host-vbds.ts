@@ -33,7 +33,7 @@ import { generationContexts } from "./generation-contexts.ts";
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
 import { changeOf, identified } from "./vbd-identity.ts";
 
-export type HostVbdsParts = {
+export type HostVbdsDeps = {
   self: string;
   hostName: string;
   paths: HostPaths;
@@ -49,13 +49,13 @@ export type HostVbdsParts = {
 type LateContexts = { contexts?: NonNullable<NbdAttachmentOptions["contexts"]> };
 
 export class HostVbds {
-  readonly #parts: HostVbdsParts;
+  readonly #deps: HostVbdsDeps;
   readonly #attachments = new Map<string, Attachment>();
   readonly #late = new WeakMap<Attachment, LateContexts>();
   readonly bootId = currentBootId();
 
-  constructor(parts: HostVbdsParts) {
-    this.#parts = parts;
+  constructor(deps: HostVbdsDeps) {
+    this.#deps = deps;
   }
 
   /** The domains whose vbds are open. */
@@ -81,7 +81,7 @@ export class HostVbds {
 
   /** Per vbd: why another process may have changed it since it was closed. Empty if the guest still has the vbds open. */
   async #doubtsOf(record: DomainRecord): Promise<readonly (string | undefined)[]> {
-    const hypervisor = hypervisorOf(this.#parts, record.hypervisor);
+    const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
     const isManaged = hypervisor.manager !== undefined;
     const doubts = await Promise.all(
       withFormats(record, await this.vbdsOf(record)).map(async (vbd) => {
@@ -93,7 +93,7 @@ export class HostVbds {
     if (doubts.every((doubt) => doubt === undefined)) return doubts;
     const { state } = await hypervisor.status(record.id);
     if (!isOff(state)) return [];
-    this.#parts.log.warn("a domain's vbds may have been changed while they were closed", {
+    this.#deps.log.warn("a domain's vbds may have been changed while they were closed", {
       domain: record.id,
       doubts,
     });
@@ -105,12 +105,12 @@ export class HostVbds {
    * its requests wait until `stage` adds the exports.
    */
   reserve({ vbds }: DomainSpec, generation: number): void {
-    reserveExports(this.#parts.exports, vbds, generation);
+    reserveExports(this.#deps.exports, vbds, generation);
   }
 
   /** Withdraws reserved exports, because the domain does not come. Does nothing for vbds that are exported. */
   async unreserve({ vbds }: DomainSpec): Promise<void> {
-    for (const { exportName } of vbds) await this.#parts.exports.unreserve(exportName);
+    for (const { exportName } of vbds) await this.#deps.exports.unreserve(exportName);
   }
 
   /**
@@ -143,11 +143,11 @@ export class HostVbds {
   }
 
   #refuseForeign({ name: domain, owner, generation }: DomainRecord): void {
-    if (owner !== this.#parts.self) throw new NodeError("NOT_OWNER", { domain, owner, generation });
+    if (owner !== this.#deps.self) throw new NodeError("NOT_OWNER", { domain, owner, generation });
   }
 
   #logExported({ id: domain, generation }: DomainRecord): void {
-    this.#parts.log.info("vbds exported", { domain, generation, host: this.#parts.hostName });
+    this.#deps.log.info("vbds exported", { domain, generation, host: this.#deps.hostName });
   }
 
   /**
@@ -156,10 +156,10 @@ export class HostVbds {
    */
   async #contextsLater(record: DomainRecord, staged: Attachment): Promise<void> {
     try {
-      this.#late.get(staged)!.contexts = await generationContexts(this.#parts.metadata, record);
+      this.#late.get(staged)!.contexts = await generationContexts(this.#deps.metadata, record);
     } catch (error) {
       const reason = messageOf(error);
-      this.#parts.log.warn("an export cannot report changed blocks", { domain: record.id, reason });
+      this.#deps.log.warn("an export cannot report changed blocks", { domain: record.id, reason });
     }
   }
 
@@ -167,23 +167,23 @@ export class HostVbds {
     record: DomainRecord,
     options: Pick<NbdAttachmentOptions, "incoming" | "held" | "doubts">,
   ): Promise<Attachment> {
-    const { exports, metadata } = this.#parts;
+    const { exports, metadata } = this.#deps;
     const vbds = await this.vbdsOf(record);
     const late: LateContexts = {};
     if (options.held !== true) late.contexts = await generationContexts(metadata, record);
-    const attachment = await this.#parts.attach(record, {
+    const attachment = await this.#deps.attach(record, {
       vbds: withFormats(record, vbds).map((vbd) => this.#nbdVbd(record, vbd)),
       generation: record.generation,
       bootId: this.bootId,
       exports,
-      clock: this.#parts.clock,
+      clock: this.#deps.clock,
       ...options,
       since: new WritesSince(),
       contexts: (vbd, written) => late.contexts?.(vbd, written) ?? [],
       onFullDisk: ({ name, path }, isFull) => {
         const about = { domain: record.id, vbd: name, path };
-        if (isFull) this.#parts.log.warn("a disk is full: writes to it wait until there is space", about);
-        else this.#parts.log.info("writes that waited for space go on", about);
+        if (isFull) this.#deps.log.warn("a disk is full: writes to it wait until there is space", about);
+        else this.#deps.log.info("writes that waited for space go on", about);
       },
     });
     this.#late.set(attachment, late);
@@ -206,7 +206,7 @@ export class HostVbds {
    * now begins. The logs are durable before the first write can come.
    */
   async startGeneration(record: DomainRecord, vbds: readonly VbdRecord[]): Promise<void> {
-    const { paths } = this.#parts;
+    const { paths } = this.#deps;
     makeDomainFolder(paths, record.id);
     for (const { name, sizeBytes } of vbds) {
       const path = paths.dirtyLog(record.id, name);
@@ -223,7 +223,7 @@ export class HostVbds {
 
   /** The records of a domain's vbds, in the domain's order. */
   async vbdsOf(record: Pick<DomainRecord, "id" | "vbds">): Promise<VbdRecord[]> {
-    const known = await this.#parts.metadata.vbds.list(record.id);
+    const known = await this.#deps.metadata.vbds.list(record.id);
     return record.vbds.map(({ name }) => {
       const vbd = known.find((candidate) => candidate.name === name);
       if (vbd === undefined)
@@ -247,7 +247,7 @@ export class HostVbds {
 
   /** By vbd name: the URI of its read-only export, for backup tools. Leaves out vbds that are not exported now. */
   async readersUris(record: DomainRecord): Promise<Record<string, string>> {
-    const { exports, paths } = this.#parts;
+    const { exports, paths } = this.#deps;
     const socket = encodeURIComponent(paths.nbdSocket).replaceAll("%2F", "/");
     const uris: Record<string, string> = {};
     for (const vbd of await this.vbdsOf(record)) {
@@ -273,14 +273,14 @@ export class HostVbds {
         name: vbd.name,
         sizeBytes: vbd.sizeBytes,
         path: vbd.path,
-        socketPath: this.#parts.paths.nbdSocket,
+        socketPath: this.#deps.paths.nbdSocket,
         exportName: exportNameOf(vbd, guestGeneration ?? generation),
       })),
     };
   }
 
   #nbdVbd(record: DomainRecord, vbd: VbdRecord & CopyFile): NbdVbd {
-    const { paths } = this.#parts;
+    const { paths } = this.#deps;
     return {
       ...(vbd.isQcow2 && { isQcow2: true }),
       name: vbd.name,
@@ -298,7 +298,7 @@ export class HostVbds {
 }
 
 /** Returns this host's adapter of that kind. Throws HYPERVISOR_UNSUPPORTED. */
-export function hypervisorOf({ hypervisors, hostName }: HostVbdsParts, kind: string): Hypervisor {
+export function hypervisorOf({ hypervisors, hostName }: HostVbdsDeps, kind: string): Hypervisor {
   const hypervisor = hypervisors.get(kind);
   if (hypervisor === undefined)
     throw new NodeError("HYPERVISOR_UNSUPPORTED", { host: hostName, hypervisor: kind });

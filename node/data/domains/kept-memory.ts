@@ -28,7 +28,7 @@ const WAITING_BYTES_MAX = 48 << 20;
 /** At most this many pieces of memory are written with one call. */
 const PIECES_MAX = 256;
 
-export type KeptMemoryParts = {
+export type KeptMemoryDeps = {
   paths: HostPaths;
   log: Log;
   control: Pick<ControlSide, "doubtOfArrival">;
@@ -41,10 +41,10 @@ export type KeptMemoryParts = {
 };
 
 export class KeptMemory {
-  readonly #parts: KeptMemoryParts;
+  readonly #deps: KeptMemoryDeps;
 
-  constructor(parts: KeptMemoryParts) {
-    this.#parts = parts;
+  constructor(deps: KeptMemoryDeps) {
+    this.#deps = deps;
   }
 
   /**
@@ -52,7 +52,7 @@ export class KeptMemory {
    * is needed. Undefined if this host keeps no memory, or if the disk is too full.
    */
   async begin(domain: string, memoryBytes: number): Promise<MemoryFile | undefined> {
-    const { paths, log, bytesMax, spareBytes } = this.#parts;
+    const { paths, log, bytesMax, spareBytes } = this.#deps;
     const sizeBytes = Math.min(memoryBytes, bytesMax);
     try {
       await this.forget(domain);
@@ -74,22 +74,22 @@ export class KeptMemory {
   async fileFor(source: { owner: string; generation: number }, domain: string): Promise<string | undefined> {
     const path = this.#fileOf(domain);
     if (path === undefined) return undefined;
-    const doubt = await this.#parts.control.doubtOfArrival(domain, source);
+    const doubt = await this.#deps.control.doubtOfArrival(domain, source);
     return doubt === undefined ? path : undefined;
   }
 
   /** Deletes the file with the domain's memory. Never rejects. */
   async forget(domain: string): Promise<void> {
-    await this.#remove(this.#parts.paths.keptMemory(domain));
+    await this.#remove(this.#deps.paths.keptMemory(domain));
   }
 
   /**
    * Deletes the oldest files until the others take no more than `bytesMax`. By default, deletes what exceeds the limit.
    * Never rejects.
    */
-  async shrink(bytesMax = this.#parts.bytesMax): Promise<void> {
+  async shrink(bytesMax = this.#deps.bytesMax): Promise<void> {
     const files: { path: string; bytes: number; keptAt: number }[] = [];
-    for (const path of (await this.#domains()).map((domain) => this.#parts.paths.keptMemory(domain))) {
+    for (const path of (await this.#domains()).map((domain) => this.#deps.paths.keptMemory(domain))) {
       const info = await stat(path).catch(() => undefined);
       if (info !== undefined) files.push({ path, bytes: spaceOfFile(info), keptAt: info.mtimeMs });
     }
@@ -110,7 +110,7 @@ export class KeptMemory {
 
   /** Deletes all files if this host needs their space. Never rejects. */
   async giveWay(): Promise<void> {
-    const spareBytes = await this.#parts.spareBytes().catch(() => 0);
+    const spareBytes = await this.#deps.spareBytes().catch(() => 0);
     if (spareBytes < 0) await this.shrink(0);
   }
 
@@ -118,19 +118,19 @@ export class KeptMemory {
   async forgetRemoved(): Promise<void> {
     for (const domain of await this.#domains()) {
       if (this.#fileOf(domain) === undefined) continue;
-      if (await this.#parts.isRemoved(domain).catch(() => false)) await this.forget(domain);
+      if (await this.#deps.isRemoved(domain).catch(() => false)) await this.forget(domain);
     }
   }
 
   async #domains(): Promise<string[]> {
-    return readdir(this.#parts.paths.vbds).catch(() => []);
+    return readdir(this.#deps.paths.vbds).catch(() => []);
   }
 
   async #remove(path: string): Promise<void> {
     // Truncate first: this frees the space even if a migration still has the file open.
     await truncate(path).catch(() => undefined);
     await rm(path, { force: true }).catch((error: unknown) => {
-      this.#parts.log.warn("a file with the memory of a domain is not deleted", {
+      this.#deps.log.warn("a file with the memory of a domain is not deleted", {
         path,
         reason: messageOf(error),
       });
@@ -138,7 +138,7 @@ export class KeptMemory {
   }
 
   #fileOf(domain: string): string | undefined {
-    const path = this.#parts.paths.keptMemory(domain);
+    const path = this.#deps.paths.keptMemory(domain);
     return existsSync(path) ? path : undefined;
   }
 }

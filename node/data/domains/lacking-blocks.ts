@@ -12,11 +12,11 @@ import { readGenerationLog } from "./stored-log.ts";
 type Counted = { when: string; counts: readonly (number | undefined)[] };
 
 export class LackingBlocks {
-  readonly #parts: { metadata: Metadata; domains: Pick<HostDomains, "vbds"> };
+  readonly #deps: { metadata: Metadata; domains: Pick<HostDomains, "vbds"> };
   readonly #counted = new Map<string, Counted>();
 
-  constructor(parts: { metadata: Metadata; domains: Pick<HostDomains, "vbds"> }) {
-    this.#parts = parts;
+  constructor(deps: { metadata: Metadata; domains: Pick<HostDomains, "vbds"> }) {
+    this.#deps = deps;
   }
 
   /**
@@ -24,7 +24,7 @@ export class LackingBlocks {
    * is off. The record has to be that of a domain of this host.
    */
   async of(record: DomainRecord, generations: readonly Generation[]): Promise<(number | undefined)[]> {
-    const { metadata, domains } = this.#parts;
+    const { metadata, domains } = this.#deps;
     const { id, generation: present, vbds } = record;
     const written = generations.length === 0 ? undefined : domains.vbds.attachment(id)?.written();
     if (written === undefined) {

@@ -12,30 +12,30 @@ import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, KeptCopy, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
-import { isOwnFile, type PurgeParts, removeDomain } from "./purge.ts";
+import { isOwnFile, type PurgeDeps, removeDomain } from "./purge.ts";
 
-type LeftOverParts = PurgeParts & { self: string };
+type LeftOverDeps = PurgeDeps & { self: string };
 
 /** True if Sojourn created the old copy's file. A file outside the domain's folder counts only if a vbd record named it. */
-function isOwnCopy(parts: PurgeParts, { domain, name }: VbdRecord, { path, before }: KeptCopy): boolean {
-  const isRecorded = before !== undefined || dirname(path) === parts.paths.domainFolder(domain);
-  return isRecorded && isOwnFile(parts, { domain, name, path });
+function isOwnCopy(deps: PurgeDeps, { domain, name }: VbdRecord, { path, before }: KeptCopy): boolean {
+  const isRecorded = before !== undefined || dirname(path) === deps.paths.domainFolder(domain);
+  return isRecorded && isOwnFile(deps, { domain, name, path });
 }
 
-export async function leftOverOf(parts: LeftOverParts): Promise<LeftOver[]> {
-  const { metadata, self } = parts;
+export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
+  const { metadata, self } = deps;
   const arriving = await arrivingDomains(metadata);
   const found: (Omit<LeftOver, "bytes"> & { isOwn: boolean })[] = [];
   for (const vbd of await metadata.vbds.list()) {
     const { domain, name, path, kept = [] } = vbd;
     if (arriving.has(domain)) continue;
-    const isOwn = isOwnFile(parts, vbd);
+    const isOwn = isOwnFile(deps, vbd);
     for (const copy of kept) {
       const { path: former, generation, reason } = copy;
       found.push({
         domain,
         path: former,
-        isOwn: isOwnCopy(parts, vbd, copy),
+        isOwn: isOwnCopy(deps, vbd, copy),
         generation,
         reason: `kept, because a source did not prove that it had the domain: ${reason}`,
       });
@@ -63,31 +63,31 @@ export async function leftOverOf(parts: LeftOverParts): Promise<LeftOver[]> {
  * Deletes what `leftOverOf` lists of the domain, except for files and devices that Sojourn did not create. Returns the
  * paths of those. The caller holds the domain's lock and `filesOf`.
  */
-export async function removeLeftOver(parts: LeftOverParts, domain: string): Promise<string[]> {
-  const { metadata } = parts;
+export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promise<string[]> {
+  const { metadata } = deps;
   if ((await arrivingDomains(metadata)).has(domain)) return [];
   const left: string[] = [];
   for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
     for (const copy of kept) {
       const { path } = copy;
-      if (isOwnCopy(parts, vbd, copy)) await rm(path, { force: true });
+      if (isOwnCopy(deps, vbd, copy)) await rm(path, { force: true });
       else if (existsSync(path)) left.push(path);
     }
     if (kept.length > 0) await metadata.journal.commit({ vbds: [vbd satisfies VbdRecord] });
   }
   const record = await metadata.domains.get(domain);
-  if (record !== undefined) return [...left, ...(await removeFormerVbds(parts, record))];
-  return [...left, ...(await removeDomain(parts, domain))];
+  if (record !== undefined) return [...left, ...(await removeFormerVbds(deps, record))];
+  return [...left, ...(await removeDomain(deps, domain))];
 }
 
 /** Deletes this host's old copies of vbds that the domain no longer has. */
-async function removeFormerVbds(parts: LeftOverParts, record: DomainRecord): Promise<string[]> {
-  const { metadata, paths } = parts;
+async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promise<string[]> {
+  const { metadata, paths } = deps;
   const { id, vbds } = record;
   const left: string[] = [];
   for (const { name, path } of await metadata.vbds.list(id)) {
     if (vbds.some((vbd) => vbd.name === name)) continue;
-    if (isOwnFile(parts, { domain: id, name, path })) await rm(path, { force: true });
+    if (isOwnFile(deps, { domain: id, name, path })) await rm(path, { force: true });
     else if (existsSync(path)) left.push(path);
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
     await metadata.vbds.remove(id, name, { sync: true });

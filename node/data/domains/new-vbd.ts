@@ -27,7 +27,7 @@ import { copyImage, refuseImage } from "./vbd-image.ts";
 import { hasWholeSectors, refuseOddSize, wholeBlocks } from "./vbd-size.ts";
 import { refuseOpenElsewhere } from "./vbd-users.ts";
 
-export type NewVbdParts = {
+export type NewVbdDeps = {
   domain: string;
   paths: HostPaths;
   /** True if the domain runs already and has its vbds open. */
@@ -54,10 +54,10 @@ export function qcow2Among(
  * Makes the vbds and returns their records. Throws USAGE, VBD_BUSY, VBD_FORMAT, FILE_UNUSABLE; some of the new files
  * may then exist.
  */
-export async function newVbds(requests: readonly VbdRequest[], parts: NewVbdParts): Promise<VbdRecord[]> {
+export async function newVbds(requests: readonly VbdRequest[], deps: NewVbdDeps): Promise<VbdRecord[]> {
   const vbds: VbdRecord[] = [];
   for (const request of requests) {
-    const vbd = await newVbd(request, parts);
+    const vbd = await newVbd(request, deps);
     const twin = vbds.find(({ path }) => nodeOfPath(path) === nodeOfPath(vbd.path));
     if (twin !== undefined) throw usage(`vbds ${twin.name} and ${vbd.name} would both be ${vbd.path}`);
     vbds.push(vbd);
@@ -67,7 +67,7 @@ export async function newVbds(requests: readonly VbdRequest[], parts: NewVbdPart
 
 async function newVbd(
   { name, sizeBytes: wantedBytes, path, image, flatten = false }: VbdRequest,
-  { domain, paths, mayBeOpen, qcow2 = [], note }: NewVbdParts,
+  { domain, paths, mayBeOpen, qcow2 = [], note }: NewVbdDeps,
 ): Promise<VbdRecord> {
   if (!isVbdName(name)) {
     throw usage(`"${name}" cannot be a vbd's name: letters, digits, ".", "_" and "-", at most 64`);

@@ -10,7 +10,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import { removeUndoLogs, setAsideFolders } from "./undo-files.ts";
 
-export type PurgeParts = {
+export type PurgeDeps = {
   metadata: Metadata;
   paths: HostPaths;
   hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager">>;
@@ -29,7 +29,7 @@ export async function refuseUnlessOff(hypervisor: Hypervisor, { id, name }: Doma
  * beside an older copy has a number after its name. Needs no record of the domain, which a first migration writes late.
  */
 export function isOwnFile(
-  { paths, hypervisors }: PurgeParts,
+  { paths, hypervisors }: PurgeDeps,
   { domain, name, path }: Pick<VbdRecord, "domain" | "name" | "path">,
 ): boolean {
   if (dirname(path) === paths.domainFolder(domain)) return true;
@@ -45,15 +45,15 @@ export function isOwnFile(
  * `spared`: files that stay in any case.
  */
 export async function removeDomain(
-  parts: PurgeParts,
+  deps: PurgeDeps,
   id: string,
   spared: readonly string[] = [],
 ): Promise<string[]> {
-  const { metadata, paths } = parts;
+  const { metadata, paths } = deps;
   const folder = paths.domainFolder(id);
   const left: string[] = [];
   for (const { name, path, kept = [] } of await metadata.vbds.list(id)) {
-    if (isOwnFile(parts, { domain: id, name, path }) && !spared.includes(path))
+    if (isOwnFile(deps, { domain: id, name, path }) && !spared.includes(path))
       await rm(path, { force: true });
     else if (existsSync(path)) left.push(path);
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));

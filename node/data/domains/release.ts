@@ -19,7 +19,7 @@ import { replaceFile } from "../../system/replace-file.ts";
 import type { HostDomains } from "./host-domains.ts";
 import { nameAlso, releasedPlace } from "./released-files.ts";
 
-type ReleaseParts = {
+type ReleaseDeps = {
   domains: Pick<HostDomains, "endWindow" | "hypervisor" | "purge" | "vbds">;
   metadata: Pick<Metadata, "journal">;
   paths: Pick<HostPaths, "vbds" | "domainFolder">;
@@ -30,11 +30,11 @@ type ReleaseParts = {
  * The caller holds the domain's lock, and no migration needs the domain. Throws DOMAIN_STATE if the domain is not
  * off, and RELEASE_REFUSED with a reason and a remedy.
  */
-export async function releaseDomain(parts: ReleaseParts, record: DomainRecord): Promise<ReleasedHere> {
-  const { domains, metadata } = parts;
+export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Promise<ReleasedHere> {
+  const { domains, metadata } = deps;
   const { id, name } = record;
   const hypervisor = domains.hypervisor(record.hypervisor);
-  if (hypervisor.manager !== undefined) return releaseTheirs(parts, record);
+  if (hypervisor.manager !== undefined) return releaseTheirs(deps, record);
   if (hypervisor.release === undefined) {
     const reason = "it is a test guest, which no other program runs";
     const remedy = `${toType`sojourn destroy ${name} --purge`} removes it`;
@@ -43,7 +43,7 @@ export async function releaseDomain(parts: ReleaseParts, record: DomainRecord): 
   const { state } = await hypervisor.status(id);
   if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "shutoff" });
   const vbds = await domains.vbds.vbdsOf(record);
-  const places = vbds.map((vbd) => ({ ...vbd, path: releasedPlace(vbd, { ...parts, record }) }));
+  const places = vbds.map((vbd) => ({ ...vbd, path: releasedPlace(vbd, { ...deps, record }) }));
   const { file, lines } = hypervisor.release(domains.vbds.spec(record, places));
   if (file !== undefined) refuseOther(file, name);
   await hypervisor.destroy(id);
@@ -51,7 +51,7 @@ export async function releaseDomain(parts: ReleaseParts, record: DomainRecord): 
   for (const [index, place] of places.entries()) await nameAlso(vbds[index]!.path, place.path);
   await metadata.journal.commit({ vbds: places });
   if (file !== undefined) await replaceFile(file.path, file.text);
-  await removeFormerNames(parts.paths.domainFolder(id), places);
+  await removeFormerNames(deps.paths.domainFolder(id), places);
   const left = (await domains.purge(record)).filter((path) => places.every((place) => place.path !== path));
   return {
     vbds: places.map(({ name: vbd, path }) => ({ name: vbd, path })),
@@ -61,7 +61,7 @@ export async function releaseDomain(parts: ReleaseParts, record: DomainRecord): 
 }
 
 /** Forgets a domain that another program manages, and that may run on. Its disks stay where they are. */
-async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): Promise<ReleasedHere> {
+async function releaseTheirs({ domains }: ReleaseDeps, record: DomainRecord): Promise<ReleasedHere> {
   const { id, name } = record;
   const vbds = await domains.vbds.vbdsOf(record);
   await domains.endWindow(id);
@@ -89,7 +89,7 @@ async function releaseTheirs({ domains }: ReleaseParts, record: DomainRecord): P
 }
 
 /** True if the running guest uses our exports, or if its hypervisor does not say. */
-async function mayUseExports(domains: ReleaseParts["domains"], record: DomainRecord): Promise<boolean> {
+async function mayUseExports(domains: ReleaseDeps["domains"], record: DomainRecord): Promise<boolean> {
   const attachment = domains.vbds.attachment(record.id);
   if (attachment !== undefined) return attachment.isNative !== true;
   // Ask the hypervisor: the vbds could not be opened, for example because the guest has other disks now.

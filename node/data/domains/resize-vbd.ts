@@ -61,15 +61,15 @@ export function refuseSize(domain: string, vbd: VbdRecord, sizeBytes: number): v
 /** Enlarges the files of vbds: all of them, or none if one cannot be enlarged. Call `HostDomains.fit` afterwards. */
 export async function enlargeVbds(
   { journal }: Pick<Metadata, "journal">,
-  wishes: readonly { vbd: VbdRecord; sizeBytes: number }[],
+  requests: readonly { vbd: VbdRecord; sizeBytes: number }[],
 ): Promise<void> {
   const known: VbdRecord[] = [];
-  for (const { vbd } of wishes)
+  for (const { vbd } of requests)
     if (vbd.identity !== undefined && (await changeOf(vbd)) === undefined) known.push(vbd);
   try {
-    for (const { vbd, sizeBytes } of wishes) enlarge(vbd.path, sizeBytes);
+    for (const { vbd, sizeBytes } of requests) enlarge(vbd.path, sizeBytes);
   } catch (error) {
-    for (const { vbd } of wishes) truncateSync(vbd.path, vbd.sizeBytes);
+    for (const { vbd } of requests) truncateSync(vbd.path, vbd.sizeBytes);
     throw error;
   } finally {
     // The files in `known` are closed, and only their size has changed. Store their new identities, so they stay trusted.

@@ -9,17 +9,17 @@ import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "./host-domains.ts";
 
-export type SizeWatchParts = { self: string; metadata: Metadata; domains: HostDomains; log: Log };
+export type SizeWatchDeps = { self: string; metadata: Metadata; domains: HostDomains; log: Log };
 
 /** Checks the size of all vbds every `everyMs`. Returns a function that stops the checks. */
-export function watchSizes(parts: SizeWatchParts, everyMs: number): () => void {
+export function watchSizes(deps: SizeWatchDeps, everyMs: number): () => void {
   /** The last error of each domain, so that each is logged once. */
   const reported = new Map<string, string>();
   let isLooking = false;
   const timer = setInterval(() => {
     if (isLooking) return;
     isLooking = true;
-    void lookAtSizes(parts, reported).finally(() => {
+    void lookAtSizes(deps, reported).finally(() => {
       isLooking = false;
     });
   }, everyMs);
@@ -29,7 +29,7 @@ export function watchSizes(parts: SizeWatchParts, everyMs: number): () => void {
 
 /** Checks the size of all vbds once, and records the new size of those that have grown. Never rejects. */
 async function lookAtSizes(
-  { self, metadata, domains, log }: SizeWatchParts,
+  { self, metadata, domains, log }: SizeWatchDeps,
   reported = new Map<string, string>(),
 ): Promise<void> {
   const resized = new Set<string>();
@@ -56,7 +56,7 @@ async function lookAtSizes(
 /** Rejects if the file is missing; its next use reports that. */
 async function isResized(
   { domain, name, path, sizeBytes }: VbdRecord,
-  { metadata, domains }: Pick<SizeWatchParts, "metadata" | "domains">,
+  { metadata, domains }: Pick<SizeWatchDeps, "metadata" | "domains">,
 ): Promise<boolean> {
   const record = await metadata.domains.get(domain);
   if (record === undefined) return false;

@@ -4,11 +4,11 @@ import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { type Hypervisor, hasEnded } from "../../hypervisors/hypervisor.ts";
-import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
+import type { HostVbds, HostVbdsDeps } from "./host-vbds.ts";
 import { twinsOf } from "./twins.ts";
 import { tellSizes } from "./vbd-growth.ts";
 
-type Parts = Pick<HostVbdsParts, "self" | "metadata" | "hypervisors" | "log"> & {
+type Deps = Pick<HostVbdsDeps, "self" | "metadata" | "hypervisors" | "log"> & {
   isMoving(id: string): boolean;
 };
 
@@ -27,12 +27,12 @@ const AGAIN_MS = 2_000;
 
 export class StartUpChecks {
   readonly #domains: Domains;
-  readonly #parts: Parts;
+  readonly #deps: Deps;
   readonly #pending = new Set<string>();
 
-  constructor(domains: Domains, parts: Parts) {
+  constructor(domains: Domains, deps: Deps) {
     this.#domains = domains;
-    this.#parts = parts;
+    this.#deps = deps;
   }
 
   /**
@@ -52,7 +52,7 @@ export class StartUpChecks {
 
   /** Keeps libvirt from starting a domain that no host owns, as after a repair or with a new key. Never rejects. */
   async keepAway(record: DomainRecord): Promise<void> {
-    const { self, metadata, hypervisors, log } = this.#parts;
+    const { self, metadata, hypervisors, log } = this.#deps;
     const hypervisor = hypervisors.get(record.hypervisor);
     if (hypervisor?.manager === undefined) return;
     try {
@@ -67,7 +67,7 @@ export class StartUpChecks {
   }
 
   async #repeat({ id, generation }: DomainRecord): Promise<void> {
-    const { self, metadata, isMoving } = this.#parts;
+    const { self, metadata, isMoving } = this.#deps;
     while (this.isPending(id)) {
       await pause(AGAIN_MS, undefined, { ref: false });
       const known = await metadata.domains.get(id);
@@ -96,7 +96,7 @@ export class StartUpChecks {
       if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
         await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
     } catch (error) {
-      this.#parts.log.error("a domain's vbds could not be exported", {
+      this.#deps.log.error("a domain's vbds could not be exported", {
         domain: id,
         reason: messageOf(error),
       });

@@ -20,20 +20,20 @@ import { NodeError } from "../../errors/errors.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { growQcow2Log } from "../attachment/grown-log.ts";
-import type { HostVbds, HostVbdsParts } from "./host-vbds.ts";
+import type { HostVbds, HostVbdsDeps } from "./host-vbds.ts";
 import { qcow2SizeOf, withFormats } from "./qcow2-vbds.ts";
 import { readGenerationLog, storedEntries } from "./stored-log.ts";
 
 type Host = { vbds: HostVbds; hypervisor(kind: string): Hypervisor };
 
-export type GrowthParts = Pick<HostVbdsParts, "metadata" | "paths" | "log"> & {
+export type GrowthDeps = Pick<HostVbdsDeps, "metadata" | "paths" | "log"> & {
   isMoving(domain: string): boolean;
   changed(domain: string): void;
 };
 
 /** Detects vbds that have grown, and returns the domain's updated record: see `HostDomains.fit`. */
-export async function fitRecord(host: Host, parts: GrowthParts, record: DomainRecord): Promise<DomainRecord> {
-  const { metadata, paths, log, isMoving, changed } = parts;
+export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainRecord): Promise<DomainRecord> {
+  const { metadata, paths, log, isMoving, changed } = deps;
   const { id } = record;
   if (isMoving(id)) return record;
   const vbds = await host.vbds.vbdsOf(record);

@@ -15,8 +15,8 @@ import type { FaultPoints } from "../../system/fault-points.ts";
 import type { Disks } from "../snapshot/disks.ts";
 import {
   copySnapshot,
+  type SnapshotDeps,
   type SnapshotFacts,
-  type SnapshotParts,
   type SnapshotRequest,
 } from "../snapshot/take.ts";
 import { bytesOf, digestAt, eachBlock, hasAny, noBlocksOf } from "../transfer/block-sets.ts";
@@ -24,7 +24,7 @@ import type { Blocks } from "../transfer/copy.ts";
 import { blockDigests, type PieceHead } from "./file/format.ts";
 import type { ExportTarget } from "./file-link.ts";
 
-export type ExportParts = SnapshotParts & { faults: Pick<FaultPoints, "point"> };
+export type ExportDeps = SnapshotDeps & { faults: Pick<FaultPoints, "point"> };
 
 /** The snapshot is taken when no more than this is left, or when the guest writes faster than the file grows. */
 const SNAPSHOT_BYTES_MAX = 64 << 20;
@@ -32,7 +32,7 @@ const PIECES_AT_ONCE = 4;
 const PROGRESS_EVERY_MS = 2_000;
 
 export class ExportRun {
-  readonly #parts: ExportParts;
+  readonly #deps: ExportDeps;
   readonly #domain: DomainRecord;
   readonly #file: ExportTarget;
   readonly #signal: AbortSignal;
@@ -42,10 +42,10 @@ export class ExportRun {
   #progressAtMs = 0;
 
   constructor(
-    parts: ExportParts,
+    deps: ExportDeps,
     { domain, file, signal }: { domain: DomainRecord; file: ExportTarget; signal: AbortSignal },
   ) {
-    this.#parts = parts;
+    this.#deps = deps;
     this.#domain = domain;
     this.#file = file;
     this.#signal = signal;
@@ -62,7 +62,7 @@ export class ExportRun {
       const writes = disks.writes.track();
       try {
         const blocks = await this.#lacking(domain.vbds.map((_, vbd) => disks.store(vbd)));
-        const facts = await copySnapshot(this.#parts, disks, {
+        const facts = await copySnapshot(this.#deps, disks, {
           ...request,
           domain,
           lacking: { blocks, writes },
@@ -71,7 +71,7 @@ export class ExportRun {
           target: {
             piecesAtOnce: PIECES_AT_ONCE,
             beforeRead: async () => {
-              await this.#parts.faults.point("source-point-exporting");
+              await this.#deps.faults.point("source-point-exporting");
               this.#signal.throwIfAborted();
             },
             write: (vbd, piece, leftBytes) => this.#append(vbd, piece, leftBytes),
@@ -114,7 +114,7 @@ export class ExportRun {
 
   /** Call this while nothing is appended: the link to the command ends if it is silent for long (`file-socket.ts`). */
   #showProgress(leftBytes: number): void {
-    const { clock } = this.#parts;
+    const { clock } = this.#deps;
     if (clock.nowMs() < this.#progressAtMs) return;
     // Send no further report until this one is answered, so that the link to a suspended command still times out.
     this.#progressAtMs = Number.POSITIVE_INFINITY;

@@ -51,24 +51,24 @@ export function portOf(socket: Socket): RpcPort {
   socket.on("error", () => undefined);
   return {
     post(message) {
-      const octets = serialize(message);
+      const bytes = serialize(message);
       const length = Buffer.allocUnsafe(LENGTH_BYTES);
-      length.writeUInt32BE(octets.length);
+      length.writeUInt32BE(bytes.length);
       socket.write(length);
-      socket.write(octets);
+      socket.write(bytes);
     },
     onMessage(listener) {
       let length: number | undefined;
       socket.on("readable", () => {
         for (;;) {
-          const octets: Buffer | null = socket.read(length ?? LENGTH_BYTES);
+          const bytes: Buffer | null = socket.read(length ?? LENGTH_BYTES);
           // At its end, a stream also returns fewer octets than were asked for.
-          if (octets === null || octets.length < (length ?? LENGTH_BYTES)) return;
+          if (bytes === null || bytes.length < (length ?? LENGTH_BYTES)) return;
           const isLength = length === undefined;
-          length = isLength ? octets.readUInt32BE() : undefined;
+          length = isLength ? bytes.readUInt32BE() : undefined;
           if (length === 0 || (length ?? 0) > MESSAGE_BYTES_MAX) return void socket.destroy();
           try {
-            if (!isLength) listener(deserialize(octets));
+            if (!isLength) listener(deserialize(bytes));
           } catch {
             return void socket.destroy();
           }

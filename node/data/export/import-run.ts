@@ -34,9 +34,9 @@ const REGIONS_AT_ONCE = 256;
 /** Throws PointRefused if this host does not take the copy, and the file's errors. */
 export async function importFile(
   points: Pick<IncomingPoints, "receiveFromFile">,
-  wish: Wish,
+  request: Wish,
 ): Promise<Imported> {
-  const { source, domain } = wish.contents;
+  const { source, domain } = request.contents;
   const [sender, receiver] = channelPair(POINTS_PROTOCOL, [{ host: source }, { host: `${source}'s copy` }]);
   // A receiver that fails aborts the channel, and the sender then throws.
   const received = points.receiveFromFile(receiver).catch((error: unknown) => receiver.abort(toError(error)));
@@ -46,7 +46,7 @@ export async function importFile(
     peerHas: () => undefined,
   });
   try {
-    return await new ImportRun(talk, wish).run();
+    return await new ImportRun(talk, request).run();
   } finally {
     await Promise.all([sender.closing, receiver.closing]);
     sender.lose();
@@ -57,7 +57,7 @@ export async function importFile(
 
 class ImportRun {
   readonly #talk: PointTalk;
-  readonly #wish: Wish;
+  readonly #request: Wish;
   readonly #storing = new Several();
   /** Per vbd: the blocks that the file has named so far. */
   readonly #seen: readonly BlockBitmap[];
@@ -66,14 +66,14 @@ class ImportRun {
   #ticket = 0;
   #writtenBytes = 0;
 
-  constructor(talk: PointTalk, wish: Wish) {
+  constructor(talk: PointTalk, request: Wish) {
     this.#talk = talk;
-    this.#wish = wish;
-    this.#seen = noBlocksOf(wish.contents.domain.vbds);
+    this.#request = request;
+    this.#seen = noBlocksOf(request.contents.domain.vbds);
   }
 
   async run(): Promise<Imported> {
-    const { contents, ending, file } = this.#wish;
+    const { contents, ending, file } = this.#request;
     const { domain, generation } = contents;
     const { copies } = await this.#talk.begin({
       type: "begin",
@@ -104,7 +104,7 @@ class ImportRun {
     if (all.some((run) => hasAny(seen, run))) await this.#storing.below(1);
     for (const { start, count } of all) seen.addRange(start, count);
     if (!this.#isNew[vbd] && (await this.#has(piece))) return;
-    const data = await this.#wish.file.data(index);
+    const data = await this.#request.file.data(index);
     if (data !== undefined) await this.#store({ vbd, runs, zeroes, data });
   }
 

@@ -97,8 +97,8 @@ function fixedPart({ moves, links }: Known, journey: Journey, errand: Errand): T
       links: links.filter(({ atMs }) => atMs <= move.atMs),
     };
     const roundTripMs = move.to === journey.to ? errand.roundTripMs : 0;
-    const wish = { bytesPerMsMax: Number.POSITIVE_INFINITY, ...outcome, roundTripMs };
-    const figures = figuresOf(then, move, wish);
+    const request = { bytesPerMsMax: Number.POSITIVE_INFINITY, ...outcome, roundTripMs };
+    const figures = figuresOf(then, move, request);
     if (figures === undefined) return [];
     const load = {
       vbdsBytes: outcome.vbdsBytes,

@@ -17,7 +17,7 @@ import {
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { PlanVbd } from "../../contract/api.ts";
-import type { Foretold, Outrun, ProtectionWish, Way } from "../../ipc/data-side.ts";
+import type { Foretold, Outrun, ReplicationRequest, Way } from "../../ipc/data-side.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import { accuracyFor, forecastOf } from "./forecast.ts";
@@ -27,7 +27,7 @@ import type { Rules } from "./played-migration.ts";
 import { type MovedDomain, moveOfReport } from "./reported-moves.ts";
 import { WriteWatch } from "./write-watch.ts";
 
-export type ForecastsParts = {
+export type ForecastsDeps = {
   self: string;
   metadata: Pick<Metadata, "forecasts" | "history">;
   clock: Clock;
@@ -41,7 +41,7 @@ export type ForecastsParts = {
 const MEASURED_AGAIN_MS = 60 * 60_000;
 
 export class Forecasts {
-  readonly #parts: ForecastsParts;
+  readonly #deps: ForecastsDeps;
   #records: Promise<Map<string, ForecastRecord>> | undefined;
 
   /**
@@ -52,9 +52,9 @@ export class Forecasts {
   readonly #watch: WriteWatch;
   readonly #measuring = new Map<string, Promise<string | undefined>>();
 
-  constructor(parts: ForecastsParts) {
-    this.#parts = parts;
-    this.#watch = new WriteWatch(parts.clock, (ms) => pause(ms, undefined, { ref: false }));
+  constructor(deps: ForecastsDeps) {
+    this.#deps = deps;
+    this.#watch = new WriteWatch(deps.clock, (ms) => pause(ms, undefined, { ref: false }));
   }
 
   /**
@@ -67,7 +67,7 @@ export class Forecasts {
 
   /** Forecasts migrations of the domain to the hosts in `ways`, as if they began now. */
   async ofWays(domain: DomainRecord, ways: readonly Way[]): Promise<Foretold[]> {
-    const { self, limits } = this.#parts;
+    const { self, limits } = this.#deps;
     const { id, hypervisor, vbds } = domain;
     const isOff = isOffState(domain.state);
     const memorySizeBytes = isOff ? 0 : domain.memoryBytes;
@@ -102,11 +102,11 @@ export class Forecasts {
   /** Forecasts whether the points for a host would fall behind. If the bandwidth limit varies by hour, uses the highest. */
   async outrun(
     domain: DomainRecord,
-    { host, everyMs, bandwidth = [] }: ProtectionWish,
+    { host, everyMs, bandwidth = [] }: ReplicationRequest,
   ): Promise<Outrun | undefined> {
     const isAlwaysLimited = bandwidth.some(({ hours }) => hours === undefined);
     const limits = isAlwaysLimited ? bandwidth.map(({ bytesPerSecond }) => bytesPerSecond) : [Infinity];
-    const journey = { domain: domain.id, hypervisor: domain.hypervisor, from: this.#parts.self, to: host };
+    const journey = { domain: domain.id, hypervisor: domain.hypervisor, from: this.#deps.self, to: host };
     return outrunOf(await this.known(domain), journey, { everyMs, bytesPerSecondMax: Math.max(...limits) });
   }
 
@@ -132,7 +132,7 @@ export class Forecasts {
   async movesTo(host: string): Promise<ToldMove[]> {
     const { moves } = await this.known();
     return moves
-      .filter(({ from, to }) => from === this.#parts.self && to === host)
+      .filter(({ from, to }) => from === this.#deps.self && to === host)
       .map(({ forecast: _, ...move }) => move);
   }
 
@@ -140,7 +140,7 @@ export class Forecasts {
   async learnMoves(host: string, moves: readonly ToldMove[]): Promise<void> {
     this.#told.set(
       host,
-      moves.filter(({ from, to }) => from === host && to === this.#parts.self),
+      moves.filter(({ from, to }) => from === host && to === this.#deps.self),
     );
   }
 
@@ -153,7 +153,7 @@ export class Forecasts {
   }
 
   async #measureLink(host: string): Promise<string | undefined> {
-    const { clock, measure } = this.#parts;
+    const { clock, measure } = this.#deps;
     const { links } = await this.known();
     const atMs = clock.wallMs();
     if (links.some((link) => link.to === host && atMs - link.atMs < MEASURED_AGAIN_MS)) return undefined;
@@ -182,9 +182,9 @@ export class Forecasts {
         if (records.size <= FORECASTS_MAX) break;
         records.delete(oldest);
       }
-      await this.#parts.metadata.forecasts.put(record);
+      await this.#deps.metadata.forecasts.put(record);
     } catch (error) {
-      this.#parts.log.warn("what forecasts learn from was not stored", {
+      this.#deps.log.warn("what forecasts learn from was not stored", {
         id: record.id,
         reason: messageOf(error),
       });
@@ -196,7 +196,7 @@ export class Forecasts {
    * made forecasts.
    */
   async #reported(domain: MovedDomain): Promise<EndedMove[]> {
-    const history = await this.#parts.metadata.history.list(domain.id).catch(() => []);
+    const history = await this.#deps.metadata.history.list(domain.id).catch(() => []);
     return history.flatMap((record) => moveOfReport(record, domain) ?? []);
   }
 
@@ -207,9 +207,9 @@ export class Forecasts {
 
   async #read(): Promise<Map<string, ForecastRecord>> {
     try {
-      return new Map((await this.#parts.metadata.forecasts.list()).map((record) => [record.id, record]));
+      return new Map((await this.#deps.metadata.forecasts.list()).map((record) => [record.id, record]));
     } catch (error) {
-      this.#parts.log.warn("forecasts begin anew: their records cannot be read", {
+      this.#deps.log.warn("forecasts begin anew: their records cannot be read", {
         reason: messageOf(error),
       });
       return new Map();

@@ -20,11 +20,11 @@ import { timeLeftMs } from "./time-left.ts";
 /** The phases before the guest is frozen. */
 const COPYING: ReadonlySet<SourceState["phase"]> = new Set(["reconciling", "pre-copy", "memory-copy"]);
 
-export type ForetoldMoveParts = { self: string; clock: Clock; log: Log; forecasts: Forecasts };
+export type ForetoldMoveDeps = { self: string; clock: Clock; log: Log; forecasts: Forecasts };
 
 export class ForetoldMove {
   readonly meter: MoveMeter;
-  readonly #parts: ForetoldMoveParts;
+  readonly #deps: ForetoldMoveDeps;
   readonly #context: SourceContext;
   readonly #bytesPerSecondMax: () => number;
   readonly #record: MoveRecord;
@@ -35,13 +35,13 @@ export class ForetoldMove {
   #made: Promise<void> = Promise.resolve();
 
   constructor(
-    parts: ForetoldMoveParts,
+    deps: ForetoldMoveDeps,
     context: SourceContext,
     { bytesPerSecondMax, ...sent }: { bytesPerSecondMax(): number } & SentSoFar,
   ) {
     const { migration, domain, destination } = context;
-    this.meter = new MoveMeter(parts.clock, sent);
-    this.#parts = parts;
+    this.meter = new MoveMeter(deps.clock, sent);
+    this.#deps = deps;
     this.#context = context;
     this.#bytesPerSecondMax = bytesPerSecondMax;
     this.#record = {
@@ -49,9 +49,9 @@ export class ForetoldMove {
       id: migration,
       domain: domain.id,
       hypervisor: domain.hypervisor,
-      from: parts.self,
+      from: deps.self,
       to: destination,
-      atMs: parts.clock.wallMs(),
+      atMs: deps.clock.wallMs(),
     };
   }
 
@@ -60,7 +60,7 @@ export class ForetoldMove {
    * then.
    */
   async resume(): Promise<void> {
-    const begun = await this.#parts.forecasts.begun(this.#record.id);
+    const begun = await this.#deps.forecasts.begun(this.#record.id);
     this.#forecast = begun?.forecast as Forecast | undefined;
   }
 
@@ -94,11 +94,11 @@ export class ForetoldMove {
     if (this.#isOff) return;
     const outcome = this.#errand && this.meter.outcome(report, this.#errand);
     await this.#made;
-    if (outcome !== undefined) await this.#parts.forecasts.put({ ...this.#foretold(), outcome });
+    if (outcome !== undefined) await this.#deps.forecasts.put({ ...this.#foretold(), outcome });
   }
 
   async #foretell(errand: Errand): Promise<void> {
-    const { forecasts } = this.#parts;
+    const { forecasts } = this.#deps;
     const known = await forecasts.known(this.#context.domain);
     this.#guest = guestFiguresOf(known, this.#record.domain, errand.memorySizeBytes);
     this.#forecast = forecastOf(known, this.#record, errand);
@@ -116,7 +116,7 @@ export class ForetoldMove {
   }
 
   #failed(error: unknown): void {
-    this.#parts.log.warn("the migration has no forecast", { id: this.#record.id, reason: messageOf(error) });
+    this.#deps.log.warn("the migration has no forecast", { id: this.#record.id, reason: messageOf(error) });
   }
 
   #leftMs(state: SourceState): number | undefined {
@@ -124,7 +124,7 @@ export class ForetoldMove {
     const leftMs = errand && guest && timeLeftMs(state, { errand, guest, meter: this.meter });
     if (leftMs !== undefined || !COPYING.has(state.phase)) return leftMs;
     // While nothing has been sent, the rate is not known. Use the forecast, minus the time that has passed.
-    const passedMs = this.#parts.clock.wallMs() - this.#record.atMs;
+    const passedMs = this.#deps.clock.wallMs() - this.#record.atMs;
     const restMs = (this.#forecast?.total.likelyMs ?? 0) - passedMs;
     return restMs > 0 ? restMs : undefined;
   }

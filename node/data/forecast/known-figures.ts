@@ -62,8 +62,8 @@ const TELLING_BYTES = 1 << 20;
 const WRITES_FROM = 3;
 
 /** Returns the figures for a forecast; undefined if the rate of the link is not known. */
-export function figuresOf(known: Known, journey: Journey, wish: Wish): Figures | undefined {
-  const { memorySizeBytes, isCompared, roundTripMs, bytesPerMsMax } = wish;
+export function figuresOf(known: Known, journey: Journey, request: Wish): Figures | undefined {
+  const { memorySizeBytes, isCompared, roundTripMs, bytesPerMsMax } = request;
   const free = known.moves.filter(
     ({ outcome }) => outcome.bytesPerMsMax === undefined || outcome.bytesPerMsMax >= bytesPerMsMax,
   );

@@ -10,13 +10,13 @@ export function outrunOf(
   journey: Journey,
   { everyMs, bytesPerSecondMax }: { everyMs: number; bytesPerSecondMax: number },
 ): Outrun | undefined {
-  const wish = {
+  const request = {
     memorySizeBytes: 0,
     isCompared: false,
     roundTripMs: 0,
     bytesPerMsMax: bytesPerSecondMax / 1000,
   };
-  const conditions = figuresOf(known, journey, wish)?.conditions;
+  const conditions = figuresOf(known, journey, request)?.conditions;
   if (conditions === undefined) return undefined;
   const writtenBytesPerSecond = (writtenIn(conditions.diskWrites, everyMs) * 1000) / everyMs;
   const sentBytesPerSecond = conditions.linkBytesPerMs * 1000;

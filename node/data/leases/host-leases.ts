@@ -5,10 +5,10 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { OutgoingMigration } from "../migration/source/outgoing-migration.ts";
-import { Leases, type LeasesParts } from "./leases.ts";
+import { Leases, type LeasesDeps } from "./leases.ts";
 
-export type HostLeasesParts = Omit<
-  LeasesParts,
+export type HostLeasesDeps = Omit<
+  LeasesDeps,
   "ownGeneration" | "keepAway" | "refuseLeaving" | "cancelMigration"
 > & {
   self: string;
@@ -17,10 +17,10 @@ export type HostLeasesParts = Omit<
   outgoing(id: string): OutgoingMigration | undefined;
 };
 
-export function hostLeases({ self, metadata, domains, outgoing, ...parts }: HostLeasesParts): Leases {
+export function hostLeases({ self, metadata, domains, outgoing, ...deps }: HostLeasesDeps): Leases {
   const cancelled = new WeakSet<OutgoingMigration>();
   return new Leases({
-    ...parts,
+    ...deps,
     ownGeneration: async (id) => {
       const record = await metadata.domains.get(id);
       return record?.owner === self ? record.generation : undefined;
@@ -28,9 +28,9 @@ export function hostLeases({ self, metadata, domains, outgoing, ...parts }: Host
     keepAway: (id) =>
       domains().exclusive(id, async () => {
         const record = await metadata.domains.get(id);
-        if (record === undefined || record.owner === self || parts.isMoving(id)) return;
+        if (record === undefined || record.owner === self || deps.isMoving(id)) return;
         const spec = domains().vbds.spec(record, await metadata.vbds.list(id));
-        await parts.hypervisors.get(record.hypervisor)?.manager?.resting.staysAway(spec);
+        await deps.hypervisors.get(record.hypervisor)?.manager?.resting.staysAway(spec);
       }),
     refuseLeaving: ({ id, name }) => {
       const migration = outgoing(id)?.context.migration;

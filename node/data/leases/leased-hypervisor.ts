@@ -11,18 +11,18 @@ import {
   type OutgoingMemory,
 } from "../../hypervisors/hypervisor.ts";
 import { uptimeMs } from "../../system/uptime.ts";
-import type { GuardedGuest } from "./guarded-guest.ts";
+import type { LeasedGuest } from "./leased-guest.ts";
 
-export type LeasedParts = {
+export type LeasedDeps = {
   /** Undefined if the domain is not guarded. */
-  guestOf(id: string): GuardedGuest | undefined;
+  guestOf(id: string): LeasedGuest | undefined;
   /** Runs `start`, and tells libvirt's hook meanwhile to allow the domain to start. */
   permitted(id: string, start: () => Promise<void>): Promise<void>;
 };
 
 export const ENDED_DETAIL = "it was ended because its lease was over";
 
-export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedParts): Hypervisor {
+export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedDeps): Hypervisor {
   const boot = async ({ id, name }: DomainSpec, start: () => Promise<void>): Promise<void> => {
     const guest = guestOf(id);
     if (guest === undefined) return start();
@@ -78,7 +78,7 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedPar
   });
 }
 
-function leasedStream(memory: OutgoingMemory, guest: GuardedGuest): OutgoingMemory {
+function leasedStream(memory: OutgoingMemory, guest: LeasedGuest): OutgoingMemory {
   guest.stream = memory;
   return overridden(memory, {
     thaw: async () => {

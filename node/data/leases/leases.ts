@@ -6,20 +6,20 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { readSaved, type Wick } from "../../fencing/orders.ts";
+import { type Deadline, readSaved } from "../../fencing/orders.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import { withPermit } from "../../hypervisors/libvirt-starts.ts";
 import { type Mark, readMarks, removeMark, writeMark } from "../../hypervisors/marks.ts";
-import type { Guardable, Lease, LeaseLook, LeaseSide } from "../../ipc/lease-side.ts";
+import type { FailoverCandidate, Lease, LeaseSide, LeaseStatus } from "../../ipc/lease-side.ts";
 import type { Log } from "../../system/log.ts";
 import { uptimeMs } from "../../system/uptime.ts";
-import { fuseFolder, makeFuseFolder } from "./fuse-launch.ts";
-import { FuseLink } from "./fuse-link.ts";
-import { GRACE_MS, GuardedGuest } from "./guarded-guest.ts";
+import { fencingFolder, makeFencingFolder } from "./fencing-launch.ts";
+import { FencingLink } from "./fencing-link.ts";
+import { GRACE_MS, LeasedGuest } from "./leased-guest.ts";
 import { leased } from "./leased-hypervisor.ts";
 import { type HostFacts, markOf, obstacleOf, placeOf, watchdogOf } from "./obstacles.ts";
 
-export type LeasesParts = HostFacts & {
+export type LeasesDeps = HostFacts & {
   log: Log;
   /** The unwrapped hypervisors, which do not check leases. All other code gets the wrapped ones, `Leases.hypervisors`. */
   hypervisors: ReadonlyMap<string, Hypervisor>;
@@ -29,7 +29,7 @@ export type LeasesParts = HostFacts & {
   /** Keeps libvirt from starting the domain, unless the domain is this host's or migrates. */
   keepAway(id: string): Promise<void>;
   /** Throws MIGRATION_BUSY if the domain is leaving this host. */
-  refuseLeaving(domain: Guardable): void;
+  refuseLeaving(domain: FailoverCandidate): void;
   /** Cancels the domain's migration. Returns true if the domain is handed over already. */
   cancelMigration(id: string, reason: string): boolean;
   changed(id: string): void;
@@ -45,9 +45,9 @@ const LAUNCH_MS = 10_000;
 
 export class Leases implements LeaseSide {
   readonly hypervisors: ReadonlyMap<string, Hypervisor>;
-  readonly #parts: LeasesParts;
-  readonly #fuse: FuseLink;
-  readonly #guarded = new Map<string, { guest: GuardedGuest; mark: Mark; isEndTold: boolean }>();
+  readonly #deps: LeasesDeps;
+  readonly #fuse: FencingLink;
+  readonly #guarded = new Map<string, { guest: LeasedGuest; mark: Mark; isEndTold: boolean }>();
   /**
    * Domains that wait for the fuse to take their first lease. Their guests keep running: no other host can take over yet.
    */
@@ -57,22 +57,27 @@ export class Leases implements LeaseSide {
   readonly #turns = new Turns();
 
   /** Restores the leases that an earlier data process gave to the fuse. */
-  constructor(parts: LeasesParts) {
-    const { paths, config, log } = parts;
-    this.#parts = parts;
-    const folder = fuseFolder(paths.dataDir);
-    this.#fuse = new FuseLink({ folder, dataDir: paths.dataDir, log, watchdog: watchdogOf(config.restart) });
-    const guestOf = (id: string): GuardedGuest | undefined => this.#guarded.get(id)?.guest;
+  constructor(deps: LeasesDeps) {
+    const { paths, config, log } = deps;
+    this.#deps = deps;
+    const folder = fencingFolder(paths.dataDir);
+    this.#fuse = new FencingLink({
+      folder,
+      dataDir: paths.dataDir,
+      log,
+      watchdog: watchdogOf(config.restart),
+    });
+    const guestOf = (id: string): LeasedGuest | undefined => this.#guarded.get(id)?.guest;
     const permitted = (id: string, start: () => Promise<void>): Promise<void> => {
       const uuid = this.#guarded.get(id)?.mark.uuid;
       return uuid === undefined ? start() : withPermit(paths.dataDir, uuid, start);
     };
     this.hypervisors = new Map(
-      [...parts.hypervisors].map(([kind, each]) => [kind, leased(each, { guestOf, permitted })]),
+      [...deps.hypervisors].map(([kind, each]) => [kind, leased(each, { guestOf, permitted })]),
     );
     const marks = readMarks(paths.dataDir);
     if (marks.size === 0) return;
-    makeFuseFolder(folder);
+    makeFencingFolder(folder);
     const { order, endedAtMs } = readSaved(folder);
     for (const [id, mark] of marks) void this.#add(id, mark, order.wicks[id], endedAtMs[id]).tell();
   }
@@ -86,30 +91,30 @@ export class Leases implements LeaseSide {
     return this.#guarded.has(id);
   }
 
-  async obstacle(domain: Guardable): Promise<string | undefined> {
-    const hypervisor = this.#parts.hypervisors.get(domain.hypervisor);
+  async obstacle(domain: FailoverCandidate): Promise<string | undefined> {
+    const hypervisor = this.#deps.hypervisors.get(domain.hypervisor);
     if (hypervisor === undefined) return `this host cannot run domains of ${domain.hypervisor}`;
-    const isFirst = (await this.#parts.ownGeneration(domain.id)) === 1;
+    const isFirst = (await this.#deps.ownGeneration(domain.id)) === 1;
     const isTheirs = isFirst && (hypervisor.adoption?.adopts(domain.config) ?? false);
-    return obstacleOf({ ...domain, isTheirs }, this.#parts);
+    return obstacleOf({ ...domain, isTheirs }, this.#deps);
   }
 
-  guard(domain: Guardable, lease: Lease): Promise<void> {
+  guard(domain: FailoverCandidate, lease: Lease): Promise<void> {
     return this.#turns.run(async () => {
       const known = this.#guarded.get(domain.id);
       if (known?.mark.hypervisor === domain.hypervisor) return this.#arm(domain, known.guest, lease);
       const reason = await this.obstacle(domain);
       if (reason !== undefined) throw new NodeError("FUSE_FAILED", { domain: domain.name, reason });
       const mark = markOf(domain);
-      await writeMark(this.#parts.paths.dataDir, domain.id, mark);
+      await writeMark(this.#deps.paths.dataDir, domain.id, mark);
       try {
         // Refuse if the domain is migrating away: that migration began unguarded, and would get its destination no lease.
-        if (known === undefined) this.#parts.refuseLeaving(domain);
+        if (known === undefined) this.#deps.refuseLeaving(domain);
         await this.#begin(domain, mark, lease);
       } catch (error) {
         if (known !== undefined) throw error;
         await this.#unguard(domain.id, { staysSuspended: false });
-        await removeMark(this.#parts.paths.dataDir, domain.id);
+        await removeMark(this.#deps.paths.dataDir, domain.id);
         throw error;
       } finally {
         this.#starting.delete(domain.id);
@@ -117,7 +122,7 @@ export class Leases implements LeaseSide {
     });
   }
 
-  async renew(leases: readonly ({ domain: string } & Lease)[]): Promise<LeaseLook[]> {
+  async renew(leases: readonly ({ domain: string } & Lease)[]): Promise<LeaseStatus[]> {
     const renewed = leases.map(async (lease) => {
       const guest = this.#guarded.get(lease.domain)?.guest;
       await guest?.take(lease);
@@ -133,7 +138,7 @@ export class Leases implements LeaseSide {
 
   forget(id: string): Promise<boolean> {
     return this.#turns.run(async () => {
-      const { hypervisors, ownGeneration, isMoving } = this.#parts;
+      const { hypervisors, ownGeneration, isMoving } = this.#deps;
       const known = this.#guarded.get(id);
       if (known === undefined) return true;
       if (!this.#isStarted || isMoving(id)) return false;
@@ -146,7 +151,7 @@ export class Leases implements LeaseSide {
       if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       if (uuid !== undefined) {
         // Keep libvirt from starting the domain before its mark goes: after a repair of the journal, nothing else does.
-        await this.#parts.keepAway(id);
+        await this.#deps.keepAway(id);
         if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       }
       await this.#unguard(id, { staysSuspended: true });
@@ -161,9 +166,9 @@ export class Leases implements LeaseSide {
   }
 
   /** Begins to guard a domain. If its guest is running, it keeps running while the fuse starts. */
-  async #begin(domain: Guardable, mark: Mark, lease: Lease): Promise<void> {
+  async #begin(domain: FailoverCandidate, mark: Mark, lease: Lease): Promise<void> {
     const { id, name } = domain;
-    const hypervisor = this.#parts.hypervisors.get(mark.hypervisor)!;
+    const hypervisor = this.#deps.hypervisors.get(mark.hypervisor)!;
     this.#guarded.get(id)?.guest.release();
     const guest = this.#add(id, mark, undefined);
     this.#starting.add(id);
@@ -175,7 +180,7 @@ export class Leases implements LeaseSide {
     if (reason !== undefined) throw new NodeError("FUSE_FAILED", { domain: name, reason });
   }
 
-  async #arm({ name }: Guardable, guest: GuardedGuest, lease: Lease): Promise<void> {
+  async #arm({ name }: FailoverCandidate, guest: LeasedGuest, lease: Lease): Promise<void> {
     // A slow host has a longer lease (`--patience`), and its fuse may take most of that to start.
     const waitMs = Math.max(LAUNCH_MS, 0.8 * (lease.suspendAtMs - uptimeMs()));
     if (await within(guest.take(lease), waitMs)) return;
@@ -185,9 +190,9 @@ export class Leases implements LeaseSide {
     });
   }
 
-  #add(id: string, mark: Mark, saved: Wick | undefined, endedAtMs = 0): GuardedGuest {
-    const { hypervisors, log, ownGeneration, cancelMigration, changed } = this.#parts;
-    const parts = {
+  #add(id: string, mark: Mark, saved: Deadline | undefined, endedAtMs = 0): LeasedGuest {
+    const { hypervisors, log, ownGeneration, cancelMigration, changed } = this.#deps;
+    const deps = {
       id,
       log,
       fuse: this.#fuse,
@@ -204,9 +209,9 @@ export class Leases implements LeaseSide {
       isHeld: false,
       startedAtMs: 0,
     };
-    const guest = new GuardedGuest(
-      parts,
-      { ...fresh, ...saved, guest: placeOf(id, mark, this.#parts) },
+    const guest = new LeasedGuest(
+      deps,
+      { ...fresh, ...saved, guest: placeOf(id, mark, this.#deps) },
       endedAtMs,
     );
     this.#guarded.set(id, { guest, mark, isEndTold: false });
@@ -226,11 +231,11 @@ export class Leases implements LeaseSide {
       clearTimeout(this.#timer);
       this.#timer = undefined;
     }
-    await removeMark(this.#parts.paths.dataDir, id);
-    const hypervisor = this.#parts.hypervisors.get(mark.hypervisor);
-    if (!guest.isHeld || staysSuspended || (await this.#parts.ownGeneration(id)) === undefined) return;
+    await removeMark(this.#deps.paths.dataDir, id);
+    const hypervisor = this.#deps.hypervisors.get(mark.hypervisor);
+    if (!guest.isHeld || staysSuspended || (await this.#deps.ownGeneration(id)) === undefined) return;
     if ((await hypervisor?.status(id))?.state === "suspended") await hypervisor!.resume(id);
-    this.#parts.changed(id);
+    this.#deps.changed(id);
   }
 
   /** Checks each guest's lease. Runs less often while all leases are far from their end, to save CPU on a slow host. */
@@ -243,8 +248,8 @@ export class Leases implements LeaseSide {
       if (!this.#starting.has(id)) void known.guest.settle();
       const { wasEnded } = known.guest;
       if (wasEnded && !known.isEndTold) {
-        this.#parts.log.error("a guarded guest was ended: its lease was over", { domain: id });
-        this.#parts.ended(id);
+        this.#deps.log.error("a guarded guest was ended: its lease was over", { domain: id });
+        this.#deps.ended(id);
       }
       known.isEndTold = wasEnded;
     }

@@ -13,13 +13,13 @@ import { HOOK_PATH } from "../../hypervisors/libvirt/elsewhere.ts";
 import { guardedLines } from "../../hypervisors/libvirt-starts.ts";
 import type { Mark } from "../../hypervisors/marks.ts";
 import { xenRole } from "../../hypervisors/xen/dom0.ts";
-import type { Guardable } from "../../ipc/lease-side.ts";
+import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 
 export type HostFacts = { paths: HostPaths; config: Pick<NodeConfig, "restart" | "xen"> };
 
 const LIBVIRT_PROCESSES = "/run/libvirt/qemu";
 
-export function markOf({ hypervisor, config }: Guardable): Mark {
+export function markOf({ hypervisor, config }: FailoverCandidate): Mark {
   return {
     hypervisor,
     ...(traitsOf(hypervisor).fencing === "libvirt" && { uuid: parseLibvirtConfig(config).uuid }),
@@ -40,7 +40,7 @@ export function watchdogOf({ watchdog, watchdogDevice }: NodeConfig["restart"]):
 
 /** Returns why the domain cannot be guarded here, if so. `isTheirs`: another program starts the domain's process. */
 export async function obstacleOf(
-  { name, hypervisor, isTheirs }: Guardable & { isTheirs: boolean },
+  { name, hypervisor, isTheirs }: FailoverCandidate & { isTheirs: boolean },
   { paths, config }: HostFacts,
 ): Promise<string | undefined> {
   const { fencing } = traitsOf(hypervisor);

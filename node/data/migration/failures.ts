@@ -3,11 +3,11 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import type { WaitingRecord } from "../../../storage/metadata/records.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
-import type { OutgoingParts } from "./source/outgoing-parts.ts";
+import type { OutgoingDeps } from "./source/outgoing-deps.ts";
 
 /** Stores why a migration failed. Never rejects: if the disk is full, that must not be a further failure. */
 export async function noteFailure(
-  { metadata, clock, log }: Pick<OutgoingParts, "metadata" | "clock" | "log">,
+  { metadata, clock, log }: Pick<OutgoingDeps, "metadata" | "clock" | "log">,
   { domain, migration, generation, destination }: Omit<WaitingRecord, "order" | "options">,
   error: unknown,
 ): Promise<void> {

@@ -6,7 +6,7 @@
 
 import { AssertionFailure } from "../../../protocol/errors.ts";
 
-export type MachineParts<State, Event, Effect> = {
+export type MachineDeps<State, Event, Effect> = {
   step(state: State, event: Event): readonly [State, readonly Effect[]];
   perform(effect: Effect): void | Promise<void>;
   /** Called after every step, when its effects have begun. */
@@ -18,15 +18,15 @@ export type MachineParts<State, Event, Effect> = {
 };
 
 export class MachineDriver<State, Event, Effect> {
-  readonly #parts: MachineParts<State, Event, Effect>;
+  readonly #deps: MachineDeps<State, Event, Effect>;
   #state: State;
   readonly #queue: Event[] = [];
   #running: Promise<void> | undefined;
   #stopped = false;
 
-  constructor(initial: State, parts: MachineParts<State, Event, Effect>) {
+  constructor(initial: State, deps: MachineDeps<State, Event, Effect>) {
     this.#state = initial;
-    this.#parts = parts;
+    this.#deps = deps;
   }
 
   get state(): State {
@@ -45,7 +45,7 @@ export class MachineDriver<State, Event, Effect> {
       if (event !== undefined) this.post(event);
     };
     void work().then(post, (error: unknown) => {
-      if (isWanted()) post(this.#parts.workFailed(error));
+      if (isWanted()) post(this.#deps.workFailed(error));
     });
   }
 
@@ -54,7 +54,7 @@ export class MachineDriver<State, Event, Effect> {
    * journal.
    */
   async begin(effects: readonly Effect[]): Promise<void> {
-    for (const effect of effects) await this.#parts.perform(effect);
+    for (const effect of effects) await this.#deps.perform(effect);
   }
 
   /** Resolves when the effects of every event posted so far have been performed. */
@@ -75,16 +75,16 @@ export class MachineDriver<State, Event, Effect> {
     for (let event = this.#queue.shift(); event !== undefined; event = this.#queue.shift()) {
       const before = this.#state;
       try {
-        const [state, effects] = this.#parts.step(before, event);
+        const [state, effects] = this.#deps.step(before, event);
         this.#state = state;
         for (const effect of effects) {
-          const done = this.#parts.perform(effect);
+          const done = this.#deps.perform(effect);
           if (done !== undefined) await done;
         }
-        this.#parts.changed(state, event);
+        this.#deps.changed(state, event);
       } catch (error) {
         crashIfOurs(error);
-        const answer = this.#parts.failed(error, this.#state);
+        const answer = this.#deps.failed(error, this.#state);
         if (answer !== undefined) this.#queue.unshift(answer);
       }
     }

@@ -19,7 +19,7 @@ import { MigrationPlace } from "./migration-place.ts";
 /** A migration that has begun and is not over. `isResting`: it waits for its destination and uses nothing of this host. */
 export type BegunMigration = { destination: string; isResting: boolean };
 
-export type QueueParts = {
+export type QueueDeps = {
   hostName: string;
   waiting: WaitingMigrations;
   log: Log;
@@ -36,7 +36,7 @@ export type QueueParts = {
 const ASK_AGAIN_MS = 5_000;
 
 export class MigrationQueue {
-  readonly #parts: QueueParts;
+  readonly #deps: QueueDeps;
   /** The waiting migrations, in the order in which they will begin. */
   #waiting: readonly MigrationPlace[] = [];
   readonly #beginning = new Set<MigrationPlace>();
@@ -45,8 +45,8 @@ export class MigrationQueue {
   #lastOrder = 0;
   #isStopped = false;
 
-  constructor(parts: QueueParts) {
-    this.#parts = parts;
+  constructor(deps: QueueDeps) {
+    this.#deps = deps;
   }
 
   /**
@@ -116,7 +116,7 @@ export class MigrationQueue {
       place: found.number,
       connected: true,
       migration: record.migration,
-      fromName: this.#parts.hostName,
+      fromName: this.#deps.hostName,
       toName: names.to,
       iteration: 0,
       sentBytes: 0,
@@ -141,7 +141,7 @@ export class MigrationQueue {
     const place = [...this.#waiting, ...this.#beginning].find(({ record }) => record.domain === domain);
     if (place === undefined) return undefined;
     const error = why(place);
-    this.#parts.log.info("a waiting migration was taken off the queue", { domain, reason: error.message });
+    this.#deps.log.info("a waiting migration was taken off the queue", { domain, reason: error.message });
     place.takeOff(error);
     this.#arrange(this.#waiting.filter((other) => other !== place));
     await this.#forget(place);
@@ -184,9 +184,9 @@ export class MigrationQueue {
    */
   look(): void {
     while (!this.#isStopped) {
-      const begun = this.#parts.begun();
+      const begun = this.#deps.begun();
       const busy = begun.filter(({ isResting }) => !isResting).length + this.#beginning.size;
-      if (busy >= this.#parts.atOnceMax) return;
+      if (busy >= this.#deps.atOnceMax) return;
       const silent = new Set(
         begun.filter(({ isResting }) => isResting).map(({ destination }) => destination),
       );
@@ -212,7 +212,7 @@ export class MigrationQueue {
 
   async #begin(place: MigrationPlace): Promise<void> {
     try {
-      await this.#parts.begin(place);
+      await this.#deps.begin(place);
     } catch (error) {
       place.takeOff(toError(error));
     }
@@ -223,7 +223,7 @@ export class MigrationQueue {
 
   #end(place: MigrationPlace): void {
     const { domain, to } = place.names;
-    place.takeOff(new NodeError("MIGRATION_WAITS", { domain, to, host: this.#parts.hostName }));
+    place.takeOff(new NodeError("MIGRATION_WAITS", { domain, to, host: this.#deps.hostName }));
   }
 
   #arrange(places: readonly MigrationPlace[]): void {
@@ -234,7 +234,7 @@ export class MigrationQueue {
 
   /** Stores the place. A failure (a full disk) is only logged: the domain can migrate all the same. */
   async #store(place: MigrationPlace): Promise<void> {
-    const { waiting, log } = this.#parts;
+    const { waiting, log } = this.#deps;
     const { record } = place;
     try {
       await waiting.put(record, { sync: true });
@@ -253,7 +253,7 @@ export class MigrationQueue {
 
   async #forget(place: MigrationPlace): Promise<void> {
     if (!place.isStored) return;
-    const { waiting, log } = this.#parts;
+    const { waiting, log } = this.#deps;
     const { domain } = place.record;
     place.isStored = false;
     try {

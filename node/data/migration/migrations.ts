@@ -13,35 +13,35 @@ import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from 
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Network } from "../../network/network.ts";
-import type { CopiesParts } from "../domains/copies.ts";
+import type { CopiesDeps } from "../domains/copies.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
-import type { IncomingDomainParts } from "./destination/incoming-domain.ts";
-import { IncomingMigrations, type IncomingParts } from "./destination/incoming-migrations.ts";
+import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
+import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-migrations.ts";
 import { noteFailure } from "./failures.ts";
 import type { MigrationPlace } from "./migration-place.ts";
 import { MigrationQueue } from "./migration-queue.ts";
 import { movable } from "./source/movable-domain.ts";
 import { checkStayed, hadNoRoom, reportOf } from "./source/outcome.ts";
+import { type OutgoingDeps, outgoingContext, type SharedTurns } from "./source/outgoing-deps.ts";
 import { OutgoingMigration } from "./source/outgoing-migration.ts";
-import { type OutgoingParts, outgoingContext, type SharedTurns } from "./source/outgoing-parts.ts";
-import { type ThawParts, untilMayRun, wouldThaw } from "./thaw.ts";
+import { type ThawDeps, untilMayRun, wouldThaw } from "./thaw.ts";
 import { Turn } from "./turn.ts";
 
-export type MigrationsParts = CopiesParts &
-  IncomingDomainParts &
-  OutgoingParts &
-  ThawParts & {
+export type MigrationsDeps = CopiesDeps &
+  IncomingDomainDeps &
+  OutgoingDeps &
+  ThawDeps & {
     network: Network;
     limits: { atOnceMax: number };
     /** Aborts the domain's point or export that is in progress, and lets no new one begin until `work` has ended. */
     withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
-    points: IncomingParts["points"];
+    points: IncomingDeps["points"];
     freezer: Pick<Freezer, "isThawedSoon">;
   };
 
 export class Migrations {
-  readonly #parts: MigrationsParts;
+  readonly #deps: MigrationsDeps;
   readonly #queue: MigrationQueue;
   readonly #turns: SharedTurns;
   /** The newest outgoing migration of each domain. */
@@ -56,18 +56,18 @@ export class Migrations {
   readonly #thawing = new Map<string, Promise<void>>();
   readonly #restored = Promise.withResolvers<void>();
 
-  constructor(parts: MigrationsParts) {
-    this.#parts = parts;
+  constructor(deps: MigrationsDeps) {
+    this.#deps = deps;
     this.#incoming = new IncomingMigrations({
-      ...parts,
+      ...deps,
       leaving: (domain) => this.#allOutgoing(domain).find(({ isLeaving }) => isLeaving)?.context.migration,
       thawed: (domain) => this.#thawing.get(domain),
     });
     this.#queue = new MigrationQueue({
-      hostName: parts.hostName,
-      log: parts.log,
-      waiting: parts.metadata.waiting,
-      atOnceMax: parts.limits.atOnceMax,
+      hostName: deps.hostName,
+      log: deps.log,
+      waiting: deps.metadata.waiting,
+      atOnceMax: deps.limits.atOnceMax,
       begun: () =>
         [...this.#outgoing.values()]
           .filter(({ isUndecided }) => isUndecided)
@@ -85,7 +85,7 @@ export class Migrations {
    * Call this before the network starts: a peer that finds no handler for the protocol takes this host for another version.
    */
   async serve(): Promise<void> {
-    const { network } = this.#parts;
+    const { network } = this.#deps;
     const { promise } = this.#restored;
     await network.handle(MIGRATION_PROTOCOL, (channel, connection) => {
       connection.sendSteadily();
@@ -98,7 +98,7 @@ export class Migrations {
 
   /** Continues the migrations in the journal. Peers that connected earlier are answered after that. */
   async start(): Promise<void> {
-    await this.#parts.faults.point("restoring");
+    await this.#deps.faults.point("restoring");
     await this.#restore();
     this.#restored.resolve();
     await this.#restoreQueue();
@@ -121,7 +121,7 @@ export class Migrations {
     to: { host: string; name: string },
     { onProgress, first = false, ...options }: MigrateOptions & { first?: boolean; onProgress(): void },
   ): Promise<HopReport> {
-    const { domains, self, hostName } = this.#parts;
+    const { domains, self, hostName } = this.#deps;
     const { id, name } = known;
     if (to.host === self) throw new NodeError("MIGRATION_TO_SELF", { domain: name, host: hostName });
     const record = await domains.promptly(known, () => this.#movable(id));
@@ -146,7 +146,7 @@ export class Migrations {
       checkStayed(await outgoing.cancel(reason), outgoing.names);
       return outgoing.context.migration;
     }
-    const host = this.#parts.hostName;
+    const host = this.#deps.hostName;
     return this.#queue.takeOff(domain, ({ names }) => {
       return new NodeError("MIGRATION_CANCELLED", { domain: names.domain, host, reason });
     });
@@ -216,7 +216,7 @@ export class Migrations {
 
   /** Continues the domain's migrations from the journal, except those that are running already. */
   async takeUp(domain: string): Promise<void> {
-    for (const entry of await this.#parts.metadata.journal.list()) {
+    for (const entry of await this.#deps.metadata.journal.list()) {
       if (entry.domain !== domain) continue;
       const { migration } = entry.record;
       const isOutgoing = this.#allOutgoing(domain).some(({ context }) => context.migration === migration);
@@ -232,7 +232,7 @@ export class Migrations {
   }
 
   #noteIfItFails(place: MigrationPlace): void {
-    place.result.catch((error: unknown) => noteFailure(this.#parts, place.record, error));
+    place.result.catch((error: unknown) => noteFailure(this.#deps, place.record, error));
   }
 
   #allOutgoing(domain: string): OutgoingMigration[] {
@@ -261,15 +261,15 @@ export class Migrations {
 
   /** As `movable`, for a domain that must be this host's. Throws also MIGRATION_BUSY, DOMAIN_ELSEWHERE. */
   async #movable(id: string): Promise<DomainRecord> {
-    const record = await this.#parts.domains.mine(id);
+    const record = await this.#deps.domains.mine(id);
     this.refuseBusy(record);
-    return movable(this.#parts, record);
+    return movable(this.#deps, record);
   }
 
   /** Returns why a waiting migration can no longer begin, or undefined if it can. */
   async #obstacle({ record: waiting, names }: MigrationPlace): Promise<Error | undefined> {
     const { domain, generation } = waiting;
-    const { domains, hostName: host } = this.#parts;
+    const { domains, hostName: host } = this.#deps;
     const failed = (reason: string, facts = {}): Error =>
       new NodeError("MIGRATION_FAILED", { domain: names.domain, host, reason, ...facts });
     try {
@@ -285,7 +285,7 @@ export class Migrations {
 
   /** Begins the migration whose turn has come. Throws the error for its caller if it cannot begin. */
   async #begin(place: MigrationPlace): Promise<void> {
-    const { domains, withoutPoints, freezer, hostName: host } = this.#parts;
+    const { domains, withoutPoints, freezer, hostName: host } = this.#deps;
     const { domain } = place.record;
     const depart = async (): Promise<OutgoingMigration> => {
       const obstacle = await this.#obstacle(place);
@@ -307,7 +307,7 @@ export class Migrations {
   }
 
   async #depart(place: MigrationPlace, domain: DomainRecord): Promise<OutgoingMigration> {
-    const { domains, metadata, self } = this.#parts;
+    const { domains, metadata, self } = this.#deps;
     const { migration, destination } = place.record;
     const { dropPoints, ...options } = place.record.options;
     // Store the state before departure: a host that recovers the domain after a crash must know whether it ran.
@@ -322,13 +322,13 @@ export class Migrations {
       replicas: replicas
         .filter(({ host, generation }) => host !== self && generation > 0)
         .map(({ host, generation }) => ({ host, generation })),
-      limits: { ...this.#parts.limits, ...options },
+      limits: { ...this.#deps.limits, ...options },
     });
     const [state, effects] = source.start(context);
     // The migration may have been cancelled during the awaits above.
     if (place.offWith !== undefined) throw place.offWith;
     const outgoing = new OutgoingMigration(
-      this.#parts,
+      this.#deps,
       { domain, context, to: place.names.to, turns: this.#turns },
       state,
     );
@@ -350,13 +350,13 @@ export class Migrations {
   // Continues the migrations that the journal lists after a restart.
 
   async #restore(): Promise<void> {
-    for (const entry of await this.#parts.metadata.journal.list()) {
+    for (const entry of await this.#deps.metadata.journal.list()) {
       try {
-        if (await wouldThaw(entry, this.#parts)) this.#thaw(entry.domain);
+        if (await wouldThaw(entry, this.#deps)) this.#thaw(entry.domain);
         else if (entry.role === "source") await this.#restoreSource(entry.domain, entry.record);
         else await this.#incoming.restore(entry);
       } catch (error) {
-        this.#parts.log.error("a migration could not be continued after the restart", {
+        this.#deps.log.error("a migration could not be continued after the restart", {
           migration: entry.record.migration,
           reason: messageOf(error),
         });
@@ -365,17 +365,17 @@ export class Migrations {
   }
 
   #thaw(domain: string): void {
-    const thawed = untilMayRun(domain, this.#parts).then(() => this.takeUp(domain));
+    const thawed = untilMayRun(domain, this.#deps).then(() => this.takeUp(domain));
     this.#thawing.set(
       domain,
       thawed.catch((error: unknown) =>
-        this.#parts.log.error("a frozen guest could not be resumed", { domain, error }),
+        this.#deps.log.error("a frozen guest could not be resumed", { domain, error }),
       ),
     );
   }
 
   async #restoreSource(domainId: string, record: source.SourceRecord): Promise<void> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const domain = await metadata.domains.get(domainId);
     if (domain === undefined) return;
     const { generation, destination: destinationHost } = record;
@@ -387,21 +387,21 @@ export class Migrations {
         dataBytes: 0,
         log: await readGenerationLog(metadata, { ...domain, generation }),
         replicas: [],
-        limits: this.#parts.limits,
+        limits: this.#deps.limits,
       },
     );
     const isOwner = domain.owner === self && domain.generation === generation;
     const [state, effects] = source.restore(record, { isOwner });
-    const to = await this.#parts.nameOf(destinationHost);
+    const to = await this.#deps.nameOf(destinationHost);
     if (record.phase === "begun" && isOwner && state.phase === "aborting") {
-      const facts = { domain: domain.name, host: this.#parts.hostName, reason: state.reason };
+      const facts = { domain: domain.name, host: this.#deps.hostName, reason: state.reason };
       void noteFailure(
-        this.#parts,
+        this.#deps,
         { ...record, domain: domain.id },
         new NodeError("MIGRATION_FAILED", facts),
       );
     }
-    const outgoing = new OutgoingMigration(this.#parts, { domain, context, to, turns: this.#turns }, state);
+    const outgoing = new OutgoingMigration(this.#deps, { domain, context, to, turns: this.#turns }, state);
     if (domain.owner === self) this.#leaving.add(outgoing);
     else this.#outgoing.set(domain.id, outgoing);
     void outgoing.ended.then(() => this.#left(outgoing));
@@ -409,12 +409,12 @@ export class Migrations {
   }
 
   async #restoreQueue(): Promise<void> {
-    const { metadata, nameOf } = this.#parts;
+    const { metadata, nameOf } = this.#deps;
     for (const record of await metadata.waiting.list()) {
       const domain = (await metadata.domains.get(record.domain))?.name ?? record.domain;
       const names = { domain, to: await nameOf(record.destination) };
       // Another host may have adopted the domain while this one was down: the migration waits until that is ruled out.
-      this.#queue.restore(record, names, untilMayRun(record.domain, this.#parts));
+      this.#queue.restore(record, names, untilMayRun(record.domain, this.#deps));
       const restored = this.#queue.placeOf(record.domain);
       if (restored !== undefined) this.#noteIfItFails(restored.place);
       await this.recheck(record.domain);

@@ -10,7 +10,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-export type ThawParts = {
+export type ThawDeps = {
   self: string;
   metadata: Metadata;
   domains: HostDomains;
@@ -23,7 +23,7 @@ const ASK_AGAIN_MS = 10_000;
 
 export async function wouldThaw(
   { domain, record: { phase } }: JournalEntry,
-  { metadata, domains, self }: ThawParts,
+  { metadata, domains, self }: ThawDeps,
 ): Promise<boolean> {
   if (phase !== "begun" && phase !== "owner") return false;
   const known = await metadata.domains.get(domain);
@@ -38,7 +38,7 @@ export async function wouldThaw(
  */
 export async function untilMayRun(
   domain: string,
-  { mayRun, log }: Pick<ThawParts, "mayRun" | "log">,
+  { mayRun, log }: Pick<ThawDeps, "mayRun" | "log">,
   { askAgainMs = ASK_AGAIN_MS } = {},
 ): Promise<void> {
   for (;;) {

@@ -31,7 +31,7 @@ const LANES_MAX = 6;
 const EXTENTS_WINDOW_BYTES = 4 * 2 ** 30;
 const EXTENTS_TIME_MAX_MS = 3_000;
 
-export type VbdMapsParts = {
+export type VbdMapsDeps = {
   metadata: Metadata;
   domains: Pick<HostDomains, "mine" | "writesOf" | "vbds">;
   migrations: Pick<Migrations, "summary" | "incoming" | "outgoing">;
@@ -44,12 +44,12 @@ export type VbdMapsParts = {
 type Layer = { first: Generation; last: Generation; open?: true; chunks: Iterable<PlacedChunks> };
 
 export class VbdMaps {
-  readonly #parts: VbdMapsParts;
+  readonly #deps: VbdMapsDeps;
   readonly #turns = new Turns();
   readonly #kept = new Map<string, { map: Promise<VbdLanes>; untilMs: number }>();
 
-  constructor(parts: VbdMapsParts) {
-    this.#parts = parts;
+  constructor(deps: VbdMapsDeps) {
+    this.#deps = deps;
   }
 
   /**
@@ -57,7 +57,7 @@ export class VbdMaps {
    * handover then.
    */
   async map(query: string, part: VbdPart): Promise<VbdLanes> {
-    const record = await this.#parts.domains.mine(query);
+    const record = await this.#deps.domains.mine(query);
     this.#refuseFrozen(record);
     const key = JSON.stringify([record.id, record.generation, part.vbd, part.cells, part.from, part.to]);
     const now = performance.now();
@@ -73,7 +73,7 @@ export class VbdMaps {
   }
 
   async #draw(found: DomainRecord, part: VbdPart): Promise<VbdLanes> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const { written, untrusted } = await this.#writesOf(found);
     const record = await domains.mine(found.id);
     const index = part.vbd === undefined ? 0 : record.vbds.findIndex(({ name }) => name === part.vbd);
@@ -102,7 +102,7 @@ export class VbdMaps {
 
   /** During a migration, our own logs have all of the domain's writes. Otherwise, ask the hypervisor for them. */
   async #writesOf(record: DomainRecord): ReturnType<HostDomains["writesOf"]> {
-    const { domains, migrations } = this.#parts;
+    const { domains, migrations } = this.#deps;
     const attachment = domains.vbds.attachment(record.id);
     const isMoving =
       migrations.outgoing(record.id) !== undefined || migrations.incoming(record.id) !== undefined;
@@ -115,7 +115,7 @@ export class VbdMaps {
    * migrate.
    */
   #missing({ id }: DomainRecord, vbd: number): BlockBitmap | undefined {
-    const { domains, migrations } = this.#parts;
+    const { domains, migrations } = this.#deps;
     if (migrations.incoming(id) !== undefined) return domains.vbds.attachment(id)?.missing()[vbd];
     const state = migrations.outgoing(id)?.state;
     if (state === undefined) return undefined;
@@ -130,7 +130,7 @@ export class VbdMaps {
   ): Promise<Layer[]> {
     const { generation } = record;
     const blockCount = blockCountOf(record.vbds[vbd]!.sizeBytes);
-    const log = await this.#parts.metadata.generations.readLog(record.id);
+    const log = await this.#deps.metadata.generations.readLog(record.id);
     const ended = log.filter(({ last }) => last < generation).reverse();
     const before = (ended.at(-1)?.first ?? generation) - 1;
     const allocated = await this.#allocated(record, vbd, { cells, onTurn });
@@ -149,7 +149,7 @@ export class VbdMaps {
     vbd: number,
     { cells, onTurn }: { cells: Cells; onTurn(): void },
   ): Promise<BlockBitmap | undefined> {
-    const file = (await this.#parts.domains.vbds.filesOf(record))[vbd]!;
+    const file = (await this.#deps.domains.vbds.filesOf(record))[vbd]!;
     const store = openCopy(file, { readOnly: true });
     const blocks = new BlockBitmap(blockCountOf(store.sizeBytes));
     const stopMs = performance.now() + EXTENTS_TIME_MAX_MS;
@@ -173,7 +173,7 @@ export class VbdMaps {
   }
 
   #refuseFrozen({ id, name }: DomainRecord): void {
-    const { migrations } = this.#parts;
+    const { migrations } = this.#deps;
     const phases = [migrations.summary(id)?.phase, migrations.incoming(id)?.phase];
     if (phases.some((phase) => phase !== undefined && FROZEN.has(phase)))
       throw new NodeError("DOMAIN_FROZEN", { domain: name });
@@ -211,14 +211,14 @@ function joinOldest(
  * so that a single block in a large cell is still visible.
  */
 function drawn(counts: Lane, cells: Cells): VbdCells {
-  const octets = new Uint8Array(cellCountOf(cells));
+  const encoded = new Uint8Array(cellCountOf(cells));
   let blocks = 0;
   for (const [cell, count] of counts.entries()) {
     blocks += count;
     const size = Math.min(cells.cellBlocks, cells.end - cells.first - cell * cells.cellBlocks);
-    if (count === size) octets[cell] = 255;
+    if (count === size) encoded[cell] = 255;
     else if (count > 0)
-      octets[cell] = 1 + Math.min(253, Math.floor((254 * Math.log(count)) / Math.log(size)));
+      encoded[cell] = 1 + Math.min(253, Math.floor((254 * Math.log(count)) / Math.log(size)));
   }
-  return { bytes: blocks * BLOCK_SIZE_BYTES, cells: octets };
+  return { bytes: blocks * BLOCK_SIZE_BYTES, cells: encoded };
 }

@@ -1,6 +1,6 @@
 /** Finds out what a migration would send of each vbd, for `sojourn plan`. */
 
-import { chooseRung, type LadderFacts } from "../../../protocol/ladder.ts";
+import { chooseSyncMethod, type LadderFacts } from "../../../protocol/ladder.ts";
 import type { CopyAtDestination } from "../../../protocol/messages.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
@@ -11,16 +11,16 @@ import type { PlannedProbe } from "../../ipc/data-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
-import type { Protections } from "../replication/protections.ts";
+import type { Replication } from "../replication/replication.ts";
 
-export type VbdPlansParts = {
+export type VbdPlansDeps = {
   domains: HostDomains;
   metadata: Metadata;
-  protections: Pick<Protections, "since">;
+  protections: Pick<Replication, "since">;
 };
 
 export async function planVbds(
-  { domains, metadata, protections }: VbdPlansParts,
+  { domains, metadata, protections }: VbdPlansDeps,
   query: string,
   probes: readonly PlannedProbe[],
 ): Promise<(readonly PlanVbd[])[]> {
@@ -51,7 +51,7 @@ export async function planVbds(
     const since = copy.kind === "replica" ? log.since(copy.generation)?.[vbd] : undefined;
     since?.union(written[vbd]!);
     const { generation } = record;
-    const choice = chooseRung({ copy, generation, since, untrusted: untrusted[vbd], point });
+    const choice = chooseSyncMethod({ copy, generation, since, untrusted: untrusted[vbd], point });
     const blocks =
       choice.rung === "bitmaps" ? (point?.since ?? since!).population : await allocatedBlocks(vbd);
     const { name, origin } = files[vbd]!;

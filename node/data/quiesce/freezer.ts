@@ -14,9 +14,9 @@ import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../system/fault-points.ts";
 import type { Log } from "../../system/log.ts";
 import { AgentError, type GuestAgent } from "./agent-socket.ts";
-import { type AgentDomain, type AgentParts, agentOf } from "./guest-agent.ts";
+import { type AgentDeps, type AgentDomain, agentOf } from "./guest-agent.ts";
 
-export type FreezerParts = AgentParts & {
+export type FreezerDeps = AgentDeps & {
   metadata: { domains: { get(id: string): Promise<AgentDomain | undefined> } };
   log: Log;
   faults: Pick<FaultPoints, "point">;
@@ -44,13 +44,13 @@ const AgentInfo = z.object({
 });
 
 export class Freezer {
-  readonly #parts: FreezerParts;
+  readonly #deps: FreezerDeps;
   readonly #times: FreezeTimes;
   /** The domains whose guests may be frozen now. Each promise resolves when the guest is thawed or gone. */
   readonly #frozen = new Map<string, PromiseWithResolvers<void>>();
 
-  constructor(parts: FreezerParts, times: Partial<FreezeTimes> = {}) {
-    this.#parts = parts;
+  constructor(deps: FreezerDeps, times: Partial<FreezeTimes> = {}) {
+    this.#deps = deps;
     this.#times = { ...TIMES, ...times };
   }
 
@@ -58,7 +58,7 @@ export class Freezer {
   async refuseWithout(domain: AgentDomain): Promise<void> {
     let agent: GuestAgent | undefined;
     try {
-      agent = agentOf(domain, this.#parts);
+      agent = agentOf(domain, this.#deps);
       const info = AgentInfo.safeParse(await agent.ask("guest-info", this.#times.answerMs));
       const commands = info.data?.supported_commands ?? [];
       for (const wanted of ["guest-fsfreeze-freeze", "guest-fsfreeze-thaw"]) {
@@ -104,7 +104,7 @@ export class Freezer {
     let problem = await Promise.race([freezing, over.promise]);
     let result: T;
     try {
-      if (problem === undefined) await this.#parts.faults.point("source-point-frozen");
+      if (problem === undefined) await this.#deps.faults.point("source-point-frozen");
       result = await cut();
       if (isLate) problem ??= late;
     } finally {
@@ -129,7 +129,7 @@ export class Freezer {
    * start must not wait for this: a guest may need its disks from the daemon before it can answer.
    */
   async thawLeft(): Promise<void> {
-    const { runDir, metadata, log } = this.#parts;
+    const { runDir, metadata, log } = this.#deps;
     try {
       const ids = readdirSync(runDir).filter((id) => existsSync(this.#noteOf(id)));
       for (const id of ids) this.#frozen.set(id, Promise.withResolvers());
@@ -149,7 +149,7 @@ export class Freezer {
    */
   async #prepare(domain: AgentDomain): Promise<GuestAgent> {
     if (this.#frozen.has(domain.id)) throw new Error("its guest agent has not confirmed the last thaw");
-    const agent = agentOf(domain, this.#parts);
+    const agent = agentOf(domain, this.#deps);
     try {
       const status = await agent.ask("guest-fsfreeze-status", this.#times.answerMs);
       // A thaw would end the other program's freeze too early.
@@ -172,7 +172,7 @@ export class Freezer {
     const { id } = domain;
     for (let agent = open, attempt = 1; ; agent = undefined, attempt++) {
       try {
-        agent ??= agentOf(domain, this.#parts);
+        agent ??= agentOf(domain, this.#deps);
         const count = await agent.ask("guest-fsfreeze-thaw", workMs);
         this.#forget(id);
         return problemOfCount(count) && "its file systems were thawed before the cut was over";
@@ -183,7 +183,7 @@ export class Freezer {
           return "its guest ended";
         }
         if (attempt === 2)
-          this.#parts.log.error("a guest's file systems may be frozen; the thaw is tried on", {
+          this.#deps.log.error("a guest's file systems may be frozen; the thaw is tried on", {
             domain: id,
             reason: messageOf(error),
           });
@@ -205,7 +205,7 @@ export class Freezer {
   }
 
   #noteOf(domain: string): string {
-    return join(this.#parts.runDir, domain, "frozen");
+    return join(this.#deps.runDir, domain, "frozen");
   }
 }
 

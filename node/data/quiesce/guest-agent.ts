@@ -12,11 +12,11 @@ import { agentSocketOf } from "../../hypervisors/qemu/agent-channel.ts";
 import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
 import { AgentError, AgentSocket, type GuestAgent, WORDS_LENGTH_MAX } from "./agent-socket.ts";
 
-export type AgentParts = { runDir: string; libvirt: Libvirt };
+export type AgentDeps = { runDir: string; libvirt: Libvirt };
 export type AgentDomain = Pick<DomainRecord, "id" | "name" | "hypervisor" | "config">;
 
 /** Returns a client for the domain's agent; nothing is sent yet. Throws AgentError if the machine has no agent channel. */
-export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentParts): GuestAgent {
+export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentDeps): GuestAgent {
   const { id, name, hypervisor, config } = domain;
   const { agent } = traitsOf(hypervisor);
   if (agent === "libvirt") return libvirtAgent(libvirt, parseLibvirtConfig(config).uuid);

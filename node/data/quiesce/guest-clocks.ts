@@ -8,9 +8,9 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
 import type { Log } from "../../system/log.ts";
 import { AgentError, type GuestAgent } from "./agent-socket.ts";
-import { type AgentDomain, type AgentParts, agentOf } from "./guest-agent.ts";
+import { type AgentDeps, type AgentDomain, agentOf } from "./guest-agent.ts";
 
-export type GuestClocksParts = AgentParts & {
+export type GuestClocksDeps = AgentDeps & {
   metadata: { domains: { get(id: string): Promise<AgentDomain | undefined> } };
   log: Pick<Log, "info">;
 };
@@ -23,13 +23,13 @@ const ATTEMPTS = 10;
 const RETRY_MS = 1_000;
 
 export class GuestClocks {
-  readonly #parts: GuestClocksParts;
+  readonly #deps: GuestClocksDeps;
   readonly #retryMs: number;
   /** The corrections in progress. `attemptsLeft` is renewed by each further pause. */
   readonly #running = new Map<string, { attemptsLeft: number; done?: Promise<void> }>();
 
-  constructor(parts: GuestClocksParts, { retryMs = RETRY_MS } = {}) {
-    this.#parts = parts;
+  constructor(deps: GuestClocksDeps, { retryMs = RETRY_MS } = {}) {
+    this.#deps = deps;
     this.#retryMs = retryMs;
   }
 
@@ -55,25 +55,25 @@ export class GuestClocks {
       }
       await pause(this.#retryMs, undefined, { ref: false });
     }
-    this.#parts.log.info("a guest's clock may be behind: it could not be set", { domain: id, reason });
+    this.#deps.log.info("a guest's clock may be behind: it could not be set", { domain: id, reason });
   }
 
   /** Returns true if the clock is right. After setting it, returns false, so that the next attempt checks the result. */
   async #attempt(id: string): Promise<boolean> {
-    const domain = await this.#parts.metadata.domains.get(id);
+    const domain = await this.#deps.metadata.domains.get(id);
     if (domain === undefined) return true;
-    const agent = agentOf(domain, this.#parts);
+    const agent = agentOf(domain, this.#deps);
     try {
       const { lagMs, roundTripMs } = await measureLag(agent);
       if (lagMs <= LAG_MS_MAX) return roundTripMs <= LAG_MS_MAX;
       // The new time is old by the time that it arrives. Do not send it if that could set the clock back.
       if (roundTripMs >= lagMs) return false;
       await agent.ask("guest-set-time", ANSWER_MS, { time: Date.now() * 1e6 });
-      this.#parts.log.info("a guest's clock was set forward after a pause", {
+      this.#deps.log.info("a guest's clock was set forward after a pause", {
         domain: id,
         lagMs: Math.round(lagMs),
       });
-      await resetLostTicks(domain, this.#parts);
+      await resetLostTicks(domain, this.#deps);
       return false;
     } finally {
       agent.close();
@@ -93,7 +93,7 @@ async function measureLag(agent: GuestAgent): Promise<{ lagMs: number; roundTrip
  * With `<timer name='rtc' tickpolicy='catchup'/>`, QEMU would still deliver the ticks that the guest has missed, and its
  * clock would run ahead. Sojourn's own QEMU does not deliver them.
  */
-async function resetLostTicks({ hypervisor, config }: AgentDomain, { libvirt }: AgentParts): Promise<void> {
+async function resetLostTicks({ hypervisor, config }: AgentDomain, { libvirt }: AgentDeps): Promise<void> {
   if (hypervisor !== "libvirt") return;
   await libvirt.monitorCommand(
     parseLibvirtConfig(config).uuid,

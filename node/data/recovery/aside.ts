@@ -13,7 +13,7 @@ import type { Clock } from "../../system/clock.ts";
 import { newFileOf } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-export type AsideParts = {
+export type AsideDeps = {
   self: string;
   metadata: Metadata;
   domains: HostDomains;
@@ -26,7 +26,7 @@ export type AsideParts = {
  * finds no files to export, and is fenced again. Returns the paths of the kept files.
  */
 export async function setAside(
-  { self, metadata, domains, paths, clock }: AsideParts,
+  { self, metadata, domains, paths, clock }: AsideDeps,
   known: DomainRecord,
   { domain, history }: { domain: DomainRecord; history: (files: readonly string[]) => HistoryRecord },
 ): Promise<string[]> {

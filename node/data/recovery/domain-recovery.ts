@@ -17,17 +17,17 @@ import type { Log } from "../../system/log.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { exactPoint, timeOfPoint, type WholeState } from "../replication/copy-state.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
-import type { Protections } from "../replication/protections.ts";
+import type { Replication } from "../replication/replication.ts";
 import { termsOfAdoption } from "../replication/terms.ts";
 import { setAside } from "./aside.ts";
 import { own } from "./ownership.ts";
-import { type TestimonyParts, testimonyOf } from "./testimony.ts";
+import { type TestimonyDeps, testimonyOf } from "./testimony.ts";
 
-export type DomainRecoveryParts = TestimonyParts & {
+export type DomainRecoveryDeps = TestimonyDeps & {
   hostName: string;
   migrations: Migrations;
   points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
-  protections: Pick<Protections, "without" | "ownEnd">;
+  protections: Pick<Replication, "without" | "ownEnd">;
   clock: Clock;
   log: Log;
   sign: HostSigner;
@@ -39,17 +39,17 @@ type Part<Kind extends Decision["do"]> = Extract<Decision, { do: Kind }>;
 const STALE: Deed = { isStale: true };
 
 export class DomainRecovery {
-  readonly #parts: DomainRecoveryParts;
+  readonly #deps: DomainRecoveryDeps;
 
-  constructor(parts: DomainRecoveryParts) {
-    this.#parts = parts;
+  constructor(deps: DomainRecoveryDeps) {
+    this.#deps = deps;
   }
 
   /** Finds a domain by id or name, also one that a migration brought here but that never ran here. */
   async find(
     query: string,
   ): Promise<{ id: string; name: string; description: DomainDescription } | undefined> {
-    const { metadata, domains } = this.#parts;
+    const { metadata, domains } = this.#deps;
     const record = await metadata.domains.find(query);
     if (record !== undefined)
       return { id: record.id, name: record.name, description: domains.describe(record) };
@@ -62,7 +62,7 @@ export class DomainRecovery {
   }
 
   testify(id: string): Promise<Testimony> {
-    return testimonyOf(this.#parts, id);
+    return testimonyOf(this.#deps, id);
   }
 
   /**
@@ -70,23 +70,23 @@ export class DomainRecovery {
    * this host has to act. Otherwise, or if the report is outdated, returns a stale result.
    */
   async carryOut(id: string, { asked, theirs, description }: Heard): Promise<Deed> {
-    const { self } = this.#parts;
+    const { self } = this.#deps;
     return this.#alone(id, async () => {
       const mine = await this.testify(id);
       if (!isAbout(asked, mine)) return STALE;
       const decision = decide({ mine, theirs });
       if (!("at" in decision) || decision.at !== self) return STALE;
       const deed = await this.#do(id, decision, { mine, theirs, description });
-      this.#parts.changed(id);
+      this.#deps.changed(id);
       if ("did" in deed)
-        this.#parts.log.warn("recovered", { domain: id, decision: decision.do, did: deed.did });
+        this.#deps.log.warn("recovered", { domain: id, decision: decision.do, did: deed.did });
       return deed;
     });
   }
 
   /** Like `carryOut`, without a report from the other host: does only what this host's journal alone allows. */
   async carryOutAlone(id: string): Promise<Deed> {
-    const { self } = this.#parts;
+    const { self } = this.#deps;
     return this.#alone(id, async () => {
       const mine = await this.testify(id);
       const theirs = "unreachable";
@@ -94,7 +94,7 @@ export class DomainRecovery {
       if (!("at" in decision) || decision.at !== self) return STALE;
       if (decision.do === "fence")
         return this.#moved(id, decision, { theirs, description: undefined }).finally(() =>
-          this.#parts.changed(id),
+          this.#deps.changed(id),
         );
       return decision.do === "resume" || decision.do === "boot" ? this.#run(id, decision) : STALE;
     });
@@ -106,12 +106,12 @@ export class DomainRecovery {
    * the right one. Throws OWNERSHIP_UNCERTAIN if nothing here can run.
    */
   async adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
-    return this.#alone(id, () => this.#parts.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)));
+    return this.#alone(id, () => this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)));
   }
 
   /** Runs `work` with the domain's lock, while no point of the domain is sent. */
   #alone<T>(id: string, work: () => Promise<T>): Promise<T> {
-    const { domains, protections } = this.#parts;
+    const { domains, protections } = this.#deps;
     return protections.without(id, () => domains.exclusive(id, work));
   }
 
@@ -123,7 +123,7 @@ export class DomainRecovery {
     whole: WholeState | undefined,
   ): Promise<WholeState | undefined> {
     if (point === undefined) return from === "replica" ? whole : undefined;
-    if (from === "replica") return this.#parts.points.goBackTo(id, point);
+    if (from === "replica") return this.#deps.points.goBackTo(id, point);
     throw new NodeError("USAGE", {
       reason: `this host has no points of the domain, but its ${from}; leave --point out`,
     });
@@ -135,7 +135,7 @@ export class DomainRecovery {
     { reason, user, heard, rival, point: named, ...votes }: AdoptionWord,
     whole: WholeState | undefined,
   ): Promise<{ did: string }> {
-    const { domains, metadata, migrations, self, clock, log } = this.#parts;
+    const { domains, metadata, migrations, self, clock, log } = this.#deps;
     let mine = await this.testify(id);
     const wanted = adoptionOf({ mine, theirs: rival ?? "unreachable", heard });
     const found = await this.find(id);
@@ -150,7 +150,7 @@ export class DomainRecovery {
       });
     }
     const choice = { point: named, isFailover: votes.election !== undefined };
-    const notes = adoption.from === "replica" ? await this.#parts.points.beforeAdoption(found, choice) : [];
+    const notes = adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : [];
     const point = (await this.#chosen(id, adoption.from, named, whole))?.point;
     await migrations.forsake(id);
     const { generation } = adoption;
@@ -179,12 +179,12 @@ export class DomainRecovery {
     };
     const dated = point === undefined ? {} : { pointAtMs: point.atMs };
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
-    await own(this.#parts, record, {
+    await own(this.#deps, record, {
       mine,
       // Drop the log of the blocks that earlier generations wrote. Another host may have run the domain under the
       // same generation numbers, so the log no longer shows what other hosts' copies lack.
       log: "unknown",
-      terms: await termsOfAdoption(this.#parts, record, point && (await exactPoint(this.#parts, id))),
+      terms: await termsOfAdoption(this.#deps, record, point && (await exactPoint(this.#deps, id))),
       journalRemoved: entry?.migration,
       history: this.#history(record, {
         from: previous,
@@ -193,7 +193,7 @@ export class DomainRecovery {
         migration: entry?.migration,
       }),
     });
-    this.#parts.changed(id);
+    this.#deps.changed(id);
     log.warn("a domain was adopted", { domain: id, generation, ...facts });
     const asOf = point === undefined ? "" : `, as of ${timeOfPoint(point)},`;
     return {
@@ -206,7 +206,7 @@ export class DomainRecovery {
     decision: Extract<Decision, { at: string }>,
     heard: { mine: Testimony; theirs: Testimony; description: DomainDescription | undefined },
   ): Promise<Deed> {
-    const { migrations } = this.#parts;
+    const { migrations } = this.#deps;
     switch (decision.do) {
       case "finish-handover":
         await migrations.takeUp(id);
@@ -238,7 +238,7 @@ export class DomainRecovery {
       description,
     }: { theirs: Testimony | "unreachable"; description: DomainDescription | undefined },
   ): Promise<Deed> {
-    const { migrations } = this.#parts;
+    const { migrations } = this.#deps;
     await migrations.forsake(id);
     const mine = await this.testify(id);
     const again = decide({ mine, theirs });
@@ -263,7 +263,7 @@ export class DomainRecovery {
     { owner, generation, migration }: Part<"renounce">,
     description: DomainDescription | undefined,
   ): Promise<Deed> {
-    const { metadata, domains, clock, self } = this.#parts;
+    const { metadata, domains, clock, self } = this.#deps;
     const known = await metadata.domains.get(id);
     const found = (await this.find(id))?.description ?? description;
     if (found === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
@@ -291,7 +291,7 @@ export class DomainRecovery {
   }
 
   async #takeBack(id: string, { generation, migration }: Part<"take-back">, mine: Testimony): Promise<Deed> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const known = await metadata.domains.get(id);
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const { leftAs, ...rest } = known;
@@ -299,7 +299,7 @@ export class DomainRecovery {
     const wasRunning =
       mine.guest === "suspended" ? "it runs on where it was frozen" : "it was booted from its disks";
     const how = leftAs === undefined ? wasRunning : "it is off, as before";
-    await own(this.#parts, record, {
+    await own(this.#deps, record, {
       mine,
       log: "unwritten",
       journalRemoved: migration,
@@ -314,7 +314,7 @@ export class DomainRecovery {
   }
 
   async #letGo(id: string, { migration, because }: Part<"let-go">): Promise<Deed> {
-    const { metadata, domains } = this.#parts;
+    const { metadata, domains } = this.#deps;
     const known = await metadata.domains.get(id);
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     await this.#endGuest(id, known.hypervisor);
@@ -323,7 +323,7 @@ export class DomainRecovery {
   }
 
   async #fence(id: string, { owner, generation }: Part<"fence">): Promise<Deed> {
-    const { metadata, domains, log } = this.#parts;
+    const { metadata, domains, log } = this.#deps;
     const known = await metadata.domains.get(id);
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const hypervisor = domains.hypervisor(known.hypervisor);
@@ -338,7 +338,7 @@ export class DomainRecovery {
     const { guestGeneration: _guestGeneration, ...rest } = known;
     const record: DomainRecord = { ...rest, owner, generation, state: "away" };
     const history = (figures: object): HistoryRecord =>
-      this.#history(record, { from: this.#parts.self, to: owner, outcome: "fenced", figures });
+      this.#history(record, { from: this.#deps.self, to: owner, outcome: "fenced", figures });
     const ownEnd = await this.#becomeCopy(known, record, history);
     if (ownEnd !== undefined) {
       await this.#endGuest(id, known.hypervisor, { evenRunning: true });
@@ -354,7 +354,7 @@ export class DomainRecovery {
       };
     }
     await domains.vbds.close(id);
-    const aside = await setAside(this.#parts, known, {
+    const aside = await setAside(this.#deps, known, {
       domain: record,
       history: (files) => history({ files }),
     });
@@ -378,7 +378,7 @@ export class DomainRecovery {
     record: DomainRecord,
     history: (figures: object) => HistoryRecord,
   ): Promise<string | undefined> {
-    const { metadata, domains, protections, log } = this.#parts;
+    const { metadata, domains, protections, log } = this.#deps;
     const { id } = known;
     const end = await protections.ownEnd(known, record.owner).catch((error: unknown) => {
       log.warn("a fenced domain's vbds cannot stay as a copy", { domain: id, error });
@@ -401,7 +401,7 @@ export class DomainRecovery {
 
   /** Runs a domain that this host owns: resumes a frozen guest, or boots one that is off. */
   async #run(id: string, { do: what }: Part<"resume" | "boot">): Promise<Deed> {
-    const { metadata, domains, migrations, self } = this.#parts;
+    const { metadata, domains, migrations, self } = this.#deps;
     const record = await metadata.domains.get(id);
     const incoming = migrations.incoming(id)?.phase;
     const isBusy =
@@ -414,12 +414,12 @@ export class DomainRecovery {
       await hypervisor.resume(id);
     }
     await metadata.journal.commit({ domain: { ...(await domains.mine(id)), state: "running" } });
-    this.#parts.changed(id);
+    this.#deps.changed(id);
     return { did: what === "resume" ? "let it run again" : "booted it from its disks" };
   }
 
   async #endGuest(id: string, kind: string, { evenRunning = false } = {}): Promise<void> {
-    const hypervisor = this.#parts.domains.hypervisor(kind);
+    const hypervisor = this.#deps.domains.hypervisor(kind);
     const { state } = await hypervisor.status(id);
     if (state === "running" && !evenRunning)
       throw new NodeError("DOMAIN_STATE", { domain: id, state, wanted: "suspended" });
@@ -436,7 +436,7 @@ export class DomainRecovery {
       migration,
     }: { from: string; to?: string; outcome: string; figures: object; migration?: string | undefined },
   ): HistoryRecord {
-    const now = this.#parts.clock.wallMs();
+    const now = this.#deps.clock.wallMs();
     return {
       migration: migration ?? `${outcome}-${generation}`,
       domain: id,

@@ -25,7 +25,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { refuseOtherFile, withFormats } from "../domains/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/stored-log.ts";
 
-export type OwnershipParts = {
+export type OwnershipDeps = {
   self: string;
   metadata: Metadata;
   domains: HostDomains;
@@ -53,11 +53,11 @@ export type Ownership = {
  * the domain's lock, and no migration of it is running.
  */
 export async function own(
-  parts: OwnershipParts,
+  deps: OwnershipDeps,
   record: DomainRecord,
   { mine, log, journalRemoved, history, terms }: Ownership,
 ): Promise<void> {
-  const { self, metadata, domains, paths, clock } = parts;
+  const { self, metadata, domains, paths, clock } = deps;
   const { id, generation } = record;
   await domains.vbds.close(id);
   const { guestGeneration: known, ...rest } = record;
@@ -71,7 +71,7 @@ export async function own(
   // Points come from another host, and QEMU would open any file that their images name.
   for (const { path, isQcow2 } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path);
   await domains.vbds.startGeneration(next, files);
-  const entries = log === "unknown" ? [] : await unwritten(parts, next);
+  const entries = log === "unknown" ? [] : await unwritten(deps, next);
   const reason = "the domain runs on it";
   await metadata.journal.commit({
     ...(journalRemoved === undefined ? {} : { journalRemoved }),
@@ -82,7 +82,7 @@ export async function own(
     log: { domain: id, entries },
     history,
     ...(terms && { terms }),
-    custody: [await certificateOf(parts, next, { history, log })],
+    custody: [await certificateOf(deps, next, { history, log })],
   });
   for (const { name } of next.vbds) await rm(paths.presenceLog(id, name), { force: true });
   // Compare the sizes of this host's disks with the record: a disk may have been enlarged here before this host owned
@@ -103,7 +103,7 @@ export async function own(
     await hypervisor.destroy(id);
     await hypervisor.start(domains.vbds.spec(fitting, await domains.vbds.vbdsOf(fitting)));
   } catch (error) {
-    await noteFailedBoot(parts, fitting).catch(() => undefined);
+    await noteFailedBoot(deps, fitting).catch(() => undefined);
     throw error;
   }
   await domains.endWindow(id);
@@ -111,7 +111,7 @@ export async function own(
 
 /** Without this, the domain would count as running, or as shut down on purpose. */
 async function noteFailedBoot(
-  { domains, metadata, changed }: OwnershipParts,
+  { domains, metadata, changed }: OwnershipDeps,
   record: DomainRecord,
 ): Promise<void> {
   const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(record.id);
@@ -127,7 +127,7 @@ async function noteFailedBoot(
  * and not the former one, because only the new owner knows how it got the domain.
  */
 async function certificateOf(
-  { metadata, self, sign }: OwnershipParts,
+  { metadata, self, sign }: OwnershipDeps,
   { id, generation }: DomainRecord,
   { history, log }: Pick<Ownership, "history" | "log">,
 ): Promise<CustodyRecord> {
@@ -145,10 +145,7 @@ async function certificateOf(
  * Returns the log of the blocks that each generation before the new one has written. Some of these generations may
  * not be in the stored log. The domain did not run in them, so they get empty entries.
  */
-async function unwritten(
-  { metadata, self }: OwnershipParts,
-  record: DomainRecord,
-): Promise<StoredLogEntry[]> {
+async function unwritten({ metadata, self }: OwnershipDeps, record: DomainRecord): Promise<StoredLogEntry[]> {
   const { id, generation } = record;
   const stored = await metadata.generations.readLog(id);
   const latest = stored.at(-1)?.last;

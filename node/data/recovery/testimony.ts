@@ -15,13 +15,13 @@ import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-export type TestimonyParts = { self: string; metadata: Metadata; domains: HostDomains; paths: HostPaths };
+export type TestimonyDeps = { self: string; metadata: Metadata; domains: HostDomains; paths: HostPaths };
 
 type DestinationEntry = Extract<JournalEntry, { role: "destination" }>["record"];
 type Incoming = Exclude<DestinationEntry, { phase: "aborted" }>;
 
-export async function testimonyOf(parts: TestimonyParts, id: string): Promise<Testimony> {
-  const { self, metadata, domains, paths } = parts;
+export async function testimonyOf(deps: TestimonyDeps, id: string): Promise<Testimony> {
+  const { self, metadata, domains, paths } = deps;
   const record = await metadata.domains.get(id);
   const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
   let outgoing: Testimony["outgoing"];
@@ -38,7 +38,7 @@ export async function testimonyOf(parts: TestimonyParts, id: string): Promise<Te
     }
   }
   const hypervisor = record?.hypervisor ?? incoming?.domain.hypervisor;
-  const replica = await wholeGeneration(parts, record);
+  const replica = await wholeGeneration(deps, record);
   const isPaused = record?.owner === self && record.state === "suspended";
   const files =
     record === undefined || replica === undefined ? [] : await domains.vbds.vbdsOf(record).catch(() => []);
@@ -61,7 +61,7 @@ export async function testimonyOf(parts: TestimonyParts, id: string): Promise<Te
  * the copy cannot be started. While a newer point arrives, the last complete one counts.
  */
 async function wholeGeneration(
-  { self, metadata }: TestimonyParts,
+  { self, metadata }: TestimonyDeps,
   record: DomainRecord | undefined,
 ): Promise<Generation | undefined> {
   if (record === undefined) return undefined;

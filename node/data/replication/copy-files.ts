@@ -14,7 +14,7 @@ import { enlarge } from "../domains/resize-vbd.ts";
 
 type Vbds = Pick<DomainDescription, "vbds">;
 
-type Parts = {
+type Deps = {
   metadata: Pick<Metadata, "vbds">;
   paths: HostPaths;
   domains: Pick<HostDomains, "hypervisorFor">;
@@ -25,7 +25,7 @@ type Parts = {
  * a file is enlarged.
  */
 export async function prepareFiles(
-  { metadata, paths, domains }: Parts,
+  { metadata, paths, domains }: Deps,
   domain: DomainDescription,
   beforeGrowth: () => Promise<void>,
 ): Promise<{ vbds: VbdRecord[]; created: string[] }> {

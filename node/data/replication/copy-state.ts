@@ -25,7 +25,7 @@ import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { changeOf, seemsUnchanged } from "../domains/vbd-identity.ts";
 
-export type CopyStateParts = {
+export type CopyStateDeps = {
   self: string;
   metadata: Metadata;
   domains: Pick<HostDomains, "exclusive" | "locks" | "vbds">;
@@ -40,7 +40,7 @@ export type WholeState = NonNullable<PointRecord["whole"]>;
 
 /** Returns the records which say that the copy is whole. The copy's files must be closed, and on disk. */
 export async function wholeCommit(
-  { self, domains, clock }: Pick<CopyStateParts, "self" | "domains" | "clock">,
+  { self, domains, clock }: Pick<CopyStateDeps, "self" | "domains" | "clock">,
   { id, vbds }: Vbds,
   { whole, ...record }: Pick<PointRecord, "source" | "state"> & { whole: WholeState },
 ): Promise<Commit> {
@@ -60,7 +60,7 @@ export async function wholeCommit(
 
 /** Returns the records which say that a point is arriving, and which undo logs lead back to the last whole state. */
 export function receivingCommit(
-  { self, clock }: Pick<CopyStateParts, "self" | "clock">,
+  { self, clock }: Pick<CopyStateDeps, "self" | "clock">,
   record: Omit<PointRecord, "labelledAt">,
 ): Commit & { point: PointRecord } {
   const labelledAt = clock.wallMs();
@@ -78,7 +78,7 @@ export function wholeOf({ generation, point }: WholeState): WholeState {
 
 /** Returns the states that the copy can be started from; undefined if there is none. */
 export async function heldStates(
-  { metadata, self, paths }: Pick<CopyStateParts, "metadata" | "self" | "paths">,
+  { metadata, self, paths }: Pick<CopyStateDeps, "metadata" | "self" | "paths">,
   domain: string,
 ): Promise<KeptPointsRecord | undefined> {
   const known = await metadata.domains.get(domain);
@@ -156,7 +156,7 @@ function isAtEnd({ whole, state }: Pick<PointRecord, "whole" | "state">): boolea
  * undone. No point may arrive during the call.
  */
 export async function exactState(
-  { metadata, self }: Pick<CopyStateParts, "metadata" | "self">,
+  { metadata, self }: Pick<CopyStateDeps, "metadata" | "self">,
   domain: string,
 ): Promise<WholeState | undefined> {
   const [record, known] = [
@@ -172,10 +172,10 @@ export async function exactState(
 
 /** Like `exactState`, but returns undefined for the end of a generation. */
 export async function exactPoint(
-  parts: Pick<CopyStateParts, "metadata" | "self">,
+  deps: Pick<CopyStateDeps, "metadata" | "self">,
   domain: string,
 ): Promise<Point | undefined> {
-  return (await exactState(parts, domain))?.point;
+  return (await exactState(deps, domain))?.point;
 }
 
 /** Formats the point's time and name for users. */

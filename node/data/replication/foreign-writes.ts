@@ -6,7 +6,7 @@ import type { HeldState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { seemsUnchanged, wasWritten } from "../domains/vbd-identity.ts";
-import type { CopyStateParts } from "./copy-state.ts";
+import type { CopyStateDeps } from "./copy-state.ts";
 
 /**
  * `isWritten` is false if only the file's inode differs, as after `chown`, `ln` or `cp -a`. A program that writes and
@@ -14,26 +14,26 @@ import type { CopyStateParts } from "./copy-state.ts";
  */
 export type ForeignWrite = { path: string; isWritten: boolean };
 
-type Parts = Pick<CopyStateParts, "metadata" | "self" | "domains">;
+type Deps = Pick<CopyStateDeps, "metadata" | "self" | "domains">;
 
 /**
  * Returns the replica's file that has changed since this host closed it, if any. Nothing is known, and undefined is
  * returned, while a point arrives, and if the daemon was killed or the host rebooted during one.
  */
-export async function foreignWriteOf(parts: Parts, domain: string): Promise<ForeignWrite | undefined> {
-  const { metadata, self } = parts;
+export async function foreignWriteOf(deps: Deps, domain: string): Promise<ForeignWrite | undefined> {
+  const { metadata, self } = deps;
   const records = async (): Promise<string> =>
     JSON.stringify([await metadata.replicas.get(domain, self), await metadata.points.get(domain)]);
   for (;;) {
     const before = await records();
-    const found = await changedFile(parts, domain);
+    const found = await changedFile(deps, domain);
     // The daemon changes these records before it writes to the files. If they have changed, the write may be its own.
     if (found === undefined || before === (await records())) return found;
   }
 }
 
 async function changedFile(
-  { metadata, self, domains }: Parts,
+  { metadata, self, domains }: Deps,
   domain: string,
 ): Promise<ForeignWrite | undefined> {
   const known = await metadata.domains.get(domain);

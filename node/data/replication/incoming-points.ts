@@ -19,12 +19,12 @@ import { foreignWriteOf } from "./foreign-writes.ts";
 import { KeptPoints } from "./kept-points.ts";
 import { discardReplica, leftOverPoints, unwantedOf } from "./left-over-points.ts";
 import { pointCodec, say, senderMessages } from "./point-link.ts";
-import type { PinnedPoint, PinWish } from "./point-pins.ts";
-import { PointReception, type ReceptionParts, takeSchedules } from "./point-reception.ts";
+import type { PinnedPoint, PinRequest } from "./point-pins.ts";
+import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
 import { SetAsidePoints } from "./set-aside.ts";
 import { keepTerms } from "./terms.ts";
 
-export type IncomingPointsParts = Omit<ReceptionParts, "kept"> & {
+export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> & {
   domains: Pick<HostDomains, "hypervisor">;
   /** True while a migration of the domain to or from this host is not over. */
   isMoving(domain: string): boolean;
@@ -43,7 +43,7 @@ const FAILOVER_COPY_BYTES_MAX = 2 * 2 ** 30;
 type Arrival = { channel: Channel; isFromFile: boolean; ended: Promise<void> };
 
 export class IncomingPoints {
-  readonly #parts: IncomingPointsParts & ReceptionParts;
+  readonly #deps: IncomingPointsDeps & ReceptionDeps;
   readonly #arrivals = new Map<string, Arrival>();
   /** The domains for which no point may arrive now, each with the number of `without` calls in progress. */
   readonly #barred = new Map<string, number>();
@@ -52,9 +52,9 @@ export class IncomingPoints {
   readonly #aside: SetAsidePoints;
   #sweeping: NodeJS.Timeout | undefined;
 
-  constructor(parts: IncomingPointsParts) {
-    this.#parts = { ...parts, kept: new KeptPoints(parts) };
-    this.#aside = new SetAsidePoints(this.#parts);
+  constructor(deps: IncomingPointsDeps) {
+    this.#deps = { ...deps, kept: new KeptPoints(deps) };
+    this.#aside = new SetAsidePoints(this.#deps);
   }
 
   /** Call this before the network starts. Without this handler, other hosts take this one for an earlier version. */
@@ -63,7 +63,7 @@ export class IncomingPoints {
     const sweep = (): Promise<void> =>
       this.#aside
         .sweep()
-        .catch((error: unknown) => this.#parts.log.warn("old points could not be deleted", { error }));
+        .catch((error: unknown) => this.#deps.log.warn("old points could not be deleted", { error }));
     this.#sweeping = setInterval(sweep, SWEEP_EVERY_MS).unref();
     await sweep();
   }
@@ -83,7 +83,7 @@ export class IncomingPoints {
 
   /** Returns the states that this host's copy can be started from, the newest first. */
   async list(domain: string): Promise<HeldPoint[]> {
-    const held = await this.#parts.kept.held(domain);
+    const held = await this.#deps.kept.held(domain);
     return held === undefined ? [] : pointsIn(held);
   }
 
@@ -92,12 +92,12 @@ export class IncomingPoints {
    * could use as its base, and the points that were set aside.
    */
   async held(domain: string): Promise<HeldPoints> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const arriving = this.#arrivals.has(domain) && (await presentPoint(metadata, { domain, self }));
-    const exact = arriving ? namedPoint(arriving) : await exactPoint(this.#parts, domain);
+    const exact = arriving ? namedPoint(arriving) : await exactPoint(this.#deps, domain);
     const listed = await this.list(domain);
     const write =
-      exact === undefined && listed.length > 0 ? await foreignWriteOf(this.#parts, domain) : undefined;
+      exact === undefined && listed.length > 0 ? await foreignWriteOf(this.#deps, domain) : undefined;
     const points = listed.map(
       (point): HeldPoint => (write?.isWritten ? { ...point, isChanged: true } : point),
     );
@@ -113,9 +113,9 @@ export class IncomingPoints {
   }
 
   /** Keeps a state of the copy readable while newer points arrive. Throws POINT_UNKNOWN, POINT_CHANGED, USAGE. */
-  pin(domain: string, wish: PinWish): Promise<PinnedPoint> {
-    const { kept, isMoving, hostName } = this.#parts;
-    return kept.pin(domain, wish, () => {
+  pin(domain: string, request: PinRequest): Promise<PinnedPoint> {
+    const { kept, isMoving, hostName } = this.#deps;
+    return kept.pin(domain, request, () => {
       if (!this.#barred.has(domain) && !isMoving(domain)) return;
       const reason = `the domain is moving to or from ${hostName}, so its copy there cannot be read now`;
       throw new NodeError("USAGE", { reason });
@@ -123,10 +123,10 @@ export class IncomingPoints {
   }
 
   /** Like `pin`, for a point that was set aside. Undefined if there is none of that name, or the replica has it too. */
-  async pinSetAside(domain: string, wish: PinWish): Promise<PinnedPoint | undefined> {
-    if (wish.point === undefined || (await this.list(domain)).some(({ name }) => name === wish.point))
+  async pinSetAside(domain: string, request: PinRequest): Promise<PinnedPoint | undefined> {
+    if (request.point === undefined || (await this.list(domain)).some(({ name }) => name === request.point))
       return undefined;
-    return this.#aside.pin(domain, wish);
+    return this.#aside.pin(domain, request);
   }
 
   /** Throws POINTS_KEPT if a guest on the copy would destroy points, and there is no room to set them aside. */
@@ -148,7 +148,7 @@ export class IncomingPoints {
     { id, name: domain }: { id: string; name: string },
     { point, isFailover }: { point: string | undefined; isFailover: boolean },
   ): Promise<string[]> {
-    const { kept, hostName: host } = this.#parts;
+    const { kept, hostName: host } = this.#deps;
     const [newest] = await this.list(id);
     if (newest === undefined) return [];
     const isChanged = await kept.isChanged(id, point);
@@ -172,24 +172,24 @@ export class IncomingPoints {
   /** Lists the points that `sojourn purge` may delete: see `left-over-points.ts`, and those that were set aside. */
   async leftOver(): Promise<LeftOver[]> {
     const found: LeftOver[] = [];
-    for (const { domain } of await this.#parts.metadata.points.list())
-      found.push(...(await leftOverPoints(this.#parts, domain)));
+    for (const { domain } of await this.#deps.metadata.points.list())
+      found.push(...(await leftOverPoints(this.#deps, domain)));
     return [...found, ...(await this.#aside.leftOver())];
   }
 
   /** Deletes what `leftOver` lists of the domain. Returns the files that it leaves, because Sojourn did not create them. */
   async removeLeftOver(domain: string): Promise<string[]> {
     await this.#aside.remove(domain);
-    const { isGivenUp, whole, cutShort } = await unwantedOf(this.#parts, domain);
+    const { isGivenUp, whole, cutShort } = await unwantedOf(this.#deps, domain);
     if (whole !== undefined) {
       const left = await this.without(domain, async () => {
         // A point may have become complete meanwhile.
-        const isStill = (await unwantedOf(this.#parts, domain)).whole !== undefined;
-        return isStill ? discardReplica(this.#parts, domain) : undefined;
+        const isStill = (await unwantedOf(this.#deps, domain)).whole !== undefined;
+        return isStill ? discardReplica(this.#deps, domain) : undefined;
       });
       if (left !== undefined) return left;
     }
-    await this.#parts.kept.prune(domain, { isGivenUp });
+    await this.#deps.kept.prune(domain, { isGivenUp });
     if (cutShort !== undefined) await this.fromWhole(domain, async () => undefined);
     return [];
   }
@@ -198,7 +198,7 @@ export class IncomingPoints {
    * Call this when a domain's record has changed. Deletes the undo logs if this host owns the domain now. Never rejects.
    */
   async changed(domain: string): Promise<void> {
-    const { kept, log } = this.#parts;
+    const { kept, log } = this.#deps;
     await kept
       .forget(domain)
       .catch((error: unknown) => log.info("undo logs were not deleted", { domain, error }));
@@ -206,7 +206,7 @@ export class IncomingPoints {
 
   /** Takes a whole copy back to an older point. Only call this within `fromWhole`. Throws POINT_UNKNOWN, STORAGE_CORRUPT. */
   goBackTo(domain: string, point: string): Promise<WholeState> {
-    return this.#parts.kept.goBackTo(domain, point);
+    return this.#deps.kept.goBackTo(domain, point);
   }
 
   /** Aborts the domain's arriving point, and refuses new ones until `work` has ended. */
@@ -214,7 +214,7 @@ export class IncomingPoints {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
     try {
       await this.#end(domain, "the copy is needed here");
-      await this.#parts.kept.endPins(domain, "the copy is needed for something else");
+      await this.#deps.kept.endPins(domain, "the copy is needed for something else");
       return await work();
     } finally {
       const left = this.#barred.get(domain)! - 1;
@@ -234,10 +234,10 @@ export class IncomingPoints {
    */
   async settle(domain: string): Promise<Point | undefined> {
     try {
-      return await this.fromWhole(domain, () => exactPoint(this.#parts, domain));
+      return await this.fromWhole(domain, () => exactPoint(this.#deps, domain));
     } catch (error) {
       // The copy counts as unknown, and the migration compares it.
-      this.#parts.log.warn("a copy could not go back to its last point", { domain, error });
+      this.#deps.log.warn("a copy could not go back to its last point", { domain, error });
       return undefined;
     }
   }
@@ -246,7 +246,7 @@ export class IncomingPoints {
   #goBack(domain: string): Promise<WholeState | undefined> {
     const known = this.#goingBack.get(domain);
     if (known !== undefined) return known;
-    const going = this.#parts.kept.goBackToWhole(domain).finally(() => this.#goingBack.delete(domain));
+    const going = this.#deps.kept.goBackToWhole(domain).finally(() => this.#goingBack.delete(domain));
     this.#goingBack.set(domain, going);
     return going;
   }
@@ -277,7 +277,7 @@ export class IncomingPoints {
     if (refusal !== undefined) return refuse(channel, refusal);
     const ended = Promise.withResolvers<void>();
     this.#arrivals.set(domain.id, { channel, isFromFile, ended: ended.promise });
-    const reception = new PointReception(this.#parts, { channel, begin, isFromFile });
+    const reception = new PointReception(this.#deps, { channel, begin, isFromFile });
     try {
       const accepted = await reception.open().catch((error: unknown) => refuse(channel, error));
       if (accepted === undefined) return;
@@ -293,13 +293,13 @@ export class IncomingPoints {
     } catch (error) {
       // The other host may close the connection as soon as it has its answer.
       if (!reception.isWhole)
-        this.#parts.log.info("a point was cut short", { domain: domain.id, reason: messageOf(error) });
+        this.#deps.log.info("a point was cut short", { domain: domain.id, reason: messageOf(error) });
       channel.abort(error instanceof Error ? error : new Error(messageOf(error)));
     } finally {
       await reception
         .close()
         .catch((error: unknown) =>
-          this.#parts.log.warn("a copy could not be closed in order", { domain: domain.id, error }),
+          this.#deps.log.warn("a copy could not be closed in order", { domain: domain.id, error }),
         );
       this.#arrivals.delete(domain.id);
       ended.resolve();
@@ -311,9 +311,9 @@ export class IncomingPoints {
     channel: Channel,
     { domain, generation, schedules }: Extract<SourceMessage, { type: "schedules" }>,
   ): Promise<void> {
-    const known = await this.#parts.metadata.domains.get(domain);
+    const known = await this.#deps.metadata.domains.get(domain);
     if (known?.owner === channel.peer && known.generation === generation)
-      await (this.#barred.has(domain) ? keepTerms : takeSchedules)(this.#parts, {
+      await (this.#barred.has(domain) ? keepTerms : takeSchedules)(this.#deps, {
         domain,
         owner: channel.peer,
         generation,
@@ -323,7 +323,7 @@ export class IncomingPoints {
   }
 
   #refusal(domain: string, version: number): NodeError | undefined {
-    const { hostName: host, isMoving } = this.#parts;
+    const { hostName: host, isMoving } = this.#deps;
     if (version !== PROTOCOL_VERSION)
       return new NodeError("PEER_VERSION", { host, ours: version, theirs: PROTOCOL_VERSION });
     const refused = (reason: string): NodeError => new NodeError("PEER_REFUSED", { host, reason });

@@ -23,7 +23,7 @@ import { openCopy } from "../attachment/copy-attachment.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { OpenUndoLogs, removeUndoLogs } from "../domains/undo-files.ts";
 import {
-  type CopyStateParts,
+  type CopyStateDeps,
   exactState,
   heldStates,
   receivingCommit,
@@ -33,39 +33,39 @@ import {
   wholeOf,
 } from "./copy-state.ts";
 import { foreignWriteOf, warningOf } from "./foreign-writes.ts";
-import { Pin, type PinnedPoint, type PinWish } from "./point-pins.ts";
+import { Pin, type PinnedPoint, type PinRequest } from "./point-pins.ts";
 
 export class KeptPoints {
   readonly logs = new OpenUndoLogs();
-  readonly #parts: CopyStateParts & { hostName: string };
+  readonly #deps: CopyStateDeps & { hostName: string };
   readonly #pins = new Map<string, Pin[]>();
 
-  constructor(parts: CopyStateParts & { hostName: string }) {
-    this.#parts = parts;
+  constructor(deps: CopyStateDeps & { hostName: string }) {
+    this.#deps = deps;
   }
 
   /** Returns the states that the copy can be started from; undefined if there is none. */
   held(domain: string): Promise<KeptPointsRecord | undefined> {
-    return this.#locked(domain, () => heldStates(this.#parts, domain));
+    return this.#locked(domain, () => heldStates(this.#deps, domain));
   }
 
   /**
    * Keeps a state readable until it is released. Throws POINT_UNKNOWN, POINT_CHANGED. `refuse` throws if the copy is in
    * use.
    */
-  pin(domain: string, { point, onEnd }: PinWish, refuse: () => void): Promise<PinnedPoint> {
-    const { metadata, domains, paths, self, hostName: host } = this.#parts;
+  pin(domain: string, { point, onEnd }: PinRequest, refuse: () => void): Promise<PinnedPoint> {
+    const { metadata, domains, paths, self, hostName: host } = this.#deps;
     return this.#locked(domain, async () => {
       refuse();
       const { held, state: found } = await this.#find(domain, point);
       const record = (await metadata.domains.get(domain))!;
       const names = { domain: record.name, host, isNamed: point !== undefined };
-      const write = await foreignWriteOf(this.#parts, domain);
+      const write = await foreignWriteOf(this.#deps, domain);
       const warning = warningOf(found, write, names);
       const state: HeldState = { ...found, ...(write?.isWritten && { isChanged: true }) };
       const refuseChanged = async (): Promise<void> => {
         if (!state.isChanged)
-          warningOf(state, await foreignWriteOf(this.#parts, domain), { ...names, isNamed: false });
+          warningOf(state, await foreignWriteOf(this.#deps, domain), { ...names, isNamed: false });
       };
       const vbds = await domains.vbds.vbdsOf(record);
       const pin = new Pin(
@@ -81,7 +81,7 @@ export class KeptPoints {
   /** Whether another program has written to the state with this name, by default the newest one. Throws POINT_UNKNOWN. */
   async isChanged(domain: string, name?: string): Promise<boolean> {
     const { state } = await this.#find(domain, name);
-    return state.isChanged ?? (await foreignWriteOf(this.#parts, domain))?.isWritten ?? false;
+    return state.isChanged ?? (await foreignWriteOf(this.#deps, domain))?.isWritten ?? false;
   }
 
   /**
@@ -89,7 +89,7 @@ export class KeptPoints {
    * itself, because the files show nothing afterwards.
    */
   async noteForeignWrite(domain: string): Promise<void> {
-    if (!(await foreignWriteOf(this.#parts, domain))?.isWritten) return;
+    if (!(await foreignWriteOf(this.#deps, domain))?.isWritten) return;
     const changed = <S extends HeldState>(state: S): S => ({ ...state, isChanged: true });
     await this.commit(domain, {}, (held) => ({
       ...held,
@@ -112,7 +112,7 @@ export class KeptPoints {
     adjust?: (held: KeptPointsRecord) => KeptPointsRecord,
   ): Promise<void> {
     await this.#change(domain, async () => {
-      const held = adjust && (await heldStates(this.#parts, domain));
+      const held = adjust && (await heldStates(this.#deps, domain));
       return held === undefined ? changes : { ...changes, keptPoints: adjust!(held) };
     });
   }
@@ -132,10 +132,10 @@ export class KeptPoints {
     }: Pick<OlderState, "undo" | "logs"> & { newest: HeldState; keep: number | undefined },
   ): Promise<void> {
     await this.#change(domain, async () => {
-      const held = await heldStates(this.#parts, domain);
+      const held = await heldStates(this.#deps, domain);
       const isLater =
         isSetBack(held?.newest.point, newest.point!) && back.logs.some(({ blocks }) => blocks > 0);
-      const ownEndUntilMs = this.#parts.clock.wallMs() + OWN_END_KEPT_MS;
+      const ownEndUntilMs = this.#deps.clock.wallMs() + OWN_END_KEPT_MS;
       const later = isLater && { ownEndUntilMs, isLaterState: true as const };
       const all = held === undefined ? [] : [{ ...held.newest, ...back, ...later }, ...held.older];
       const record = { domain, keep: keep ?? held?.keep ?? 1, newest, older: all };
@@ -157,7 +157,7 @@ export class KeptPoints {
     }: { isGivenUp?(state: HeldState): boolean; keepMax?: number } = {},
   ): Promise<void> {
     await this.#change(domain, async () => {
-      const found = await heldStates(this.#parts, domain);
+      const found = await heldStates(this.#deps, domain);
       if (found === undefined) return undefined;
       const held = { ...found, keep: Math.min(found.keep, keepMax) };
       const { ownEndUntilMs, isLaterState: _isLater, ...ordinary } = held.newest;
@@ -179,14 +179,14 @@ export class KeptPoints {
    * arrives meanwhile, and that this runs once at a time.
    */
   async goBackToWhole(domain: string): Promise<WholeState | undefined> {
-    const { metadata, paths, log, self, domains } = this.#parts;
+    const { metadata, paths, log, self, domains } = this.#deps;
     const record = await presentPoint(metadata, { domain, self });
     if (record?.arriving === undefined) return record?.whole;
     const { whole, arriving, source } = record;
     const known = await metadata.domains.get(domain);
     if (whole === undefined || known === undefined) return undefined;
     await this.noteForeignWrite(domain);
-    const exact = await exactState(this.#parts, domain);
+    const exact = await exactState(this.#deps, domain);
     // The domain's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
     // them: that host then compares the copy, even if a crash interrupts this rollback.
     const random = randomUUID();
@@ -211,7 +211,7 @@ export class KeptPoints {
       }
     }
     const state = exact === undefined ? random : stateFrom(random, exact);
-    await this.commit(domain, await wholeCommit(this.#parts, known, { source, state, whole }));
+    await this.commit(domain, await wholeCommit(this.#deps, known, { source, state, whole }));
     log.info("a copy went back to its last whole state", { domain, whole });
     return whole;
   }
@@ -221,7 +221,7 @@ export class KeptPoints {
    * STORAGE_CORRUPT before anything is changed. The copy must have no readers, and no point may arrive.
    */
   async goBackTo(domain: string, name: string): Promise<WholeState> {
-    const { metadata, self, paths } = this.#parts;
+    const { metadata, self, paths } = this.#deps;
     const { held, state } = await this.#find(domain, name);
     const steps = held.older.slice(0, held.older.indexOf(state as OlderState) + 1);
     for (const { undo, logs } of steps)
@@ -229,11 +229,11 @@ export class KeptPoints {
         await this.logs.with(paths.undoLog(domain, vbd, undo), 0, (log) => log.verify(blocks));
     for (const [index, { undo, logs: _logs, ...newest }] of steps.entries()) {
       const { source } = (await presentPoint(metadata, { domain, self }))!;
-      const arriving = { bootId: this.#parts.domains.vbds.bootId, undo };
+      const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
       const record = { domain, source, state: randomUUID(), whole: wholeOf(newest), arriving };
       // Record the newer state as a point that did not arrive completely, so that `goBackToWhole` undoes it.
       await this.commit(domain, {
-        ...receivingCommit(this.#parts, record),
+        ...receivingCommit(this.#deps, record),
         keptPoints: { domain, keep: held.keep, newest, older: held.older.slice(index + 1) },
       });
       await this.goBackToWhole(domain);
@@ -243,7 +243,7 @@ export class KeptPoints {
 
   /** Deletes the domain's undo logs if this host owns the domain now. */
   async forget(domain: string): Promise<void> {
-    const { metadata, self, paths } = this.#parts;
+    const { metadata, self, paths } = this.#deps;
     await this.#locked(domain, async () => {
       if ((await metadata.domains.get(domain))?.owner === self) await removeUndoLogs(paths, domain);
     });
@@ -253,8 +253,8 @@ export class KeptPoints {
     domain: string,
     name: string | undefined,
   ): Promise<{ held: KeptPointsRecord; state: HeldState }> {
-    const { metadata, hostName: host } = this.#parts;
-    const held = await heldStates(this.#parts, domain);
+    const { metadata, hostName: host } = this.#deps;
+    const held = await heldStates(this.#deps, domain);
     const all = held === undefined ? [] : [held.newest, ...held.older];
     const named = all.filter((each) => nameOfState(each) === name);
     // A host restored from a backup reuses point names. Prefer the state from before the restore: it has no other name.
@@ -270,14 +270,14 @@ export class KeptPoints {
 
   /** Returns a predicate: whether an older state must stay, because it is wanted or pinned. */
   #staying({ domain, keep, older }: KeptPointsRecord): (state: OlderState) => boolean {
-    const wanted = new Set(wantedOf(older, { keep, nowMs: this.#parts.clock.wallMs() }));
+    const wanted = new Set(wantedOf(older, { keep, nowMs: this.#deps.clock.wallMs() }));
     const pins = this.#pinsOf(domain);
     return (state) => wanted.has(state) || pins.some((pin) => isSameState(pin.state, state));
   }
 
   /** Copies into the logs of `older` the blocks that only the logs of `newer` have. Returns `older` with the new counts. */
   async #absorb(domain: string, older: OlderState, newer: OlderState): Promise<OlderState> {
-    const { paths } = this.#parts;
+    const { paths } = this.#deps;
     const counts = new Map(older.logs.map(({ vbd, blocks }) => [vbd, blocks]));
     for (const { vbd, blocks } of newer.logs) {
       await this.logs.with(paths.undoLog(domain, vbd, newer.undo), 0, async (from) => {
@@ -294,14 +294,14 @@ export class KeptPoints {
   }
 
   async #change(domain: string, changesOf: () => Promise<Commit | undefined>): Promise<void> {
-    const { metadata, paths, self } = this.#parts;
+    const { metadata, paths, self } = this.#deps;
     const lost: Pin[] = [];
     await this.#locked(domain, async () => {
       const changes = await changesOf();
       if (changes === undefined) return;
       // Each change is one synced batch. That of `advance` makes a recovery point durable.
       await metadata.journal.commit(changes);
-      const held = await heldStates(this.#parts, domain);
+      const held = await heldStates(this.#deps, domain);
       const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;
       for (const pin of this.#pinsOf(domain))
         if (held === undefined || !(await pin.follow(held, arriving).catch(() => false))) lost.push(pin);
@@ -317,7 +317,7 @@ export class KeptPoints {
   async #end(pins: readonly Pin[], reason: string): Promise<void> {
     for (const pin of pins)
       await pin.end(reason).catch((error: unknown) => {
-        this.#parts.log.warn("a reader of a point did not end in order", { domain: pin.domain.id, error });
+        this.#deps.log.warn("a reader of a point did not end in order", { domain: pin.domain.id, error });
       });
   }
 
@@ -328,6 +328,6 @@ export class KeptPoints {
   }
 
   #locked<T>(domain: string, work: () => Promise<T>): Promise<T> {
-    return this.#parts.domains.locks.points.run(domain, work);
+    return this.#deps.domains.locks.points.run(domain, work);
   }
 }

@@ -10,10 +10,10 @@ import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { isOwnFile } from "../domains/purge.ts";
-import type { CopyStateParts } from "./copy-state.ts";
+import type { CopyStateDeps } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
 
-export type LeftOverParts = CopyStateParts & { kept: KeptPoints; domains: Pick<HostDomains, "hypervisor"> };
+export type LeftOverDeps = CopyStateDeps & { kept: KeptPoints; domains: Pick<HostDomains, "hypervisor"> };
 
 /** What `purge` may delete of one replica. */
 export type Unwanted = {
@@ -27,7 +27,7 @@ export type Unwanted = {
 };
 
 export async function unwantedOf(
-  { metadata, self, kept, clock }: LeftOverParts,
+  { metadata, self, kept, clock }: LeftOverDeps,
   domain: string,
 ): Promise<Unwanted> {
   const held = await kept.held(domain);
@@ -46,9 +46,9 @@ export async function unwantedOf(
   return { ...older, whole: "a first copy that was cut short, of a protection that has ended" };
 }
 
-export async function leftOverPoints(parts: LeftOverParts, domain: string): Promise<LeftOver[]> {
-  const { paths } = parts;
-  const { held, isScheduled, isGivenUp, whole, cutShort } = await unwantedOf(parts, domain);
+export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promise<LeftOver[]> {
+  const { paths } = deps;
+  const { held, isScheduled, isGivenUp, whole, cutShort } = await unwantedOf(deps, domain);
   const found: Omit<LeftOver, "domain" | "bytes">[] = [];
   for (const state of held?.older.filter(isGivenUp) ?? []) {
     const facts = { generation: generationOf(state), reason: reasonOf(state, isScheduled) };
@@ -56,7 +56,7 @@ export async function leftOverPoints(parts: LeftOverParts, domain: string): Prom
   }
   for (const { name, path, isOwn } of whole === undefined && cutShort === undefined
     ? []
-    : await filesOf(parts, domain)) {
+    : await filesOf(deps, domain)) {
     if (whole !== undefined) {
       found.push({
         path,
@@ -78,17 +78,17 @@ export async function leftOverPoints(parts: LeftOverParts, domain: string): Prom
  * Forgets what the replica contains, and deletes its files. Returns those that Sojourn did not create, and leaves. No
  * point may arrive meanwhile.
  */
-export async function discardReplica(parts: LeftOverParts, domain: string): Promise<string[]> {
-  const { kept, self, clock } = parts;
+export async function discardReplica(deps: LeftOverDeps, domain: string): Promise<string[]> {
+  const { kept, self, clock } = deps;
   const label = { domain, host: self, generation: 0, updatedAt: clock.wallMs() };
   await kept.commit(domain, { replicas: [{ ...label, state: "unknown", reason: "it was purged" }] });
-  const files = await filesOf(parts, domain);
+  const files = await filesOf(deps, domain);
   for (const { path, isOwn } of files) if (isOwn) await rm(path, { force: true });
   return files.flatMap(({ path, isOwn }) => (isOwn ? [] : [path]));
 }
 
 async function filesOf(
-  { metadata, paths, domains }: LeftOverParts,
+  { metadata, paths, domains }: LeftOverDeps,
   domain: string,
 ): Promise<(VbdRecord & { isOwn: boolean })[]> {
   const record = await metadata.domains.get(domain);

@@ -8,8 +8,8 @@
 
 import { randomUUID } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import { HashDescent, type HashQuestion } from "../../../protocol/hash-descent.ts";
-import { chooseRung } from "../../../protocol/ladder.ts";
+import { HashDescent, type HashRequest } from "../../../protocol/hash-descent.ts";
+import { chooseSyncMethod } from "../../../protocol/ladder.ts";
 import { BLOCKS_PER_MESSAGE_MAX, POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import type { CopyAtDestination, Schedule, VbdIndex } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
@@ -19,7 +19,7 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks, digestsOf } from "../../../storage/blocks/digests.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { DomainRecord, ProtectionRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { Connection, Network } from "../../network/network.ts";
 import type { FaultPoints } from "../../system/fault-points.ts";
@@ -27,7 +27,7 @@ import type { SpareCores } from "../../system/spare-cores.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
-import { copySnapshot, type SnapshotParts } from "../snapshot/take.ts";
+import { copySnapshot, type SnapshotDeps } from "../snapshot/take.ts";
 import { differingDigests } from "../transfer/block-reader.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
@@ -39,7 +39,7 @@ import { watchForStall } from "../transfer/stall-watch.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { PointTalk } from "./point-talk.ts";
 
-export type OutgoingPointParts = SnapshotParts & {
+export type OutgoingPointDeps = SnapshotDeps & {
   network: Pick<Network, "dial">;
   domains: Pick<HostDomains, "describe" | "vbds">;
   metadata: Metadata;
@@ -52,9 +52,9 @@ export type OutgoingPointParts = SnapshotParts & {
 };
 
 /** What is sent, and to whom. */
-export type PointWish = {
+export type PointRequest = {
   domain: DomainRecord;
-  protection: ProtectionRecord;
+  protection: ReplicationRecord;
   limiter: RateLimiter;
   /** All schedules of the domain, for the other host to know. */
   schedules?: readonly Schedule[];
@@ -67,7 +67,7 @@ type Accepted = { session: string; copies: readonly CopyAtDestination[] };
 /** If the replica lacks more than this, blocks are sent before the snapshot, so that the guest's old blocks stay few. */
 const SNAPSHOT_BYTES_MAX = 2 * 2 ** 30;
 const SHIPMENTS_MAX = 16;
-const QUESTIONS_MAX = 4;
+const REQUESTS_MAX = 4;
 
 /** `bytesPerSecond` is undefined until this many bytes were sent. */
 const MEASURED_BYTES_MIN = 256 << 10;
@@ -75,17 +75,17 @@ const MEASURED_BYTES_MIN = 256 << 10;
 export class OutgoingPoint {
   /** Why the guest's file systems were not frozen for the snapshot, although that was wanted. */
   notFrozen: string | undefined;
-  readonly #parts: OutgoingPointParts;
-  readonly #wish: PointWish;
+  readonly #deps: OutgoingPointDeps;
+  readonly #request: PointRequest;
   readonly #ended = new AbortController();
   #lacking: LackingCopy | undefined;
   #talk: PointTalk | undefined;
   #ticket = 0;
   #sent: { bytes: number; fromMs: number; untilMs: number } | undefined;
 
-  constructor(parts: OutgoingPointParts, wish: PointWish) {
-    this.#parts = parts;
-    this.#wish = wish;
+  constructor(deps: OutgoingPointDeps, request: PointRequest) {
+    this.#deps = deps;
+    this.#request = request;
   }
 
   /** How much the copy lacks; undefined as long as that is not known. */
@@ -122,7 +122,7 @@ export class OutgoingPoint {
     copies: LackingCopies,
     nextNumber: () => Promise<number>,
   ): Promise<{ point: Point; state: string }> {
-    const { domain, protection, schedules, quiesce } = this.#wish;
+    const { domain, protection, schedules, quiesce } = this.#request;
     const { host } = protection;
     const { generation } = domain;
     return this.#connected(async (talk, accepted) => {
@@ -133,7 +133,7 @@ export class OutgoingPoint {
           copies.of(host, accepted.session) ?? (await this.#findLacking(talk, copies, accepted));
         this.#lacking = lacking;
         const point = { generation, number: 0, atMs: 0 };
-        const { isFrozen, notFrozen } = await copySnapshot(this.#parts, copies.disks, {
+        const { isFrozen, notFrozen } = await copySnapshot(this.#deps, copies.disks, {
           domain,
           quiesce,
           lacking,
@@ -160,8 +160,8 @@ export class OutgoingPoint {
   }
 
   async #connected<T>(work: (talk: PointTalk, accepted: Accepted) => Promise<T>): Promise<T> {
-    const { network, domains, addressOf, clock, cores, link } = this.#parts;
-    const { domain, protection, limiter } = this.#wish;
+    const { network, domains, addressOf, clock, cores, link } = this.#deps;
+    const { domain, protection, limiter } = this.#request;
     const { signal } = this.#ended;
     const connection: Connection = await network.dial(await addressOf(protection.host), signal);
     try {
@@ -204,7 +204,7 @@ export class OutgoingPoint {
         writes,
         blocks: await this.#differences(talk, copies, accepted),
       };
-      copies.note(this.#wish.protection.host, lacking);
+      copies.note(this.#request.protection.host, lacking);
       return lacking;
     } catch (error) {
       writes.stop();
@@ -218,11 +218,11 @@ export class OutgoingPoint {
     { disks, generation: writes }: LackingCopies,
     { session: state, copies: found }: Accepted,
   ): Promise<BlockBitmap[]> {
-    const { domain, protection } = this.#wish;
+    const { domain, protection } = this.#request;
     const { point } = protection;
     const written = writes.written();
     const untrusted = writes.untrusted();
-    const log = await readGenerationLog(this.#parts.metadata, domain);
+    const log = await readGenerationLog(this.#deps.metadata, domain);
     const isOfThisStay = protection.state === state && point?.generation === domain.generation;
     const own = await this.#ownBlocksOf(talk);
     const blocks: BlockBitmap[] = [];
@@ -243,7 +243,7 @@ export class OutgoingPoint {
       const since = copy.kind === "replica" ? log.since(copy.generation)?.[vbd] : undefined;
       since?.union(written[vbd]!);
       const { generation } = domain;
-      const { rung } = chooseRung({ copy, generation, since, untrusted: untrusted[vbd] });
+      const { rung } = chooseSyncMethod({ copy, generation, since, untrusted: untrusted[vbd] });
       if (rung === "bitmaps") blocks.push(since!);
       else if (rung === "hashes") blocks.push(await this.#compare(talk, vbd, store));
       else {
@@ -259,8 +259,8 @@ export class OutgoingPoint {
    * host adopted the domain from that same point.
    */
   async #ownBlocksOf({ ownBlocks }: PointTalk): Promise<PointTalk["ownBlocks"]> {
-    const { domain, protection } = this.#wish;
-    const origin = ownBlocks && (await this.#parts.metadata.terms.get(domain.id))?.origin;
+    const { domain, protection } = this.#request;
+    const origin = ownBlocks && (await this.#deps.metadata.terms.get(domain.id))?.origin;
     const isOfBoth = origin?.generation === domain.generation && origin.source === protection.host;
     return isOfBoth && isSamePoint(origin.point, ownBlocks?.since) ? ownBlocks : undefined;
   }
@@ -275,7 +275,7 @@ export class OutgoingPoint {
     const descent = new HashDescent(blockCountOf(store.sizeBytes), only);
     const comparing = new Several();
     while (!descent.isDone) {
-      for (const question of descent.ask(QUESTIONS_MAX)) {
+      for (const question of descent.ask(REQUESTS_MAX)) {
         const { level, start } = question;
         const found = this.#differing(talk, vbd, store, question);
         comparing.add(found.then((differing) => descent.compared(level, start, differing)));
@@ -291,7 +291,7 @@ export class OutgoingPoint {
     talk: PointTalk,
     vbd: VbdIndex,
     store: BlockStore,
-    question: HashQuestion,
+    question: HashRequest,
   ): Promise<number[]> {
     const [theirs, ours] = await Promise.all([
       talk.hashes({ type: "ask-hashes", vbd, ...question }),
@@ -302,8 +302,8 @@ export class OutgoingPoint {
 
   /** Returns the other host as the target of a copy. */
   #targetOf(talk: PointTalk): CopyTarget {
-    const { limiter } = this.#wish;
-    const { clock, faults } = this.#parts;
+    const { limiter } = this.#request;
+    const { clock, faults } = this.#deps;
     const meter = { bytes: 0, fromMs: Infinity, untilMs: 0 };
     this.#sent = meter;
     return {

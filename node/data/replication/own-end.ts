@@ -13,10 +13,10 @@ import type { KeptPointsRecord } from "../../../storage/metadata/point-records.t
 import type { DomainRecord, PointName } from "../../../storage/metadata/records.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { type CopyStateParts, wholeCommit } from "./copy-state.ts";
+import { type CopyStateDeps, wholeCommit } from "./copy-state.ts";
 import type { PointSources } from "./point-sources.ts";
 
-export type OwnEndParts = CopyStateParts & { domains: HostDomains };
+export type OwnEndDeps = CopyStateDeps & { domains: HostDomains };
 
 /** Larger sets of blocks are not stored. The new owner then compares the disks. */
 const OWN_BLOCKS_BYTES_MAX = 4 << 20;
@@ -26,11 +26,11 @@ const OWN_BLOCKS_BYTES_MAX = 4 << 20;
  * domain is not protected, or its disks are not complete. The caller holds the domain's lock, and no point is being sent.
  */
 export async function ownEndOf(
-  parts: OwnEndParts,
+  deps: OwnEndDeps,
   sources: PointSources,
   { known, owner }: { known: DomainRecord; owner: string },
 ): Promise<{ changes: Commit; point: PointName } | undefined> {
-  const { metadata, self, clock } = parts;
+  const { metadata, self, clock } = deps;
   const { id, generation } = known;
   const protections = await metadata.protections.list(id);
   if (known.owner !== self || protections.every(({ everyMs }) => everyMs === undefined)) return undefined;
@@ -40,18 +40,18 @@ export async function ownEndOf(
     return undefined;
 
   const last = protections.find(({ host }) => host === owner)?.point;
-  const written = await stopWrites(parts.domains, known);
+  const written = await stopWrites(deps.domains, known);
   const since = last?.generation === generation ? last : undefined;
   const tight = since && (await sources.since(known, owner, since));
   const ownBlocks = since && written && encoded(since, tight ?? written, { isTight: tight !== undefined });
 
-  const paths = (await parts.domains.vbds.vbdsOf(known)).map(({ path }) => path);
+  const paths = (await deps.domains.vbds.vbdsOf(known)).map(({ path }) => path);
   const number = Math.max(0, ...protections.map(({ point }) => point?.number ?? 0)) + 1;
   const point = { generation, number, atMs: Math.round(Math.min(clock.wallMs(), lastWriteMs(paths))) };
   const whole = { generation: generation - 1, point };
   const newest = { ...whole, atMs: point.atMs, ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS };
   const changes = {
-    ...(await wholeCommit(parts, known, { source: self, state: randomUUID(), whole })),
+    ...(await wholeCommit(deps, known, { source: self, state: randomUUID(), whole })),
     keptPoints: { domain: id, keep: 1, newest, older: [], ...(ownBlocks && { ownBlocks }) },
   };
   return { changes, point };

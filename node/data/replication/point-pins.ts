@@ -37,17 +37,17 @@ export type PinnedPoint = {
   release(): Promise<void>;
 };
 
-export type PinWish = {
+export type PinRequest = {
   /** The state's name; by default the newest one. */
   point?: string | undefined;
   /** Called and awaited when the copy is needed for something else. The pin is released afterwards. */
   onEnd(reason: string): Promise<void>;
 };
 
-type PinParts = {
+type PinDeps = {
   paths: Pick<HostPaths, "undoLog">;
   logs: OpenUndoLogs;
-  onEnd: PinWish["onEnd"];
+  onEnd: PinRequest["onEnd"];
   refuseChanged?(): Promise<void>;
 };
 
@@ -68,12 +68,12 @@ export class Pin implements PinnedPoint {
   readonly warning: string | undefined;
   rollBacks = 0;
   isReleased = false;
-  readonly #parts: PinParts;
+  readonly #deps: PinDeps;
   #logs: readonly (readonly SharedLog[])[] = [];
 
-  constructor(parts: PinParts, { state, domain, vbds, warning }: Pinned) {
+  constructor(deps: PinDeps, { state, domain, vbds, warning }: Pinned) {
     this.warning = warning;
-    this.#parts = parts;
+    this.#deps = deps;
     this.state = state;
     this.name = nameOfState(state);
     this.atMs = state.atMs;
@@ -93,7 +93,7 @@ export class Pin implements PinnedPoint {
     if (depth < 0 || ([newest, ...older][depth]!.isChanged && !this.state.isChanged)) return false;
     const names = older.slice(0, depth).map(({ undo }) => undo);
     const chain = [...names.toReversed(), ...(arriving === undefined ? [] : [arriving])];
-    const { paths, logs } = this.#parts;
+    const { paths, logs } = this.#deps;
     let unused: readonly (readonly SharedLog[])[] = [];
     const opened = this.vbds.map((): SharedLog[] => []);
     try {
@@ -109,12 +109,12 @@ export class Pin implements PinnedPoint {
   }
 
   async refuseChanged(): Promise<void> {
-    await this.#parts.refuseChanged?.();
+    await this.#deps.refuseChanged?.();
   }
 
   async end(reason: string): Promise<void> {
     try {
-      if (!this.isReleased) await this.#parts.onEnd(reason);
+      if (!this.isReleased) await this.#deps.onEnd(reason);
     } finally {
       await this.release();
     }

@@ -25,14 +25,14 @@ import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
 import type { FaultPoints } from "../../system/fault-points.ts";
-import { type CopiesParts, examineCopies } from "../domains/copies.ts";
+import { type CopiesDeps, examineCopies } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { unlessDamaged } from "../domains/undo-files.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
-  type CopyStateParts,
+  type CopyStateDeps,
   isUntouched,
   receivingCommit,
   seemsUntouched,
@@ -45,8 +45,8 @@ import { say } from "./point-link.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
 import { keepTerms, type Told } from "./terms.ts";
 
-export type ReceptionParts = CopiesParts &
-  CopyStateParts & {
+export type ReceptionDeps = CopiesDeps &
+  CopyStateDeps & {
     domains: Pick<HostDomains, "hypervisorFor" | "vbds">;
     room: ReceptionRoom;
     faults: FaultPoints;
@@ -74,7 +74,7 @@ export class PointReception {
   /** Set by `open`: the blocks that this host wrote as the domain's former owner, if they are known. */
   ownBlocks: OwnBlocks | undefined;
   isWhole = false;
-  readonly #parts: ReceptionParts;
+  readonly #deps: ReceptionDeps;
   readonly #channel: Channel;
   readonly #begin: Begin;
   readonly #isFromFile: boolean;
@@ -87,14 +87,14 @@ export class PointReception {
   #isFrozen = false;
 
   constructor(
-    parts: ReceptionParts,
+    deps: ReceptionDeps,
     { channel, begin, isFromFile }: { channel: Channel; begin: Begin; isFromFile: boolean },
   ) {
     this.#isFromFile = isFromFile;
-    this.#parts = parts;
+    this.#deps = deps;
     this.#channel = channel;
     this.#begin = begin;
-    this.#writer = new ReplicaWriter(parts, {
+    this.#writer = new ReplicaWriter(deps, {
       session: begin.migration,
       onFailure: (error) => this.#failed(error),
     });
@@ -102,7 +102,7 @@ export class PointReception {
 
   /** Opens the copy. Returns its state, and what it contains of each vbd. Throws the reason if the point is refused. */
   async open(): Promise<{ session: string; copies: CopyAtDestination[] }> {
-    const { metadata, paths, room, kept } = this.#parts;
+    const { metadata, paths, room, kept } = this.#deps;
     const { domain, migration } = this.#begin;
     await this.#refuseUnsettled(domain);
     const known = await metadata.domains.get(domain.id);
@@ -111,7 +111,7 @@ export class PointReception {
     const isExpected = isOwn && isDescribed(known!, domain);
     // The copy's files exist, so reserve nothing. `ReplicaWriter` checks the free space as they grow.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
-    const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#parts.self));
+    const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#deps.self));
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
     const end = isReplica ? wholeOf(copies) : undefined;
     let whole = record === undefined ? end : record.whole;
@@ -123,7 +123,7 @@ export class PointReception {
     this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : newState;
     const held = await kept.held(domain.id);
     const undo = record?.arriving?.undo ?? randomUUID();
-    const { vbds, created } = await prepareFiles(this.#parts, domain, () =>
+    const { vbds, created } = await prepareFiles(this.#deps, domain, () =>
       this.#markGrowing(whole, undo, held),
     );
     this.#writer.open(withFormats(domain, vbds));
@@ -162,8 +162,8 @@ export class PointReception {
       case "schedules": {
         const { schedules } = message;
         const { domain, generation } = this.#begin;
-        this.#keep = schedules.find(({ host }) => host === this.#parts.self)?.keep ?? 1;
-        return takeSchedules(this.#parts, {
+        this.#keep = schedules.find(({ host }) => host === this.#deps.self)?.keep ?? 1;
+        return takeSchedules(this.#deps, {
           domain: domain.id,
           owner: this.#channel.peer,
           generation,
@@ -183,14 +183,14 @@ export class PointReception {
   async close(): Promise<void> {
     await this.#writer.close();
     await this.#noteLeft();
-    this.#parts.room.leave(this.#begin.migration);
+    this.#deps.room.leave(this.#begin.migration);
   }
 
   /** If the point was cut short, stores the files' identities, so that the next session notices any change to them. */
   async #noteLeft(): Promise<void> {
     const arriving = this.#arriving;
     if (arriving?.arriving === undefined) return;
-    const { domains, metadata } = this.#parts;
+    const { domains, metadata } = this.#deps;
     const vbds = await domains.vbds.identify(this.#begin.domain);
     const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
     if (left.length < vbds.length) return;
@@ -199,7 +199,7 @@ export class PointReception {
 
   /** Throws PEER_REFUSED while a migration in the journal may still change the domain's owner. */
   async #refuseUnsettled({ id }: DomainDescription): Promise<void> {
-    const { metadata, hostName: host } = this.#parts;
+    const { metadata, hostName: host } = this.#deps;
     const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
     if (entries.every(({ record: { phase } }) => SETTLED.has(phase))) return;
     throw new NodeError("PEER_REFUSED", { host, reason: "a migration of the domain is not over there" });
@@ -210,7 +210,7 @@ export class PointReception {
    * undoes an interrupted point, if that came from another source or this host has rebooted since.
    */
   async #presentRecord(known: DomainRecord | undefined): Promise<{ record?: PointRecord; isTouched?: true }> {
-    const { metadata, self, kept } = this.#parts;
+    const { metadata, self, kept } = this.#deps;
     const here = { domain: this.#begin.domain.id, self };
     const found = await presentPoint(metadata, here);
     if (found === undefined || known === undefined) return {};
@@ -223,7 +223,7 @@ export class PointReception {
     if (found.arriving !== undefined) {
       const { bootId, left = "unknown" } = found.arriving;
       // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair that.
-      const isSameBoot = bootId === this.#parts.domains.vbds.bootId;
+      const isSameBoot = bootId === this.#deps.domains.vbds.bootId;
       isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
       if (isTouched && !isKept && !(await seemsUntouched(metadata, known, left))) return {};
       if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
@@ -252,9 +252,9 @@ export class PointReception {
 
   /** Examines the copy as for a migration to this host. Throws if the migration would be refused. */
   async #examined(): Promise<CopyAtDestination[]> {
-    const { hostName, domains, room } = this.#parts;
+    const { hostName, domains, room } = this.#deps;
     const { domain, generation, dataBytes, migration } = this.#begin;
-    const { copies, need, doubt } = await examineCopies(this.#parts, {
+    const { copies, need, doubt } = await examineCopies(this.#deps, {
       domain,
       generation,
       source: this.#channel.peer,
@@ -283,9 +283,9 @@ export class PointReception {
   ): Promise<void> {
     if (whole === undefined || held === undefined) return;
     const { id: domain } = this.#begin.domain;
-    const arriving = { bootId: this.#parts.domains.vbds.bootId, undo };
+    const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
     const record = { domain, source: this.#channel.peer, state: randomUUID(), whole, arriving };
-    await this.#parts.kept.commit(domain, receivingCommit(this.#parts, record), (now) =>
+    await this.#deps.kept.commit(domain, receivingCommit(this.#deps, record), (now) =>
       withoutLogsOf([], now),
     );
   }
@@ -304,7 +304,7 @@ export class PointReception {
     undo: string;
     created: readonly string[];
   }): Promise<void> {
-    const { kept, clock } = this.#parts;
+    const { kept, clock } = this.#deps;
     const { domain, generation } = this.#begin;
     const source = this.#channel.peer;
     const { id, name, hypervisor, memoryBytes, config } = domain;
@@ -321,8 +321,8 @@ export class PointReception {
       createdAt: known?.createdAt ?? clock.wallMs(),
     };
     const isKnown = known?.generation === generation && known.owner === source && isDescribed(known, domain);
-    const arriving = { bootId: this.#parts.domains.vbds.bootId, undo };
-    const marks = receivingCommit(this.#parts, {
+    const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
+    const marks = receivingCommit(this.#deps, {
       domain: id,
       source,
       state: this.#state,
@@ -341,7 +341,7 @@ export class PointReception {
   }
 
   async #complete({ generation, number, atMs }: Point): Promise<void> {
-    const { faults, kept, log, beforeWhole } = this.#parts;
+    const { faults, kept, log, beforeWhole } = this.#deps;
     const { domain } = this.#begin;
     const { whole: from, arriving } = this.#arriving ?? {};
     if (generation !== this.#begin.generation || arriving === undefined)
@@ -355,7 +355,7 @@ export class PointReception {
     const whole = { generation: generation - 1, point };
     const record = { source: this.#channel.peer, state: stateAt(this.#state, point), whole };
     const logs = changed.map(({ population }, vbd) => ({ vbd: domain.vbds[vbd]!.name, blocks: population }));
-    await kept.advance(domain.id, await wholeCommit(this.#parts, domain, record), {
+    await kept.advance(domain.id, await wholeCommit(this.#deps, domain, record), {
       newest: { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) },
       undo: arriving.undo,
       logs,
@@ -375,10 +375,10 @@ export class PointReception {
 }
 
 /** Stores the schedules that the VM's host has sent. A smaller `keep` frees space at once: a full disk gets no next point. */
-export async function takeSchedules(parts: ReceptionParts, told: Told): Promise<void> {
-  const { kept, self, log } = parts;
+export async function takeSchedules(deps: ReceptionDeps, told: Told): Promise<void> {
+  const { kept, self, log } = deps;
   const { domain, schedules } = told;
-  await keepTerms(parts, told);
+  await keepTerms(deps, told);
   const { everyMs, keep: keepMax = 1 } = schedules.find(({ host }) => host === self) ?? {};
   if (everyMs === undefined) return;
   await kept

@@ -19,7 +19,7 @@ import { stoppedDisks } from "../snapshot/disks.ts";
 import { LackingCopies } from "./lacking-copies.ts";
 import { changeTerms } from "./terms.ts";
 
-export type PointSourcesParts = { self: string; metadata: Metadata; domains: HostDomains };
+export type PointSourcesDeps = { self: string; metadata: Metadata; domains: HostDomains };
 
 /** `closedAs`: the vbds' records, with their identities, as they were just after the guest ended. */
 type Known = {
@@ -32,18 +32,18 @@ type Known = {
 type Rest = NonNullable<TermsRecord["rest"]>;
 
 export class PointSources {
-  readonly #parts: PointSourcesParts;
+  readonly #deps: PointSourcesDeps;
   readonly #known = new Map<string, Known>();
   /** Several hosts may get their last point at the same time, and each adds itself to the list. */
   readonly #noting = new Turns();
 
-  constructor(parts: PointSourcesParts) {
-    this.#parts = parts;
+  constructor(deps: PointSourcesDeps) {
+    this.#deps = deps;
   }
 
   /** Returns what is known of the copies of a domain whose vbds are open; undefined if they are not. */
   running(id: string): LackingCopies | undefined {
-    const attachment = this.#parts.domains.vbds.attachment(id);
+    const attachment = this.#deps.domains.vbds.attachment(id);
     if (attachment?.points === undefined) return undefined;
     const known = this.#known.get(id);
     if (known?.attachment === attachment) return known.copies;
@@ -54,7 +54,7 @@ export class PointSources {
 
   /** Call this at once when the domain has started or ended. */
   changed(id: string): void {
-    const { domains, metadata } = this.#parts;
+    const { domains, metadata } = this.#deps;
     const known = this.#known.get(id);
     const attachment = domains.vbds.attachment(id);
     if (known === undefined || attachment === known.attachment) return;
@@ -71,7 +71,7 @@ export class PointSources {
    * `noteRest` needs afterwards.
    */
   async resting(record: DomainRecord): Promise<{ copies: LackingCopies; rest: Omit<Rest, "points"> }> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     await domains.closeLeft(record);
     this.changed(record.id);
     const { written, untrusted } = await domains.writesNow(record);
@@ -94,7 +94,7 @@ export class PointSources {
   ): Promise<void> {
     await this.#noting.run(async () => {
       const others = (await this.#rest(record))?.points.filter(({ host }) => host !== got.host) ?? [];
-      await changeTerms(this.#parts, record, (terms) => ({
+      await changeTerms(this.#deps, record, (terms) => ({
         ...terms,
         rest: { ...rest, points: [...others, got] },
       }));
@@ -109,7 +109,7 @@ export class PointSources {
 
   /** As `LackingCopies.since`, also for a domain that is off. */
   async since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
-    if (this.#parts.domains.vbds.attachment(record.id) !== undefined)
+    if (this.#deps.domains.vbds.attachment(record.id) !== undefined)
       return this.running(record.id)?.since(host, point);
     if (await this.isLast(record, host, point)) return noBlocks(record);
     return (await this.#closed(record))?.since(host, point);
@@ -127,7 +127,7 @@ export class PointSources {
   }
 
   async #rest(record: DomainRecord): Promise<Rest | undefined> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const terms = await metadata.terms.get(record.id);
     const rest = terms?.owner === self ? terms.rest : undefined;
     if (rest?.described !== this.#described(record)) return undefined;
@@ -135,7 +135,7 @@ export class PointSources {
   }
 
   async #areUnchanged(record: DomainRecord, identities: readonly VbdRecord["identity"][]): Promise<boolean> {
-    for (const [index, vbd] of (await this.#parts.domains.vbds.vbdsOf(record)).entries()) {
+    for (const [index, vbd] of (await this.#deps.domains.vbds.vbdsOf(record)).entries()) {
       const identity = identities[index];
       if (identity === undefined) return false;
       if ((await changeOf({ ...vbd, identity }).catch(() => "unreadable")) !== undefined) return false;
@@ -145,7 +145,7 @@ export class PointSources {
 
   /** A digest of all that a copy's host is told about the domain. */
   #described(record: DomainRecord): string {
-    const text = JSON.stringify([record.generation, this.#parts.domains.describe(record)]);
+    const text = JSON.stringify([record.generation, this.#deps.domains.describe(record)]);
     return createHash("sha256").update(text).digest("hex");
   }
 }

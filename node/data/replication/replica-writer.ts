@@ -22,7 +22,7 @@ import { type Blocks, partsOf, writeBlocks } from "../transfer/copy.ts";
 import { FlushBehind } from "../transfer/flush-behind.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 
-export type ReplicaWriterParts = { room: Pick<ReceptionRoom, "meter" | "demand">; faults: FaultPoints };
+export type ReplicaWriterDeps = { room: Pick<ReceptionRoom, "meter" | "demand">; faults: FaultPoints };
 
 /** `session` names the reservation in `room`. `onFailure` is called once, with the first error. */
 type WriterOptions = { session: string; onFailure(error: unknown): Promise<void> };
@@ -45,7 +45,7 @@ const LONG_ZEROES_BLOCKS = 64;
 const NO_DATA = new Uint8Array(0);
 
 export class ReplicaWriter {
-  readonly #parts: ReplicaWriterParts;
+  readonly #deps: ReplicaWriterDeps;
   readonly #options: WriterOptions;
   #disks: OpenDisk[] = [];
   /** By device number. */
@@ -59,8 +59,8 @@ export class ReplicaWriter {
   #unwrittenBytes = 0;
   #failure: { error: unknown } | undefined;
 
-  constructor(parts: ReplicaWriterParts, options: WriterOptions) {
-    this.#parts = parts;
+  constructor(deps: ReplicaWriterDeps, options: WriterOptions) {
+    this.#deps = deps;
     this.#options = options;
   }
 
@@ -165,7 +165,7 @@ export class ReplicaWriter {
   }
 
   async #write({ file, undo, bulk }: OpenDisk, blocks: Blocks): Promise<void> {
-    await this.#parts.faults.point("destination-point-arriving");
+    await this.#deps.faults.point("destination-point-arriving");
     // One sync of the undo log is enough for the whole message.
     await undo?.store.save([...blocks.runs, ...blocks.zeroes]);
     await writeBlocks(undo?.store ?? file, blocks, (run, hasData) => {
@@ -180,7 +180,7 @@ export class ReplicaWriter {
     const { meter, folder } = space;
     if (meter.wouldMeasure(bytes)) await this.idle();
     while (!meter.take(bytes))
-      await this.#parts.room.demand(bytes, { folder, arrival: this.#options.session });
+      await this.#deps.room.demand(bytes, { folder, arrival: this.#options.session });
   }
 
   #spaceOf(path: string): Space {
@@ -188,7 +188,7 @@ export class ReplicaWriter {
     const folder = dirname(path);
     const space = this.#spaces.get(dev) ?? {
       folder,
-      meter: this.#parts.room.meter({ folder, arrival: this.#options.session }),
+      meter: this.#deps.room.meter({ folder, arrival: this.#options.session }),
     };
     this.#spaces.set(dev, space);
     return space;

@@ -10,7 +10,7 @@ import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Schedule } from "./schedule.ts";
 
-export type CheckParts = {
+export type CheckDeps = {
   clock: Clock;
   /** Returns undefined if the host does not answer. Throws HOST_UNKNOWN. */
   pointsOf(host: string, domain: string): Promise<HeldPoints | undefined>;
@@ -22,7 +22,7 @@ const UNANSWERED_MS = 5 * 60_000;
 
 /** Asks the copy's host, if that is due. Returns true if its copy is not the schedule's point any more. */
 export async function hasLostPoint(
-  { clock, pointsOf }: CheckParts,
+  { clock, pointsOf }: CheckDeps,
   schedule: Schedule,
   signal: AbortSignal,
 ): Promise<boolean> {

@@ -4,15 +4,15 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Schedule as ToldSchedule } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import type { ProtectionRecord } from "../../../storage/metadata/records.ts";
+import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
-import type { ProtectionLook } from "../../ipc/data-side.ts";
+import type { ReplicaStatus } from "../../ipc/data-side.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
 import type { OutgoingPoint } from "./outgoing-point.ts";
 import { PointRefused } from "./point-talk.ts";
 
-export type ScheduledRecord = ProtectionRecord & { everyMs: number };
+export type ScheduledRecord = ReplicationRecord & { everyMs: number };
 
 export type Schedule = {
   record: ScheduledRecord;
@@ -35,7 +35,7 @@ export type Schedule = {
   notFrozen?: string | undefined;
 };
 
-export function isScheduled(record: ProtectionRecord): record is ScheduledRecord {
+export function isScheduled(record: ReplicationRecord): record is ScheduledRecord {
   return record.everyMs !== undefined;
 }
 
@@ -44,7 +44,7 @@ export function lookOf(
   schedule: Schedule,
   sending: OutgoingPoint | undefined,
   copies: LackingCopies | undefined,
-): ProtectionLook {
+): ReplicaStatus {
   const { record, more, problem, isLast, notFrozen } = schedule;
   const { host, everyMs, point } = record;
   const leftBytes = sending?.leftBytes;

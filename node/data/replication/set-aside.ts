@@ -39,12 +39,12 @@ import { withFormats } from "../domains/qcow2-vbds.ts";
 import { SET_ASIDE_PREFIX, setAsideFolders } from "../domains/undo-files.ts";
 import { copyBlocks } from "../transfer/copy.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
-import type { CopyStateParts } from "./copy-state.ts";
+import type { CopyStateDeps } from "./copy-state.ts";
 import { warningOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
-import { Pin, type PinnedPoint, type PinnedVbd, type PinWish } from "./point-pins.ts";
+import { Pin, type PinnedPoint, type PinnedVbd, type PinRequest } from "./point-pins.ts";
 
-export type SetAsideParts = CopyStateParts & {
+export type SetAsideDeps = CopyStateDeps & {
   hostName: string;
   kept: KeptPoints;
   room: Pick<ReceptionRoom, "meter" | "spareBytes">;
@@ -81,19 +81,19 @@ const MANIFEST = "points.json";
 const FLUSH_BYTES = 64 << 20;
 
 export class SetAsidePoints {
-  readonly #parts: SetAsideParts;
+  readonly #deps: SetAsideDeps;
   readonly #lock = new KeyedLock();
   /** The readers, with the folder that each one reads. */
   readonly #pins = new Map<Pin, string>();
 
-  constructor(parts: SetAsideParts) {
-    this.#parts = parts;
+  constructor(deps: SetAsideDeps) {
+    this.#deps = deps;
   }
 
   /** Returns the VM's folders, the one with the newest point first. */
   async shelves(domain: string): Promise<Shelf[]> {
     const shelves: Shelf[] = [];
-    for (const folder of await setAsideFolders(this.#parts.paths, domain)) {
+    for (const folder of await setAsideFolders(this.#deps.paths, domain)) {
       // A folder whose list cannot be read is left alone: its disks are plain images.
       const manifest = await readFile(join(folder, MANIFEST), "utf8")
         .then((text) => Manifest.parse(JSON.parse(text)))
@@ -114,7 +114,7 @@ export class SetAsidePoints {
    * point may arrive meanwhile.
    */
   add(domain: string, options: SetAsideOptions = {}): Promise<HeldState[]> {
-    const { kept, metadata, self, paths, clock, log } = this.#parts;
+    const { kept, metadata, self, paths, clock, log } = this.#deps;
     return this.#lock.run(domain, async () => {
       if ((await this.#plan(domain, options)) === undefined) return [];
       await kept.noteForeignWrite(domain);
@@ -153,8 +153,8 @@ export class SetAsidePoints {
   }
 
   /** Keeps a point readable until it is released; undefined if none of that name was set aside. Throws POINT_CHANGED. */
-  async pin(domain: string, { point, onEnd }: PinWish): Promise<PinnedPoint | undefined> {
-    const { kept, hostName: host } = this.#parts;
+  async pin(domain: string, { point, onEnd }: PinRequest): Promise<PinnedPoint | undefined> {
+    const { kept, hostName: host } = this.#deps;
     const isMeant = (state: HeldState): boolean => nameOfState(state) === point;
     return this.#lock.run(domain, async () => {
       const shelf = (await this.shelves(domain)).find(({ held }) => statesOf(held).some(isMeant));
@@ -207,7 +207,7 @@ export class SetAsidePoints {
 
   /** Deletes the folders whose time is over, and those that a crash has left incomplete. */
   async sweep(): Promise<void> {
-    const { paths, clock } = this.#parts;
+    const { paths, clock } = this.#deps;
     for (const domain of await this.#domains()) {
       await this.#lock.run(domain, async () => {
         for (const folder of await setAsideFolders(paths, domain))
@@ -220,12 +220,12 @@ export class SetAsidePoints {
 
   async #domains(): Promise<string[]> {
     // Only a replica that has got points can have set some aside, and its record stays until the VM is purged.
-    return (await this.#parts.metadata.keptPoints.list()).map(({ domain }) => domain);
+    return (await this.#deps.metadata.keptPoints.list()).map(({ domain }) => domain);
   }
 
   /** Returns undefined if a guest would destroy nothing that is not set aside already. */
   async #plan(id: string, { only = () => true }: SetAsideOptions): Promise<Plan | undefined> {
-    const { kept, metadata, domains, paths, clock } = this.#parts;
+    const { kept, metadata, domains, paths, clock } = this.#deps;
     const live = await kept.held(id);
     if (live === undefined) return undefined;
     const lost = preciousOf(live, clock.wallMs()).filter(only);
@@ -253,7 +253,7 @@ export class SetAsidePoints {
   }
 
   async #refuseWithoutRoom(plan: Plan): Promise<void> {
-    const spareBytes = Math.max(0, await this.#parts.room.spareBytes());
+    const spareBytes = Math.max(0, await this.#deps.room.spareBytes());
     if (plan.bytes <= spareBytes) return;
     throw this.#refusal(
       plan,
@@ -269,7 +269,7 @@ export class SetAsidePoints {
       ...(later > 0 ? ["a later state"] : []),
       ...(older + later < lost.length ? ["its own last state from before the adoption"] : []),
     ].join(" and ");
-    return new NodeError("POINTS_KEPT", { domain: domain.name, host: this.#parts.hostName, what, reason });
+    return new NodeError("POINTS_KEPT", { domain: domain.name, host: this.#deps.hostName, what, reason });
   }
 
   async #copy(
@@ -277,7 +277,7 @@ export class SetAsidePoints {
     folder: string,
     { copyBytesMax = Infinity, signal }: SetAsideOptions,
   ): Promise<void> {
-    const { paths, kept, room } = this.#parts;
+    const { paths, kept, room } = this.#deps;
     const copying = { meter: room.meter(), copyBytesLeft: copyBytesMax, signal };
     for (const { undo, logs } of skipped)
       for (const { vbd, blocks } of logs)

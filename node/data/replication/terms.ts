@@ -9,13 +9,13 @@ import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-type TermsParts = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "protections" | "terms"> };
+type TermsDeps = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "protections" | "terms"> };
 
 /** The schedules that a domain's owner has sent. */
 export type Told = { domain: string; owner: string; generation: number; schedules: readonly Schedule[] };
 
 /** Returns the schedules of a domain of this host, also those that have ended: their hosts still have copies. */
-export async function schedulesOf({ metadata, self }: TermsParts, domain: string): Promise<Schedule[]> {
+export async function schedulesOf({ metadata, self }: TermsDeps, domain: string): Promise<Schedule[]> {
   const terms = await metadata.terms.get(domain);
   return (await metadata.protections.list(domain)).map(({ domain: _domain, state: _state, ...schedule }) => {
     const more =
@@ -26,7 +26,7 @@ export async function schedulesOf({ metadata, self }: TermsParts, domain: string
 
 /** Changes the terms (schedules and related facts, see `TermsRecord`) of a domain that this host owns. */
 export function changeTerms(
-  { metadata, self, domains }: TermsParts & { domains: Pick<HostDomains, "locks"> },
+  { metadata, self, domains }: TermsDeps & { domains: Pick<HostDomains, "locks"> },
   { id, generation }: DomainRecord,
   change: (terms: TermsRecord) => TermsRecord,
 ): Promise<void> {
@@ -38,7 +38,7 @@ export function changeTerms(
 }
 
 /** Stores the schedules that another host has sent. The caller has checked that this other host owns the domain. */
-export async function keepTerms({ metadata, self }: TermsParts, told: Told): Promise<void> {
+export async function keepTerms({ metadata, self }: TermsDeps, told: Told): Promise<void> {
   if ((await metadata.domains.get(told.domain))?.owner === self) return;
   const known = await metadata.terms.get(told.domain);
   const terms = { ...told, schedules: [...told.schedules] };
@@ -65,7 +65,7 @@ function gistOf({ owner, generation, schedules }: Told): string {
  * place among the hosts with copies. Returns whether there were such schedules. May be repeated after a crash.
  */
 export async function takeOverTerms(
-  { metadata, self }: TermsParts,
+  { metadata, self }: TermsDeps,
   { id, generation }: DomainRecord,
 ): Promise<boolean> {
   const terms = await metadata.terms.get(id);
@@ -87,7 +87,7 @@ export async function takeOverTerms(
  * the copy has, if that is certain.
  */
 export async function termsOfAdoption(
-  { metadata, self }: TermsParts,
+  { metadata, self }: TermsDeps,
   { id, generation }: DomainRecord,
   point: Point | undefined,
 ): Promise<TermsRecord | undefined> {

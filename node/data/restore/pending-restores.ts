@@ -24,7 +24,7 @@ import { enlarge } from "../domains/resize-vbd.ts";
 import { identified } from "../domains/vbd-identity.ts";
 import { differences } from "./differences.ts";
 import { removeReplaced, replacedFolder } from "./replaced-states.ts";
-import type { Plan, PlanParts } from "./restore-plan.ts";
+import type { Plan, PlanDeps } from "./restore-plan.ts";
 
 const Move = z.object({
   name: z.string(),
@@ -47,7 +47,7 @@ const PendingRestore = z.object({
 });
 export type PendingRestore = z.infer<typeof PendingRestore>;
 
-export type PendingParts = PlanParts & { log: Log };
+export type PendingDeps = PlanDeps & { log: Log };
 
 export function pendingOf({ record, stamp, before, disks }: Plan): PendingRestore {
   return {
@@ -59,12 +59,12 @@ export function pendingOf({ record, stamp, before, disks }: Plan): PendingRestor
 }
 
 export class PendingRestores {
-  readonly #parts: PendingParts;
+  readonly #deps: PendingDeps;
   readonly #folder: string;
 
-  constructor(parts: PendingParts) {
-    this.#parts = parts;
-    this.#folder = join(parts.paths.dataDir, "restores");
+  constructor(deps: PendingDeps) {
+    this.#deps = deps;
+    this.#folder = join(deps.paths.dataDir, "restores");
   }
 
   async note(pending: PendingRestore): Promise<void> {
@@ -75,7 +75,7 @@ export class PendingRestores {
 
   /** Settles the restores that the last daemon has left. Call this before any VM's disks are opened. Never rejects. */
   async settleAll(): Promise<void> {
-    const { log } = this.#parts;
+    const { log } = this.#deps;
     for (const name of await readdir(this.#folder).catch(() => [])) {
       const file = join(this.#folder, name);
       try {
@@ -93,7 +93,7 @@ export class PendingRestores {
 
   /** Finishes the restore if it was committed, and else deletes its files. Returns notes for the user. */
   async settle(pending: PendingRestore): Promise<string[]> {
-    const { metadata, self } = this.#parts;
+    const { metadata, self } = this.#deps;
     const record = await metadata.domains.get(pending.domain);
     const vbds = await metadata.vbds.list(pending.domain);
     const { switching, moves } = pending;
@@ -113,14 +113,14 @@ export class PendingRestores {
   }
 
   async #isOff({ id, hypervisor, state }: DomainRecord): Promise<boolean> {
-    return state === "stopped" && isOff((await this.#parts.domains.hypervisor(hypervisor).status(id)).state);
+    return state === "stopped" && isOff((await this.#deps.domains.hypervisor(hypervisor).status(id)).state);
   }
 
   async #undo(
     { domain, stamp, isNew, moves, switching }: PendingRestore,
     record: DomainRecord | undefined,
   ): Promise<void> {
-    const { domains, paths, self } = this.#parts;
+    const { domains, paths, self } = this.#deps;
     for (const { staged } of moves) await rm(staged, { force: true });
     await removeReplaced(replacedFolder(paths, domain, stamp));
     if (isNew && record === undefined) await rm(paths.domainFolder(domain), { recursive: true, force: true });
@@ -130,7 +130,7 @@ export class PendingRestores {
   }
 
   async #finish({ moves, switching, isNew }: PendingRestore, committed: DomainRecord): Promise<string[]> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const notes: string[] = [];
     const renames = switching!.renames;
     for (const { from, to } of renames) {
@@ -178,7 +178,7 @@ export class PendingRestores {
         await renameDurably(staged, place);
       }
     }
-    if (vbd.path === staged) await this.#parts.metadata.journal.commit({ vbds: [{ ...vbd, path }] });
+    if (vbd.path === staged) await this.#deps.metadata.journal.commit({ vbds: [{ ...vbd, path }] });
     await rm(staged, { force: true });
   }
 

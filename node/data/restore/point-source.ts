@@ -12,7 +12,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import type { Channel, Network } from "../../network/network.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
-import { type CopyInstantParts, copyInstant } from "../backup/copy-instant.ts";
+import { type ReplicaSnapshotDeps, replicaSnapshot } from "../backup/replica-snapshot.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { DescribedState, type RestoreSource, sourceOf, WINDOW_PIECES } from "./restore-source.ts";
 
@@ -36,7 +36,7 @@ const SILENCE_MS = 10 * 60_000;
 
 /** Opens a point of this host. Later points cannot displace it until `later` closes it. Throws POINT_UNKNOWN. */
 export async function openPoint(
-  parts: CopyInstantParts,
+  deps: ReplicaSnapshotDeps,
   { domain: id, point }: Wanted,
   later: CloseLater,
 ): Promise<RestoreSource> {
@@ -44,39 +44,39 @@ export async function openPoint(
   const onEnd = async (reason: string): Promise<void> => {
     ended = reason;
   };
-  const instant = later(await copyInstant(parts, id, { point, onEnd }));
-  const { name, hypervisor, memoryBytes, config } = instant.domain;
+  const snapshot = later(await replicaSnapshot(deps, id, { point, onEnd }));
+  const { name, hypervisor, memoryBytes, config } = snapshot.domain;
   const state: RestoredState = {
     domain: id,
     name,
-    point: instant.name,
-    atMs: instant.atMs,
+    point: snapshot.name,
+    atMs: snapshot.atMs,
     settings: { hypervisor, memoryBytes, config },
-    vbds: withFormats(instant.domain, instant.vbds).map(({ name, isQcow2, store: { sizeBytes } }) => {
+    vbds: withFormats(snapshot.domain, snapshot.vbds).map(({ name, isQcow2, store: { sizeBytes } }) => {
       return { name, format: isQcow2 ? "qcow2" : "raw", sizeBytes, isPadded: true };
     }),
-    notes: instant.warning === undefined ? [] : [instant.warning],
+    notes: snapshot.warning === undefined ? [] : [snapshot.warning],
   };
   const confirm = async (): Promise<void> => {
     if (ended !== undefined) throw new Error(ended);
-    await instant.refuseChanged?.();
+    await snapshot.refuseChanged?.();
   };
-  return sourceOf(state, { stores: instant.vbds.map(({ store }) => store), confirm });
+  return sourceOf(state, { stores: snapshot.vbds.map(({ store }) => store), confirm });
 }
 
 /** Answers the hosts that restore their VMs from this host's points. Call this before the network starts. */
 export function servePoints(
-  parts: CopyInstantParts & { metadata: Pick<Metadata, "domains">; network: Pick<Network, "handle"> },
+  deps: ReplicaSnapshotDeps & { metadata: Pick<Metadata, "domains">; network: Pick<Network, "handle"> },
 ): Promise<void> {
-  return parts.network.handle(RESTORE_PROTOCOL, (channel) =>
+  return deps.network.handle(RESTORE_PROTOCOL, (channel) =>
     closing(async (later) => {
       let source: RestoreSource | undefined;
       const answer = async (request: Request): Promise<Uint8Array> => {
         if (source !== undefined) return answerFrom(source, request);
         if (request.type !== "open") throw new Error("no point is open");
-        if ((await parts.metadata.domains.get(request.domain))?.owner !== channel.peer)
+        if ((await deps.metadata.domains.get(request.domain))?.owner !== channel.peer)
           throw new Error("it has no replica of the VM that comes from this host");
-        source = await openPoint(parts, request, later);
+        source = await openPoint(deps, request, later);
         const state = await source.describe();
         // The VM's host keeps its own settings, and they may be too long for a frame.
         return jsonOf({ ...state, settings: { ...state.settings, config: "" } });

@@ -21,7 +21,7 @@ import type { LeftOver } from "../../ipc/data-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { type BackupList, readList, stampOf, writeList } from "../backup/backup-list.ts";
 import { copyToFile } from "../backup/image-blocks.ts";
-import { isOwnFile, type PurgeParts } from "../domains/purge.ts";
+import { isOwnFile, type PurgeDeps } from "../domains/purge.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { meterAt } from "./fetch-disks.ts";
 import type { Plan } from "./restore-plan.ts";
@@ -49,10 +49,10 @@ type Keeping = {
  * returned renames. Leaves out disks whose files are missing, and makes no folder if all are.
  */
 export async function prepareReplaced(
-  parts: PurgeParts,
+  deps: PurgeDeps,
   { plan, record, vbds, reserves, atMs }: Keeping,
 ): Promise<Rename[]> {
-  const { paths } = parts;
+  const { paths } = deps;
   const { id, name, generation, hypervisor, memoryBytes, config } = record;
   const folder = replacedFolder(paths, id, plan.stamp);
   if (!vbds.some(({ path }) => existsSync(path))) return [];
@@ -67,7 +67,7 @@ export async function prepareReplaced(
     if (disk?.isFixed) {
       const store = openCopy({ path: from, sizeBytes: sizeOfPath(from) }, { readOnly: true });
       await copyToFile(store, image, meterAt(image, reserves)).finally(() => store.close());
-    } else if (disk === undefined && !isOwnFile(parts, vbd)) {
+    } else if (disk === undefined && !isOwnFile(deps, vbd)) {
       // The VM loses this disk. The user's own file or device stays as it is.
       await symlink(from, image);
     } else if (dirname(from) === paths.domainFolder(id)) renames.push({ from, to: image });

@@ -19,7 +19,7 @@ import { isVbdName, newFileOf } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { restoredSettings } from "./restored-settings.ts";
 
-export type PlanParts = {
+export type PlanDeps = {
   self: string;
   metadata: Metadata;
   domains: HostDomains;
@@ -59,8 +59,8 @@ export type Plan = RestorePlan & {
 type Wish = { state: RestoredState; target: RestoreTarget; isPoint: boolean };
 
 /** Throws RESTORE_REFUSED, DOMAIN_ELSEWHERE, HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
-export async function planRestore(parts: PlanParts, { state, target, isPoint }: Wish): Promise<Plan> {
-  const time = new Date(parts.clock.wallMs()).toISOString().slice(0, 19).replaceAll(/[-:]/g, "");
+export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wish): Promise<Plan> {
+  const time = new Date(deps.clock.wallMs()).toISOString().slice(0, 19).replaceAll(/[-:]/g, "");
   const stamp = `${time}-${randomBytes(2).toString("hex")}`;
   const names = state.vbds.map(({ name }) => name);
   const bad = names.find((name, index) => !isVbdName(name) || names.indexOf(name) !== index);
@@ -68,9 +68,9 @@ export async function planRestore(parts: PlanParts, { state, target, isPoint }: 
     refuse(state.name, `"${bad}" cannot be the name of its disk`, "restore another backup");
   const plan =
     "domain" in target
-      ? await planOver(parts, { state, stamp, isPoint, id: target.domain })
-      : await planNew(parts, { state, stamp, isPoint, ...target });
-  parts.domains.hypervisorFor(plan.record);
+      ? await planOver(deps, { state, stamp, isPoint, id: target.domain })
+      : await planNew(deps, { state, stamp, isPoint, ...target });
+  deps.domains.hypervisorFor(plan.record);
   const images = plan.disks.filter(({ format }) => format === "qcow2").map(({ name }) => name);
   if (images.toSorted().join() !== qcow2Names(plan.record).toSorted().join())
     refuse(
@@ -84,10 +84,10 @@ export async function planRestore(parts: PlanParts, { state, target, isPoint }: 
 type Common = { state: RestoredState; stamp: string; isPoint: boolean };
 
 async function planNew(
-  parts: PlanParts,
+  deps: PlanDeps,
   { state, stamp, isPoint, name, isClone }: Common & { name: string; isClone: boolean },
 ): Promise<Plan> {
-  const { self, metadata, domains, clock } = parts;
+  const { self, metadata, domains, clock } = deps;
   const original = isPoint ? await metadata.domains.get(state.domain) : undefined;
   const { hypervisor, memoryBytes, config: saved } = original ?? state.settings;
   domains.hypervisor(hypervisor);
@@ -108,15 +108,15 @@ async function planNew(
     createdAt: clock.wallMs(),
   };
   if (original !== undefined) refuseOtherDisks(original, state);
-  const disks = state.vbds.map((vbd, index) => newDisk(parts, { record, stamp }, { ...vbd, index }));
+  const disks = state.vbds.map((vbd, index) => newDisk(deps, { record, stamp }, { ...vbd, index }));
   return { record, before: undefined, keepsSettings: false, disks, stamp, config, losses: [], notes };
 }
 
 async function planOver(
-  parts: PlanParts,
+  deps: PlanDeps,
   { state, stamp, isPoint, id }: Common & { id: string },
 ): Promise<Plan> {
-  const { domains, metadata } = parts;
+  const { domains, metadata } = deps;
   const losses: string[] = [];
   const known = await domains.mine(id);
   const { name } = known;
@@ -128,7 +128,7 @@ async function planOver(
       asNew,
     );
   const hypervisor = domains.hypervisor(known.hypervisor);
-  const before = await surveyed(parts, known, (reason) =>
+  const before = await surveyed(deps, known, (reason) =>
     losses.push(`its present definition in ${hypervisor.kind} is replaced, and cannot be kept: ${reason}`),
   );
   const keepsSettings = isPoint || (hypervisor.manager === undefined && isTheirs(hypervisor, before));
@@ -148,9 +148,9 @@ async function planOver(
   const disks = state.vbds.map((saved, index) => {
     const present = vbds.find((vbd) => vbd.name === saved.name && formatOf(vbd) === saved.format);
     if (present !== undefined)
-      return presentDisk(parts, { record, stamp, notes }, { ...saved, index, present });
+      return presentDisk(deps, { record, stamp, notes }, { ...saved, index, present });
     notes.push(`it gets the disk ${saved.name} back`);
-    return newDisk(parts, { record, stamp }, { ...saved, index });
+    return newDisk(deps, { record, stamp }, { ...saved, index });
   });
   if (keepsSettings) disks.sort((one, other) => vbds.indexOf(one.present!) - vbds.indexOf(other.present!));
   const removed = vbds.filter((vbd) => disks.every(({ present }) => present !== vbd));
@@ -175,7 +175,7 @@ async function planOver(
 
 /** Returns the record with the settings that the VM's manager has now. A broken VM must not prevent its own restore. */
 export async function surveyed(
-  { domains }: Pick<PlanParts, "domains">,
+  { domains }: Pick<PlanDeps, "domains">,
   record: DomainRecord,
   onFailure: (reason: string) => void = () => undefined,
 ): Promise<DomainRecord> {
@@ -204,7 +204,7 @@ function refuseOtherDisks(record: DomainRecord, state: RestoredState, remedy?: s
 type Naming = { record: DomainRecord; stamp: string };
 
 function newDisk(
-  { domains, paths }: PlanParts,
+  { domains, paths }: PlanDeps,
   { record, stamp }: Naming,
   disk: SavedDisk & { index: number },
 ): PlannedDisk {
@@ -220,7 +220,7 @@ function newDisk(
 }
 
 function presentDisk(
-  parts: PlanParts,
+  deps: PlanDeps,
   { record, stamp, notes }: Naming & { notes: string[] },
   disk: SavedDisk & { index: number; present: VbdRecord },
 ): PlannedDisk {
@@ -232,12 +232,12 @@ function presentDisk(
       `${name} keeps its size of ${formatSize(present.sizeBytes)}; it has zeroes after the ${formatSize(sizeBytes)} that are restored`,
     );
   const place = existsSync(path) ? realpathSync(path) : path;
-  if (isReplaceable(place) || dirname(path) === parts.paths.domainFolder(record.id))
+  if (isReplaceable(place) || dirname(path) === deps.paths.domainFolder(record.id))
     return { ...disk, staged: `${place}.restore-${stamp}`, path, place, isFixed: false };
   // The disk's device or folder is gone.
   if (!existsSync(place)) {
     notes.push(`${path} is gone, so ${name} gets a new file`);
-    return { ...newDisk(parts, { record, stamp }, disk), present };
+    return { ...newDisk(deps, { record, stamp }, disk), present };
   }
   if (statSync(place).isBlockDevice() && sizeOfPath(place) < sizeBytes)
     refuse(
@@ -245,7 +245,7 @@ function presentDisk(
       `${name} has ${sizeBytes} bytes in the backup, and ${path} only ${sizeOfPath(place)}`,
       "enlarge that device first",
     );
-  const staged = join(parts.paths.domainFolder(record.id), `${name}.restore-${stamp}`);
+  const staged = join(deps.paths.domainFolder(record.id), `${name}.restore-${stamp}`);
   return { ...disk, staged, path, place, isFixed: true };
 }
 

@@ -26,20 +26,20 @@ import type {
 } from "../../ipc/restore-side.ts";
 import type { Network } from "../../network/network.ts";
 import type { CloseLater } from "../../system/closing.ts";
-import type { CopyInstantParts } from "../backup/copy-instant.ts";
+import type { ReplicaSnapshotDeps } from "../backup/replica-snapshot.ts";
 import { FileSocket } from "../export/file-socket.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { fetchDisks } from "./fetch-disks.ts";
-import { type PendingParts, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
+import { type PendingDeps, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
 import { openPoint, openRemotePoint, servePoints } from "./point-source.ts";
 import { replacedFolder } from "./replaced-states.ts";
 import { type Plan, planRestore } from "./restore-plan.ts";
 import { DescribedState, type RestoreSource } from "./restore-source.ts";
-import { commitNew, commitOver, type SwitchParts } from "./switch-disks.ts";
+import { commitNew, commitOver, type SwitchDeps } from "./switch-disks.ts";
 
-export type RestoresParts = SwitchParts &
-  PendingParts &
-  CopyInstantParts & {
+export type RestoresDeps = SwitchDeps &
+  PendingDeps &
+  ReplicaSnapshotDeps & {
     network: Pick<Network, "dial" | "handle">;
     room: Pick<ReceptionRoom, "reserves">;
     addressOf(host: string): Promise<string>;
@@ -73,18 +73,18 @@ class Run {
 }
 
 export class Restores implements RestoreSide {
-  readonly #parts: RestoresParts;
+  readonly #deps: RestoresDeps;
   readonly #pending: PendingRestores;
   readonly #runs = new Map<string, Run>();
 
-  constructor(parts: RestoresParts) {
-    this.#parts = parts;
-    this.#pending = new PendingRestores(parts);
+  constructor(deps: RestoresDeps) {
+    this.#deps = deps;
+    this.#pending = new PendingRestores(deps);
   }
 
   /** Call this before the network starts, and before any VM's disks are opened. */
   async start(): Promise<void> {
-    await servePoints(this.#parts);
+    await servePoints(this.#deps);
     await this.#pending.settleAll();
   }
 
@@ -95,7 +95,7 @@ export class Restores implements RestoreSide {
   listen(id: string): Promise<string> {
     this.#runs.set(id, new Run());
     return this.#step(id, async (run) => {
-      run.link = await FileSocket.listen(this.#parts.paths.runDir);
+      run.link = await FileSocket.listen(this.#deps.paths.runDir);
       return run.link.path;
     });
   }
@@ -115,8 +115,8 @@ export class Restores implements RestoreSide {
     { host, ...wanted }: Exclude<RestoreOrigin, "folder">,
     later: CloseLater,
   ): Promise<RestoreSource> {
-    const { self, network, addressOf, nameOf } = this.#parts;
-    if (host === self) return openPoint(this.#parts, wanted, later);
+    const { self, network, addressOf, nameOf } = this.#deps;
+    if (host === self) return openPoint(this.#deps, wanted, later);
     const hostName = await nameOf(host);
     const remote = { ...wanted, hostName, address: await addressOf(host) };
     return openRemotePoint(network, remote, later).catch((error: unknown) => {
@@ -130,9 +130,9 @@ export class Restores implements RestoreSide {
   plan(id: string, target: RestoreTarget): Promise<RestorePlan> {
     return this.#step(id, async (run) => {
       const { origin, state } = run.opened!;
-      const { domains, refuseBusy } = this.#parts;
+      const { domains, refuseBusy } = this.#deps;
       const planned = (): Promise<Plan> =>
-        planRestore(this.#parts, { state, target, isPoint: origin !== "folder" });
+        planRestore(this.#deps, { state, target, isPoint: origin !== "folder" });
       const known = "domain" in target ? await domains.mine(target.domain) : undefined;
       if (known !== undefined) refuseBusy(known);
       const plan = await (known === undefined ? planned() : domains.promptly(known, planned));
@@ -150,7 +150,7 @@ export class Restores implements RestoreSide {
 
   fetch(id: string): Promise<void> {
     return this.#step(id, async (run) => {
-      const { self, paths } = this.#parts;
+      const { self, paths } = this.#deps;
       const [{ origin, source }, plan] = [run.opened!, run.plan!];
       await this.#note(run, pendingOf(plan));
       makeDomainFolder(paths, plan.record.id);
@@ -171,7 +171,7 @@ export class Restores implements RestoreSide {
 
   commit(id: string): Promise<RestoreOutcome> {
     return this.#step(id, async (run) => {
-      const { domains, paths, withoutPoints } = this.#parts;
+      const { domains, paths, withoutPoints } = this.#deps;
       const plan = run.plan!;
       const { id: domain } = plan.record;
       const step = {
@@ -181,10 +181,10 @@ export class Restores implements RestoreSide {
       };
       const work = async (): Promise<string[]> => {
         try {
-          if (plan.before === undefined) await commitNew(this.#parts, step);
+          if (plan.before === undefined) await commitNew(this.#deps, step);
           else {
             await this.#refuseUnsettled(plan.record);
-            await commitOver(this.#parts, step);
+            await commitOver(this.#deps, step);
           }
         } catch (error) {
           await this.#settle(run);
@@ -214,14 +214,14 @@ export class Restores implements RestoreSide {
 
   /** Throws MIGRATION_BUSY while a migration may still need the VM's disks as they are. */
   async #refuseUnsettled(record: DomainRecord): Promise<void> {
-    this.#parts.refuseBusy(record);
-    for (const { domain, role, record: entry } of await this.#parts.metadata.journal.list())
+    this.#deps.refuseBusy(record);
+    for (const { domain, role, record: entry } of await this.#deps.metadata.journal.list())
       if (domain === record.id && !(role === "destination" && entry.phase === "aborted"))
         throw new NodeError("MIGRATION_BUSY", { domain: record.name, migration: entry.migration });
   }
 
   async #reserves({ disks }: Plan): Promise<Reserve[]> {
-    const { room, metadata } = this.#parts;
+    const { room, metadata } = this.#deps;
     const folders = disks.map(({ staged }) => ({ path: dirname(staged) }));
     return room.reserves([...(await metadata.vbds.list()), ...folders]);
   }

@@ -22,7 +22,7 @@ import { closing } from "../../system/closing.ts";
 import type { FaultPoints } from "../../system/fault-points.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { readImage } from "../backup/image-blocks.ts";
-import type { PurgeParts } from "../domains/purge.ts";
+import type { PurgeDeps } from "../domains/purge.ts";
 import { qcow2SizeOf } from "../domains/qcow2-vbds.ts";
 import { enlarge } from "../domains/resize-vbd.ts";
 import { readGenerationLog, storedEntries } from "../domains/stored-log.ts";
@@ -31,16 +31,16 @@ import { refuseOpenElsewhere } from "../domains/vbd-users.ts";
 import { differences } from "./differences.ts";
 import { type PendingRestore, pendingOf } from "./pending-restores.ts";
 import { prepareReplaced } from "./replaced-states.ts";
-import { type Plan, type PlannedDisk, type PlanParts, surveyed } from "./restore-plan.ts";
+import { type Plan, type PlanDeps, type PlannedDisk, surveyed } from "./restore-plan.ts";
 
-export type SwitchParts = PlanParts & PurgeParts & { faults: FaultPoints };
+export type SwitchDeps = PlanDeps & PurgeDeps & { faults: FaultPoints };
 
 /** `note` stores the restore's state durably. It is called before the commit. */
 type Switch = { plan: Plan; reserves: readonly Reserve[]; note(pending: PendingRestore): Promise<void> };
 
 /** Stores a new VM. The caller holds its lock, and settles the pending restore afterwards. Throws DOMAIN_EXISTS. */
-export async function commitNew(parts: SwitchParts, { plan, note }: Switch): Promise<void> {
-  const { metadata, domains } = parts;
+export async function commitNew(deps: SwitchDeps, { plan, note }: Switch): Promise<void> {
+  const { metadata, domains } = deps;
   const vbds = plan.disks.map((disk) => stagedVbd(plan, disk, undefined));
   const record = { ...plan.record, vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })) };
   const namesake = await metadata.domains.find(record.name);
@@ -58,10 +58,10 @@ export async function commitNew(parts: SwitchParts, { plan, note }: Switch): Pro
  * Replaces the VM's disks and settings. The caller holds the VM's lock, no migration needs the VM, and the caller settles
  * the pending restore afterwards.
  */
-export async function commitOver(parts: SwitchParts, { plan, reserves, note }: Switch): Promise<void> {
-  const { metadata, domains, paths, clock, faults } = parts;
-  const { record: before, vbds: present } = await closedAsPlanned(parts, plan);
-  const renames = await prepareReplaced(parts, {
+export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Switch): Promise<void> {
+  const { metadata, domains, paths, clock, faults } = deps;
+  const { record: before, vbds: present } = await closedAsPlanned(deps, plan);
+  const renames = await prepareReplaced(deps, {
     plan,
     record: before,
     vbds: present,
@@ -74,14 +74,14 @@ export async function commitOver(parts: SwitchParts, { plan, reserves, note }: S
     if (old !== undefined && disk.format === "raw" && sizeOfPath(disk.staged) < old.sizeBytes)
       enlarge(disk.staged, old.sizeBytes);
     const vbd = stagedVbd(plan, disk, old);
-    await logWrites(parts, before, vbd, old && (await changedBlocks(old, disk)));
+    await logWrites(deps, before, vbd, old && (await changedBlocks(old, disk)));
     vbds.push(vbd);
   }
   const { memoryBytes, config } = plan.keepsSettings ? before : plan.record;
   const shapes = vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes }));
   const after: DomainRecord = { ...before, memoryBytes, config, vbds: shapes, state: "stopped" };
   const removed = present.filter((old) => vbds.every(({ name }) => name !== old.name));
-  const log = await rearrangedLog(parts, { before, after, disks: plan.disks });
+  const log = await rearrangedLog(deps, { before, after, disks: plan.disks });
 
   await note({
     ...pendingOf(plan),
@@ -90,7 +90,7 @@ export async function commitOver(parts: SwitchParts, { plan, reserves, note }: S
   const hypervisor = domains.hypervisor(before.hypervisor);
   // From here on, the VM's manager cannot start it. Before, it may have done so.
   await hypervisor.manager?.resting.leaves(domains.vbds.spec(before, present));
-  await refuseUnlessEnded(parts, before);
+  await refuseUnlessEnded(deps, before);
   await faults.point("restore-before-commit");
   await metadata.journal.commit({ domain: after, vbds, vbdsRemoved: removed, log });
   await faults.point("restore-committed");
@@ -100,19 +100,19 @@ export async function commitOver(parts: SwitchParts, { plan, reserves, note }: S
 
 /** Closes the VM's disks. Throws if the VM runs, or has other disks than when the restore was planned. */
 async function closedAsPlanned(
-  parts: SwitchParts,
+  deps: SwitchDeps,
   plan: Plan,
 ): Promise<{ record: DomainRecord; vbds: VbdRecord[] }> {
-  const { domains } = parts;
+  const { domains } = deps;
   const known = await domains.mine(plan.record.id);
-  await refuseUnlessEnded(parts, known);
+  await refuseUnlessEnded(deps, known);
   const hypervisor = domains.hypervisor(known.hypervisor);
   if (domains.vbds.attachment(known.id) !== undefined) {
     await domains.closeLeft(known);
     // End the guest's process, which may still have the files open.
     await hypervisor.destroy(known.id);
   }
-  const record = await surveyed(parts, await domains.fitIfPossible(known));
+  const record = await surveyed(deps, await domains.fitIfPossible(known));
   const vbds = await domains.vbds.vbdsOf(record);
   const places = (all: readonly VbdRecord[]): string =>
     JSON.stringify(all.map(({ name, path }) => [name, path]));
@@ -122,7 +122,7 @@ async function closedAsPlanned(
   return { record, vbds };
 }
 
-async function refuseUnlessEnded({ domains }: SwitchParts, { id, hypervisor }: DomainRecord): Promise<void> {
+async function refuseUnlessEnded({ domains }: SwitchDeps, { id, hypervisor }: DomainRecord): Promise<void> {
   const status = await domains.hypervisor(hypervisor).status(id);
   if (!hasEnded(status) || status.isRebooting)
     throw new Error("the VM is not off, or its hypervisor does not say so");
@@ -166,7 +166,7 @@ async function changedBlocks(
 
 /** Adds the blocks to the disk's log of written blocks. Without `blocks`, every block counts as written. */
 async function logWrites(
-  { paths, domains }: SwitchParts,
+  { paths, domains }: SwitchDeps,
   { id, generation }: DomainRecord,
   { name, sizeBytes }: VbdRecord,
   blocks?: BlockBitmap,
@@ -187,7 +187,7 @@ async function logWrites(
 
 /** Returns the log of earlier generations for the new list of disks. A disk that the VM gets back has empty bitmaps. */
 async function rearrangedLog(
-  { metadata }: SwitchParts,
+  { metadata }: SwitchDeps,
   { before, after, disks }: { before: DomainRecord; after: DomainRecord; disks: readonly PlannedDisk[] },
 ): Promise<NonNullable<Commit["log"]>> {
   const places = disks.map(({ present }) => before.vbds.findIndex(({ name }) => name === present?.name));

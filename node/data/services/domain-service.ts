@@ -9,23 +9,23 @@ import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "
 import { changeDomain } from "../domains/change-domain.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { leftOverOf, removeLeftOver } from "../domains/left-over.ts";
-import type { PurgeParts } from "../domains/purge.ts";
+import type { PurgeDeps } from "../domains/purge.ts";
 import { releaseDomain } from "../domains/release.ts";
 import { resizeVbd } from "../domains/resize-vbd.ts";
-import type { Couriers } from "../export/couriers.ts";
+import type { Seeding } from "../export/seeding.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
-import type { Protections } from "../replication/protections.ts";
+import type { Replication } from "../replication/replication.ts";
 import { removeReplacedStates, replacedStates } from "../restore/replaced-states.ts";
 
-export type DomainServiceParts = PurgeParts & {
+export type DomainServiceDeps = PurgeDeps & {
   self: string;
   metadata: Metadata;
   domains: HostDomains;
   migrations: Migrations;
-  protections: Protections;
+  protections: Replication;
   points: IncomingPoints;
-  courier: Couriers;
+  courier: Seeding;
   qemuExecutable: string;
 };
 
@@ -33,22 +33,22 @@ export type DomainServiceParts = PurgeParts & {
 const LAST_POINTS_MS = 15_000;
 
 export class DomainService implements DomainSide {
-  readonly #parts: DomainServiceParts;
+  readonly #deps: DomainServiceDeps;
 
-  constructor(parts: DomainServiceParts) {
-    this.#parts = parts;
+  constructor(deps: DomainServiceDeps) {
+    this.#deps = deps;
   }
 
   /** Creates and starts a domain; one of libvirt stays off if it is. `notes` tell the user what differs from the request. */
   async create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }> {
     const notes: string[] = [];
-    const record = await this.#parts.domains.create(params, (text) => void notes.push(text));
+    const record = await this.#deps.domains.create(params, (text) => void notes.push(text));
     return { record, notes };
   }
 
   async machines(config = ""): Promise<readonly string[]> {
     if (!isMachineOpen(config)) return [];
-    return machinesOf(this.#parts.qemuExecutable);
+    return machinesOf(this.#deps.qemuExecutable);
   }
 
   async withMachine(config: string, machines: Parameters<typeof withMachine>[1]): Promise<string> {
@@ -57,7 +57,7 @@ export class DomainService implements DomainSide {
 
   async start(query: string): Promise<DomainRecord> {
     const { id, state } = await this.#idle(query);
-    const start = (): Promise<DomainRecord> => this.#parts.domains.start(query);
+    const start = (): Promise<DomainRecord> => this.#deps.domains.start(query);
     // A domain that is off may still be sending its last point to another host. Abort that before the start.
     return isOffState(state) ? this.#withoutPoints(id, start) : start();
   }
@@ -65,18 +65,18 @@ export class DomainService implements DomainSide {
   async halt(query: string, options: { isDrain?: boolean } = {}): Promise<DomainRecord> {
     await this.#idle(query);
     const { id } = await this.#there(query);
-    const record = await this.#withoutPoints(id, () => this.#parts.domains.stop(query, options));
-    await this.#parts.migrations.recheck(record.id);
+    const record = await this.#withoutPoints(id, () => this.#deps.domains.stop(query, options));
+    await this.#deps.migrations.recheck(record.id);
     // This host may shut down next, so give the domain's copies some time to get their last point.
-    const last = options.isDrain ? this.#parts.protections.catchUp(id) : Promise.resolve();
+    const last = options.isDrain ? this.#deps.protections.catchUp(id) : Promise.resolve();
     await untilAborted(last, AbortSignal.timeout(LAST_POINTS_MS)).catch(() => undefined);
     return record;
   }
 
   async destroy(query: string): Promise<DomainRecord> {
     const { id } = await this.#idle(query);
-    const record = await this.#withoutPoints(id, () => this.#parts.domains.destroy(query));
-    await this.#parts.migrations.recheck(record.id);
+    const record = await this.#withoutPoints(id, () => this.#deps.domains.destroy(query));
+    await this.#deps.migrations.recheck(record.id);
     return record;
   }
 
@@ -85,24 +85,24 @@ export class DomainService implements DomainSide {
    * them. Throws MIGRATION_BUSY, DOMAIN_STATE.
    */
   async purge(id: string): Promise<readonly string[]> {
-    const { domains, metadata, points } = this.#parts;
+    const { domains, metadata, points } = this.#deps;
     const record = await metadata.domains.get(id);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const purge = async (): Promise<readonly string[]> => domains.purge(await this.#settled(id));
     return this.#withoutPoints(id, () =>
-      points.without(id, () => this.#parts.protections.removing(id, () => domains.promptly(record, purge))),
+      points.without(id, () => this.#deps.protections.removing(id, () => domains.promptly(record, purge))),
     );
   }
 
   async release(id: string): Promise<ReleasedHere> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const record = await domains.mine(id);
     const release = async (): Promise<ReleasedHere> => {
       await domains.mine(id);
-      return releaseDomain(this.#parts, await this.#settled(id));
+      return releaseDomain(this.#deps, await this.#settled(id));
     };
     return this.#withoutPoints(id, () =>
-      this.#parts.protections.removing(id, () => domains.promptly(record, release)),
+      this.#deps.protections.removing(id, () => domains.promptly(record, release)),
     );
   }
 
@@ -110,7 +110,7 @@ export class DomainService implements DomainSide {
    * Returns the domain's record. Throws DOMAIN_UNKNOWN, or MIGRATION_BUSY while a migration still needs the domain.
    */
   async #settled(id: string): Promise<DomainRecord> {
-    const { migrations, metadata } = this.#parts;
+    const { migrations, metadata } = this.#deps;
     const record = await metadata.domains.get(id);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     migrations.refuseBusy(record);
@@ -123,9 +123,9 @@ export class DomainService implements DomainSide {
   }
 
   async leftOver(): Promise<readonly LeftOver[]> {
-    const { points, paths } = this.#parts;
+    const { points, paths } = this.#deps;
     return [
-      ...(await leftOverOf(this.#parts)),
+      ...(await leftOverOf(this.#deps)),
       ...(await points.leftOver()),
       ...(await replacedStates(paths)),
     ];
@@ -136,41 +136,41 @@ export class DomainService implements DomainSide {
    * because Sojourn did not create them. Throws MIGRATION_BUSY.
    */
   removeLeftOver(id: string): Promise<readonly string[]> {
-    const { domains, migrations, metadata } = this.#parts;
+    const { domains, migrations, metadata } = this.#deps;
     return domains.exclusive(id, async () => {
       const record = await metadata.domains.get(id);
       if (record !== undefined) migrations.refuseBusy(record);
-      await removeReplacedStates(this.#parts.paths, id);
-      const left = await this.#parts.points.removeLeftOver(id);
-      return [...left, ...(await domains.locks.files.run(id, () => removeLeftOver(this.#parts, id)))];
+      await removeReplacedStates(this.#deps.paths, id);
+      const left = await this.#deps.points.removeLeftOver(id);
+      return [...left, ...(await domains.locks.files.run(id, () => removeLeftOver(this.#deps, id)))];
     });
   }
 
   /** Enlarges a vbd and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED. */
-  async resize(query: string, wish: Resize): Promise<VbdRecord> {
-    const { domains, migrations, metadata } = this.#parts;
+  async resize(query: string, request: Resize): Promise<VbdRecord> {
+    const { domains, migrations, metadata } = this.#deps;
     const known = await domains.mine(query);
     const resize = async (): Promise<VbdRecord> => {
       const record = await domains.mine(known.id);
       migrations.refuseBusy(record);
-      return resizeVbd({ domains, metadata }, record, wish);
+      return resizeVbd({ domains, metadata }, record, request);
     };
     return this.#withoutPoints(known.id, () => domains.promptly(known, resize));
   }
 
-  async change(wish: SetParams): Promise<ChangedDomain> {
-    const { domains } = this.#parts;
-    const known = await domains.mine(wish.domain);
+  async change(request: SetParams): Promise<ChangedDomain> {
+    const { domains } = this.#deps;
+    const known = await domains.mine(request.domain);
     const change = async (): Promise<ChangedDomain> => {
       await domains.mine(known.id);
-      return changeDomain(this.#parts, await this.#settled(known.id), wish);
+      return changeDomain(this.#deps, await this.#settled(known.id), request);
     };
     return this.#withoutPoints(known.id, () => domains.promptly(known, change));
   }
 
   /** The domain's record with the present sizes of its vbds. Throws VBD_RESIZED. */
   async fitting(query: string): Promise<DomainRecord> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const known = await domains.mine(query);
     return domains.survey(
       await domains.promptly(known, async () => domains.fit(await domains.mine(known.id))),
@@ -179,7 +179,7 @@ export class DomainService implements DomainSide {
 
   async verify(query: string): Promise<VerifyReport> {
     const record = await this.#there(query);
-    const hypervisor = this.#parts.domains.hypervisor(record.hypervisor);
+    const hypervisor = this.#deps.domains.hypervisor(record.hypervisor);
     if (hypervisor.selfCheck === undefined) {
       throw new NodeError("USAGE", { reason: `a ${record.hypervisor} domain has no self-check` });
     }
@@ -204,7 +204,7 @@ export class DomainService implements DomainSide {
    * would name an id that the user has not typed.
    */
   async #there(query: string): Promise<DomainRecord> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const record = await domains.mine(query);
     const { state } = await domains.hypervisor(record.hypervisor).status(record.id);
     if (state !== "shutoff") return record;
@@ -213,13 +213,13 @@ export class DomainService implements DomainSide {
 
   /** Stops the point or export of the domain that is in progress, and starts no new one until `work` has ended. */
   #withoutPoints<T>(id: string, work: () => Promise<T>): Promise<T> {
-    return this.#parts.courier.without(id, () => this.#parts.protections.without(id, work));
+    return this.#deps.courier.without(id, () => this.#deps.protections.without(id, work));
   }
 
   /** Returns the domain's record. Throws MIGRATION_BUSY if a migration of the domain has begun. */
   async #idle(query: string): Promise<DomainRecord> {
-    const record = await this.#parts.domains.mine(query);
-    this.#parts.migrations.refuseBusy(record);
+    const record = await this.#deps.domains.mine(query);
+    this.#deps.migrations.refuseBusy(record);
     return record;
   }
 }

@@ -4,13 +4,13 @@ import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Candidate, HostDifference, MigrationSide, Needy, Probe } from "../../ipc/data-side.ts";
-import { type CopiesParts, examineCopies } from "../domains/copies.ts";
+import { type CopiesDeps, examineCopies } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 
-export type MigrationServiceParts = CopiesParts & {
+export type MigrationServiceDeps = CopiesDeps & {
   domains: HostDomains;
   migrations: Migrations;
   points: IncomingPoints;
@@ -19,10 +19,10 @@ export type MigrationServiceParts = CopiesParts & {
 };
 
 export class MigrationService implements MigrationSide {
-  readonly #parts: MigrationServiceParts;
+  readonly #deps: MigrationServiceDeps;
 
-  constructor(parts: MigrationServiceParts) {
-    this.#parts = parts;
+  constructor(deps: MigrationServiceDeps) {
+    this.#deps = deps;
   }
 
   async migrate(
@@ -30,7 +30,7 @@ export class MigrationService implements MigrationSide {
     to: { host: string; name: string },
     options: MigrateOptions & { first?: boolean },
   ): Promise<HopReport> {
-    const { domains, migrations, progress } = this.#parts;
+    const { domains, migrations, progress } = this.#deps;
     const record = await domains.mine(query);
     const onProgress = (): void => {
       const summary = migrations.summary(record.id);
@@ -44,25 +44,25 @@ export class MigrationService implements MigrationSide {
    * domain had no migration.
    */
   cancel(id: string): Promise<string | undefined> {
-    return this.#parts.migrations.cancel(id, "cancelled by the operator");
+    return this.#deps.migrations.cancel(id, "cancelled by the operator");
   }
 
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
-    return this.#parts.migrations.limitBandwidth(id, rules);
+    return this.#deps.migrations.limitBandwidth(id, rules);
   }
 
   async freeMemory(hypervisor: string): Promise<number | undefined> {
-    return this.#parts.room.freeMemoryBytes(this.#parts.domains.hypervisor(hypervisor));
+    return this.#deps.room.freeMemoryBytes(this.#deps.domains.hypervisor(hypervisor));
   }
 
   /** Answers another host that asks whether its domain could migrate here. */
   async probe(candidate: Candidate & { source: string }): Promise<Probe> {
     try {
       const { domain, state } = unpacked(candidate.domain);
-      const hypervisor = this.#parts.domains.hypervisorFor(domain);
-      const wish = { ...candidate, domain, isOff: isOffState(state), hypervisor };
-      await this.#parts.points.refuseToLose(domain);
-      const { copies } = await examineCopies(this.#parts, wish);
+      const hypervisor = this.#deps.domains.hypervisorFor(domain);
+      const request = { ...candidate, domain, isOff: isOffState(state), hypervisor };
+      await this.#deps.points.refuseToLose(domain);
+      const { copies } = await examineCopies(this.#deps, request);
       return { copies };
     } catch (error) {
       return { refusal: refusalOf(error).reason };
@@ -70,14 +70,14 @@ export class MigrationService implements MigrationSide {
   }
 
   async needs(id: string): Promise<string | undefined> {
-    const record = await this.#parts.domains.mine(id);
-    const hypervisor = this.#parts.domains.hypervisor(record.hypervisor);
+    const record = await this.#deps.domains.mine(id);
+    const hypervisor = this.#deps.domains.hypervisor(record.hypervisor);
     const { state } = await hypervisor.status(record.id);
     return state === "running" ? hypervisor.compatibility?.needs(record.id) : undefined;
   }
 
   async differences({ domain, needs }: Needy): Promise<readonly HostDifference[]> {
-    const hypervisor = this.#parts.domains.hypervisorFor(domain);
+    const hypervisor = this.#deps.domains.hypervisorFor(domain);
     return (await hypervisor.compatibility?.differences(domain, needs)) ?? [];
   }
 }

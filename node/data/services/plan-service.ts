@@ -6,26 +6,26 @@ import type { PlanVbd } from "../../contract/api.ts";
 import type { Foretold, PlannedProbe, PlanSide, VbdLanes, VbdPart, Way } from "../../ipc/data-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
-import { VbdMaps, type VbdMapsParts } from "../plan/vbd-maps.ts";
-import { planVbds, type VbdPlansParts } from "../plan/vbd-plans.ts";
+import { VbdMaps, type VbdMapsDeps } from "../plan/vbd-maps.ts";
+import { planVbds, type VbdPlansDeps } from "../plan/vbd-plans.ts";
 
-export type PlanServiceParts = VbdMapsParts & VbdPlansParts & { domains: HostDomains; forecasts: Forecasts };
+export type PlanServiceDeps = VbdMapsDeps & VbdPlansDeps & { domains: HostDomains; forecasts: Forecasts };
 
 export class PlanService implements PlanSide {
-  readonly #parts: PlanServiceParts;
+  readonly #deps: PlanServiceDeps;
   readonly #maps: VbdMaps;
 
-  constructor(parts: PlanServiceParts) {
-    this.#parts = parts;
-    this.#maps = new VbdMaps(parts);
+  constructor(deps: PlanServiceDeps) {
+    this.#deps = deps;
+    this.#maps = new VbdMaps(deps);
   }
 
   plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]> {
-    return planVbds(this.#parts, query, probes);
+    return planVbds(this.#deps, query, probes);
   }
 
   async forecast(query: string, ways: readonly Way[]): Promise<Foretold[]> {
-    const { domains, forecasts } = this.#parts;
+    const { domains, forecasts } = this.#deps;
     const record = await domains.mine(query);
     void forecasts.watch(record, () =>
       domains.exclusive(record.id, async () => {
@@ -39,15 +39,15 @@ export class PlanService implements PlanSide {
   }
 
   movesTo(host: string): Promise<readonly ToldMove[]> {
-    return this.#parts.forecasts.movesTo(host);
+    return this.#deps.forecasts.movesTo(host);
   }
 
   learnMoves(host: string, moves: readonly ToldMove[]): Promise<void> {
-    return this.#parts.forecasts.learnMoves(host, moves);
+    return this.#deps.forecasts.learnMoves(host, moves);
   }
 
   measureLink(host: string): Promise<string | undefined> {
-    return this.#parts.forecasts.measureLink(host);
+    return this.#deps.forecasts.measureLink(host);
   }
 
   vbdMap(query: string, part: VbdPart): Promise<VbdLanes> {

@@ -1,38 +1,38 @@
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import type { Outrun, ProtectionWish, ReplicationSide } from "../../ipc/data-side.ts";
+import type { Outrun, ReplicationRequest, ReplicationSide } from "../../ipc/data-side.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
-import type { Protections } from "../replication/protections.ts";
+import type { Replication } from "../replication/replication.ts";
 
-export type ReplicationServiceParts = {
+export type ReplicationServiceDeps = {
   domains: HostDomains;
   forecasts: Forecasts;
-  protections: Protections;
+  protections: Replication;
   points: IncomingPoints;
 };
 
 export class ReplicationService implements ReplicationSide {
-  readonly #parts: ReplicationServiceParts;
+  readonly #deps: ReplicationServiceDeps;
 
-  constructor(parts: ReplicationServiceParts) {
-    this.#parts = parts;
+  constructor(deps: ReplicationServiceDeps) {
+    this.#deps = deps;
   }
 
-  protect(query: string, wish: ProtectionWish): Promise<DomainRecord> {
-    return this.#parts.protections.protect(query, wish);
+  protect(query: string, request: ReplicationRequest): Promise<DomainRecord> {
+    return this.#deps.protections.protect(query, request);
   }
 
-  async outrun(query: string, wish: ProtectionWish): Promise<Outrun | undefined> {
-    return this.#parts.forecasts.outrun(await this.#parts.domains.mine(query), wish);
+  async outrun(query: string, request: ReplicationRequest): Promise<Outrun | undefined> {
+    return this.#deps.forecasts.outrun(await this.#deps.domains.mine(query), request);
   }
 
   unprotect(query: string, host?: string): Promise<readonly string[]> {
-    return this.#parts.protections.unprotect(query, host);
+    return this.#deps.protections.unprotect(query, host);
   }
 
   heldPoints(id: string): Promise<HeldPoints> {
-    return this.#parts.points.held(id);
+    return this.#deps.points.held(id);
   }
 }

@@ -3,30 +3,30 @@
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
-import type { DomainLook, LookedAt, StatusSide, WholeLook } from "../../ipc/data-side.ts";
+import type { DomainReport, FullDomainReport, ReportRequest, StatusSide } from "../../ipc/data-side.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
 import { fullDisksOf, fullPathsOf } from "../domains/full-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { LackingBlocks } from "../domains/lacking-blocks.ts";
 import type { Migrations } from "../migration/migrations.ts";
-import type { Protections } from "../replication/protections.ts";
+import type { Replication } from "../replication/replication.ts";
 
-export type StatusServiceParts = {
+export type StatusServiceDeps = {
   metadata: Metadata;
   domains: HostDomains;
   migrations: Migrations;
-  protections: Protections;
+  protections: Replication;
   /** Called when a guest has ended and its record does not say so yet. */
   ended(domain: string): void;
 };
 
 export class StatusService implements StatusSide {
-  readonly #parts: StatusServiceParts;
+  readonly #deps: StatusServiceDeps;
   readonly #lacking: LackingBlocks;
 
-  constructor(parts: StatusServiceParts) {
-    this.#parts = parts;
-    this.#lacking = new LackingBlocks(parts);
+  constructor(deps: StatusServiceDeps) {
+    this.#deps = deps;
+    this.#lacking = new LackingBlocks(deps);
   }
 
   /**
@@ -34,15 +34,15 @@ export class StatusService implements StatusSide {
    * migration's record of the domain.
    */
   async problemOf(id: string): Promise<string | undefined> {
-    return this.#parts.migrations.problemOf(id);
+    return this.#deps.migrations.problemOf(id);
   }
 
-  async lookAtAll(asked: readonly LookedAt[]): Promise<(WholeLook | undefined)[]> {
+  async reportAll(asked: readonly ReportRequest[]): Promise<(FullDomainReport | undefined)[]> {
     // Ask for all at once: Xen then lists its domains only once.
     const looking = asked.map(({ record, guest = false }) =>
       this.#lookAt(record, { guest }).catch(() => undefined),
     );
-    const looks: (WholeLook | undefined)[] = [];
+    const looks: (FullDomainReport | undefined)[] = [];
     for (const [index, look] of (await Promise.all(looking)).entries()) {
       const { record, generations } = asked[index]!;
       // Count the lacking blocks of one domain at a time, because a domain's log of writes may take many megabytes.
@@ -53,8 +53,8 @@ export class StatusService implements StatusSide {
   }
 
   /** Returns what this process knows of a domain: the state of its guest, full disks, migrations and exports. */
-  async #lookAt(record: DomainRecord, options: { guest: boolean }): Promise<DomainLook> {
-    const { domains, migrations, protections } = this.#parts;
+  async #lookAt(record: DomainRecord, options: { guest: boolean }): Promise<DomainReport> {
+    const { domains, migrations, protections } = this.#deps;
     const { id } = record;
     const protection = protections.look(id);
     const hypervisor = domains.hypervisor(record.hypervisor);
@@ -63,7 +63,7 @@ export class StatusService implements StatusSide {
     const { endsAtReboot } = status;
     const wasOn = record.state === "running" || record.state === "suspended";
     // Some guests end without an event. Record the end now, so that other hosts do not show the domain as running.
-    if (isOff(status.state) && wasOn) this.#parts.ended(id);
+    if (isOff(status.state) && wasOn) this.#deps.ended(id);
     // A guest that reboots counts as running, also while its hypervisor's process is replaced for that.
     const state = status.isRebooting && wasOn ? "running" : status.state;
     const isFull = fullDisks.length > 0;
@@ -97,7 +97,7 @@ export class StatusService implements StatusSide {
    * host that owns the domain can tell.
    */
   async lacking(id: string, generations: readonly number[]): Promise<(number | undefined)[]> {
-    return this.#lacking.of(await this.#parts.domains.mine(id), generations);
+    return this.#lacking.of(await this.#deps.domains.mine(id), generations);
   }
 
   async usage(): Promise<ProcessUsage> {

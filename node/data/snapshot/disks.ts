@@ -39,7 +39,7 @@ export type Disks = {
   close(): Promise<void>;
 };
 
-export type StoppedParts = Pick<HostDomains, "vbds" | "hypervisor">;
+export type StoppedDeps = Pick<HostDomains, "vbds" | "hypervisor">;
 
 export type StoppedOptions = {
   /** Fail each read after a change, not only `refuseChanged`. For readers that hand blocks on at once. */
@@ -80,7 +80,7 @@ export function runningDisks(attachment: Attachment): Disks {
 
 /** Opens the files of a stopped VM read-only. No guest writes, so the files are their own snapshot. */
 export async function stoppedDisks(
-  domains: StoppedParts,
+  domains: StoppedDeps,
   domain: DomainRecord,
   { checksEachRead = false, isSinceClosed = false, writes }: StoppedOptions = {},
 ): Promise<Disks> {

@@ -23,7 +23,7 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { Disks, DisksView } from "./disks.ts";
 import { addTo, type WriteTracker } from "./write-tracking.ts";
 
-export type SnapshotParts = {
+export type SnapshotDeps = {
   hostName: string;
   paths: HostPaths;
   clock: Clock;
@@ -70,7 +70,7 @@ const PASSES_MAX = 30;
 
 /** Call this within `disks.hold`, and end the snapshot before that returns. */
 export function takeSnapshot(
-  { hostName, paths, clock, room, freezer }: SnapshotParts,
+  { hostName, paths, clock, room, freezer }: SnapshotDeps,
   disks: Disks,
   { domain, quiesce = false, before, atInstant }: SnapshotRequest,
 ): Promise<Snapshot> {
@@ -108,7 +108,7 @@ export function takeSnapshot(
 
 /** Brings the target to one instant of the disks, and returns which. Call this within `disks.hold`. */
 export async function copySnapshot(
-  parts: SnapshotParts,
+  deps: SnapshotDeps,
   disks: Disks,
   { lacking, target, snapshotBytesMax, isLate = false, ...request }: CopyRequest,
 ): Promise<SnapshotFacts> {
@@ -118,7 +118,7 @@ export async function copySnapshot(
   const collect = (): readonly BlockBitmap[] => collected(lacking, domain);
   let blocks = collect();
   // In the worst case the guest overwrites all that is left, and its old contents must fit on this host.
-  const bytesMax = Math.min(snapshotBytesMax, Math.max(0, await parts.room.spareBytes()));
+  const bytesMax = Math.min(snapshotBytesMax, Math.max(0, await deps.room.spareBytes()));
   for (let pass = 0, bytesBefore = Infinity; disks.isRunning && pass < PASSES_MAX; pass++) {
     const bytes = bytesOf(blocks);
     // Further passes do not help if the guest writes as fast as the target takes blocks.
@@ -128,7 +128,7 @@ export async function copySnapshot(
     await copyBlocks(sourcesOf(stores, domain), blocks, { ...target, arrived });
     blocks = collect();
   }
-  const { stores, drop, end, ...facts } = await takeSnapshot(parts, disks, {
+  const { stores, drop, end, ...facts } = await takeSnapshot(deps, disks, {
     ...request,
     atInstant: (atMs) => {
       blocks = collect();

@@ -14,15 +14,15 @@ const EVERY_BYTES = 64 << 20;
  */
 const LAST_EVERY_BYTES = 4 << 20;
 
-export type FlushBehindParts = { flush(): Promise<void>; failed(error: unknown): void };
+export type FlushBehindDeps = { flush(): Promise<void>; failed(error: unknown): void };
 
 export class FlushBehind {
-  readonly #parts: FlushBehindParts;
+  readonly #deps: FlushBehindDeps;
   #arrivedBytes = 0;
   #flushing: Promise<void> | undefined;
 
-  constructor(parts: FlushBehindParts) {
-    this.#parts = parts;
+  constructor(deps: FlushBehindDeps) {
+    this.#deps = deps;
   }
 
   /** Resolves when the current flush has ended, whether it failed or not. */
@@ -35,11 +35,11 @@ export class FlushBehind {
     const everyBytes = isLast ? LAST_EVERY_BYTES : EVERY_BYTES;
     if (this.#flushing !== undefined || this.#arrivedBytes < everyBytes) return;
     this.#arrivedBytes = 0;
-    this.#flushing = this.#parts
+    this.#flushing = this.#deps
       .flush()
       // Report the error now: after a failed flush the disk may report success for the next one, and the source would
       // believe it.
-      .catch((error: unknown) => this.#parts.failed(error))
+      .catch((error: unknown) => this.#deps.failed(error))
       .finally(() => {
         this.#flushing = undefined;
       });

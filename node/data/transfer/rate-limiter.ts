@@ -11,7 +11,7 @@ const BURST_MS = 100;
 /** Data is not sent in smaller pieces than this: they would consist mostly of headers. */
 const PIECE_BYTES_MIN = 4096;
 /** A waiting caller checks the limit again after this time, because a new hour may have another limit. */
-const LOOK_AGAIN_MS = 30_000;
+const POLL_AGAIN_MS = 30_000;
 
 export class RateLimiter {
   readonly #clock: Clock;
@@ -87,7 +87,7 @@ export class RateLimiter {
       const bytesPerSecond = this.#settle();
       const leftBytes = allowedBytes - this.#allowedBytes;
       if (leftBytes <= 0) return;
-      await this.#wait(Math.min(LOOK_AGAIN_MS, (leftBytes * 1000) / bytesPerSecond));
+      await this.#wait(Math.min(POLL_AGAIN_MS, (leftBytes * 1000) / bytesPerSecond));
     }
   }
 

@@ -16,7 +16,7 @@ import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 /** The free disk space is checked again each time that a migration has brought this much. */
 const LOOK_EVERY_BYTES = 32 << 20;
 
-export type ReceptionRoomParts = {
+export type ReceptionRoomDeps = {
   hostName: string;
   paths: Pick<HostPaths, "vbds" | "dataDir">;
   limits: { freeBytesMin?: number; checkMemory: boolean };
@@ -41,11 +41,11 @@ type Arrival = Need & {
 type Space = { freeBytes: number; reservedBytes: number };
 
 export class ReceptionRoom {
-  readonly #parts: ReceptionRoomParts;
+  readonly #deps: ReceptionRoomDeps;
   readonly #arrivals = new Map<string, Arrival>();
 
-  constructor(parts: ReceptionRoomParts) {
-    this.#parts = parts;
+  constructor(deps: ReceptionRoomDeps) {
+    this.#deps = deps;
   }
 
   /** Throws DESTINATION_FULL or DESTINATION_MEMORY if the domain does not fit beside the others that are arriving. */
@@ -106,12 +106,12 @@ export class ReceptionRoom {
 
   /** Returns the memory that is free for guests; undefined if it is not known, or if `checkMemory` is off. */
   async freeMemoryBytes(hypervisor: Hypervisor): Promise<number | undefined> {
-    if (!this.#parts.limits.checkMemory) return undefined;
+    if (!this.#deps.limits.checkMemory) return undefined;
     return hypervisor.freeMemoryBytes?.() ?? availableMemoryBytes();
   }
 
   async refuseMemory(neededBytes: number, hypervisor: Hypervisor): Promise<void> {
-    const { hostName: host } = this.#parts;
+    const { hostName: host } = this.#deps;
     const freeBytes = neededBytes === 0 ? undefined : await this.freeMemoryBytes(hypervisor);
     if (freeBytes === undefined) return;
     const reservedBytes = sumOf([...this.#arrivals.values()].map(({ memoryBytes }) => memoryBytes));
@@ -151,7 +151,7 @@ export class ReceptionRoom {
 
   /** Returns what has to stay free on the file systems with the journal or one of these disks. */
   reserves(vbds: readonly { path: string }[]): Promise<Reserve[]> {
-    const { paths, limits } = this.#parts;
+    const { paths, limits } = this.#deps;
     return reservesOf([paths.dataDir, paths.vbds, ...vbds.map(({ path }) => path)], limits.freeBytesMin);
   }
 
@@ -160,7 +160,7 @@ export class ReceptionRoom {
   }
 
   async #refuseSpace(neededBytes: number, others: readonly Arrival[], folder?: string): Promise<void> {
-    const { hostName: host, makeRoom } = this.#parts;
+    const { hostName: host, makeRoom } = this.#deps;
     if (spareOf(this.#space(others, folder)) >= neededBytes) return;
     await makeRoom?.();
     const space = this.#space(others, folder);
@@ -169,7 +169,7 @@ export class ReceptionRoom {
   }
 
   #space(others: readonly Arrival[], folder?: string): Space {
-    const { paths, limits } = this.#parts;
+    const { paths, limits } = this.#deps;
     const wanted = folder ?? paths.vbds;
     // Fall back to the data folder: the vbds' folder is only created with the first domain.
     const { bavail, blocks, bsize } = statfsSync(existsSync(wanted) ? wanted : paths.dataDir);

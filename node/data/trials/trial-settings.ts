@@ -12,10 +12,10 @@ import { parseXenConfig } from "../../hypervisors/xen/config.ts";
 import { NO_NETWORK } from "../../hypervisors/xen/trial-guest.ts";
 import { isNetworkAllowed } from "../domains/arriving-networks.ts";
 
-export type TrialSettingsParts = { hostName: string; networksAllowed?: readonly string[] };
+export type TrialSettingsDeps = { hostName: string; networksAllowed?: readonly string[] };
 
 type Refuse = (reason: string, remedy?: string) => never;
-type Change = (config: string, wish: { bridge: string | undefined; refuse: Refuse }) => string;
+type Change = (config: string, request: { bridge: string | undefined; refuse: Refuse }) => string;
 
 const CHANGES: Record<HypervisorKind, Change> = {
   wasm: (config, { bridge, refuse }) =>
@@ -32,7 +32,7 @@ const CHANGES: Record<HypervisorKind, Change> = {
 
 /** Throws TRIAL_REFUSED. `bridge`: the bridge that the guest's cards join; without it they lead nowhere. */
 export function trialSettings(
-  { hostName: host, networksAllowed }: TrialSettingsParts,
+  { hostName: host, networksAllowed }: TrialSettingsDeps,
   { name, hypervisor, config }: Pick<DomainRecord, "name" | "hypervisor" | "config">,
   bridge?: string,
 ): string {

@@ -24,20 +24,20 @@ import type { LibvirtHostOptions } from "../../hypervisors/libvirt/config.ts";
 import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { LibvirtTrialGuest } from "../../hypervisors/libvirt/trial-guest.ts";
 import { XenTrialGuest, xenTrialName } from "../../hypervisors/xen/trial-guest.ts";
-import type { BegunTrial, TrialOutcome, TrialWish } from "../../ipc/reader-side.ts";
+import type { BegunTrial, TrialOutcome, TrialRequest } from "../../ipc/reader-side.ts";
 import type { Clock } from "../../system/clock.ts";
-import { type CopyInstantParts, copyInstant } from "../backup/copy-instant.ts";
-import type { Instant } from "../backup/instant.ts";
+import type { DiskSnapshot } from "../backup/disk-snapshot.ts";
 import { Reading } from "../backup/reading.ts";
+import { type ReplicaSnapshotDeps, replicaSnapshot } from "../backup/replica-snapshot.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { TrialConsole } from "./trial-console.ts";
 import { filesFolderOf, type TrialPlaces, watchOver } from "./trial-remains.ts";
-import { type TrialSettingsParts, trialSettings } from "./trial-settings.ts";
+import { type TrialSettingsDeps, trialSettings } from "./trial-settings.ts";
 
-export type TrialParts = CopyInstantParts &
-  TrialSettingsParts & {
+export type TrialDeps = ReplicaSnapshotDeps &
+  TrialSettingsDeps & {
     domains: Pick<HostDomains, "hypervisor" | "hypervisorFor">;
     exports: ExportRegistry;
     room: Pick<ReceptionRoom, "refuseMemory" | "spareBytes">;
@@ -48,52 +48,52 @@ export type TrialParts = CopyInstantParts &
   };
 
 /** How often the guest's console, its state and the free disk space are looked at. */
-const LOOK_EVERY_MS = 500;
+const POLL_EVERY_MS = 500;
 
-export function placesOf({ paths, libvirt, xl }: TrialParts): TrialPlaces {
+export function placesOf({ paths, libvirt, xl }: TrialDeps): TrialPlaces {
   return { runDir: paths.runDir, imageFolder: libvirt.imageFolder, xl };
 }
 
 export class Trial extends Reading<TrialOutcome> {
   readonly console: TrialConsole;
-  readonly #parts: TrialParts;
-  readonly #wish: TrialWish;
+  readonly #deps: TrialDeps;
+  readonly #request: TrialRequest;
   readonly #guest = randomUUID();
   #beganMs: number;
 
-  constructor(parts: TrialParts, wish: TrialWish) {
+  constructor(deps: TrialDeps, request: TrialRequest) {
     super();
-    this.#parts = parts;
-    this.#wish = wish;
-    this.#beganMs = parts.clock.nowMs();
-    this.console = new TrialConsole(wish.expect);
+    this.#deps = deps;
+    this.#request = request;
+    this.#beganMs = deps.clock.nowMs();
+    this.console = new TrialConsole(request.expect);
   }
 
   /** Boots the guest; call this within `open`. If the hypervisor cannot start it, that is the trial's outcome. */
   async boot(): Promise<BegunTrial> {
-    const { domains, room, clock } = this.#parts;
-    const { domain: id, point, bridge } = this.#wish;
+    const { domains, room, clock } = this.#deps;
+    const { domain: id, point, bridge } = this.#request;
     const onEnd = (reason: string): Promise<void> => this.finish("cut-short", reason);
-    const instant = await copyInstant(this.#parts, id, { point, onEnd });
-    this.defer(() => instant.close());
-    const { name, memoryBytes } = instant.domain;
-    const config = trialSettings(this.#parts, instant.domain, bridge);
-    const adapter = domains.hypervisorFor({ ...instant.domain, config });
+    const snapshot = await replicaSnapshot(this.#deps, id, { point, onEnd });
+    this.defer(() => snapshot.close());
+    const { name, memoryBytes } = snapshot.domain;
+    const config = trialSettings(this.#deps, snapshot.domain, bridge);
+    const adapter = domains.hypervisorFor({ ...snapshot.domain, config });
     await room.refuseMemory(memoryBytes, adapter);
-    const diskBytes = await diskSizesOf(instant, this.#parts.hostName);
+    const diskBytes = await diskSizesOf(snapshot, this.#deps.hostName);
     const { trial } = traitsOf(adapter.kind);
     const xenName = trial === "xen" ? xenTrialName(name, this.#guest) : undefined;
     const own = trial === "libvirt" ? this.#libvirtGuest(diskBytes) : adapter;
     const hypervisor = xenName === undefined ? own : this.#xenGuest(adapter, xenName);
-    const vbds = this.#export(instant);
-    this.defer(await watchOver(placesOf(this.#parts), this.#guest, xenName));
+    const vbds = this.#export(snapshot);
+    this.defer(await watchOver(placesOf(this.#deps), this.#guest, xenName));
     this.defer(() => hypervisor.destroy(this.#guest));
     const begun = {
       domain: id,
       name,
-      point: instant.name,
-      atMs: instant.atMs,
-      ...(instant.warning !== undefined && { warning: instant.warning }),
+      point: snapshot.name,
+      atMs: snapshot.atMs,
+      ...(snapshot.warning !== undefined && { warning: snapshot.warning }),
     };
     try {
       await hypervisor.start({ id: this.#guest, name: `${name}-trial`, memoryBytes, config, vbds });
@@ -109,31 +109,31 @@ export class Trial extends Reading<TrialOutcome> {
 
   /** Ends the guest and removes all of it. */
   finish(verdict: TrialOutcome["verdict"], reason: string): Promise<void> {
-    return this.end({ verdict, reason, ms: Math.round(this.#parts.clock.nowMs() - this.#beganMs) });
+    return this.end({ verdict, reason, ms: Math.round(this.#deps.clock.nowMs() - this.#beganMs) });
   }
 
   /** A libvirt trial cannot use the usual adapter, which starts only domains that are defined in libvirt. */
   #libvirtGuest(diskBytes: readonly number[]): TrialGuest {
-    const { exports, paths, libvirt } = this.#parts;
+    const { exports, paths, libvirt } = this.#deps;
     const server = new NbdServer({ exports });
     this.defer(() => server.stop());
     return new LibvirtTrialGuest({
       libvirt: new Libvirt(libvirt.socketFolder),
       runDir: paths.runDir,
-      bridge: this.#wish.bridge,
+      bridge: this.#request.bridge,
       diskBytes,
-      filesFolder: filesFolderOf(placesOf(this.#parts), this.#guest),
+      filesFolder: filesFolderOf(placesOf(this.#deps), this.#guest),
       serveExports: (unixPath) => server.listen({ unixPath }),
     });
   }
 
   #xenGuest(adapter: TrialGuest, name: string): TrialGuest {
     const onText = (text: string): void => this.console.add(text);
-    return new XenTrialGuest({ adapter, name, onText, runDir: this.#parts.paths.runDir });
+    return new XenTrialGuest({ adapter, name, onText, runDir: this.#deps.paths.runDir });
   }
 
-  #export({ domain, vbds }: Instant): VbdAttachment[] {
-    const { exports, paths } = this.#parts;
+  #export({ domain, vbds }: DiskSnapshot): VbdAttachment[] {
+    const { exports, paths } = this.#deps;
     return withFormats(domain, vbds).map(({ name, isQcow2, store: point }) => {
       const store = new ScratchStore(point, join(paths.vbds, `${domain.id}.trial`));
       this.defer(() => store.close());
@@ -160,8 +160,8 @@ export class Trial extends Reading<TrialOutcome> {
   }
 
   async #watch(hypervisor: TrialGuest): Promise<void> {
-    const { room, paths, clock } = this.#parts;
-    const { expect, forMs = Infinity } = this.#wish;
+    const { room, paths, clock } = this.#deps;
+    const { expect, forMs = Infinity } = this.#request;
     const { consoleLogPath } = new DomainFolder({ runDir: paths.runDir, id: this.#guest });
     void this.#checkItself(hypervisor);
     while (!this.isEnding) {
@@ -180,7 +180,7 @@ export class Trial extends Reading<TrialOutcome> {
           `its console did not show "${expect}" ${isOver ? "before it powered off" : `within ${forMs / 1000} s`}`,
         );
       }
-      await pause(LOOK_EVERY_MS);
+      await pause(POLL_EVERY_MS);
     }
   }
 
@@ -209,7 +209,7 @@ export class Trial extends Reading<TrialOutcome> {
  * comes from another host, and QEMU would open that file on this one.
  */
 export async function diskSizesOf(
-  { domain, vbds }: Pick<Instant, "domain" | "vbds">,
+  { domain, vbds }: Pick<DiskSnapshot, "domain" | "vbds">,
   host: string,
 ): Promise<number[]> {
   const sizes = withFormats(domain, vbds).map(async ({ name, isQcow2, store }) => {

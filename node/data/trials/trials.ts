@@ -9,14 +9,14 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { TrialRecord, TrialSchedule } from "../../../storage/metadata/trial-record.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { BegunTrial, TrialOutcome, TrialSide, TrialWish } from "../../ipc/reader-side.ts";
+import type { BegunTrial, TrialOutcome, TrialRequest, TrialSide } from "../../ipc/reader-side.ts";
 import type { Log } from "../../system/log.ts";
 import { Readings } from "../backup/reading.ts";
-import { placesOf, Trial, type TrialParts } from "./trial.ts";
+import { placesOf, Trial, type TrialDeps } from "./trial.ts";
 import { removeRemains } from "./trial-remains.ts";
 import { trialSettings } from "./trial-settings.ts";
 
-export type TrialsParts = TrialParts & { self: string; metadata: Metadata; log: Log };
+export type TrialsDeps = TrialDeps & { self: string; metadata: Metadata; log: Log };
 
 /** A trial that failed or could not run is repeated after this time, or sooner if its schedule says so. */
 const RETRY_MS = 60 * 60_000;
@@ -29,7 +29,7 @@ const AFTER_START_MS = 5 * 60_000;
 const REMAINS_WAIT_MS = 1_000;
 
 export class Trials implements TrialSide {
-  readonly #parts: TrialsParts;
+  readonly #deps: TrialsDeps;
   readonly #open = new Readings<Trial>();
   /** For each open trial: resolves when its outcome is stored. */
   readonly #stored = new WeakMap<Trial, Promise<TrialOutcome>>();
@@ -39,20 +39,20 @@ export class Trials implements TrialSide {
   readonly #timers = new Map<string, NodeJS.Timeout>();
   #isStopped = false;
 
-  constructor(parts: TrialsParts) {
-    this.#parts = parts;
+  constructor(deps: TrialsDeps) {
+    this.#deps = deps;
   }
 
   /** Removes what a killed daemon has left, and goes on with the schedules. */
   async start(): Promise<void> {
-    const removal = removeRemains(placesOf(this.#parts), (guest) => this.#endOnXen(guest));
+    const removal = removeRemains(placesOf(this.#deps), (guest) => this.#endOnXen(guest));
     await Promise.race([removal, pause(REMAINS_WAIT_MS, undefined, { ref: false })]);
-    for (const record of await this.#parts.metadata.trials.list())
+    for (const record of await this.#deps.metadata.trials.list())
       this.#plan(record, Math.min(AFTER_START_MS, record.schedule?.everyMs ?? 0));
   }
 
   async #endOnXen(guest: string): Promise<boolean> {
-    const { domains, log } = this.#parts;
+    const { domains, log } = this.#deps;
     try {
       await domains.hypervisor("xen").destroy(guest);
       return true;
@@ -68,13 +68,13 @@ export class Trials implements TrialSide {
     await Promise.all(this.#open.all().map((trial) => trial.finish("cut-short", "the daemon stops")));
   }
 
-  async begin(wish: TrialWish): Promise<BegunTrial> {
-    const trial = new Trial(this.#parts, wish);
-    const begun = await this.#open.add(wish.id, trial, async () => {
-      await this.#copyOf(wish.domain);
+  async begin(request: TrialRequest): Promise<BegunTrial> {
+    const trial = new Trial(this.#deps, request);
+    const begun = await this.#open.add(request.id, trial, async () => {
+      await this.#copyOf(request.domain);
       return trial.boot();
     });
-    this.#stored.set(trial, this.#note(wish, begun, trial.outcome));
+    this.#stored.set(trial, this.#note(request, begun, trial.outcome));
     return begun;
   }
 
@@ -93,7 +93,7 @@ export class Trials implements TrialSide {
   }
 
   async schedule(domain: string, schedule?: TrialSchedule): Promise<void> {
-    if (schedule !== undefined) trialSettings(this.#parts, await this.#copyOf(domain));
+    if (schedule !== undefined) trialSettings(this.#deps, await this.#copyOf(domain));
     // Drop a stored failure with the schedule: no later trial would clear it, and `status` would report it for ever.
     const record = await this.#change(domain, ({ last }) => ({
       ...(schedule && { schedule }),
@@ -106,7 +106,7 @@ export class Trials implements TrialSide {
 
   /** Returns the domain's record. Throws TRIAL_REFUSED if this host owns the domain. */
   async #copyOf(id: string): Promise<DomainRecord> {
-    const { metadata, self, hostName: host } = this.#parts;
+    const { metadata, self, hostName: host } = this.#deps;
     const record = await metadata.domains.get(id);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     if (record.owner !== self) return record;
@@ -120,20 +120,24 @@ export class Trials implements TrialSide {
   }
 
   /** Stores the outcome if the trial has shown whether the newest point boots. Never rejects. */
-  async #note(wish: TrialWish, { point }: BegunTrial, ended: Promise<TrialOutcome>): Promise<TrialOutcome> {
-    const { clock, log } = this.#parts;
+  async #note(
+    request: TrialRequest,
+    { point }: BegunTrial,
+    ended: Promise<TrialOutcome>,
+  ): Promise<TrialOutcome> {
+    const { clock, log } = this.#deps;
     const outcome = await ended;
     const { verdict, reason } = outcome;
-    const { domain } = wish;
+    const { domain } = request;
     log.info("a trial is over", { domain, point, verdict, reason });
-    if (wish.point !== undefined || wish.expect === undefined) return outcome;
+    if (request.point !== undefined || request.expect === undefined) return outcome;
     if (verdict !== "booted" && verdict !== "failed") return outcome;
     const last = { atMs: clock.wallMs(), point, hasBooted: verdict === "booted", reason };
     // With a schedule, store only trials that expect the schedule's text: the user may have mistyped another text.
     await this.#change(domain, ({ schedule, ...before }) =>
       schedule === undefined
         ? { last }
-        : { schedule, ...(schedule.expect === wish.expect ? { last } : before) },
+        : { schedule, ...(schedule.expect === request.expect ? { last } : before) },
     ).catch((error: unknown) => log.warn("the outcome of a trial was not stored", { domain, error }));
     return outcome;
   }
@@ -143,7 +147,7 @@ export class Trials implements TrialSide {
     domain: string,
     change: (record: TrialRecord) => Omit<TrialRecord, "domain">,
   ): Promise<TrialRecord> {
-    const { metadata } = this.#parts;
+    const { metadata } = this.#deps;
     return this.#records.run(async () => {
       if ((await metadata.domains.get(domain)) === undefined) return { domain };
       const record = { ...change((await metadata.trials.get(domain)) ?? { domain }), domain };
@@ -157,7 +161,7 @@ export class Trials implements TrialSide {
     clearTimeout(this.#timers.get(domain));
     if (schedule === undefined || this.#isStopped) return;
     const ageMs =
-      last && problem === undefined ? Math.max(0, this.#parts.clock.wallMs() - last.atMs) : Infinity;
+      last && problem === undefined ? Math.max(0, this.#deps.clock.wallMs() - last.atMs) : Infinity;
     const inMs = Math.max(
       minMs,
       (last?.hasBooted ? schedule.everyMs : Math.min(schedule.everyMs, RETRY_MS)) - ageMs,
@@ -171,7 +175,7 @@ export class Trials implements TrialSide {
 
   /** Makes the trial that the timer was set for, unless the schedule has changed since. Plans the next one. */
   async #due(domain: string, { isFar, timer }: { isFar: boolean; timer: NodeJS.Timeout }): Promise<void> {
-    const { metadata, log } = this.#parts;
+    const { metadata, log } = this.#deps;
     const isWanted = (): boolean => this.#timers.get(domain) === timer && !this.#isStopped;
     try {
       const before = await metadata.trials.get(domain);

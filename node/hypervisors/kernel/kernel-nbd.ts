@@ -128,7 +128,7 @@ function load(): NetlinkCalls {
         // True if the kernel has sent all replies to the request. The last reply is an acknowledgement. Only if we
         // ask for the number of a netlink family, the kernel sends the answer without an acknowledgement.
         const isOver = (): boolean =>
-          replies.some(({ type }) => type !== "answer") || (replies.length > 0 && isQuestion(message));
+          replies.some(({ type }) => type !== "answer") || (replies.length > 0 && isMethod(message));
         while (!isOver()) {
           const bytes = Buffer.alloc(DATAGRAM_BYTES_MAX);
           const length = Number(recv(fd, bytes, bytes.length, 0));
@@ -143,7 +143,7 @@ function load(): NetlinkCalls {
   };
 }
 
-function isQuestion(message: Buffer): boolean {
+function isMethod(message: Buffer): boolean {
   return message.equals(encodeGetFamily());
 }
 

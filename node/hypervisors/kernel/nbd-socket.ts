@@ -6,7 +6,7 @@
 import { once } from "node:events";
 import { rm } from "node:fs/promises";
 import { createServer, type Socket } from "node:net";
-import { negotiate, OctetReader } from "../../../storage/nbd/client-handshake.ts";
+import { ByteReader, negotiate } from "../../../storage/nbd/client-handshake.ts";
 import {
   NBD_CMD,
   NBD_ERRNO,
@@ -43,7 +43,7 @@ export async function exportSocket({
 }: ExportPlace): Promise<KernelSocket> {
   const socket = await connectUnix(socketPath);
   try {
-    const reader = new OctetReader(socket);
+    const reader = new ByteReader(socket);
     const info = await negotiate({ socket, reader }, { exportName, contexts: [], structuredReplies: false });
     reader.release();
     // Accept a larger export: the vbd may have grown since its guest started.

@@ -13,7 +13,7 @@ import { parseLibvirtConfig } from "./config.ts";
 import type { Definitions } from "./definitions.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 
-export type ArrivalsParts = {
+export type ArrivalsDeps = {
   elsewhere: Elsewhere;
   definitions: Definitions;
   folderOf(id: string): DomainFolder;
@@ -27,11 +27,11 @@ const AGAIN_MS = 3_000;
 type Stay = { isWhole: boolean; isDefined: boolean; hasWarned: boolean; turns: Turns };
 
 export class Arrivals {
-  readonly #parts: ArrivalsParts;
+  readonly #deps: ArrivalsDeps;
   readonly #stays = new Map<string, Stay>();
 
-  constructor(parts: ArrivalsParts) {
-    this.#parts = parts;
+  constructor(deps: ArrivalsDeps) {
+    this.#deps = deps;
   }
 
   /** Forgets the domain's earlier stay on this host. Call this when it begins to arrive again. */
@@ -44,7 +44,7 @@ export class Arrivals {
    * libvirt would delay the transfer of the missing blocks.
    */
   async owns(spec: DomainSpec): Promise<void> {
-    const { elsewhere, folderOf } = this.#parts;
+    const { elsewhere, folderOf } = this.#deps;
     await elsewhere.lacksBlocks(uuidOf(spec), pathsOf(spec));
     // From now on the domain is found like one that has been started here.
     await folderOf(spec.id).write({ mode: "boot", spec });
@@ -53,7 +53,7 @@ export class Arrivals {
 
   /** Call this when this host owns the domain and has all its blocks on disk. Idempotent. */
   async isWhole(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
-    const { elsewhere } = this.#parts;
+    const { elsewhere } = this.#deps;
     this.#stay(domain.id).isWhole = true;
     if (elsewhere.isLacking(uuidOf(domain))) await this.#finish(domain.id);
     else await elsewhere.isHere(uuidOf(domain));
@@ -64,7 +64,7 @@ export class Arrivals {
    * Sojourn starts uses our exports.
    */
   starting(spec: DomainSpec, start: () => Promise<unknown>): Promise<void> {
-    const { elsewhere } = this.#parts;
+    const { elsewhere } = this.#deps;
     const stay = this.#stay(spec.id);
     return stay.turns.run(async () => {
       // Refuse incomplete qcow2 images: QEMU reads and repairs their tables in the file, before it uses our exports.
@@ -85,7 +85,7 @@ export class Arrivals {
 
   /** Defines the domain in libvirt, and allows its start if no block is missing. Retries after an error; never rejects. */
   async #finish(id: string): Promise<void> {
-    const { elsewhere, definitions, folderOf, log } = this.#parts;
+    const { elsewhere, definitions, folderOf, log } = this.#deps;
     const stay = this.#stay(id);
     try {
       await stay.turns.run(async () => {

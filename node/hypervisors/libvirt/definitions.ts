@@ -16,7 +16,7 @@ import { refreshPools } from "./pools.ts";
 import { giveSnapshots } from "./snapshots.ts";
 import { parseXml } from "./xml.ts";
 
-export type DefinitionsParts = {
+export type DefinitionsDeps = {
   libvirt: Libvirt;
   states: FirmwareStates;
   stays: EarlierStays;
@@ -32,7 +32,7 @@ export class Definitions {
   readonly #root: string | undefined;
   readonly #log: Pick<Log, "warn"> | undefined;
 
-  constructor({ libvirt, states, stays, root, log }: DefinitionsParts) {
+  constructor({ libvirt, states, stays, root, log }: DefinitionsDeps) {
     this.#libvirt = libvirt;
     this.#states = states;
     this.#stays = stays;

@@ -8,7 +8,7 @@ import type { QmpConnections } from "../qmp/qmp-connections.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { Libvirt } from "./libvirt.ts";
 
-export type FrozenParts = {
+export type FrozenDeps = {
   libvirt: Libvirt;
   qmp: Pick<QmpConnections, "acquire">;
   elsewhere: Pick<Elsewhere, "mayBeElsewhere" | "all">;
@@ -16,19 +16,19 @@ export type FrozenParts = {
 };
 
 export class FrozenGuests {
-  readonly #parts: FrozenParts;
+  readonly #deps: FrozenDeps;
   /** For each watched guest, by its UUID: a controller that is aborted when the watch ends. */
   readonly #watches = new Map<string, AbortController>();
   /** The domains that another host might run when this process started. `watch` and `release` remove a domain. */
   #left = new Set<string>();
 
-  constructor(parts: FrozenParts) {
-    this.#parts = parts;
+  constructor(deps: FrozenDeps) {
+    this.#deps = deps;
   }
 
   /** Watches the guests that were frozen when this process started. Never rejects. */
   async watchLeft(): Promise<void> {
-    const { libvirt, elsewhere } = this.#parts;
+    const { libvirt, elsewhere } = this.#deps;
     this.#left = new Set(elsewhere.all());
     if (this.#left.size === 0) return;
     const paused = await libvirt.domains({ onlyPaused: true }).catch(() => []);
@@ -50,7 +50,7 @@ export class FrozenGuests {
 
   /** Listens for the guest's RESUME event. `isAgain`: the last connection was lost, so the event may have been missed. */
   async #listen(uuid: string, watch: { signal: AbortSignal; end(): void; isAgain: boolean }): Promise<void> {
-    const { libvirt, qmp, elsewhere, log } = this.#parts;
+    const { libvirt, qmp, elsewhere, log } = this.#deps;
     const { signal, end, isAgain } = watch;
     const lease = await qmp.acquire(uuid).catch(end);
     if (lease === undefined || signal.aborted) return lease?.release();

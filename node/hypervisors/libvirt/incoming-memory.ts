@@ -12,7 +12,7 @@ import type { FrozenGuests } from "./frozen-guests.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { createPipe, removePipe, servePipe } from "./restore-pipe.ts";
 
-export type ReceivingParts = {
+export type ReceivingDeps = {
   libvirt: Libvirt;
   uuid: string;
   /** The XML of the running domain, with the paths of its disks on this host. */
@@ -36,13 +36,13 @@ type Attempt = {
 };
 
 export class LibvirtTaker implements StreamTaker {
-  readonly #parts: ReceivingParts;
+  readonly #deps: ReceivingDeps;
   #attempt: Attempt;
   readonly #lossListeners: (() => void)[] = [];
   #isLost = false;
 
-  private constructor(parts: ReceivingParts, attempt: Attempt) {
-    this.#parts = parts;
+  private constructor(deps: ReceivingDeps, attempt: Attempt) {
+    this.#deps = deps;
     this.#attempt = attempt;
   }
 
@@ -50,11 +50,11 @@ export class LibvirtTaker implements StreamTaker {
    * Starts the restore, and resolves when the domain's QEMU reads the stream. libvirt takes seconds to start QEMU. If the
    * source began to send earlier, its guest could be frozen during that time.
    */
-  static async begin(parts: ReceivingParts): Promise<LibvirtTaker> {
-    const attempt = await begin(parts);
+  static async begin(deps: ReceivingDeps): Promise<LibvirtTaker> {
+    const attempt = await begin(deps);
     // Ignore the error: `pass` reports it.
     await attempt.pipe.catch(() => undefined);
-    return new LibvirtTaker(parts, attempt);
+    return new LibvirtTaker(deps, attempt);
   }
 
   async pass(data: Uint8Array): Promise<void> {
@@ -70,7 +70,7 @@ export class LibvirtTaker implements StreamTaker {
     await this.#end();
     this.#isLost = false;
     // Do not wait for the new QEMU to start: the guest may be frozen at its source.
-    this.#attempt = await begin(this.#parts);
+    this.#attempt = await begin(this.#deps);
   }
 
   async finish(): Promise<void> {
@@ -82,7 +82,7 @@ export class LibvirtTaker implements StreamTaker {
     } finally {
       close(pipe);
     }
-    void this.#parts.frozen.watch(this.#parts.uuid, () => {
+    void this.#deps.frozen.watch(this.#deps.uuid, () => {
       this.#isLost = true;
       for (const listener of this.#lossListeners) listener();
     });
@@ -98,11 +98,11 @@ export class LibvirtTaker implements StreamTaker {
 
   async discard(): Promise<void> {
     await this.#end();
-    await this.#parts.discarded();
+    await this.#deps.discarded();
   }
 
   async #end(): Promise<void> {
-    const { libvirt, uuid, pipePath, frozen } = this.#parts;
+    const { libvirt, uuid, pipePath, frozen } = this.#deps;
     frozen.release(uuid);
     // Close the pipe, so that libvirt reads the end of the file and stops waiting.
     close(this.#attempt.pipe);
@@ -112,7 +112,7 @@ export class LibvirtTaker implements StreamTaker {
   }
 }
 
-async function begin({ libvirt, uuid, xml, pipePath, began }: ReceivingParts): Promise<Attempt> {
+async function begin({ libvirt, uuid, xml, pipePath, began }: ReceivingDeps): Promise<Attempt> {
   await createPipe(pipePath);
   const events = await libvirt.connect();
   const reading = Promise.withResolvers<void>();

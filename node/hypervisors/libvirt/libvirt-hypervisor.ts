@@ -99,7 +99,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly rename = undefined;
   readonly newSettings = (config: string): string => settingsUnlessSelinux(config);
   readonly takesQcow2 = (): boolean => true;
-  readonly #parts: LibvirtHypervisorOptions;
+  readonly #deps: LibvirtHypervisorOptions;
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #ready = new Set<string>();
   /** The domains whose next RESUME event is their boot, and not the end of a pause. */
@@ -113,15 +113,15 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly #arrivals: Arrivals;
   readonly resting: RestingDomains;
 
-  constructor(parts: LibvirtHypervisorOptions) {
-    this.#parts = parts;
+  constructor(deps: LibvirtHypervisorOptions) {
+    this.#deps = deps;
     const folderOf = (id: string): DomainFolder => this.#folder(id);
-    this.#definitions = new Definitions(parts);
-    this.#host = { ...parts, imageFolder: parts.host.imageFolder };
-    this.#frozen = new FrozenGuests(parts);
+    this.#definitions = new Definitions(deps);
+    this.#host = { ...deps, imageFolder: deps.host.imageFolder };
+    this.#frozen = new FrozenGuests(deps);
     void this.#frozen.watchLeft();
-    const { elsewhere } = parts;
-    this.#arrivals = new Arrivals({ elsewhere, definitions: this.#definitions, folderOf, log: parts.log });
+    const { elsewhere } = deps;
+    this.#arrivals = new Arrivals({ elsewhere, definitions: this.#definitions, folderOf, log: deps.log });
     this.resting = new LibvirtRestingDomains({ elsewhere, definitions: this.#definitions, folderOf });
   }
 
@@ -131,7 +131,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   check(domain: Pick<DomainSpec, "config" | "memoryBytes">): void {
-    checkHere(domain, this.#parts.root);
+    checkHere(domain, this.#deps.root);
   }
 
   tryOut({ config }: ArrivingDomain): Promise<void> {
@@ -148,7 +148,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   async survey(spec: DomainSpec): Promise<string> {
     const { uuid } = parseLibvirtConfig(spec.config);
-    return surveyed(this.#parts, spec, await this.#ask(uuid));
+    return surveyed(this.#deps, spec, await this.#ask(uuid));
   }
 
   uuidOf(config: string): string {
@@ -167,7 +167,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
     if (!isOff(state))
       await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
-    this.#parts.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
+    this.#deps.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
   }
 
   async usesExports({ id, vbds }: DomainSpec): Promise<boolean> {
@@ -188,12 +188,12 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const { uuid } = parseLibvirtConfig(spec.config);
     await this.#makeRoom(spec, uuid);
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
-    this.#parts.arriving.delete(uuid);
+    this.#deps.arriving.delete(uuid);
     let isStarted = false;
     try {
       await this.#arrivals.starting(spec, async () => {
         await this.#definitions.give(spec, { isNew: false });
-        await this.#parts.libvirt.startPaused(uuid);
+        await this.#deps.libvirt.startPaused(uuid);
         isStarted = true;
       });
       await this.#letRun(spec, uuid);
@@ -219,7 +219,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const client = await this.#client(spec.id);
     await refuseOldQemu(client, "libvirt's QEMU");
     // Connect the guest to our exports before it runs, so that its first writes are tracked.
-    const { exports: socketPath } = await this.#parts.sockets.of(uuid);
+    const { exports: socketPath } = await this.#deps.sockets.of(uuid);
     await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(await this.#xmlOf(uuid)) });
     this.#booting.add(spec.id);
     await client.execute("cont");
@@ -229,7 +229,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const file = await this.#folder(id).domain();
     if (file === undefined) return { state: "shutoff" };
     const { uuid } = parseLibvirtConfig(file.spec.config);
-    const restore = this.#parts.arriving.get(uuid);
+    const restore = this.#deps.arriving.get(uuid);
     if (restore !== undefined) return { state: this.#restored.has(restore) ? "suspended" : "incoming" };
     const status = await this.#ask(uuid);
     // A received guest may run already: a user resumed it, or the daemon died in `resume`. Report it as `incoming` all the
@@ -239,17 +239,17 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   async guestStatus(id: string, uuid: string): Promise<DomainStatus> {
     // Do not ask libvirt during a restore, when it takes no commands. Sojourn resumes only guests in `#ready`.
-    const isRestoring = this.#parts.arriving.has(uuid) && !this.#ready.has(id);
+    const isRestoring = this.#deps.arriving.has(uuid) && !this.#ready.has(id);
     return isRestoring ? { state: "incoming" } : this.#ask(uuid);
   }
 
   /** Returns the path for an arriving disk. It names Sojourn and the domain, because users see it in libvirt's pools. */
   arrivingFile(domain: string, vbd: string): string {
-    return join(this.#parts.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
+    return join(this.#deps.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
   }
 
   #ask(uuid: string): Promise<DomainStatus> {
-    return askStatus(this.#parts.libvirt, uuid);
+    return askStatus(this.#deps.libvirt, uuid);
   }
 
   async suspend(id: string): Promise<void> {
@@ -264,9 +264,9 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     if (this.#ready.has(id)) return;
     const spec = await this.#specOf(id);
     const { uuid, xml } = parseLibvirtConfig(spec.config);
-    await this.#parts.arriving.get(uuid);
+    await this.#deps.arriving.get(uuid);
     const client = await this.#client(id);
-    const { exports: socketPath } = await this.#parts.sockets.of(uuid);
+    const { exports: socketPath } = await this.#deps.sockets.of(uuid);
     await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(xml) });
     this.#ready.add(id);
   }
@@ -295,10 +295,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async #arrived(spec: DomainSpec): Promise<void> {
     const config = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
-    this.#parts.arriving.delete(config.uuid);
+    this.#deps.arriving.delete(config.uuid);
     await this.#arrivals.owns(spec);
     // End the window here: no QEMU event will, because the disks were opened before QEMU accepted commands.
-    void this.#parts.endWindow(spec.id);
+    void this.#deps.endWindow(spec.id);
   }
 
   async hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
@@ -319,7 +319,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     if (state === "shutoff") return;
     if (state !== "running") throw badState("shutdown", state);
     const uuid = await this.#uuidOf(id);
-    await this.#parts.libvirt.shutdown(uuid!);
+    await this.#deps.libvirt.shutdown(uuid!);
     const deadline = performance.now() + SHUTDOWN_TIMEOUT_MS;
     for (let status = await this.status(id); !hasEnded(status); status = await this.status(id)) {
       if (performance.now() > deadline) {
@@ -336,7 +336,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async destroy(id: string): Promise<void> {
     const file = await this.#folder(id).domain();
     if (file === undefined) return;
-    const { elsewhere } = this.#parts;
+    const { elsewhere } = this.#deps;
     const { uuid } = parseLibvirtConfig(file.spec.config);
     this.#release(id);
     this.#frozen.release(uuid);
@@ -352,8 +352,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async #staysAway(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
-    this.#parts.arriving.delete(uuid);
-    await this.#parts.elsewhere.leaves(uuid, pathsOf(spec));
+    this.#deps.arriving.delete(uuid);
+    await this.#deps.elsewhere.leaves(uuid, pathsOf(spec));
   }
 
   async forget(id: string, twin?: { files: readonly string[] }): Promise<void> {
@@ -364,7 +364,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       if (path === this.arrivingFile(id, name) && !twin?.files.includes(path))
         await rm(path, { force: true });
     }
-    const { libvirt, elsewhere, states, stays } = this.#parts;
+    const { libvirt, elsewhere, states, stays } = this.#deps;
     const { uuid } = parseLibvirtConfig(spec.config);
     if (twin === undefined) {
       if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
@@ -376,11 +376,11 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   #end(uuid: string): Promise<void> {
-    return this.#parts.libvirt.destroy(uuid);
+    return this.#deps.libvirt.destroy(uuid);
   }
 
   async migrateOut(id: string): Promise<OutgoingMemory> {
-    const { sockets, elsewhere } = this.#parts;
+    const { sockets, elsewhere } = this.#deps;
     const spec = await this.#specOf(id);
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = await this.status(id);
@@ -403,7 +403,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   async migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
-    const { libvirt, elsewhere, arriving } = this.#parts;
+    const { libvirt, elsewhere, arriving } = this.#deps;
     const { uuid } = parseLibvirtConfig(spec.config);
     const folder = this.#folder(spec.id);
     await this.#makeRoom(spec, uuid);
@@ -422,7 +422,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
         arriving.set(uuid, restored);
         this.#ready.delete(spec.id);
         this.#release(spec.id);
-        this.#parts.qmp.expect(uuid, restored);
+        this.#deps.qmp.expect(uuid, restored);
         void this.#openSockets(uuid, restored);
       },
       discarded: () => this.#staysAway(spec),
@@ -437,7 +437,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const end = (): void => over.abort();
     restored.then(end, end);
     while (!over.signal.aborted) {
-      const sockets = await this.#parts.sockets.of(uuid).catch(() => undefined);
+      const sockets = await this.#deps.sockets.of(uuid).catch(() => undefined);
       if (sockets !== undefined) return;
       await pause(FOLDER_POLL_MS);
     }
@@ -455,7 +455,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   #xmlOf(uuid: string): Promise<string> {
-    return this.#parts.libvirt.xml(uuid, { isMigratable: true });
+    return this.#deps.libvirt.xml(uuid, { isMigratable: true });
   }
 
   async #specOf(id: string): Promise<DomainSpec> {
@@ -475,7 +475,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     if (known !== undefined && !known.client.isClosed) return known.client;
     const uuid = await this.#uuidOf(id);
     if (uuid === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
-    const lease = this.#parts.qmp.acquire(uuid);
+    const lease = this.#deps.qmp.acquire(uuid);
     this.#leases.set(id, lease);
     try {
       const { client, release } = await lease;
@@ -483,7 +483,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       client.onLoss(() => {
         this.#booting.delete(id);
         release();
-        this.#parts.onEnd?.(id);
+        this.#deps.onEnd?.(id);
       });
       return client;
     } catch (cause) {
@@ -496,7 +496,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     if (this.#watched.has(client)) return;
     this.#watched.add(client);
     client.onEvent(({ event }) => {
-      if (event === "RESUME" && !this.#booting.delete(id)) this.#parts.onResume?.(id);
+      if (event === "RESUME" && !this.#booting.delete(id)) this.#deps.onResume?.(id);
     });
   }
 
@@ -510,6 +510,6 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   #folder(id: string): DomainFolder {
-    return new DomainFolder({ runDir: this.#parts.runDir, id });
+    return new DomainFolder({ runDir: this.#deps.runDir, id });
   }
 }

@@ -8,7 +8,7 @@ import type { QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
 
-export type LeavingParts = {
+export type LeavingDeps = {
   uuid: string;
   client: QmpClient;
   /** Records on disk that the domain may be on another host. */
@@ -20,7 +20,7 @@ export type LeavingParts = {
 
 export class LibvirtOutgoingMemory implements OutgoingMemory {
   readonly #memory: QemuOutgoingMemory;
-  readonly #parts: LeavingParts;
+  readonly #deps: LeavingDeps;
   #isFrozen = false;
   /** The disk write (`leaves`) with which `freeze` begins. `thaw` and `cancel` wait for it. */
   #recording: Promise<void> | undefined;
@@ -28,11 +28,11 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   #wasResumedByQemu = false;
   readonly #stopListening: () => void;
 
-  constructor(memory: QemuOutgoingMemory, parts: LeavingParts) {
+  constructor(memory: QemuOutgoingMemory, deps: LeavingDeps) {
     this.#memory = memory;
-    this.#parts = parts;
+    this.#deps = deps;
     let hasStopped = false;
-    this.#stopListening = parts.client.onEvent(({ event, data: { status } }) => {
+    this.#stopListening = deps.client.onEvent(({ event, data: { status } }) => {
       if (event === "STOP") hasStopped = true;
       if (event !== "MIGRATION" || !["completed", "cancelled", "failed"].includes(String(status))) return;
       if (hasStopped) this.#wasResumedByQemu = status !== "completed";
@@ -54,11 +54,11 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   async freeze(): Promise<void> {
     // `migrateOut` has called `leaves` already, but a late `cancel` of an earlier stream may have undone that.
-    this.#recording = this.#parts.leaves();
+    this.#recording = this.#deps.leaves();
     await this.#recording;
     await this.#memory.freeze();
     this.#isFrozen = true;
-    void this.#parts.frozen.watch(this.#parts.uuid);
+    void this.#deps.frozen.watch(this.#deps.uuid);
   }
 
   isStopped(): boolean {
@@ -76,7 +76,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   async thaw(): Promise<void> {
     await this.#recording?.catch(() => undefined);
     this.#isFrozen = false;
-    this.#parts.frozen.release(this.#parts.uuid);
+    this.#deps.frozen.release(this.#deps.uuid);
     await this.#memory.thaw();
   }
 
@@ -85,20 +85,20 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     // The domain stays here unless its guest is frozen and may not run on: then the other host has the domain.
     const stays = !this.#isFrozen || options.mayRun;
     // Stop watching first: QEMU may resume the guest briefly on a cancel, and the watch would then end the guest.
-    this.#parts.frozen.release(this.#parts.uuid);
+    this.#deps.frozen.release(this.#deps.uuid);
     try {
       await this.#memory.cancel(options);
       // Ignore the error: QEMU has ended, and the domain's state says so.
       if (stays && this.#wasResumedByQemu) await this.#lockDisks().catch(() => undefined);
     } finally {
       this.#stopListening();
-      if (stays) await this.#parts.stays();
+      if (stays) await this.#deps.stays();
     }
   }
 
   /** libvirt releases its locks on the disks whenever the guest stops, and takes them again only in its own resume. */
   async #lockDisks(): Promise<void> {
-    const { client } = this.#parts;
+    const { client } = this.#deps;
     this.#wasResumedByQemu = false;
     if ((await client.execute("query-status")).status !== "running") return;
     await client.execute("stop");

@@ -9,21 +9,21 @@ import { parseLibvirtConfig } from "./config.ts";
 import type { Definitions } from "./definitions.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 
-export type RestingParts = {
+export type RestingDeps = {
   elsewhere: Elsewhere;
   definitions: Definitions;
   folderOf(id: string): DomainFolder;
 };
 
 export class LibvirtRestingDomains implements RestingDomains {
-  readonly #parts: RestingParts;
+  readonly #deps: RestingDeps;
 
-  constructor(parts: RestingParts) {
-    this.#parts = parts;
+  constructor(deps: RestingDeps) {
+    this.#deps = deps;
   }
 
   async leaves(spec: DomainSpec): Promise<void> {
-    const { elsewhere, folderOf } = this.#parts;
+    const { elsewhere, folderOf } = this.#deps;
     const folder = folderOf(spec.id);
     // `forget` needs the folder to find the files of a copy, also on a host that never ran the domain.
     if ((await folder.domain()) === undefined) await folder.create(spec.id, { mode: "boot", spec });
@@ -32,15 +32,15 @@ export class LibvirtRestingDomains implements RestingDomains {
   }
 
   async staysAway(spec: DomainSpec): Promise<void> {
-    if (!(await this.#parts.elsewhere.hasLeft(parseLibvirtConfig(spec.config).uuid))) await this.leaves(spec);
+    if (!(await this.#deps.elsewhere.hasLeft(parseLibvirtConfig(spec.config).uuid))) await this.leaves(spec);
   }
 
   async stays({ config }: DomainSpec): Promise<void> {
-    await this.#parts.elsewhere.isHere(parseLibvirtConfig(config).uuid);
+    await this.#deps.elsewhere.isHere(parseLibvirtConfig(config).uuid);
   }
 
   async arrives(spec: DomainSpec): Promise<void> {
-    const { elsewhere, definitions, folderOf } = this.#parts;
+    const { elsewhere, definitions, folderOf } = this.#deps;
     await definitions.refuseOther(spec);
     // The adapter needs this folder to find the domain after libvirt has started it.
     await folderOf(spec.id).create(spec.id, { mode: "boot", spec });

@@ -15,7 +15,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { isNoDomain, LibvirtError } from "./libvirt-error.ts";
 import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
 
-type SurveyParts = { libvirt: Libvirt; states: FirmwareStates; stays: EarlierStays; root?: string };
+type SurveyDeps = { libvirt: Libvirt; states: FirmwareStates; stays: EarlierStays; root?: string };
 
 const SETUP = "`sojourn setup --libvirt` installs it";
 
@@ -48,10 +48,10 @@ export function checkHere(
  * Returns the domain's settings, with its machine as libvirt describes it now. Throws HYPERVISOR_IMMOVABLE if the domain cannot
  * move.
  */
-export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: DomainStatus): Promise<string> {
+export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: DomainStatus): Promise<string> {
   if (status.isSilent) throw immovable("libvirt does not say whether it runs", "start libvirt");
   try {
-    return JSON.stringify(await settingsOf(parts, spec, status));
+    return JSON.stringify(await settingsOf(deps, spec, status));
   } catch (error) {
     if (!(error instanceof LibvirtError)) throw error;
     // Do not fall back to the stored settings: their definition and TPM state may be out of date.
@@ -62,7 +62,7 @@ export async function surveyed(parts: SurveyParts, spec: DomainSpec, status: Dom
 }
 
 async function settingsOf(
-  { libvirt, states, stays, root }: SurveyParts,
+  { libvirt, states, stays, root }: SurveyDeps,
   spec: DomainSpec,
   { state }: DomainStatus,
 ): Promise<LibvirtConfig> {

@@ -24,7 +24,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { LibvirtSockets } from "./sockets.ts";
 import { trialXml } from "./trial-xml.ts";
 
-export type LibvirtTrialParts = {
+export type LibvirtTrialDeps = {
   libvirt: Libvirt;
   runDir: string;
   /** A temporary folder for the empty disk files. libvirt's guests must be able to open files in it. */
@@ -39,16 +39,16 @@ export type LibvirtTrialParts = {
 type BlockDevice = { qdev?: string; inserted?: { image: { filename: string } } };
 
 export class LibvirtTrialGuest implements TrialGuest {
-  readonly #parts: LibvirtTrialParts;
+  readonly #deps: LibvirtTrialDeps;
   /** Clean-up functions that `start` adds and `destroy` calls. */
   readonly #ends: (() => unknown)[] = [];
 
-  constructor(parts: LibvirtTrialParts) {
-    this.#parts = parts;
+  constructor(deps: LibvirtTrialDeps) {
+    this.#deps = deps;
   }
 
   async start(spec: DomainSpec): Promise<void> {
-    const { libvirt, filesFolder, bridge, diskBytes, serveExports } = this.#parts;
+    const { libvirt, filesFolder, bridge, diskBytes, serveExports } = this.#deps;
     const { id: uuid, name, vbds } = spec;
     const folder = this.#folder(uuid);
     await folder.create(uuid, { mode: "boot", spec });
@@ -87,7 +87,7 @@ export class LibvirtTrialGuest implements TrialGuest {
   }
 
   status(id: string): Promise<DomainStatus> {
-    return askStatus(this.#parts.libvirt, id);
+    return askStatus(this.#deps.libvirt, id);
   }
 
   async inspect(id: string): Promise<Record<string, unknown>> {
@@ -96,15 +96,15 @@ export class LibvirtTrialGuest implements TrialGuest {
 
   async destroy(id: string): Promise<void> {
     // Ignore the error: the guest has ended, or it ends with the connection that has created it.
-    await this.#parts.libvirt.destroy(id).catch(() => undefined);
+    await this.#deps.libvirt.destroy(id).catch(() => undefined);
     for (const end of this.#ends.splice(0)) end();
-    await rm(this.#parts.filesFolder, { recursive: true, force: true });
+    await rm(this.#deps.filesFolder, { recursive: true, force: true });
     await this.#folder(id).remove();
   }
 
   async #execute(uuid: string, execute: string, args: object): Promise<unknown> {
     const command = JSON.stringify({ execute, arguments: args });
-    const answer = JSON.parse(await this.#parts.libvirt.monitorCommand(uuid, command));
+    const answer = JSON.parse(await this.#deps.libvirt.monitorCommand(uuid, command));
     if (answer.error === undefined) return answer.return;
     throw new HypervisorError({
       code: "HYPERVISOR_PROCESS_FAILED",
@@ -133,6 +133,6 @@ export class LibvirtTrialGuest implements TrialGuest {
   }
 
   #folder(id: string): DomainFolder {
-    return new DomainFolder({ runDir: this.#parts.runDir, id });
+    return new DomainFolder({ runDir: this.#deps.runDir, id });
   }
 }

@@ -19,7 +19,7 @@ const STREAM_NAME = "sojourn-in";
 /** A QEMU that waits for a stream on `socket`. */
 export type Receiver = { client: QmpClient; socket: Socket; isAlive(): boolean };
 
-export type IncomingParts = {
+export type IncomingDeps = {
   /** Ends the QEMU that it started before, if any, and starts a new one. */
   launch(): Promise<Receiver>;
   /** Ends the QEMU that `launch` started last. Idempotent. */
@@ -28,8 +28,8 @@ export type IncomingParts = {
   lastWords(): Promise<string>;
 };
 
-export async function incomingQemu(parts: IncomingParts): Promise<IncomingMemory> {
-  return new FramedIncomingMemory(new QemuTaker(parts, await parts.launch()));
+export async function incomingQemu(deps: IncomingDeps): Promise<IncomingMemory> {
+  return new FramedIncomingMemory(new QemuTaker(deps, await deps.launch()));
 }
 
 /** Prepares a QEMU that was started with `-incoming defer` for its stream. */
@@ -62,7 +62,7 @@ async function passStream(client: QmpClient): Promise<Socket> {
 }
 
 class QemuTaker implements StreamTaker {
-  readonly #parts: IncomingParts;
+  readonly #deps: IncomingDeps;
   #receiver: Receiver;
   /** Resolves when QEMU has loaded the stream, or has failed to, with its final status. */
   #load: Promise<string>;
@@ -70,8 +70,8 @@ class QemuTaker implements StreamTaker {
   #beginning: Promise<Receiver> | undefined;
   readonly #lossListeners: (() => void)[] = [];
 
-  constructor(parts: IncomingParts, receiver: Receiver) {
-    this.#parts = parts;
+  constructor(deps: IncomingDeps, receiver: Receiver) {
+    this.#deps = deps;
     this.#receiver = receiver;
     this.#load = loadOf(receiver);
   }
@@ -80,13 +80,13 @@ class QemuTaker implements StreamTaker {
   async pass(data: Uint8Array): Promise<void> {
     const { socket } = this.#receiver;
     const error = await new Promise<Error | null | undefined>((resolve) => socket.write(data, resolve));
-    if (error) throw badStream(`QEMU does not take it: ${await this.#parts.lastWords()}`);
+    if (error) throw badStream(`QEMU does not take it: ${await this.#deps.lastWords()}`);
   }
 
   async again(): Promise<void> {
     this.#receiver.socket.destroy();
     this.#isBeginningAgain = true;
-    this.#beginning = this.#parts.launch();
+    this.#beginning = this.#deps.launch();
     this.#receiver = await this.#beginning;
     this.#isBeginningAgain = false;
     this.#load = loadOf(this.#receiver);
@@ -117,14 +117,14 @@ class QemuTaker implements StreamTaker {
   async finish(): Promise<void> {
     const status = await this.#load;
     if (status === "completed") return;
-    throw badStream(`QEMU does not take it (${status}): ${await this.#parts.lastWords()}`);
+    throw badStream(`QEMU does not take it (${status}): ${await this.#deps.lastWords()}`);
   }
 
   async discard(): Promise<void> {
     // Wait for a QEMU that is still starting, or it would outlive the discard.
     await this.#beginning?.catch(() => undefined);
     this.#receiver.socket.destroy();
-    await this.#parts.discard();
+    await this.#deps.discard();
   }
 }
 

@@ -10,13 +10,13 @@ import { guestSocketPath } from "../qmp/guest-sockets.ts";
 import type { QmpConnections, QmpLease } from "../qmp/qmp-connections.ts";
 import { type LaunchMode, qemuArguments } from "./command-line.ts";
 import type { QemuConfig, QemuHostOptions } from "./config.ts";
-import { type Guard, guardingOf, needForRoot } from "./guard.ts";
 import { kvmAccess } from "./kvm-access.ts";
 import { limitQemu } from "./limits.ts";
 import { openParts } from "./opened-parts.ts";
 import { launchQemu, type QemuExit } from "./qemu-process.ts";
+import { type Guard, guardingOf, needForRoot } from "./sandbox.ts";
 
-export type LaunchParts = {
+export type LaunchDeps = {
   spec: DomainSpec;
   config: QemuConfig;
   mode: LaunchMode;
@@ -35,12 +35,12 @@ export type LaunchParts = {
 /** Starts the domain's QEMU. `uid`: the user id under which it runs; undefined if that is the daemon's. */
 export async function launchDomain(
   folder: DomainFolder,
-  parts: LaunchParts,
+  deps: LaunchDeps,
 ): Promise<{ pid: number; lease: QmpLease; uid?: number }> {
-  const { spec, config, mode, args, host, guestSockets } = parts;
-  const { qmp, secondsMax, onExit } = parts;
+  const { spec, config, mode, args, host, guestSockets } = deps;
+  const { qmp, secondsMax, onExit } = deps;
   const { executable } = host;
-  const guard = guestSockets === undefined ? undefined : await guardFor(parts);
+  const guard = guestSockets === undefined ? undefined : await sandboxFor(deps);
   if (guestSockets === undefined || guard === undefined)
     return launchQemu(folder, { executable, args, qmp, onExit, secondsMax });
   const kvm = await kvmAccess(host);
@@ -53,7 +53,7 @@ export async function launchDomain(
   try {
     const { uid, gid } = guard.idsOf(spec.id);
     const ids = { uid, gid: kvm.gid ?? gid };
-    const guardedArgs = [
+    const sandboxedArgs = [
       ...(guard.sandbox === undefined ? [] : ["-sandbox", guard.sandbox]),
       ...qemuArguments({ ...spec, vbds: asGuestsSee(spec.vbds) }, config, {
         folder,
@@ -64,7 +64,7 @@ export async function launchDomain(
     ];
     const launched = await launchQemu(folder, {
       executable,
-      args: guardedArgs,
+      args: sandboxedArgs,
       qmp,
       onExit,
       secondsMax,
@@ -82,7 +82,7 @@ export function asGuestsSee(vbds: readonly VbdAttachment[]): VbdAttachment[] {
   return vbds.map((vbd) => ({ ...vbd, socketPath: guestSocketPath(vbd.socketPath) }));
 }
 
-async function guardFor({ spec, config, host, log }: LaunchParts): Promise<Guard | undefined> {
+async function sandboxFor({ spec, config, host, log }: LaunchDeps): Promise<Guard | undefined> {
   const { guard } = await guardingOf(host);
   // If the administrator has named a user (`qemu.user`), every domain's QEMU runs as that user, even if the domain
   // would need root.

@@ -88,20 +88,20 @@ type Compared = { differences: Difference[]; missing: MachineDevice[] };
 
 function compareDevices(
   devices: readonly MachineDevice[],
-  parts: { next: ReadonlyMap<string, MachineDevice>; describe(device: MachineDevice): Difference },
+  deps: { next: ReadonlyMap<string, MachineDevice>; describe(device: MachineDevice): Difference },
 ): Compared {
   const compared: Compared = { differences: [], missing: [] };
   for (const device of devices) {
-    const twin = parts.next.get(device.place);
+    const twin = deps.next.get(device.place);
     if (twin !== undefined && kindOf(twin.type) === kindOf(device.type)) {
-      const below = compareDevices(device.children, parts);
+      const below = compareDevices(device.children, deps);
       compared.differences.push(...compareProperties(device, twin), ...below.differences);
       compared.missing.push(...below.missing);
     } else if (!STATELESS.includes(device.type)) {
       // Report a missing controller's disks, if it has any, instead of the controller.
       const disks = allDevices([device]).filter((each) => isDisk(each));
       const reported = disks.length > 0 ? disks : [device];
-      compared.differences.push(...reported.map(parts.describe));
+      compared.differences.push(...reported.map(deps.describe));
       compared.missing.push(device);
     }
   }

@@ -19,7 +19,7 @@ const IFF_VNET_HDR = 0x4000;
 const IFREQ_BYTES = 40;
 const NAME_BYTES = 16;
 
-type Parts = {
+type Deps = {
   executable: string;
   /** Lets QEMU inherit the descriptor, and returns the number that it has in QEMU. */
   add(fd: number): number;
@@ -29,7 +29,7 @@ type Parts = {
  * Opens the host's side of a network card, and returns the value of QEMU's option `-netdev` for it, without the id.
  * Throws HYPERVISOR_PROCESS_FAILED.
  */
-export async function openNetdev(backend: Nic["backend"], { executable, add }: Parts): Promise<string> {
+export async function openNetdev(backend: Nic["backend"], { executable, add }: Deps): Promise<string> {
   switch (backend.type) {
     case "tap":
       return `tap,fd=${add(openTap(backend.interface))}`;

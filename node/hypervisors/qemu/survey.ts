@@ -15,7 +15,7 @@ import { nextMachine } from "./next-machine.ts";
 
 const TOLD_MAX = 8;
 
-export type SurveyParts = { runDir: string; host: QemuHostOptions; qmp: QmpConnections };
+export type SurveyDeps = { runDir: string; host: QemuHostOptions; qmp: QmpConnections };
 
 /**
  * Returns the domain's settings, completed with what only the running QEMU knows. Throws HYPERVISOR_IMMOVABLE with each
@@ -25,7 +25,7 @@ export type SurveyParts = { runDir: string; host: QemuHostOptions; qmp: QmpConne
 export async function surveyMachine(
   client: QmpClient,
   spec: DomainSpec,
-  parts: SurveyParts,
+  deps: SurveyDeps,
 ): Promise<{ config: string; isCompared: boolean }> {
   const { "blocked-reasons": reasons = [] } = await client.execute("query-migrate");
   if (reasons.length > 0) {
@@ -36,7 +36,7 @@ export async function surveyMachine(
   const running = await readMachine(client);
   const config = withRoms(spec.config, running);
   const settings = parseQemuConfig(config);
-  const next = await nextMachine(spec, settings, parts);
+  const next = await nextMachine(spec, settings, deps);
   if (next === undefined) return { config, isCompared: false };
   const files = new Map(
     (await client.execute("query-block")).flatMap(({ device, inserted }) => {

@@ -10,7 +10,7 @@ import { badSpec } from "../errors.ts";
 import type { ArrivingDomain, DomainSpec, VbdAttachment } from "../hypervisor.ts";
 import { qemuArguments } from "./command-line.ts";
 import { parseQemuConfig, type QemuConfig } from "./config.ts";
-import { type LaunchParts, launchDomain } from "./launch.ts";
+import { type LaunchDeps, launchDomain } from "./launch.ts";
 import { standIns } from "./stand-ins.ts";
 import { refuseOldQemu } from "./version.ts";
 
@@ -30,20 +30,20 @@ const NOWHERE = { pidPath: "", controlPath: "", serialPath: "", consoleLogPath: 
 const FILE_OPTIONS = /^--?(?:cdrom|hd[a-d]|fd[ab]|bios|pflash|dtb)$/;
 const FILE_FIELD = /(?:^|,)(?:file\.)?(?:file|filename|romfile)=(\/[^,]*)|"filename"\s*:\s*"(\/[^"]*)"/;
 
-export type TrialParts = Pick<LaunchParts, "host" | "qmp" | "guestSockets" | "log"> & { runDir: string };
+export type TrialDeps = Pick<LaunchDeps, "host" | "qmp" | "guestSockets" | "log"> & { runDir: string };
 
 export class Trials {
-  readonly #parts: TrialParts;
+  readonly #deps: TrialDeps;
   /** The trials that run or have passed in the last minutes, by QEMU's arguments. A failed trial is removed. */
   readonly #passed = new Map<string, Promise<void>>();
 
-  constructor(parts: TrialParts) {
-    this.#parts = parts;
+  constructor(deps: TrialDeps) {
+    this.#deps = deps;
   }
 
   /** Throws HYPERVISOR_BAD_SPEC or HYPERVISOR_PROCESS_FAILED if this host or its QEMU does not take the domain. */
   async run({ memoryBytes, config: text, vbds }: ArrivingDomain): Promise<void> {
-    const { host } = this.#parts;
+    const { host } = this.#deps;
     const config = parseQemuConfig(text);
     const spec = { ...NOBODY, memoryBytes, vbds: vbds.map(() => PLACEHOLDER) };
     const nowhere = { folder: NOWHERE, host, mode: "incoming" } as const;
@@ -68,7 +68,7 @@ export class Trials {
   }
 
   async #try(machine: DomainSpec, config: QemuConfig): Promise<void> {
-    const { runDir, host } = this.#parts;
+    const { runDir, host } = this.#deps;
     const id = randomUUID();
     const spec = { ...machine, id };
     const folder = new DomainFolder({ runDir, id: `trial-${id.slice(0, 8)}` });
@@ -76,7 +76,7 @@ export class Trials {
     await folder.create(id, { mode: "incoming", spec });
     try {
       const { lease } = await launchDomain(folder, {
-        ...this.#parts,
+        ...this.#deps,
         spec,
         config,
         args,

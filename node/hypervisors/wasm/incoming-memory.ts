@@ -7,25 +7,25 @@ import type { IncomingMemory } from "../hypervisor.ts";
 import type { ControlConnection } from "./control-socket.ts";
 
 /** `isAlive`: true if the domain's process still runs. */
-type Parts = { isAlive(): boolean; discard(): Promise<void> };
+type Deps = { isAlive(): boolean; discard(): Promise<void> };
 
 export class WasmIncomingMemory implements IncomingMemory {
   readonly #control: ControlConnection;
   readonly #socket: Socket;
-  readonly #parts: Parts;
+  readonly #deps: Deps;
 
-  private constructor(parts: Parts & { control: ControlConnection; socket: Socket }) {
-    this.#control = parts.control;
-    this.#socket = parts.socket;
-    this.#parts = parts;
+  private constructor(deps: Deps & { control: ControlConnection; socket: Socket }) {
+    this.#control = deps.control;
+    this.#socket = deps.socket;
+    this.#deps = deps;
     // The domain closes the socket when it is resumed or ends.
-    this.#socket.once("close", () => parts.control.close());
+    this.#socket.once("close", () => deps.control.close());
   }
 
   static async begin(
-    parts: Parts & { control: ControlConnection; streamPath: string },
+    deps: Deps & { control: ControlConnection; streamPath: string },
   ): Promise<WasmIncomingMemory> {
-    return new WasmIncomingMemory({ ...parts, socket: await connectUnix(parts.streamPath) });
+    return new WasmIncomingMemory({ ...deps, socket: await connectUnix(deps.streamPath) });
   }
 
   write(data: Uint8Array): Promise<void> {
@@ -50,12 +50,12 @@ export class WasmIncomingMemory implements IncomingMemory {
 
   /** Checks the process too: after a kill, the socket's end may be noticed later. */
   isLost(): boolean {
-    return this.#socket.destroyed || !this.#parts.isAlive();
+    return this.#socket.destroyed || !this.#deps.isAlive();
   }
 
   async discard(): Promise<void> {
     this.#control.close();
     this.#socket.destroy();
-    await this.#parts.discard();
+    await this.#deps.discard();
   }
 }

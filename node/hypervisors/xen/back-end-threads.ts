@@ -14,7 +14,7 @@ import { setPriority } from "node:os";
  */
 const NICENESS = -5;
 /** Checks regularly, because each boot or migration of a guest starts new threads. */
-const LOOK_EVERY_MS = 30_000;
+const POLL_EVERY_MS = 30_000;
 
 /**
  * Checks regularly for new threads of our domains, and gives them priority. `domids` returns the ids of our domains
@@ -23,7 +23,7 @@ const LOOK_EVERY_MS = 30_000;
 export function preferBackEnds(domids: () => Promise<readonly number[]>): () => void {
   // Ignore an error: the next check tries again.
   const look = (): void => void domids().then(preferThreadsOf, () => undefined);
-  const timer = setInterval(look, LOOK_EVERY_MS);
+  const timer = setInterval(look, POLL_EVERY_MS);
   timer.unref();
   return () => clearInterval(timer);
 }

@@ -15,7 +15,7 @@ import { xenPath } from "./xl.ts";
 import { ReceiverWords } from "./xl-handshake.ts";
 import { XlStreamReader, xlStreamHead } from "./xl-stream.ts";
 
-export type IncomingParts = {
+export type IncomingDeps = {
   xl: string;
   logPath: string;
   /** Returns the configuration for xl, which replaces the received one. Throws HYPERVISOR_BAD_STREAM. */
@@ -41,19 +41,19 @@ const CREATED_BYTES = 2 << 20;
 /** xl gets at most this long to remove a partly received domain. */
 const TIDY_MS = 60_000;
 
-export async function incomingXen(parts: IncomingParts): Promise<IncomingMemory> {
-  return new FramedIncomingMemory(new XlTaker(parts, await Receiver.begin(parts)));
+export async function incomingXen(deps: IncomingDeps): Promise<IncomingMemory> {
+  return new FramedIncomingMemory(new XlTaker(deps, await Receiver.begin(deps)));
 }
 
 class XlTaker implements StreamTaker {
-  readonly #parts: IncomingParts;
+  readonly #deps: IncomingDeps;
   #receiver: Receiver;
   #reader = new XlStreamReader();
   #readBytes = 0;
   #hasBegun = false;
 
-  constructor(parts: IncomingParts, receiver: Receiver) {
-    this.#parts = parts;
+  constructor(deps: IncomingDeps, receiver: Receiver) {
+    this.#deps = deps;
     this.#receiver = receiver;
   }
 
@@ -66,41 +66,41 @@ class XlTaker implements StreamTaker {
     // The stream begins with the source's configuration. Write nothing until all of it is read, and then give xl this
     // host's version in its place.
     if (config === undefined) return;
-    if (!isBegun) await this.#write(xlStreamHead(this.#parts.configure(config.text)));
+    if (!isBegun) await this.#write(xlStreamHead(this.#deps.configure(config.text)));
     await this.#write(isBegun ? data : data.subarray(config.end - before));
     if (this.#hasBegun || this.#readBytes < CREATED_BYTES) return;
     this.#hasBegun = true;
-    this.#parts.begun();
+    this.#deps.begun();
   }
 
   async #write(data: Uint8Array): Promise<void> {
     const error = await this.#receiver.write(data);
-    if (error) throw badStream(`xl does not take it: ${await this.#parts.lastWords()}`);
+    if (error) throw badStream(`xl does not take it: ${await this.#deps.lastWords()}`);
   }
 
   async again(): Promise<void> {
     this.#readBytes = 0;
     this.#hasBegun = false;
     this.#reader = new XlStreamReader();
-    await this.#parts.forget();
+    await this.#deps.forget();
     await this.#receiver.cutShort();
-    await this.#parts.remove();
-    this.#receiver = await Receiver.begin(this.#parts);
+    await this.#deps.remove();
+    this.#receiver = await Receiver.begin(this.#deps);
   }
 
   async finish(): Promise<void> {
     try {
       await this.#receiver.received;
     } catch (cause) {
-      throw badStream(`xl does not take it: ${messageOf(cause)}: ${await this.#parts.lastWords()}`);
+      throw badStream(`xl does not take it: ${messageOf(cause)}: ${await this.#deps.lastWords()}`);
     }
     await this.#receiver.kill();
-    await this.#parts.keep();
+    await this.#deps.keep();
   }
 
   async discard(): Promise<void> {
     await this.#receiver.cutShort();
-    await this.#parts.discard();
+    await this.#deps.discard();
   }
 }
 
@@ -130,7 +130,7 @@ class Receiver {
     child.stdin?.on("error", () => {});
   }
 
-  static async begin({ xl, logPath }: IncomingParts): Promise<Receiver> {
+  static async begin({ xl, logPath }: IncomingDeps): Promise<Receiver> {
     const log = await open(logPath, "a");
     try {
       const child = spawn(xl, ["migrate-receive"], {

@@ -19,7 +19,7 @@ import { withTheirScript } from "./vif-script.ts";
 import type { XlMigrate } from "./xl-migrate.ts";
 import { XlStreamReader } from "./xl-stream.ts";
 
-export type OutgoingParts = {
+export type OutgoingDeps = {
   memoryBytes: number;
   /** Begins an `xl migrate` of the running domain. */
   begin(): Promise<XlMigrate>;
@@ -47,7 +47,7 @@ const HELD_PAGES = 3 * 1024;
 export class XenOutgoingMemory implements OutgoingMemory {
   readonly stream: AsyncIterable<Uint8Array>;
   readonly extents = new XenExtents();
-  readonly #parts: OutgoingParts;
+  readonly #deps: OutgoingDeps;
   readonly #passes = new MemoryPasses();
   #migrate: XlMigrate;
   #state: "passes" | "freezing" | "frozen" | "cancelled" = "passes";
@@ -65,15 +65,15 @@ export class XenOutgoingMemory implements OutgoingMemory {
   /** Resolves when another stream has begun, as it does after a thaw, or when none will follow. */
   #further = Promise.withResolvers<void>();
 
-  private constructor(parts: OutgoingParts, migrate: XlMigrate) {
-    this.#parts = parts;
+  private constructor(deps: OutgoingDeps, migrate: XlMigrate) {
+    this.#deps = deps;
     this.#migrate = migrate;
     this.stream = this.#read();
     this.#whole.promise.catch(() => {});
   }
 
-  static async begin(parts: OutgoingParts): Promise<XenOutgoingMemory> {
-    return new XenOutgoingMemory(parts, await parts.begin());
+  static async begin(deps: OutgoingDeps): Promise<XenOutgoingMemory> {
+    return new XenOutgoingMemory(deps, await deps.begin());
   }
 
   /**
@@ -100,7 +100,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#released.resolve();
     const whole = this.#whole;
     await whole.promise;
-    const suspendedAtMs = await this.#parts.settled();
+    const suspendedAtMs = await this.#deps.settled();
     if (this.#state !== "freezing" || this.#whole !== whole) throw gone("the domain was thawed");
     this.#suspendedSinceMs = Math.max(this.#freezingSinceMs, suspendedAtMs ?? 0);
     this.#state = "frozen";
@@ -123,10 +123,10 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#state = "passes";
     unwanted.reject(gone("the domain was thawed"));
     if (isUnderWay) await this.#migrate.abandon();
-    await this.#parts.resume();
+    await this.#deps.resume();
     this.#released = Promise.withResolvers();
     this.#passes.forget();
-    this.#migrate = await this.#parts.begin();
+    this.#migrate = await this.#deps.begin();
     const further = this.#further;
     this.#further = Promise.withResolvers();
     further.resolve();
@@ -141,7 +141,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#further.resolve();
     await this.#migrate.abandon();
     // xl may have reached the end of its stream and been killed there, which left the guest suspended. Resume it.
-    if (!isFrozen) await this.#parts.resume();
+    if (!isFrozen) await this.#deps.resume();
   }
 
   async *#read(): AsyncGenerator<Uint8Array> {
@@ -177,20 +177,20 @@ export class XenOutgoingMemory implements OutgoingMemory {
       const whole = this.#give(frameHead("whole"));
       const sinceFreezeMs =
         this.#state === "freezing" ? Math.round(performance.now() - this.#freezingSinceMs) : 0;
-      this.#parts.whole({ passes: reader.progress.pass, bytes: this.#givenBytes, sinceFreezeMs });
+      this.#deps.whole({ passes: reader.progress.pass, bytes: this.#givenBytes, sinceFreezeMs });
       end.resolve(this.#givenBytes);
       this.#passes.ended({ number: reader.progress.pass, remainingBytes: 0, converged: true });
       yield whole;
     } else if (!this.#isCancelled()) {
       await migrate.abandon();
-      const error = gone(`\`xl migrate\` ended: ${await this.#parts.lastWords(migrate.logFrom)}`);
+      const error = gone(`\`xl migrate\` ended: ${await this.#deps.lastWords(migrate.logFrom)}`);
       end.reject(error);
       throw error;
     }
   }
 
   async #hold({ progress }: XlStreamReader): Promise<void> {
-    const pages = this.#parts.memoryBytes / PAGE_BYTES;
+    const pages = this.#deps.memoryBytes / PAGE_BYTES;
     if (progress.pass === 1 && progress.nextPage < pages - HELD_PAGES) return;
     if (progress.pass === 0 || this.#passes.last !== undefined) return;
     const remainingBytes = Math.max(0, pages - progress.nextPage) * PAGE_BYTES;

@@ -88,7 +88,7 @@ const Received = z
   .catchall(None);
 type Received = z.infer<typeof Received>;
 
-export type ReceivedParts = {
+export type ReceivedDeps = {
   spec: DomainSpec;
   host: XenHostOptions;
   /** True if this host lets a domain join a network that its settings do not name, such as `bridge:br0`. */
@@ -99,7 +99,7 @@ export type ReceivedParts = {
  * Returns the configuration that xl reads here, in the syntax of xl.cfg. Throws HYPERVISOR_BAD_STREAM if the received one
  * is not of the domain in `spec`, or if the guest has a device that it would not have here.
  */
-export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedParts): string {
+export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDeps): string {
   const { c_info, b_info, disks, nics, vfbs } = parse(received);
   if (c_info.name !== spec.name || c_info.uuid !== spec.id) throw badStream("it is another domain's");
   const config = parseXenConfig(spec.config);
@@ -181,7 +181,7 @@ function detailsOf(
  */
 function vifsOf(
   nics: Received["nics"],
-  { config, mayJoin }: { config: XenConfig } & Pick<ReceivedParts, "mayJoin">,
+  { config, mayJoin }: { config: XenConfig } & Pick<ReceivedDeps, "mayJoin">,
 ): Vif[] {
   return nics.map(({ devid, mac, bridge = DEFAULT_BRIDGE }) => {
     const known = config.vifs.find((vif) => vif.mac === mac);

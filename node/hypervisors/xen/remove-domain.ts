@@ -8,7 +8,7 @@ import type { Xl } from "./xl.ts";
 const TIMEOUT_MS = 60_000;
 const POLL_MS = 500;
 
-export type RemovalParts = {
+export type RemovalDeps = {
   xl: Pick<Xl, "list" | "find" | "destroy">;
   log: Pick<Log, "info" | "warn"> | undefined;
   /** Fails the domain's disk requests that wait for our exports. Missing if its devices are to be kept. */
@@ -16,7 +16,7 @@ export type RemovalParts = {
 };
 
 /** Throws HYPERVISOR_PROCESS_FAILED if Xen does not let go of the domain. */
-export async function removeDomain({ xl, log, refuse }: RemovalParts, id: string): Promise<void> {
+export async function removeDomain({ xl, log, refuse }: RemovalDeps, id: string): Promise<void> {
   for (const { uuid, domid } of await xl.list()) {
     if (uuid !== id) continue;
     // Another xl process may have removed the domain first. That is no error: the domain only has to be gone.

@@ -25,20 +25,20 @@ export function xenTrialName(domain: string, guest: string): string {
   return `${domain.slice(0, 48)}-trial-${guest.slice(0, 8)}`;
 }
 
-export type XenTrialParts = { adapter: TrialGuest; runDir: string; name: string; onText(text: string): void };
+export type XenTrialDeps = { adapter: TrialGuest; runDir: string; name: string; onText(text: string): void };
 
 export class XenTrialGuest implements TrialGuest {
-  readonly #parts: XenTrialParts;
+  readonly #deps: XenTrialDeps;
   readonly #console: PtyConsole;
   #known: { status: DomainStatus; atMs: number } | undefined;
 
-  constructor(parts: XenTrialParts) {
-    this.#parts = parts;
-    this.#console = new PtyConsole(parts.onText);
+  constructor(deps: XenTrialDeps) {
+    this.#deps = deps;
+    this.#console = new PtyConsole(deps.onText);
   }
 
   async start(spec: DomainSpec): Promise<void> {
-    const { adapter, name } = this.#parts;
+    const { adapter, name } = this.#deps;
     if (parseXenConfig(spec.config).vifs.some(({ bridge }) => bridge === NO_NETWORK)) await makeDeadBridge();
     await adapter.start({ ...spec, name });
     await this.#console.listen(this.#socketOf(spec.id));
@@ -48,7 +48,7 @@ export class XenTrialGuest implements TrialGuest {
   async status(id: string): Promise<DomainStatus> {
     if (this.#known !== undefined && performance.now() - this.#known.atMs < STATUS_FOR_MS)
       return this.#known.status;
-    const status = await this.#parts.adapter.status(id);
+    const status = await this.#deps.adapter.status(id);
     // A guest that reboots gets a new domain, with a new console.
     if (status.state === "running" && !this.#console.isOpen) await this.#follow(id);
     this.#known = { status, atMs: performance.now() };
@@ -61,13 +61,13 @@ export class XenTrialGuest implements TrialGuest {
 
   async destroy(id: string): Promise<void> {
     this.#console.close();
-    await this.#parts.adapter.destroy(id);
-    await removeLogs(this.#parts.name);
+    await this.#deps.adapter.destroy(id);
+    await removeLogs(this.#deps.name);
   }
 
   /** Opens the console that `xl console` would show. If there is none at the moment, the next `status` tries again. */
   async #follow(id: string): Promise<void> {
-    const { domid } = await this.#parts.adapter.inspect(id).catch(() => ({ domid: undefined }));
+    const { domid } = await this.#deps.adapter.inspect(id).catch(() => ({ domid: undefined }));
     if (domid === undefined) return;
     for (const key of ["serial/0/tty", "console/tty"]) {
       const path = await output("xenstore-read", [`/local/domain/${domid}/${key}`]).catch(() => "");
@@ -76,7 +76,7 @@ export class XenTrialGuest implements TrialGuest {
   }
 
   #socketOf(id: string): string {
-    return new DomainFolder({ runDir: this.#parts.runDir, id }).serialPath;
+    return new DomainFolder({ runDir: this.#deps.runDir, id }).serialPath;
   }
 }
 

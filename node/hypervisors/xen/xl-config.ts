@@ -59,7 +59,7 @@ export function plainConfig(spec: DomainSpec, config: XenConfig, host: XenHostOp
 function textOf(
   spec: DomainSpec,
   config: Settings,
-  parts: {
+  deps: {
     host: XenHostOptions;
     places: readonly Place[];
     /** The path of a kernel or initrd. */
@@ -68,7 +68,7 @@ function textOf(
     more: readonly string[];
   },
 ): string {
-  const { host, places, pathOf, running, more } = parts;
+  const { host, places, pathOf, running, more } = deps;
   const { on_crash: onCrash = "preserve", ...options } = fitPinning(config.options, host.processors);
   const disks = [
     ...places.map((place, index) => diskOf(place, vdevOf(config, index), config)),

@@ -102,10 +102,10 @@ function bridgeOf(bridge: string | undefined, defaults: XlDefaults, notes: strin
 
 function macOf(text: string | undefined, notes: string[]): string {
   if (text === undefined || text === "") return randomMac(notes);
-  const octets = text.toLowerCase().split(/[:-]/);
-  if (octets.length !== XEN_MAC.length * 2 || !octets.every((octet) => /^[0-9a-f]{1,2}$/.test(octet)))
+  const bytes = text.toLowerCase().split(/[:-]/);
+  if (bytes.length !== XEN_MAC.length * 2 || !bytes.every((byte) => /^[0-9a-f]{1,2}$/.test(byte)))
     throw new XlRefusal(`the address "${text}" of a network interface`, "write it as 00:16:3e:12:34:56");
-  return octets.map((octet) => octet.padStart(2, "0")).join(":");
+  return bytes.map((byte) => byte.padStart(2, "0")).join(":");
 }
 
 /**
@@ -113,8 +113,8 @@ function macOf(text: string | undefined, notes: string[]): string {
  * the address would change when the domain boots on another host.
  */
 function randomMac(notes: string[]): string {
-  const octets = [...XEN_MAC, randomBytes(1)[0]! & 0x7f, ...randomBytes(2)];
-  const mac = octets.map((octet) => octet.toString(16).padStart(2, "0")).join(":");
+  const bytes = [...XEN_MAC, randomBytes(1)[0]! & 0x7f, ...randomBytes(2)];
+  const mac = bytes.map((byte) => byte.toString(16).padStart(2, "0")).join(":");
   notes.push(`a network interface without an address keeps ${mac} from now on`);
   return mac;
 }

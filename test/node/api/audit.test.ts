@@ -1,9 +1,9 @@
 import { userInfo } from "node:os";
 import { expect, test } from "vitest";
 import { clusterHandlers } from "../../../node/api/cluster/cluster-methods.ts";
-import { Dispatcher, type DispatcherParts } from "../../../node/api/dispatch.ts";
+import type { ApiDeps } from "../../../node/api/deps.ts";
+import { Dispatcher, type DispatcherDeps } from "../../../node/api/dispatch.ts";
 import { migrationHandlers } from "../../../node/api/migrations/migration-methods.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import type { ApiMethod, AuditEntry, Caller } from "../../../node/contract/api.ts";
 import { callerName } from "../../../node/contract/caller-name.ts";
 import { ApiError, controlError } from "../../../node/errors/control-errors.ts";
@@ -109,25 +109,25 @@ test("a caller from the network can ask only for a limited number of changes, an
 });
 
 test("an invitation is stored with the name of the caller who made it", async () => {
-  const wishes: unknown[] = [];
-  const invite = async (wish: object) => {
-    wishes.push(wish);
+  const requests: unknown[] = [];
+  const invite = async (request: object) => {
+    requests.push(request);
     return { token: "T", expiresAtMs: 0, isLocal: false };
   };
-  const parts = { cluster: { id: "c" }, hostCluster: { invite } } as unknown as ApiParts;
+  const deps = { cluster: { id: "c" }, hostCluster: { invite } } as unknown as ApiDeps;
   const call = { caller: { kind: "token", name: "ci" }, emit() {}, signal: AbortSignal.timeout(1) } as const;
-  await clusterHandlers(parts).invite({}, call);
-  expect(wishes).toMatchObject([{ madeBy: "token ci" }]);
+  await clusterHandlers(deps).invite({}, call);
+  expect(requests).toMatchObject([{ madeBy: "token ci" }]);
 });
 
 test("an adoption is recorded under the caller's name, not under the name that the client sends", async () => {
-  const wishes: unknown[] = [];
-  const recovery = { recover: async (...wish: unknown[]) => wishes.push(wish) };
-  const { recover } = migrationHandlers({ recovery } as unknown as ApiParts);
+  const requests: unknown[] = [];
+  const recovery = { recover: async (...request: unknown[]) => requests.push(request) };
+  const { recover } = migrationHandlers({ recovery } as unknown as ApiDeps);
   const caller: Caller = { kind: "user", uid: 0, name: "root", login: "anna" };
   const call = { caller, emit: () => undefined, signal: new AbortController().signal };
   await recover({ domain: "web", adopt: { reason: "B burnt down", user: "somebody" } }, call);
-  expect(wishes).toEqual([["web", { adopt: { reason: "B burnt down", user: callerName(caller) } }]]);
+  expect(requests).toEqual([["web", { adopt: { reason: "B burnt down", user: callerName(caller) } }]]);
   expect(callerName(caller)).toBe("root (anna)");
 });
 
@@ -140,7 +140,7 @@ async function entriesOf(
   client: { caller?: Caller; from?: string; permit?: (method: ApiMethod) => void } = {},
 ): Promise<AuditEntry[]> {
   const entries: AuditEntry[] = [];
-  const audit: DispatcherParts["audit"] = {
+  const audit: DispatcherDeps["audit"] = {
     begin: (asked) => (ending) => void entries.push({ ...asked, ...ending }),
   };
   const dispatcher = new Dispatcher({ handlers: handlersOf({}), log: { error() {} }, audit });

@@ -5,17 +5,17 @@
 
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
-import { Happenings } from "../../../node/api/events/happenings.ts";
+import type { ApiDeps } from "../../../node/api/deps.ts";
+import { EventLog } from "../../../node/api/events/event-log.ts";
 import { apiHandlers } from "../../../node/api/methods.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import type { ApiHandlers } from "../../../node/contract/api.ts";
 import { ClusterClock } from "../../../node/control/membership/cluster-clock.ts";
 import { Peers } from "../../../node/control/peers/peers.ts";
 import { hostSigner } from "../../../node/network/host-signer.ts";
 import { systemClock } from "../../../node/system/clock.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
-import { joinPlacement, type Placement, placementOctets } from "../../../protocol/placement.ts";
+import { joinPlacement, type Placement, placementBytes } from "../../../protocol/placement.ts";
 import type { GossipHosts } from "../control/peers/gossip-hosts.ts";
 
 export type Crowd = { hosts: number; domainsEach: number };
@@ -50,7 +50,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
         seq: timeMs + number,
         timeMs,
       };
-      const octets = placementOctets(said);
+      const octets = placementBytes(said);
       const signed = Buffer.from(joinPlacement(said, { octets, signature: sign(octets) }).octets);
       const { generation, state, seq } = said;
       await alpha.metadata.placements.put(
@@ -76,14 +76,14 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
   const { metadata, membership, placements } = alpha;
   const migrations = new MigrationBook(Date.now);
   const known = { hostName: alpha.name, membership, placements, peers, migrations };
-  const parts = {
+  const deps = {
     ...known,
     self: alpha.id,
     dataDir: ".",
     metadata,
     startedAtMs: Date.now(),
     cluster: { list: () => undefined },
-    happenings: new Happenings({ ...known, now: Date.now }),
+    eventLog: new EventLog({ ...known, now: Date.now }),
     addresses: () => [],
     domainCount: async () => 0,
     freeBytes: async () => 0,
@@ -97,7 +97,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     data: () => ({ status: { problemOf: async () => undefined } }),
   };
   return apiHandlers({
-    ...parts,
+    ...deps,
     guards: { look: () => undefined, claims: new Map() },
-  } as unknown as ApiParts);
+  } as unknown as ApiDeps);
 }

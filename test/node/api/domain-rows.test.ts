@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
+import type { ApiDeps } from "../../../node/api/deps.ts";
 import { domainRows } from "../../../node/api/domains/domain-rows.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { progress } from "./samples.ts";
@@ -30,7 +30,7 @@ async function stage(published: object = {}, status = "alive") {
     others: [],
   }));
   const migrations = new MigrationBook(() => 0);
-  const parts = {
+  const deps = {
     self: "alpha",
     hostName: "alpha",
     metadata,
@@ -43,15 +43,15 @@ async function stage(published: object = {}, status = "alive") {
     membership: { statusOf: () => status, isMember: () => true, heardAtMs: () => 0, isTwice: () => false },
     data: () => ({
       status: {
-        lookAtAll: async (asked: readonly unknown[]) =>
+        reportAll: async (asked: readonly unknown[]) =>
           asked.map(() => ({ hypervisorState: "shutoff", lacking: [] })),
       },
     }),
     guards: { look: () => undefined },
-  } as unknown as ApiParts;
+  } as unknown as ApiDeps;
   const moving = async () =>
-    (await domainRows(parts)).flatMap(({ name, migration }) => (migration === undefined ? [] : [name]));
-  return { migrations, moving, parts };
+    (await domainRows(deps)).flatMap(({ name, migration }) => (migration === undefined ? [] : [name]));
+  return { migrations, moving, deps };
 }
 
 test("the domain list shows a migration between two other hosts, if this host started it, until it ends", async () => {
@@ -72,14 +72,14 @@ test("the domain list shows no migration of a domain that has left this host, ev
 
 test("a former host lists the name, memory and disks that the domain has now", async () => {
   const now = { name: "shop", memoryBytes: 1 << 30, vbds: [{ name: "data", sizeBytes: 1 << 20 }] };
-  const { parts } = await stage({ ...now, generation: 9 });
-  expect((await domainRows(parts))[0]).toMatchObject({ id: "web", ...now });
+  const { deps } = await stage({ ...now, generation: 9 });
+  expect((await domainRows(deps))[0]).toMatchObject({ id: "web", ...now });
 });
 
 test("the list says in which state a silent host has left a domain", async () => {
-  const { parts } = await stage({ state: "stopped", generation: 9 }, "dead");
+  const { deps } = await stage({ state: "stopped", generation: 9 }, "dead");
   const off = { state: "unknown", lastState: "shutoff" };
-  expect(await domainRows(parts)).toMatchObject([off, off]);
+  expect(await domainRows(deps)).toMatchObject([off, off]);
 });
 
 test("the list tells a replica from what a migration has left behind", async () => {
@@ -88,8 +88,8 @@ test("the list tells a replica from what a migration has left behind", async () 
     { host: "delta", generation: 8, atMs: 0, dirtyBlocks: 5 },
     { host: "epsilon", generation: 8, atMs: 0 },
   ];
-  const { parts } = await stage({ generation: 9, replicas });
-  expect((await domainRows(parts))[1]!.replicas.map(({ kind }) => kind)).toEqual([
+  const { deps } = await stage({ generation: 9, replicas });
+  expect((await domainRows(deps))[1]!.replicas.map(({ kind }) => kind)).toEqual([
     "replica",
     "left-over",
     undefined,

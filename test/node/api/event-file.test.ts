@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { EventFile } from "../../../node/api/events/event-file.ts";
-import { Happenings } from "../../../node/api/events/happenings.ts";
+import { EventLog } from "../../../node/api/events/event-log.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { SingleCopyDomains } from "../../../node/api/status/single-copy-domains.ts";
 import type { MembershipChange } from "../../../node/control/membership/host-membership.ts";
@@ -30,7 +30,7 @@ async function begin() {
     hear = listener;
     return () => undefined;
   };
-  const happenings = new Happenings({
+  const eventLog = new EventLog({
     hostName: "alpha",
     past,
     migrations,
@@ -39,16 +39,16 @@ async function begin() {
     membership: { views: () => [], onChange: listen },
     placements: { views: () => [], view: () => undefined, onChange: () => () => undefined },
   });
-  file.follow(happenings);
-  happenings.start();
-  return { file, happenings, member: (change: MembershipChange) => hear(change) };
+  file.follow(eventLog);
+  eventLog.start();
+  return { file, eventLog, member: (change: MembershipChange) => hear(change) };
 }
 
-const says = ({ happenings }: { happenings: Happenings }) => happenings.newest().map((event) => event.says);
+const says = ({ eventLog }: { eventLog: EventLog }) => eventLog.newest().map((event) => event.says);
 
 test("a restarted daemon still has its earlier events, and continues their numbers", async () => {
   const first = await begin();
-  expect(first.happenings.newest()).toEqual([]);
+  expect(first.eventLog.newest()).toEqual([]);
   first.member({ host: "beta", from: "alive", to: "dead" });
   first.member({ host: "beta", from: "dead", to: "alive" });
   await first.file.idle();
@@ -57,19 +57,19 @@ test("a restarted daemon still has its earlier events, and continues their numbe
   const before = says(first);
   expect(before).toEqual(["beta is back", "beta is silent"]);
   expect(says(second)).toEqual(["alpha began to listen again", ...before]);
-  expect(second.happenings.newest()[0]!.number).toBe(3);
+  expect(second.eventLog.newest()[0]!.number).toBe(3);
   await second.file.idle();
   expect(warnings).toEqual([]);
 });
 
 test("a host that changes all the time cannot push out the events of others", async () => {
-  const { file, happenings, member } = await begin();
+  const { file, eventLog, member } = await begin();
   member({ host: "beta", from: "alive", to: "dead" });
   for (let change = 0; change < 3000; change++) {
     member({ host: "evil", from: "alive", to: "dead" });
     member({ host: "evil", from: "dead", to: "alive" });
   }
-  expect(says({ happenings })).toContain("beta is silent");
+  expect(says({ eventLog })).toContain("beta is silent");
   await file.idle();
 });
 

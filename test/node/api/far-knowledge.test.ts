@@ -5,12 +5,12 @@
 
 import { describe, expect, test } from "vitest";
 import { withTold } from "../../../node/api/domains/domain-history.ts";
-import { Happenings } from "../../../node/api/events/happenings.ts";
+import { EventLog } from "../../../node/api/events/event-log.ts";
 import { learnMissedEvents } from "../../../node/api/events/missed-events.ts";
 import { AskedMigrations } from "../../../node/api/migrations/asked-migrations.ts";
-import { FarMigrations, type FarMigrationsParts } from "../../../node/api/migrations/far-migrations.ts";
+import { FarMigrations, type FarMigrationsDeps } from "../../../node/api/migrations/far-migrations.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
-import type { Happening, HistoryRow, Migration } from "../../../node/contract/api.ts";
+import type { ClusterEvent, HistoryRow, Migration } from "../../../node/contract/api.ts";
 import type { MembershipChange } from "../../../node/control/membership/host-membership.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
@@ -20,16 +20,16 @@ const STARTED_MS = Date.parse("2026-01-02T12:00:00Z");
 const at = (minutes: number): string => new Date(STARTED_MS + minutes * 60_000).toISOString();
 
 describe("events that other hosts tell", () => {
-  const own = (number: number, minutes: number, says: string): Happening => {
+  const own = (number: number, minutes: number, says: string): ClusterEvent => {
     return { number, at: at(minutes), kind: "domain", isWrong: false, says };
   };
 
   /** Starts to collect events at noon, after a daemon's life that ended an hour before. */
   const away = { fromMs: STARTED_MS - 3_600_000, toMs: STARTED_MS };
 
-  function begin(): Happenings {
+  function begin(): EventLog {
     const none = { views: () => [], view: () => undefined, onChange: () => () => undefined };
-    const happenings = new Happenings({
+    const eventLog = new EventLog({
       hostName: "alpha",
       past: [own(1, -61, "db crashed on beta"), own(2, -60, "web runs on beta")],
       membership: none,
@@ -38,30 +38,30 @@ describe("events that other hosts tell", () => {
       migrations: new MigrationBook(() => STARTED_MS),
       now: () => STARTED_MS,
     });
-    happenings.start();
-    return happenings;
+    eventLog.start();
+    return eventLog;
   }
 
   test("stand where they belong, once, and with the host that tells them", () => {
-    const happenings = begin();
-    happenings.addTold(
+    const eventLog = begin();
+    eventLog.addTold(
       [own(70, -20, "web is shut down on beta"), own(69, -30, "web moved from beta to gamma")],
       { toldBy: "beta", ...away },
     );
-    happenings.addTold([own(7, -30.5, "web moved from beta to gamma")], { toldBy: "gamma", ...away });
-    expect(happenings.newest().map(({ says, toldBy }) => [says, toldBy])).toEqual([
+    eventLog.addTold([own(7, -30.5, "web moved from beta to gamma")], { toldBy: "gamma", ...away });
+    expect(eventLog.newest().map(({ says, toldBy }) => [says, toldBy])).toEqual([
       ["alpha began to listen again", undefined],
       ["web is shut down on beta", "beta"],
       ["web moved from beta to gamma", "beta"],
       ["web runs on beta", undefined],
       ["db crashed on beta", undefined],
     ]);
-    const numbers = happenings.newest().map(({ number }) => number);
+    const numbers = eventLog.newest().map(({ number }) => number);
     expect(numbers).toEqual(numbers.toSorted((a, b) => b - a));
   });
 
   /** Asks other hosts for events, with `read`, as `change` says that they are lost and heard again. */
-  function learn(happenings: Happenings, read: (host: string) => Promise<Happening[]>) {
+  function learn(eventLog: EventLog, read: (host: string) => Promise<ClusterEvent[]>) {
     const clock = { nowMs: STARTED_MS + 10 * 60_000 };
     let listener: (change: MembershipChange) => void = () => undefined;
     const onChange = (added: typeof listener) => {
@@ -69,7 +69,7 @@ describe("events that other hosts tell", () => {
       return () => undefined;
     };
     learnMissedEvents({
-      happenings,
+      eventLog,
       reader: { read: read as never },
       peers: { nameOf: (host) => host },
       log: NO_LOG,
@@ -84,8 +84,8 @@ describe("events that other hosts tell", () => {
   }
 
   test("are asked for when the network was parted, from each host that is heard again", async () => {
-    const happenings = begin();
-    const { clock, lose, hear } = learn(happenings, async (host) => [
+    const eventLog = begin();
+    const { clock, lose, hear } = learn(eventLog, async (host) => [
       own(1, 12, `web moved from beta to ${host}`),
       { ...own(2, 19, `${host} began to listen again`), kind: "host", host },
     ]);
@@ -94,7 +94,7 @@ describe("events that other hosts tell", () => {
     hear("gamma");
     await expect
       .poll(() =>
-        happenings
+        eventLog
           .newest()
           .map(({ says, toldBy }) => [says, toldBy])
           .slice(0, 2),
@@ -106,8 +106,8 @@ describe("events that other hosts tell", () => {
   });
 
   test("are left out if they have names that no honest host gives", async () => {
-    const happenings = begin();
-    const { clock, lose, hear } = learn(happenings, async () => [
+    const eventLog = begin();
+    const { clock, lose, hear } = learn(eventLog, async () => [
       { ...own(1, 12, "one"), domain: "$(run)" },
       { ...own(2, 12, "two"), host: "beta\u001b[2J" },
       { ...own(3, 12, "three"), domain: "web", host: "Rack 3" },
@@ -115,17 +115,17 @@ describe("events that other hosts tell", () => {
     lose("gamma");
     clock.nowMs += 10 * 60_000;
     hear("gamma");
-    await expect.poll(() => happenings.newest().map(({ says }) => says)).toContain("three");
-    expect(happenings.newest().filter(({ says }) => ["one", "two"].includes(says))).toEqual([]);
+    await expect.poll(() => eventLog.newest().map(({ says }) => says)).toContain("three");
+    expect(eventLog.newest().filter(({ says }) => ["one", "two"].includes(says))).toEqual([]);
   });
 
   test("are asked for from a few hosts at once, however many come back", async () => {
     const hosts = Array.from({ length: 16 }, (_, index) => `host-${index}`);
     const asked: string[] = [];
-    const open: PromiseWithResolvers<Happening[]>[] = [];
+    const open: PromiseWithResolvers<ClusterEvent[]>[] = [];
     const { lose, hear } = learn(begin(), (host) => {
       asked.push(host);
-      const answer = Promise.withResolvers<Happening[]>();
+      const answer = Promise.withResolvers<ClusterEvent[]>();
       open.push(answer);
       return answer.promise;
     });
@@ -150,8 +150,8 @@ describe("events that other hosts tell", () => {
   test("are asked for from 16 hosts, however many come back, and the newest 5,000 are kept", async () => {
     const hosts = Array.from({ length: 200 }, (_, index) => `host-${index}`);
     let [asked, answered] = [0, 0];
-    const happenings = begin();
-    const { clock, lose, hear } = learn(happenings, async (host) => {
+    const eventLog = begin();
+    const { clock, lose, hear } = learn(eventLog, async (host) => {
       asked += 1;
       if (asked % 2 === 0) throw new Error("lost");
       answered += 1;
@@ -171,24 +171,24 @@ describe("events that other hosts tell", () => {
     expect(asked).toBeLessThanOrEqual(64);
     for (let host = 0; host < 24; host++) {
       const told = Array.from({ length: 250 }, (_, index) => own(index, -30, `${index} left host-${host}`));
-      happenings.addTold(told, { toldBy: `host-${host}`, ...away });
+      eventLog.addTold(told, { toldBy: `host-${host}`, ...away });
     }
-    expect(happenings.newest()).toHaveLength(5000);
+    expect(eventLog.newest()).toHaveLength(5000);
     // An event that is older than all of these has no place, so nobody hears of it either.
-    const announced: Happening[] = [];
-    happenings.onEvent((event) => void announced.push(event));
-    happenings.addTold([own(1, -50, "web left beta")], { toldBy: "beta", ...away });
+    const announced: ClusterEvent[] = [];
+    eventLog.onEvent((event) => void announced.push(event));
+    eventLog.addTold([own(1, -50, "web left beta")], { toldBy: "beta", ...away });
     expect(announced).toEqual([]);
   });
 
   test("are left out if this host was there, and if a third host told them", () => {
-    const happenings = begin();
+    const eventLog = begin();
     const told = [own(1, -60, "web runs on beta"), own(2, -90, "old news"), own(3, 1, "news of the future")];
-    happenings.addTold([...told, { ...own(4, -10, "hearsay"), toldBy: "gamma" }], {
+    eventLog.addTold([...told, { ...own(4, -10, "hearsay"), toldBy: "gamma" }], {
       toldBy: "beta",
       ...away,
     });
-    expect(happenings.newest()).toHaveLength(3);
+    expect(eventLog.newest()).toHaveLength(3);
   });
 });
 
@@ -226,7 +226,7 @@ function partsFor(answer: () => readonly Migration[], at = "beta") {
   const clock = { nowMs: STARTED_MS };
   const status = { of: "alive" };
   const migrations = new MigrationBook(() => clock.nowMs);
-  const parts = {
+  const deps = {
     migrations,
     hostName: "alpha",
     log: { debug: () => undefined },
@@ -244,14 +244,14 @@ function partsFor(answer: () => readonly Migration[], at = "beta") {
     clock,
     status,
     migrations,
-    parts: parts as unknown as FarMigrationsParts & ConstructorParameters<typeof AskedMigrations>[0],
+    deps: deps as unknown as FarMigrationsDeps & ConstructorParameters<typeof AskedMigrations>[0],
   };
 }
 
 test("a migration between other hosts is known here, and is not taken for one that this host has asked for", async () => {
   let rows: readonly Migration[] = [moving, { ...moving, id: "m-2", fromName: "delta" }];
-  const { migrations, parts } = partsFor(() => rows);
-  const far = new FarMigrations(parts);
+  const { migrations, deps } = partsFor(() => rows);
+  const far = new FarMigrations(deps);
   expect(await far.ask()).toBe(true);
   expect(migrations.all().map(({ id, state }) => [id, state])).toEqual([["m-1", "running"]]);
   expect(migrations.isOurs(migrations.get("m-1")!)).toBe(false);
@@ -260,16 +260,16 @@ test("a migration between other hosts is known here, and is not taken for one th
   expect(migrations.get("m-1")).toMatchObject({ state: "completed", report });
   // Asking each host of a large cluster would need too many connections.
   const many = Array.from({ length: 65 }, (_, index) => ({ host: `host-${index}`, status: "alive" }));
-  const membership = { views: () => many } as unknown as FarMigrationsParts["membership"];
+  const membership = { views: () => many } as unknown as FarMigrationsDeps["membership"];
   rows = [{ ...moving, fromName: "host-1" }];
-  expect(await new FarMigrations({ ...parts, membership }).ask()).toBe(false);
+  expect(await new FarMigrations({ ...deps, membership }).ask()).toBe(false);
 });
 
 test("a migration between other hosts is forgotten when nobody watches it any more, unless it has ended", async () => {
   let rows: readonly Migration[] = [moving, { ...moving, id: "m-2", domain: "id-2" }];
-  const { migrations, parts } = partsFor(() => rows);
+  const { migrations, deps } = partsFor(() => rows);
   migrations.note("id-3", { ...progress, migration: "m-3", fromName: "beta", toName: "gamma" });
-  const far = new FarMigrations(parts);
+  const far = new FarMigrations(deps);
   const stop = far.watch();
   await expect.poll(() => migrations.all()).toHaveLength(3);
   rows = [{ ...moving, state: "completed", domainIs: "at-destination", endedAt: at(1), report }];
@@ -282,7 +282,7 @@ test("a migration between other hosts is forgotten when nobody watches it any mo
 test("a member can neither end other hosts' migrations here, nor fill the list with invented ones", async () => {
   const told = new Map<string, readonly Migration[]>([["beta", [moving]]]);
   const views = ["beta", "evil"].map((host) => ({ host, status: "alive" }));
-  const { migrations, parts } = partsFor(() => []);
+  const { migrations, deps } = partsFor(() => []);
   const placements = {
     // Evil has a domain, and a copy of web that is older than beta's.
     view: (domain: string) => {
@@ -291,10 +291,10 @@ test("a member can neither end other hosts' migrations here, nor fill the list w
     },
   };
   const reader = { read: async (host: string) => told.get(host) ?? [] };
-  const changed = { ...parts, placements, reader, membership: { views: () => views } };
+  const changed = { ...deps, placements, reader, membership: { views: () => views } };
   // A minute passes between two questions, so that each of them goes to every host.
   let nowMs = 0;
-  const far = new FarMigrations(changed as unknown as FarMigrationsParts, () => (nowMs += 60_000));
+  const far = new FarMigrations(changed as unknown as FarMigrationsDeps, () => (nowMs += 60_000));
   migrations.note("id-own", { ...progress, migration: "m-own", fromName: "alpha", toName: "beta" });
   migrations.note(
     "id-asked",
@@ -352,10 +352,10 @@ test("while a migration runs, only its source is asked often, and the other host
     asked.push(host);
     return host === "host-20" ? [{ ...moving, fromName: host }] : [];
   };
-  const { parts } = partsFor(() => [], "host-20");
+  const { deps } = partsFor(() => [], "host-20");
   let nowMs = 0;
-  const changed = { ...parts, membership: { views: () => views }, reader: { read } };
-  const far = new FarMigrations(changed as unknown as FarMigrationsParts, () => nowMs);
+  const changed = { ...deps, membership: { views: () => views }, reader: { read } };
+  const far = new FarMigrations(changed as unknown as FarMigrationsDeps, () => nowMs);
   const after = async (seconds: number): Promise<string[]> => {
     nowMs += seconds * 1000;
     await far.ask();
@@ -373,12 +373,12 @@ describe("a migration whose answer was lost", () => {
   const unanswered = new NodeError("COMMAND_UNANSWERED", { host: "beta", reason: "the connection was lost" });
 
   function lost(answer: () => readonly Migration[], at?: string, hostIs = "alive") {
-    const { clock, status, migrations, parts } = partsFor(answer, at);
+    const { clock, status, migrations, deps } = partsFor(answer, at);
     status.of = hostIs;
     migrations.note("id-1", { ...progress, migration: "m-1", fromName: "beta", toName: "gamma" });
     migrations.failed("id-1", unanswered);
     expect(migrations.get("m-1")).toMatchObject({ state: "undecided" });
-    const asked = new AskedMigrations(parts, () => clock.nowMs);
+    const asked = new AskedMigrations(deps, () => clock.nowMs);
     const later = async (seconds: number): Promise<unknown> => {
       clock.nowMs += seconds * 1000;
       await asked.settle();

@@ -4,9 +4,9 @@
  */
 
 import { beforeEach, expect, test } from "vitest";
+import type { ApiDeps } from "../../../node/api/deps.ts";
 import { differencesOf } from "../../../node/api/migrations/host-differences.ts";
 import { migrationHandlers } from "../../../node/api/migrations/migration-methods.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import type { ApiCall } from "../../../node/contract/api.ts";
 import type { HostDifference, Needy } from "../../../node/ipc/data-side.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
@@ -33,7 +33,7 @@ async function partsOf({
 }: {
   needs?: string | undefined;
   answer?: readonly HostDifference[];
-}): Promise<ApiParts> {
+}): Promise<ApiDeps> {
   const metadata = new MemoryMetadata();
   const domain = { id: "d", name: "web", hypervisor: "xen", memoryBytes: 1, config: "{}", vbds: [] };
   await metadata.domains.put(
@@ -75,20 +75,20 @@ async function partsOf({
     recovery: { knowCustody: async () => undefined },
     onProgress: () => () => undefined,
     guards: { look: () => undefined },
-  } as unknown as ApiParts;
+  } as unknown as ApiDeps;
 }
 
-function migrate(parts: ApiParts) {
+function migrate(deps: ApiDeps) {
   const call = { emit: () => undefined, signal: new AbortController().signal, caller: { uid: 0 } };
-  return migrationHandlers(parts).migrate(
+  return migrationHandlers(deps).migrate(
     { domain: "web", to: "beta" },
     call as unknown as ApiCall<"migrate">,
   );
 }
 
 test("a domain that could not run at the destination does not migrate, and the error says why", async () => {
-  const parts = await partsOf({ answer: [OLDER, NO_BRIDGE] });
-  await expect(migrate(parts)).rejects.toMatchObject({
+  const deps = await partsOf({ answer: [OLDER, NO_BRIDGE] });
+  await expect(migrate(deps)).rejects.toMatchObject({
     code: "HOST_UNFIT",
     message: "the domain cannot run on beta: it has no bridge lan",
   });
@@ -102,11 +102,11 @@ test("a domain migrates despite minor differences, and to an older host that can
 });
 
 test("no host is asked for differences if the domain needs nothing special, for example while it is off", async () => {
-  const parts = await partsOf({ answer: [NO_BRIDGE] });
+  const deps = await partsOf({ answer: [NO_BRIDGE] });
   const off = {
-    ...parts,
+    ...deps,
     data: () => ({ migrations: { needs: async () => undefined } }),
-  } as unknown as ApiParts;
+  } as unknown as ApiDeps;
   expect(await (await differencesOf(off, "d"))("beta")).toEqual([]);
   expect(asked).toEqual([]);
 });

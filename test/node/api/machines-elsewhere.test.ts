@@ -1,8 +1,8 @@
 /** Tests which machine a new domain of QEMU gets in a cluster whose hosts have different versions of QEMU. */
 
 import { expect, test } from "vitest";
+import type { ApiDeps } from "../../../node/api/deps.ts";
 import { settingsOfNew } from "../../../node/api/domains/machines-elsewhere.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import { isMachineOpen, withMachine } from "../../../node/hypervisors/qemu/new-machine.ts";
 
 const OLD = ["pc-q35-6.2", "pc-q35-7.2"];
@@ -11,7 +11,7 @@ const NEW = [...OLD, "pc-q35-8.2", "pc-q35-9.0", "pc-q35-10.0"];
 type Answer = readonly string[] | "refuses" | "is silent";
 
 /** `others`: what each other host answers. Fills `asked` with the hosts that are asked. */
-function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiParts {
+function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiDeps {
   const ask = async (host: string) => {
     asked.push(host);
     const answer = others[host]!;
@@ -33,11 +33,11 @@ function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiParts
     peers: { ask, nameOf: (host: string) => host },
     membership: { views: () => views },
     data: () => data,
-  } as unknown as ApiParts;
+  } as unknown as ApiDeps;
 }
 
-const created = (parts: ApiParts, config = "{}", hypervisor = "qemu", notes: string[] = []) =>
-  settingsOfNew(parts, { hypervisor, config } as Parameters<typeof settingsOfNew>[1], (text) =>
+const created = (deps: ApiDeps, config = "{}", hypervisor = "qemu", notes: string[] = []) =>
+  settingsOfNew(deps, { hypervisor, config } as Parameters<typeof settingsOfNew>[1], (text) =>
     notes.push(text),
   );
 
@@ -57,9 +57,9 @@ test("hosts of an earlier version, without an answer, or away change nothing; th
 
 test("no host is asked for a domain that names its machine, runs already, or is not of QEMU", async () => {
   const asked: string[] = [];
-  const parts = partsOf({ beta: OLD }, asked);
+  const deps = partsOf({ beta: OLD }, asked);
   for (const config of ['{"machine":"pc-q35-9.0"}', '{"qmp":"/run/vm.qmp"}'])
-    expect(await created(parts, config)).toBe(config);
-  expect(await created(parts, "{}", "wasm")).toBe("{}");
+    expect(await created(deps, config)).toBe(config);
+  expect(await created(deps, "{}", "wasm")).toBe("{}");
   expect(asked).toEqual([]);
 });

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
+import type { ApiDeps } from "../../../node/api/deps.ts";
 import { domainElsewhere, rowCalled } from "../../../node/api/names.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import { presentDomain } from "../../../node/api/typed-names.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
@@ -28,8 +28,8 @@ async function found({ records = [], claims = [] }: { records?: Partial<DomainRe
     others: Array.from({ length: rivals }, () => ({})),
   }));
   const peers = { views: () => [{ host: "beta" }, { host: "gamma" }] };
-  const parts = { self: "alpha", metadata, placements: { views: () => views }, peers } as unknown as ApiParts;
-  return (await domainElsewhere(parts, "web"))?.host;
+  const deps = { self: "alpha", metadata, placements: { views: () => views }, peers } as unknown as ApiDeps;
+  return (await domainElsewhere(deps, "web"))?.host;
 }
 
 const replica = { id: "d", owner: "beta", generation: 4, state: "away" } as const;
@@ -86,7 +86,7 @@ test.each([
   const metadata = new MemoryMetadata();
   await metadata.domains.put(domainRecord({ ...replica, state }), { sync: true });
   const placements = { views: () => [{ claim: { domain: "e", name: "web" }, others: [] }] };
-  expect(await presentDomain({ metadata, placements } as unknown as ApiParts, query)).toBe(id);
+  expect(await presentDomain({ metadata, placements } as unknown as ApiDeps, query)).toBe(id);
 });
 
 test("in a list, a name means this host's own domain, then one that exists, and never one of two", () => {

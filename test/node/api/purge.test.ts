@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
-import { type PurgeParts, purge } from "../../../node/api/domains/purge.ts";
+import { type PurgeDeps, purge } from "../../../node/api/domains/purge.ts";
 import { Recovery } from "../../../node/control/recovery/recovery.ts";
-import type { RecoveryParts } from "../../../node/control/recovery/recovery-parts.ts";
+import type { RecoveryDeps } from "../../../node/control/recovery/recovery-deps.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 
@@ -22,7 +22,7 @@ const RECORD: DomainRecord = {
  * Prepares a purge of `record`, that is, the deletion of what a host keeps of this domain. Returns `purged`, the list
  * of what was really deleted.
  */
-async function stage(record: DomainRecord, parts: Partial<PurgeParts>) {
+async function stage(record: DomainRecord, deps: Partial<PurgeDeps>) {
   const metadata = new MemoryMetadata();
   await metadata.domains.put(record, { sync: true });
   const purged: string[] = [];
@@ -42,8 +42,8 @@ async function stage(record: DomainRecord, parts: Partial<PurgeParts>) {
         },
       },
     }),
-    ...parts,
-  } as unknown as PurgeParts;
+    ...deps,
+  } as unknown as PurgeDeps;
   return { purged, purge: (onlyCopy: boolean) => purge(all, { domain: "web", onlyCopy }) };
 }
 
@@ -82,7 +82,7 @@ test("a domain is not purged while a host that it was adopted from may still run
           return { testimony: { claim } };
         },
       },
-    } as unknown as RecoveryParts);
+    } as unknown as RecoveryDeps);
     const { purged, purge } = await stage(RECORD, { recovery });
     if (stray === undefined) await purge(true);
     else {

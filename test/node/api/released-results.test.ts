@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { z } from "zod";
 import { hostPaths } from "../../../node/config/host-paths.ts";
-import { QUESTIONS } from "../../../node/contract/methods.ts";
+import { METHODS } from "../../../node/contract/methods.ts";
 import { LevelMetadata } from "../../../storage/metadata/metadata.ts";
 import { runSojourn } from "../cli/run-sojourn.ts";
 import { releasedEvents, releasedOutputs, releasedResults } from "./released-schemas.ts";
@@ -16,14 +16,14 @@ type JsonSchema = z.core.JSONSchema.JSONSchema;
 test.each(Object.entries(releasedResults))(
   "the result of %s has every field that the released version's had",
   (method, released) => {
-    expect(lostFields(released, QUESTIONS[method as keyof typeof releasedResults].result)).toEqual([]);
+    expect(lostFields(released, METHODS[method as keyof typeof releasedResults].result)).toEqual([]);
   },
 );
 
 test.each(Object.entries(releasedEvents))(
   "the events of %s have every field that the released version's had",
   (method, released) => {
-    expect(lostFields(released, QUESTIONS[method as keyof typeof releasedEvents].event)).toEqual([]);
+    expect(lostFields(released, METHODS[method as keyof typeof releasedEvents].event)).toEqual([]);
   },
 );
 

@@ -10,7 +10,7 @@ const Numbers = z.array(z.number());
 const Facts = z.record(z.string(), z.unknown());
 const Seen = { seenBy: z.string(), ageSeconds: z.number() };
 const Revocation = z.object({ byName: z.string(), reason: z.string() });
-const Rung = z.enum(["bitmaps", "hashes", "allocated", "everything"]);
+const SyncMethod = z.enum(["bitmaps", "hashes", "allocated", "everything"]);
 const DomainState = z.enum([
   "running",
   "suspended",
@@ -62,7 +62,7 @@ const HopReport = z.object({
   from: z.string(),
   to: z.string(),
   generation: z.number(),
-  rung: Rung,
+  rung: SyncMethod,
   reason: z.string(),
   diskBytesSent: z.number(),
   blocksChanged: z.number(),
@@ -132,7 +132,7 @@ const PlanRow = z.object({
   vbds: z.array(
     z.object({
       name: z.string(),
-      rung: Rung,
+      rung: SyncMethod,
       reason: z.string(),
       blocks: z.number(),
       bytes: z.number(),

@@ -1,6 +1,6 @@
 import { describe, expect, test } from "vitest";
 import { z } from "zod";
-import { API_METHODS, QUESTIONS, questionOf } from "../../../node/contract/methods.ts";
+import { API_METHODS, METHODS, methodOf } from "../../../node/contract/methods.ts";
 import { CheckedClient } from "../../../testnet/checked-client.ts";
 import * as samples from "./samples.ts";
 import { startTestDaemon } from "./test-daemon.ts";
@@ -8,7 +8,7 @@ import { startTestDaemon } from "./test-daemon.ts";
 describe("in the control API", () => {
   test("the audit log records only parameters that the question has", () => {
     const strange = API_METHODS.flatMap((method) => {
-      const { params, audited } = questionOf(method);
+      const { params, audited } = methodOf(method);
       const known = JSON.stringify(z.toJSONSchema(params, { io: "input", unrepresentable: "any" }));
       return (audited || [])
         .filter((name) => !known.includes(`"${name}":`))
@@ -18,7 +18,7 @@ describe("in the control API", () => {
   });
 
   test("members and visitors can ask no question that changes something", () => {
-    const open = API_METHODS.map(questionOf).filter(({ isOpenToMembers, http }) => isOpenToMembers || http);
+    const open = API_METHODS.map(methodOf).filter(({ isOpenToMembers, http }) => isOpenToMembers || http);
     expect(open.length).toBeGreaterThan(5);
     expect(open.filter(({ audited }) => audited !== false)).toEqual([]);
   });
@@ -35,9 +35,9 @@ describe("in the control API", () => {
   ] as const)(
     "the result schema of %s accepts a valid result, and refuses one with an unknown field",
     (method, sample) => {
-      expect(QUESTIONS[method].result.parse(sample)).toEqual(sample);
+      expect(METHODS[method].result.parse(sample)).toEqual(sample);
       const row = Array.isArray(sample) ? [{ ...sample[0], colour: "blue" }] : { ...sample, colour: "blue" };
-      expect(QUESTIONS[method].result.safeParse(row).success).toBe(false);
+      expect(METHODS[method].result.safeParse(row).success).toBe(false);
     },
   );
 

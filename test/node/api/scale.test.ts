@@ -1,15 +1,15 @@
 /** Tests clusters and hosts ten times as large as usual, with real records. */
 
 import { afterAll, describe, expect, test } from "vitest";
+import type { ApiDeps } from "../../../node/api/deps.ts";
 import { showDomain } from "../../../node/api/domains/domain-detail.ts";
 import { domainRows } from "../../../node/api/domains/domain-rows.ts";
 import { likelyFirst } from "../../../node/api/migrations/likely-hosts.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { plan } from "../../../node/api/migrations/plan.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import { withTypedNames } from "../../../node/api/typed-names.ts";
 import type { ApiHandlers } from "../../../node/contract/api.ts";
-import type { LookedAt } from "../../../node/ipc/data-side.ts";
+import type { ReportRequest } from "../../../node/ipc/data-side.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { CountingStore } from "../../storage/blocks/counting-store.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
@@ -73,11 +73,11 @@ test.each(["own", "away"])(
       }
       const data = {
         status: {
-          lookAtAll: async (all: readonly LookedAt[]) =>
+          reportAll: async (all: readonly ReportRequest[]) =>
             all.map(({ generations }) => ({ hypervisorState: "running", lacking: generations.map(() => 7) })),
         },
       };
-      const parts = {
+      const deps = {
         self: "alpha",
         hostName: "alpha",
         migrations: new MigrationBook(() => 0),
@@ -86,8 +86,8 @@ test.each(["own", "away"])(
         peers: { nameOf: (host: string) => host },
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
         guards: { look: () => undefined, claims: new Map() },
-      } as unknown as ApiParts;
-      const rows = await domainRows(parts);
+      } as unknown as ApiDeps;
+      const rows = await domainRows(deps);
       expect(rows).toHaveLength(count);
       const lacking = where === "own" ? { dirtyBlocks: 7 } : {};
       expect(rows[0]!.replicas).toEqual([
@@ -111,7 +111,7 @@ test.each(["web", "db"])(
         metadata.domains.put(domainRecord({ id, name: named, owner: "alpha" }), { sync: false });
       await put("meant", name);
       for (let number = 0; number < count; number++) await put(`other-${number}`);
-      const parts = {
+      const deps = {
         self: "alpha",
         hostName: "alpha",
         dataDir: ".",
@@ -122,10 +122,10 @@ test.each(["web", "db"])(
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
         guards: { look: () => undefined, claims: new Map() },
         recovery: { cameFrom: async () => undefined },
-        data: () => ({ status: { lookAtAll: async () => [{ hypervisorState: "running", lacking: [] }] } }),
-      } as unknown as ApiParts;
-      const show: ApiHandlers["show"] = ({ domain }) => showDomain(parts, domain);
-      const handlers = withTypedNames(parts, { show } as ApiHandlers);
+        data: () => ({ status: { reportAll: async () => [{ hypervisorState: "running", lacking: [] }] } }),
+      } as unknown as ApiDeps;
+      const show: ApiHandlers["show"] = ({ domain }) => showDomain(deps, domain);
+      const handlers = withTypedNames(deps, { show } as ApiHandlers);
       const ask = () => handlers.show({ domain: name }, undefined as never);
       await ask();
       // A write ends the cache of the list of all domains.
@@ -149,7 +149,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
     const metadata = new MemoryMetadata();
     for (const [host, generation] of [...Object.entries({ "host-7": 2, "host-31": 5, "host-50": 4 })])
       await metadata.replicas.put({ domain: "web", host, generation, updatedAt: 1 }, { sync: false });
-    const parts = {
+    const deps = {
       metadata,
       self: "alpha",
       membership: {
@@ -193,9 +193,9 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
         },
       }),
       guards: { look: () => undefined, claims: new Map() },
-    } as unknown as ApiParts;
+    } as unknown as ApiDeps;
     await metadata.domains.put(domainRecord({ id: "web", name: "web", owner: "alpha" }), { sync: false });
-    const rows = await plan(parts, "web", { nearest });
+    const rows = await plan(deps, "web", { nearest });
     return {
       asked,
       takers: rows.filter(({ refusal }) => refusal === undefined).map(({ hostName }) => hostName),
@@ -227,22 +227,22 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
     const metadata = new MemoryMetadata();
     const point = { generation: 1, number: 4, atMs: 1 };
     await metadata.protections.put({ domain: "web", host: "host-0", point }, { sync: false });
-    const parts = { metadata, membership: { views: () => views }, peers: { views: () => views } };
-    const [first] = await likelyFirst(parts as unknown as ApiParts, { id: "web", bytesNeeded: 1 });
+    const deps = { metadata, membership: { views: () => views }, peers: { views: () => views } };
+    const [first] = await likelyFirst(deps as unknown as ApiDeps, { id: "web", bytesNeeded: 1 });
     expect(first!.host).toBe("host-0");
   });
 
   test("the domains of a drained host are spread over the hosts", async () => {
     const views = Array.from({ length: 59 }, (_, number) => ({ host: `host-${number}`, freeBytes: 1 << 30 }));
-    const parts = {
+    const deps = {
       metadata: new MemoryMetadata(),
       membership: { views: () => views },
       peers: { views: () => views },
       guards: { look: () => undefined, claims: new Map() },
-    } as unknown as ApiParts;
+    } as unknown as ApiDeps;
     const first = await Promise.all(
       Array.from({ length: 200 }, async (_, number) => {
-        const [peer] = await likelyFirst(parts, { id: `domain-${number}`, bytesNeeded: 1 });
+        const [peer] = await likelyFirst(deps, { id: `domain-${number}`, bytesNeeded: 1 });
         return peer!.host;
       }),
     );

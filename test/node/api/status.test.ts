@@ -1,11 +1,11 @@
 import { describe, expect, test } from "vitest";
+import type { ApiDeps } from "../../../node/api/deps.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
-import type { ApiParts } from "../../../node/api/parts.ts";
 import { lostDomains } from "../../../node/api/status/lost-hosts.ts";
 import { type StatusFacts, statusOf } from "../../../node/api/status/status.ts";
 import { triedHere } from "../../../node/api/trials/tried-copies.ts";
 import type { DomainRow, HostRow, MemberRow, Migration, WantCode } from "../../../node/contract/api.ts";
-import { QUESTIONS } from "../../../node/contract/methods.ts";
+import { METHODS } from "../../../node/contract/methods.ts";
 import { ApiError } from "../../../node/errors/control-errors.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
@@ -47,7 +47,7 @@ describe("when a user asks for the status", () => {
       wants: [],
       sentence: "1 of 2 domains run, and 2 hosts are up.",
     });
-    expect(QUESTIONS.status.result.parse(status)).toEqual(status);
+    expect(METHODS.status.result.parse(status)).toEqual(status);
   });
 
   test("the status names a domain that would restart from a copy which was never tried", () => {
@@ -70,7 +70,7 @@ describe("when a user asks for the status", () => {
       domain: domainRecord({ id: domainRow.id, name: "web", owner: "alpha" }),
       trial: { domain: domainRow.id, schedule },
     });
-    const tried = await triedHere({ metadata, self: "alpha", hostName: "alpha" } as unknown as ApiParts);
+    const tried = await triedHere({ metadata, self: "alpha", hostName: "alpha" } as unknown as ApiDeps);
     const remedy = expect.stringContaining("try web --on beta --expect='web login:' --every 3600s --for 60s");
     expect(statusOf({ ...fine, tried }).wants).toMatchObject([{ code: "COPY_NOT_TRIED", remedy }]);
     const { problem: _problem, ...onBeta } = { ...tried[0]!, hostName: "beta" };

@@ -1,5 +1,5 @@
 import { describe, expect, test } from "vitest";
-import type { ApiParts } from "../../../node/api/parts.ts";
+import type { ApiDeps } from "../../../node/api/deps.ts";
 import { withTypedNames } from "../../../node/api/typed-names.ts";
 import type { ApiCall } from "../../../node/contract/api.ts";
 import { namedHost } from "../../../node/contract/named-host.ts";
@@ -16,13 +16,13 @@ async function meant(method: "destroy" | "show", query: string, elsewhere: reado
   const metadata = new MemoryMetadata();
   await metadata.domains.put(domainRecord({ id: ID, name: "web" }), { sync: true });
   const views = elsewhere.map((name) => ({ claim: { name, domain: `id-of-${name}` } }));
-  const parts = { metadata, placements: { views: () => views }, hostName: "alpha" } as unknown as ApiParts;
+  const deps = { metadata, placements: { views: () => views }, hostName: "alpha" } as unknown as ApiDeps;
   const asked: string[] = [];
   const handler = ({ domain }: { domain: string }): never => {
     asked.push(domain);
     return undefined as never;
   };
-  const handlers = withTypedNames(parts, handlersOf({ [method]: handler }));
+  const handlers = withTypedNames(deps, handlersOf({ [method]: handler }));
   await handlers[method]({ domain: query }, {} as ApiCall<"destroy"> & ApiCall<"show">);
   return asked[0];
 }
@@ -47,11 +47,11 @@ test("an error about a vbd suggests one of the domain's own", async () => {
   const metadata = new MemoryMetadata();
   const vbds = [{ name: "root", sizeBytes: 4096 }];
   await metadata.domains.put(domainRecord({ name: "web", vbds }), { sync: true });
-  const parts = { metadata, placements: { views: () => [] } } as unknown as ApiParts;
+  const deps = { metadata, placements: { views: () => [] } } as unknown as ApiDeps;
   const map = (): never => {
     throw new NodeError("VBD_UNKNOWN", { domain: "web", vbd: "rooot" });
   };
-  const asked = withTypedNames(parts, handlersOf({ map })).map({ domain: "web" }, {} as ApiCall<"map">);
+  const asked = withTypedNames(deps, handlersOf({ map })).map({ domain: "web" }, {} as ApiCall<"map">);
   await expect(asked).rejects.toMatchObject({ detail: { nearest: "root" } });
 });
 

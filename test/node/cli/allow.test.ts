@@ -60,11 +60,11 @@ test("`drain` and `undrain` of another host concern that host's domains only, at
       { domain: "id-here", name: "moved here meanwhile", generation: 1 },
     ],
   });
-  const wish = { generation: there.generation, anywhere: true };
+  const request = { generation: there.generation, anywhere: true };
   expect((await runSojourn(["drain", "beta"], daemon)).stdout).toBe("stopped web\n");
   expect((await runSojourn(["undrain", "beta"], daemon)).stdout).toBe("started off\n");
   expect(asked).toEqual([
-    { domain: there.id, ...wish, drain: true },
-    { domain: off.id, ...wish },
+    { domain: there.id, ...request, drain: true },
+    { domain: off.id, ...request },
   ]);
 });

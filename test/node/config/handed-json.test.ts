@@ -18,8 +18,8 @@ test.each([
   ["big-endian UTF-16", swapped(`\uFEFF${TEXT}`)],
   ["big-endian UTF-16 without a byte-order mark", swapped(TEXT)],
   ["UTF-8 with Windows line ends", Buffer.from(TEXT.replaceAll("\n", "\r\n"))],
-])("a user's JSON file in %s can be read", (_, octets) => {
-  expect(parseHandedJson(decodeText(octets))).toEqual(VALUE);
+])("a user's JSON file in %s can be read", (_, bytes) => {
+  expect(parseHandedJson(decodeText(bytes))).toEqual(VALUE);
 });
 
 test.each([

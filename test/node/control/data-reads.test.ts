@@ -10,19 +10,19 @@ test("a question that the data process does not answer fails in time, and the ne
     return question.promise;
   };
   const service = new DataReads({ withinMs: 1 }).of({
-    status: { lookAtAll: ask },
+    status: { reportAll: ask },
     domains: { start: ask },
   } as unknown as DataSide);
   const silent = { code: "DATA_PROCESS_SILENT" };
-  await expect(service.status.lookAtAll([])).rejects.toMatchObject(silent);
-  await expect(service.status.lookAtAll([])).rejects.toMatchObject(silent);
+  await expect(service.status.reportAll([])).rejects.toMatchObject(silent);
+  await expect(service.status.reportAll([])).rejects.toMatchObject(silent);
   expect(asked).toHaveLength(1);
   // A command is sent nevertheless, and waits as long as it takes.
   const started = service.domains.start("web");
   asked[0]!.resolve([]);
   asked[1]!.resolve("started");
   expect(await started).toBe("started");
-  const answer = service.status.lookAtAll([]);
+  const answer = service.status.reportAll([]);
   asked[2]!.resolve(["a look"]);
   expect(await answer).toEqual(["a look"]);
 });

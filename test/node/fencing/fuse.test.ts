@@ -8,7 +8,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { type Answer, type GuestPlace, SOCKET_NAME, type Wick } from "../../../node/fencing/orders.ts";
+import { type Answer, type Deadline, type GuestPlace, SOCKET_NAME } from "../../../node/fencing/orders.ts";
 import { startTimeOf } from "../../../node/hypervisors/domain-folder.ts";
 import { connectUnix } from "../../../node/system/connect-unix.ts";
 import { uptimeMs } from "../../../node/system/uptime.ts";
@@ -64,13 +64,13 @@ async function startFuse(within: string[] = [], flags: string[] = []): Promise<C
   return fuse;
 }
 
-function order(wicks: Record<string, Wick>, watchdog?: string): Promise<Answer> {
+function order(wicks: Record<string, Deadline>, watchdog?: string): Promise<Answer> {
   const number = ++orders;
   socket.write(`${JSON.stringify({ number, wicks, watchdog })}\n`);
   return until("the fuse's answer", () => answers.find((answer) => answer.number === number));
 }
 
-function wick(guest: GuestPlace | string, endInMs: number, isStill = false): Wick {
+function deadline(guest: GuestPlace | string, endInMs: number, isStill = false): Deadline {
   const place = typeof guest === "string" ? { kind: "process" as const, file: join(folder, guest) } : guest;
   return {
     guest: place,
@@ -96,8 +96,16 @@ it("ends a guest whose lease is over, also one that starts later, and no other p
   const [over, leased, still] = ["over", "leased", "still"].map((name) => startGuest(name));
   // This process has got the id of a guest that has ended.
   const stranger = startGuest("reused", "1");
-  const wicks = { over: wick("over", 500), leased: wick("leased", LONG_MS), still: wick("still", 0, true) };
-  const { found, lacks } = await order({ ...wicks, reused: wick("reused", 0), late: wick("late", 0) });
+  const wicks = {
+    over: deadline("over", 500),
+    leased: deadline("leased", LONG_MS),
+    still: deadline("still", 0, true),
+  };
+  const { found, lacks } = await order({
+    ...wicks,
+    reused: deadline("reused", 0),
+    late: deadline("late", 0),
+  });
   expect(found).toEqual(expect.arrayContaining(["leased", "still"]));
   expect(found).not.toContain("reused");
   await ends(over!);
@@ -117,7 +125,7 @@ it("keeps its deadlines over its own restart, tolerates no second fuse, and stay
   const first = await startFuse();
   const [over, leased] = ["over", "leased"].map((name) => startGuest(name));
   expect(await once(run(process.execPath, FUSE, folder), "exit")).toEqual([0, null]);
-  await order({ over: wick("over", 2_000), leased: wick("leased", LONG_MS) });
+  await order({ over: deadline("over", 2_000), leased: deadline("leased", LONG_MS) });
   await kill(first);
   const second = await startFuse();
   socket.destroy();
@@ -132,10 +140,10 @@ it("keeps its deadlines over its own restart, tolerates no second fuse, and stay
 it("reads a waiting renewal before it acts, when it has been paused", async () => {
   const fuse = await startFuse();
   const guest = startGuest("web");
-  const short = wick("web", 2_000);
+  const short = deadline("web", 2_000);
   await order({ web: short });
   fuse.kill("SIGSTOP");
-  const renewed = order({ web: wick("web", LONG_MS) });
+  const renewed = order({ web: deadline("web", LONG_MS) });
   await sees("the first deadline", () => uptimeMs() > short.endAtMs + 200);
   fuse.kill("SIGCONT");
   expect(await renewed).toMatchObject({ found: ["web"], endedAtMs: {} });
@@ -145,7 +153,7 @@ it("reads a waiting renewal before it acts, when it has been paused", async () =
 it("outlives the collection of garbage with which V8 shrinks an idle process", async () => {
   const collect = 'process.on("SIGUSR2", () => gc({ type: "major", flavor: "last-resort" }))';
   const fuse = await startFuse([], ["--expose-gc", `--import=data:text/javascript,${collect}`]);
-  const many = Array.from({ length: 2_000 }, (_, index) => [`web${index}`, wick("web", LONG_MS)]);
+  const many = Array.from({ length: 2_000 }, (_, index) => [`web${index}`, deadline("web", LONG_MS)]);
   await order(Object.fromEntries(many));
   await order({});
   fuse.kill("SIGUSR2");
@@ -158,7 +166,7 @@ it("finds a QEMU of libvirt by its UUID, whatever its file is called", async () 
   const [web, other] = ["11", "22"].map((uuid) => run("sh", "-c", "read line", "-uuid", uuid));
   writeFileSync(join(folder, "web.pid"), `${other!.pid}`);
   writeFileSync(join(folder, "renamed.pid"), `${web!.pid}`);
-  await order({ web: wick({ kind: "libvirt", folder, uuid: "11" }, 0) });
+  await order({ web: deadline({ kind: "libvirt", folder, uuid: "11" }, 0) });
   await ends(web!);
   expect(isAlive(other!)).toBe(true);
 });
@@ -182,11 +190,11 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
     "feeds the watchdog while a guarded guest may run, and turns it off afterwards: %s",
     async (place, settings) => {
       const device = await startWith(place, settings);
-      expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain("ENOENT");
+      expect((await order({ web: deadline("web", LONG_MS) }, device)).watchdogProblem).toContain("ENOENT");
       writeFileSync(device, "");
       await sees("three meals", () => textOf("watchdog").startsWith("..."));
-      expect(await order({ web: wick("web", LONG_MS) }, device)).not.toHaveProperty("watchdogProblem");
-      expect(await order({ web: wick("web", 0, true) }, device)).not.toHaveProperty("watchdogProblem");
+      expect(await order({ web: deadline("web", LONG_MS) }, device)).not.toHaveProperty("watchdogProblem");
+      expect(await order({ web: deadline("web", 0, true) }, device)).not.toHaveProperty("watchdogProblem");
       expect(textOf("watchdog")).toMatch(/^\.+V$/);
     },
   );
@@ -198,7 +206,7 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
   ])("names a watchdog that %s, and still feeds it", async (problem, place, settings) => {
     const device = await startWith(place, settings);
     writeFileSync(device, "");
-    expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
+    expect((await order({ web: deadline("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
     await sees("three meals", () => textOf("watchdog").startsWith("..."));
   });
 
@@ -211,7 +219,7 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
     async (problem, place, settings) => {
       const device = await startWith(place, settings);
       writeFileSync(device, "");
-      expect((await order({ web: wick("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
+      expect((await order({ web: deadline("web", LONG_MS) }, device)).watchdogProblem).toContain(problem);
       expect(textOf("watchdog")).toBe("");
     },
   );
@@ -231,8 +239,8 @@ it.skipIf(!isInstalled("cc") || !mayMount())(
       writeFileSync(join(folder, "next"), text);
       renameSync(join(folder, "next"), join(folder, "domains"));
     };
-    const inXen = (octet: string): GuestPlace => ({ kind: "xen", uuid: octet.repeat(16), xl });
-    const wicks = { leased: wick(inXen("aa"), LONG_MS), paused: wick(inXen("bb"), 0, true) };
+    const inXen = (byte: string): GuestPlace => ({ kind: "xen", uuid: byte.repeat(16), xl });
+    const wicks = { leased: deadline(inXen("aa"), LONG_MS), paused: deadline(inXen("bb"), 0, true) };
 
     setDomains("3 0 aa\n4 8 bb\n5 0 cc\n");
     const first = await startFuse(within);

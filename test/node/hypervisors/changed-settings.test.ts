@@ -20,8 +20,8 @@ function domain(config: object, vbds = ["root"], memoryBytes = 64 * MIB): Domain
   };
 }
 
-function change(wish: Partial<SettingsChange> = {}): SettingsChange {
-  return { nics: [], removedNics: [], vbdsBefore: ["root"], formerVbds: ["root"], ...wish };
+function change(request: Partial<SettingsChange> = {}): SettingsChange {
+  return { nics: [], removedNics: [], vbdsBefore: ["root"], formerVbds: ["root"], ...request };
 }
 
 test("settings that a change does not name stay, null removes one, and an unchanged text stays as it is", () => {
@@ -75,19 +75,19 @@ test("cards of QEMU's and Xen's domains are added, moved to another bridge, and 
 
 test("a QEMU guest's cards move on the bus when its disks become more, and the user is told", () => {
   const nics = [{ mac: MAC, backend: { type: "user" } }];
-  const wish = change({ formerVbds: ["root", undefined] });
-  expect(changedQemuSettings(domain({ nics }, ["root", "data"]), wish).notes.join()).toContain("enp0s3");
-  expect(changedQemuSettings(domain({}, ["root", "data"]), wish).notes).toEqual([]);
+  const request = change({ formerVbds: ["root", undefined] });
+  expect(changedQemuSettings(domain({ nics }, ["root", "data"]), request).notes.join()).toContain("enp0s3");
+  expect(changedQemuSettings(domain({}, ["root", "data"]), request).notes).toEqual([]);
 });
 
 test("a Xen guest keeps the names of its disks when one between them is removed, and a new one gets the free name", () => {
   const before = { cdroms: [{ vdev: "hdd" }], readOnly: ["xvdb", "xvdc"] };
   const spec = domain(before, ["root", "logs", "new", "newer"]);
-  const wish = change({
+  const request = change({
     vbdsBefore: ["root", "data", "logs"],
     formerVbds: ["root", "logs", undefined, undefined],
   });
-  const { config } = changedXenSettings(spec, wish);
+  const { config } = changedXenSettings(spec, request);
   expect(JSON.parse(config)).toEqual({
     ...before,
     vdevs: ["xvda", "xvdc", "xvdb", "xvde"],
@@ -107,6 +107,6 @@ test("a Xen domain's limits for memory and processors rise with them", () => {
 
 test("the test guest goes on only reading a user's disk that has another name now", () => {
   const spec = domain({ imageVbds: ["root", "data"] }, ["system"]);
-  const wish = change({ vbdsBefore: ["root", "data"], formerVbds: ["root"] });
-  expect(JSON.parse(changedGuestSettings(spec, wish).config)).toEqual({ imageVbds: ["system"] });
+  const request = change({ vbdsBefore: ["root", "data"], formerVbds: ["root"] });
+  expect(JSON.parse(changedGuestSettings(spec, request).config)).toEqual({ imageVbds: ["system"] });
 });

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { QUESTIONS } from "../../../node/contract/methods.ts";
+import { METHODS } from "../../../node/contract/methods.ts";
 import { parseQemuConfig } from "../../../node/hypervisors/qemu/config.ts";
 import { parseXenConfig } from "../../../node/hypervisors/xen/config.ts";
 
@@ -14,7 +14,7 @@ test.each(["00:16:3E:0A:00:01", "00-16-3e-0a-00-01", " 00:16:3e:0a:00:01 "])(
     // `create` stores the plain form, because a host with an earlier version knows no other.
     const common = { name: "a", hypervisor: "xen", memoryBytes: 1, vbds: [] };
     const stored = (config: string): unknown =>
-      JSON.parse(QUESTIONS.create.params.parse({ ...common, config }).config);
+      JSON.parse(METHODS.create.params.parse({ ...common, config }).config);
     expect(stored(xen)).toEqual({ vifs: [{ mac: plain, bridge: "br0" }] });
     expect(stored(qemu)).toEqual({
       nics: [{ mac: plain, backend: { type: "user" } }],

@@ -214,9 +214,9 @@ it("a host that was away accepts one large answer with all missed messages, as t
 });
 
 function varint(value: number): Uint8Array {
-  const octets: number[] = [];
-  for (; value >= 0x80; value >>>= 7) octets.push((value & 0x7f) | 0x80);
-  return Uint8Array.from([...octets, value]);
+  const encoded: number[] = [];
+  for (; value >= 0x80; value >>>= 7) encoded.push((value & 0x7f) | 0x80);
+  return Uint8Array.from([...encoded, value]);
 }
 
 async function signedMessage(

@@ -3,7 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { afterEach, expect, test } from "vitest";
-import { type AdmissionKey, type KeyRing, keyIdOf, sameOctets } from "../../../node/network/key-ring.ts";
+import { type AdmissionKey, type KeyRing, keyIdOf, sameBytes } from "../../../node/network/key-ring.ts";
 import { Libp2pNetwork, STREAM_WINDOW_SIZE } from "../../../node/network/libp2p-network.ts";
 import { networkContract } from "../../contract/network.contract.ts";
 import { Hosts } from "./hosts.ts";
@@ -26,7 +26,7 @@ class Ring implements KeyRing {
   }
 
   find(id: Uint8Array): AdmissionKey | undefined {
-    return this.keys.find((key) => sameOctets(key.id, id));
+    return this.keys.find((key) => sameBytes(key.id, id));
   }
 
   refusal(peer: string): string | undefined {

@@ -76,9 +76,9 @@ function rpc(sizeBytes: number): Uint8Array {
 describe("when a stream has a budget", () => {
   it("gossip messages within the limits pass without a pause, in whatever pieces they arrive", async () => {
     const { sender, seen, until, received } = await governed();
-    const octets = Uint8Array.from([...rpc(1000), ...rpc(300), ...rpc(128)]);
-    for (let at = 0; at < octets.length; at += 7) sender.send(octets.subarray(at, at + 7));
-    await until(() => received() === octets.length);
+    const encoded = Uint8Array.from([...rpc(1000), ...rpc(300), ...rpc(128)]);
+    for (let at = 0; at < encoded.length; at += 7) sender.send(encoded.subarray(at, at + 7));
+    await until(() => received() === encoded.length);
     expect(seen).toEqual({ oversized: [], floods: 0, pauses: 0 });
   });
 

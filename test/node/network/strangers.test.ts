@@ -12,7 +12,7 @@ import {
   sourceOf,
   sourceOfMultiaddr,
 } from "../../../node/network/handshake-rooms.ts";
-import { type KeyRing, keyIdOf, sameOctets } from "../../../node/network/key-ring.ts";
+import { type KeyRing, keyIdOf, sameBytes } from "../../../node/network/key-ring.ts";
 import { GUESTS_MAX, Libp2pNetwork } from "../../../node/network/libp2p-network.ts";
 import { Hosts } from "./hosts.ts";
 
@@ -34,7 +34,7 @@ const key = { id: keyIdOf(secret), secret, allows: () => true };
 const invitation = { ...key, allows: (protocol: string) => protocol === JOIN_PROTOCOL };
 const ring: KeyRing = {
   offer: () => [key],
-  find: (id) => (sameOctets(id, key.id) ? key : undefined),
+  find: (id) => (sameBytes(id, key.id) ? key : undefined),
   refusal: () => undefined,
   isMemberAt: (source) => source === sourceOf(MEMBERS_ADDRESS),
 };

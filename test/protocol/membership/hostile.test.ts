@@ -217,12 +217,12 @@ describe("membership: floods of messages", () => {
 
   it("a host that asks for the state a thousand times gets it only once a second", () => {
     const machine = new Machine({ members: 100 });
-    let octets = 0;
+    let bytes = 0;
     for (let i = 0; i < 1000; i++) {
       const effects = machine.receive("host-1", { type: "compare", digest: [i, i] });
-      for (const { message } of sent(effects, "state")) octets += encodeMessage(message).length;
+      for (const { message } of sent(effects, "state")) bytes += encodeMessage(message).length;
     }
-    expect(octets).toBeLessThan(100 * 200);
+    expect(bytes).toBeLessThan(100 * 200);
   });
 
   it("messages from unknown hosts have no effect", () => {

@@ -24,13 +24,13 @@ import type {
   MembershipMessage,
   Update,
 } from "../../../protocol/membership/messages.ts";
-import { accusationOctets, recordOctets } from "../../../protocol/membership/wire.ts";
+import { encodeAccusation, recordBytes } from "../../../protocol/membership/wire.ts";
 import { Prng } from "../../simulation/prng.ts";
 
 export const SELF = "self";
 
-export function signatureOf(host: HostId, octets: Uint8Array): Uint8Array {
-  return new Uint8Array(createHash("sha512").update(`${host}\0`).update(octets).digest());
+export function signatureOf(host: HostId, bytes: Uint8Array): Uint8Array {
+  return new Uint8Array(createHash("sha512").update(`${host}\0`).update(bytes).digest());
 }
 
 export function recordOf(
@@ -49,11 +49,11 @@ export function recordOf(
     domainCount: 0,
     ...said,
   };
-  return { ...record, signature: signatureOf(host, recordOctets(record)) };
+  return { ...record, signature: signatureOf(host, recordBytes(record)) };
 }
 
 export function accusationOf(record: MemberRecord, from: HostId, kind: AccusationKind): Accusation {
-  return { kind, from, signature: signatureOf(from, accusationOctets(record, { kind, from })) };
+  return { kind, from, signature: signatureOf(from, encodeAccusation(record, { kind, from })) };
 }
 
 export function alive(
@@ -112,10 +112,10 @@ export class Machine {
       config: this.config,
       nowMs: this.nowMs,
       random: () => this.prng.u32() / 2 ** 32,
-      sign: (octets) => signatureOf(this.state.self, octets),
-      verify: (host, octets, signature) => {
+      sign: (bytes) => signatureOf(this.state.self, bytes),
+      verify: (host, bytes, signature) => {
         this.verifications += 1;
-        return !this.revoked.has(host) && Buffer.compare(signatureOf(host, octets), signature) === 0;
+        return !this.revoked.has(host) && Buffer.compare(signatureOf(host, bytes), signature) === 0;
       },
       ...(this.incarnationMax === undefined ? {} : { incarnationMax: this.incarnationMax }),
     };

@@ -10,7 +10,7 @@ import { describe, expect, it } from "vitest";
 import { digestOf, isGone, type Member } from "../../../protocol/membership/member-table.ts";
 import type { MembershipTimer } from "../../../protocol/membership/membership.ts";
 import type { HostId, MembershipMessage, Update } from "../../../protocol/membership/messages.ts";
-import { accusationOctets, recordOctets } from "../../../protocol/membership/wire.ts";
+import { encodeAccusation, recordBytes } from "../../../protocol/membership/wire.ts";
 import { Prng } from "../../simulation/prng.ts";
 import { alive, dead, left, Machine, SELF, signatureOf, suspect } from "./machine.ts";
 
@@ -88,14 +88,14 @@ function holds(condition: boolean, what: string): void {
 }
 
 function checkSigned({ record, accusations }: Update): void {
-  holds(isBy(record.host, recordOctets(record), record.signature), `forged record of ${record.host}`);
+  holds(isBy(record.host, recordBytes(record), record.signature), `forged record of ${record.host}`);
   for (const by of accusations) {
-    holds(isBy(by.from, accusationOctets(record, by), by.signature), `forged accusation by ${by.from}`);
+    holds(isBy(by.from, encodeAccusation(record, by), by.signature), `forged accusation by ${by.from}`);
   }
 }
 
-function isBy(host: HostId, octets: Uint8Array, signature: Uint8Array): boolean {
-  return Buffer.compare(signatureOf(host, octets), signature) === 0;
+function isBy(host: HostId, bytes: Uint8Array, signature: Uint8Array): boolean {
+  return Buffer.compare(signatureOf(host, bytes), signature) === 0;
 }
 
 type Seen = Map<HostId, { update: Update; rank: number }>;

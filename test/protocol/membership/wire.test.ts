@@ -13,12 +13,12 @@ import {
 } from "../../../protocol/membership/limits.ts";
 import type { MembershipMessage, Update } from "../../../protocol/membership/messages.ts";
 import {
-  accusationOctets,
   decodeMessage,
+  encodeAccusation,
   encodeMessage,
   encodeUpdate,
   OPTIONAL,
-  recordOctets,
+  recordBytes,
 } from "../../../protocol/membership/wire.ts";
 import { alive, dead, left, recordOf, suspect } from "./machine.ts";
 
@@ -66,8 +66,8 @@ function codeOf(act: () => unknown): string {
 }
 
 /** Encodes a gossip message that has these octets in place of its updates. */
-function gossip(...octets: ArrayLike<number>[]): Uint8Array {
-  return Uint8Array.from([0, 5, ...octets.flatMap((part) => Array.from(part))]);
+function gossip(...bytes: ArrayLike<number>[]): Uint8Array {
+  return Uint8Array.from([0, 5, ...bytes.flatMap((part) => Array.from(part))]);
 }
 
 /** Encodes an update that has these octets in place of its record. */
@@ -80,9 +80,9 @@ describe("messages of membership", () => {
   it.each(MESSAGES.map((message, index) => [`${message.type} ${index}`, message] as const))(
     "a membership message decodes to what was encoded: %s",
     (_, message) => {
-      const octets = encodeMessage(message);
-      expect(decodeMessage(octets)).toEqual(message);
-      expect(encodeMessage(decodeMessage(octets)!)).toEqual(octets);
+      const bytes = encodeMessage(message);
+      expect(decodeMessage(bytes)).toEqual(message);
+      expect(encodeMessage(decodeMessage(bytes)!)).toEqual(bytes);
     },
   );
 
@@ -107,14 +107,14 @@ describe("messages of membership", () => {
         ...[1, 0x31], // life: the record ends
         ...signature,
         0, // status: alive, so there are no accusations
-      ].map((octet, index) => (index === 3 ? 16 : octet)),
+      ].map((byte, index) => (index === 3 ? 16 : byte)),
     );
   });
 
   it("a decoded message does not change when its buffer is reused", () => {
-    const octets = encodeMessage({ type: "gossip", updates: [alive("a")] });
-    const message = decodeMessage(octets);
-    octets.fill(0);
+    const bytes = encodeMessage({ type: "gossip", updates: [alive("a")] });
+    const message = decodeMessage(bytes);
+    bytes.fill(0);
     expect(message).toEqual({ type: "gossip", updates: [alive("a")] });
   });
 
@@ -130,20 +130,20 @@ describe("messages of membership", () => {
 describe("signed octets of membership", () => {
   it("the octets signed for an accusation cannot be used as a record", () => {
     const record = recordOf("a", 1);
-    const accusation = accusationOctets(record, { kind: "dead", from: "b" });
+    const accusation = encodeAccusation(record, { kind: "dead", from: "b" });
     expect(codeOf(() => decodeMessage(gossip(update(accusation, 0))))).toBe("PROTOCOL_BAD_FIELD");
-    expect(recordOctets(record)[0]).not.toBe(accusation[0]);
+    expect(recordBytes(record)[0]).not.toBe(accusation[0]);
   });
 
   it("the octets of an accusation differ for each host, incarnation, kind and accuser", () => {
-    const octets = [
-      accusationOctets(recordOf("a", 1), { kind: "dead", from: "b" }),
-      accusationOctets(recordOf("a", 2), { kind: "dead", from: "b" }),
-      accusationOctets(recordOf("a", 1), { kind: "suspect", from: "b" }),
-      accusationOctets(recordOf("a", 1), { kind: "dead", from: "c" }),
-      accusationOctets(recordOf("b", 1), { kind: "dead", from: "a" }),
+    const bytes = [
+      encodeAccusation(recordOf("a", 1), { kind: "dead", from: "b" }),
+      encodeAccusation(recordOf("a", 2), { kind: "dead", from: "b" }),
+      encodeAccusation(recordOf("a", 1), { kind: "suspect", from: "b" }),
+      encodeAccusation(recordOf("a", 1), { kind: "dead", from: "c" }),
+      encodeAccusation(recordOf("b", 1), { kind: "dead", from: "a" }),
     ].map((each) => Buffer.from(each).toString("hex"));
-    expect(new Set(octets).size).toBe(octets.length);
+    expect(new Set(bytes).size).toBe(bytes.length);
   });
 
   it("a host cannot sign a record with too many addresses or too high an incarnation", () => {
@@ -154,8 +154,8 @@ describe("signed octets of membership", () => {
 });
 
 describe("malformed messages of membership", () => {
-  const plain = recordOctets(recordOf("a", 1));
-  const gone = recordOctets(recordOf("a", 1, { state: "left" }));
+  const plain = recordBytes(recordOf("a", 1));
+  const gone = recordBytes(recordOf("a", 1, { state: "left" }));
   const accuser = (kind: number, name: string): number[] => {
     return [kind, name.length, ...Buffer.from(name), ...new Array(64).fill(1)];
   };
@@ -205,17 +205,17 @@ describe("malformed messages of membership", () => {
       "PROTOCOL_BAD_FIELD",
     ],
     ["an unknown kind of accusation", gossip(update(plain, 1, 1, ...accuser(3, "b"))), "PROTOCOL_BAD_FIELD"],
-  ] as const)("the decoder of membership messages refuses %s", (_, octets, code) => {
-    expect(codeOf(() => decodeMessage(Uint8Array.from(octets)))).toBe(code);
+  ] as const)("the decoder of membership messages refuses %s", (_, bytes, code) => {
+    expect(codeOf(() => decodeMessage(Uint8Array.from(bytes)))).toBe(code);
   });
 
-  const octet = fc.oneof(fc.constantFrom(0, 1, 2, 3, 0x7f, 0x80, 0xff), fc.nat(255));
+  const byte = fc.oneof(fc.constantFrom(0, 1, 2, 3, 0x7f, 0x80, 0xff), fc.nat(255));
 
   /** Checks that octets are either refused with a ProtocolError, or are the only encoding of a message. */
-  function survives(octets: Uint8Array, outcomes: { decoded: number; refused: number }): void {
+  function survives(bytes: Uint8Array, outcomes: { decoded: number; refused: number }): void {
     let message: MembershipMessage | undefined;
     try {
-      message = decodeMessage(octets);
+      message = decodeMessage(bytes);
     } catch (error) {
       if (!(error instanceof ProtocolError)) throw error;
       outcomes.refused += 1;
@@ -223,14 +223,14 @@ describe("malformed messages of membership", () => {
     }
     if (message === undefined) return;
     outcomes.decoded += 1;
-    expect(Buffer.compare(encodeMessage(message), octets)).toBe(0);
+    expect(Buffer.compare(encodeMessage(message), bytes)).toBe(0);
   }
 
   it("the decoder refuses random octets or decodes them to a message that encodes to the same octets", async () => {
     const outcomes = { decoded: 0, refused: 0 };
     await fc.assert(
-      fc.property(fc.nat(9), fc.array(octet, { maxLength: 40 }), (type, octets) => {
-        survives(Uint8Array.from([0, type, ...octets]), outcomes);
+      fc.property(fc.nat(9), fc.array(byte, { maxLength: 40 }), (type, bytes) => {
+        survives(Uint8Array.from([0, type, ...bytes]), outcomes);
       }),
       { numRuns: 10_000 },
     );
@@ -244,17 +244,17 @@ describe("malformed messages of membership", () => {
     const mutation = fc.record({
       cut: fc.nat(3),
       at: fc.double({ min: 0, max: 0.999, noNaN: true }),
-      insert: fc.array(octet, { maxLength: 3 }),
+      insert: fc.array(byte, { maxLength: 3 }),
     });
     await fc.assert(
       fc.property(
         fc.constantFrom(...whole),
         fc.array(mutation, { minLength: 1, maxLength: 3 }),
         (message, mutations) => {
-          const octets = [...message];
+          const bytes = [...message];
           for (const { at, cut, insert } of mutations)
-            octets.splice(Math.floor(at * octets.length), cut, ...insert);
-          survives(Uint8Array.from(octets), outcomes);
+            bytes.splice(Math.floor(at * bytes.length), cut, ...insert);
+          survives(Uint8Array.from(bytes), outcomes);
         },
       ),
       { numRuns: 10_000 },

@@ -20,7 +20,7 @@ import {
   joinPlacement,
   type Placement,
   type PlacementState,
-  placementOctets,
+  placementBytes,
   type SignedPlacement,
 } from "../../../protocol/placement.ts";
 import { PlacementTable } from "../../../protocol/placement-table.ts";
@@ -122,9 +122,9 @@ export class ChurnedCluster {
    * back.
    */
   hour(): void {
-    const happenings = this.#plan();
+    const eventLog = this.#plan();
     const startMs = this.nowMs;
-    for (const { atMs, act } of happenings.sort((a, b) => a.atMs - b.atMs)) {
+    for (const { atMs, act } of eventLog.sort((a, b) => a.atMs - b.atMs)) {
       this.#cluster.run(startMs + atMs - this.nowMs);
       act();
     }
@@ -287,7 +287,7 @@ export class ChurnedCluster {
       seq: ++this.#seq,
       timeMs: Math.floor(this.nowMs),
     };
-    return joinPlacement(placement, { octets: placementOctets(placement), signature: signature(this.#seq) });
+    return joinPlacement(placement, { octets: placementBytes(placement), signature: signature(this.#seq) });
   }
 
   #offer(host: SimulatedHost, { octets }: SignedPlacement, from: SimulatedHost): void {

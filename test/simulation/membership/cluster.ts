@@ -67,7 +67,7 @@ export type SimulatedHost = {
   slowUntilMs: number;
 };
 
-type Happening =
+type ClusterEvent =
   | { kind: "timer"; host: SimulatedHost; timer: MembershipTimer; setting: number; life: number }
   | { kind: "message"; from: SimulatedHost; to: SimulatedHost; life: number; message: MembershipMessage }
   | { kind: "call"; act: () => void };
@@ -83,7 +83,7 @@ export class SimulatedCluster {
   observe: Observer = () => {};
   messages = 0;
   bytes = 0;
-  readonly #calendar = new Calendar<Happening>();
+  readonly #calendar = new Calendar<ClusterEvent>();
   readonly #byId = new Map<HostId, SimulatedHost>();
   readonly #config: MembershipConfig;
   readonly #streamFreeMs = new Map<number, number>();
@@ -225,7 +225,7 @@ export class SimulatedCluster {
     return atMs - this.nowMs;
   }
 
-  #happen(happening: Happening): void {
+  #happen(happening: ClusterEvent): void {
     switch (happening.kind) {
       case "timer": {
         const { host, timer, setting, life } = happening;
@@ -255,10 +255,10 @@ function describe({ index }: SimulatedHost, domainCount: number) {
 }
 
 /** Returns a stand-in for a signature: of the same size, and different for different octets. */
-function imprint(octets: Uint8Array): Uint8Array {
+function imprint(encoded: Uint8Array): Uint8Array {
   const signature = new Uint8Array(64);
   let hash = 0x811c9dc5;
-  for (const octet of octets) hash = Math.imul(hash ^ octet, 0x01000193);
+  for (const byte of encoded) hash = Math.imul(hash ^ byte, 0x01000193);
   for (let i = 0; i < 16; i++) {
     hash = Math.imul(hash ^ (hash >>> 15), 0x2c1b3c6d) + i;
     signature[i] = (hash >>> 11) & 255;

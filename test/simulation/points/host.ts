@@ -7,7 +7,7 @@ import { HostDomains } from "../../../node/data/domains/host-domains.ts";
 import type { Migrations } from "../../../node/data/migration/migrations.ts";
 import { DomainRecovery } from "../../../node/data/recovery/domain-recovery.ts";
 import { IncomingPoints } from "../../../node/data/replication/incoming-points.ts";
-import { Protections } from "../../../node/data/replication/protections.ts";
+import { Replication } from "../../../node/data/replication/replication.ts";
 import { ReceptionRoom } from "../../../node/data/transfer/reception-room.ts";
 import type { DomainState, Hypervisor } from "../../../node/hypervisors/hypervisor.ts";
 import type { HeldPoints } from "../../../node/ipc/held-points.ts";
@@ -78,7 +78,7 @@ export class Host {
   metadata!: MemoryMetadata;
   domains!: HostDomains;
   points!: IncomingPoints;
-  protections!: Protections;
+  protections!: Replication;
   recovery!: DomainRecovery;
   readonly #world: Surroundings;
   readonly #network: MemoryNetwork;
@@ -131,7 +131,7 @@ export class Host {
     Object.assign(this.domains.vbds, {
       bootId: `00000000-0000-4000-8000-${`${this.#boots}`.padStart(12, "0")}`,
     });
-    const parts = {
+    const deps = {
       ...basics,
       domains: this.domains,
       faults,
@@ -145,14 +145,14 @@ export class Host {
       nameOf: async (host: string) => host,
       pointsOf: async (host: string) => this.#world.held(host),
     };
-    const [points, protections] = [new IncomingPoints(parts), new Protections(parts)];
+    const [points, protections] = [new IncomingPoints(deps), new Replication(deps)];
     // No migration runs in this world.
     const migrations = {
       forsake: async () => undefined,
       takeUp: async () => undefined,
     } as unknown as Migrations;
     const recovery = new DomainRecovery({
-      ...parts,
+      ...deps,
       points,
       protections,
       migrations,

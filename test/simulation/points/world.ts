@@ -308,10 +308,10 @@ export class World {
     });
   }
 
-  async #resize(wish: { vbd: string; sizeBytes: number }): Promise<void> {
+  async #resize(request: { vbd: string; sizeBytes: number }): Promise<void> {
     const host = this.#owner;
-    this.lines.push(`${wish.vbd} grows`);
-    await host.protections.without(ID, async () => resizeVbd(host, await host.domains.mine(ID), wish));
+    this.lines.push(`${request.vbd} grows`);
+    await host.protections.without(ID, async () => resizeVbd(host, await host.domains.mine(ID), request));
     await host.rested();
     await this.#noteDisks(host);
   }

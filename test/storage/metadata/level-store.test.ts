@@ -100,10 +100,10 @@ describe("metadata store on a full disk", () => {
   test("if the disk fills up after any number of octets of a write, no acknowledged write is lost", async () => {
     const store = await LevelStore.open(folder, reserve({ helps: false }));
     const expected: string[] = [];
-    for (let octets = 0; octets <= 90; octets += 3) {
-      const [before, torn] = [`${octets}-before`, `${octets}-torn`];
+    for (let bytes = 0; bytes <= 90; bytes += 3) {
+      const [before, torn] = [`${bytes}-before`, `${bytes}-torn`];
       await store.write([put(before)], SYNC);
-      limitFileSize(logSize(folder) + octets);
+      limitFileSize(logSize(folder) + bytes);
       const isWritten = await store.write([put(torn)], SYNC).then(
         () => true,
         (error: unknown) => {

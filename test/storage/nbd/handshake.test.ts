@@ -2,7 +2,7 @@ import { describe, expect, it } from "vitest";
 import { encodeGo, encodeMetaContexts, encodeOption } from "../../../storage/nbd/client-codec.ts";
 import { NBD_OPT, OPTION_SIZE_BYTES_MAX, OPTIONS_MAX } from "../../../storage/nbd/constants.ts";
 import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
-import { greeting, type HandshakeState, octetsWanted, step } from "../../../storage/nbd/handshake.ts";
+import { bytesWanted, greeting, type HandshakeState, step } from "../../../storage/nbd/handshake.ts";
 import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
 import { exportOf, octets } from "./fixtures.ts";
 
@@ -33,7 +33,7 @@ function negotiate(input: Buffer | string, exports = registry()): { state: Hands
   let rest = typeof input === "string" ? octets(input) : input;
   const sent: Buffer[] = [];
   while (state.phase !== "transmission" && state.phase !== "closed") {
-    const wanted = octetsWanted(state);
+    const wanted = bytesWanted(state);
     if (rest.length < wanted) break;
     const [next, replies] = step(state, rest.subarray(0, wanted), exports);
     rest = rest.subarray(wanted);
@@ -179,7 +179,7 @@ describe("NBD handshake: other options", () => {
     let state = negotiate(Buffer.concat([START, header])).state;
     let left = length;
     while (state.phase === "skipping") {
-      const wanted = octetsWanted(state);
+      const wanted = bytesWanted(state);
       expect(wanted).toBeLessThanOrEqual(OPTION_SIZE_BYTES_MAX);
       left -= wanted;
       const [next, replies] = step(state, Buffer.alloc(wanted), registry());

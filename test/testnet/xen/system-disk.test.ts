@@ -16,7 +16,7 @@ test("a Debian host's disk has a file system and room for a volume group, as its
       encoding: "utf8",
       env: { ...process.env, PATH: `${process.env.PATH}:/usr/sbin:/sbin` },
     });
-  const parts = run("partx", "--noheadings", "--raw", "--output", "NR,START,SECTORS,TYPE", path);
-  expect(parts.trim().split("\n")).toEqual(["1 2048 63488 0x83", "2 65536 65536 0x8e"]);
+  const deps = run("partx", "--noheadings", "--raw", "--output", "NR,START,SECTORS,TYPE", path);
+  expect(deps.trim().split("\n")).toEqual(["1 2048 63488 0x83", "2 65536 65536 0x8e"]);
   expect(run("dumpe2fs", "-h", `${path}?offset=${2048 * 512}`)).toMatch(/^Block count: +31744$/m);
 });

@@ -91,17 +91,17 @@ export class PartedFile {
     return target.subarray(0, filled);
   }
 
-  async append(octets: Buffer): Promise<void> {
-    for (let done = 0; done < octets.length; ) {
+  async append(bytes: Buffer): Promise<void> {
+    for (let done = 0; done < bytes.length; ) {
       const part = this.#parts.at(-1)!;
       if (part.sizeBytes >= this.#partBytesMax) {
         await part.file.datasync();
         await this.#create();
         continue;
       }
-      const length = Math.min(octets.length - done, this.#partBytesMax - part.sizeBytes);
+      const length = Math.min(bytes.length - done, this.#partBytesMax - part.sizeBytes);
       try {
-        const { bytesWritten } = await part.file.write(octets, done, length, part.sizeBytes);
+        const { bytesWritten } = await part.file.write(bytes, done, length, part.sizeBytes);
         part.sizeBytes += bytesWritten;
         done += bytesWritten;
       } catch (error) {

@@ -12,7 +12,7 @@ import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import { digestsOf } from "../../../../storage/blocks/digests.ts";
 import type { Copies } from "../../attachment/attachment.ts";
 import { FlushBehind } from "../../transfer/flush-behind.ts";
-import type { DestinationRun } from "./destination-parts.ts";
+import type { DestinationRun } from "./destination-deps.ts";
 
 /**
  * At most this many bytes of blocks may have arrived and not be stored yet. Beyond that, no more messages are read
@@ -89,7 +89,7 @@ export class BlockReception {
   ): void {
     const { ticket, vbd, runs, zeroes, data, purpose } = message;
     const work = async (): Promise<DestinationEvent> => {
-      const { faults } = this.#run.parts;
+      const { faults } = this.#run.deps;
       await faults.point(purpose === "precopy" ? "destination-receiving" : "destination-postcopy");
       await this.open().arrive(vbd, { runs, zeroes, data });
       return { type: "blocks-stored", ticket };

@@ -12,7 +12,7 @@ import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { Commit, RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, ReplicaRecord } from "../../../../storage/metadata/records.ts";
 import { closeGeneration, storedEntries } from "../../domains/stored-log.ts";
-import type { PreparedState } from "./destination-parts.ts";
+import type { PreparedState } from "./destination-deps.ts";
 
 export type DestinationFacts = {
   self: string;

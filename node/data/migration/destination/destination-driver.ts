@@ -24,7 +24,7 @@ import { MachineDriver } from "../machine-driver.ts";
 import { RecordRefused } from "../records.ts";
 import { reasonOf, type Session } from "../session.ts";
 import { BlockReception, pullsOf } from "./block-reception.ts";
-import type { DestinationParts, DestinationRun, PreparedState, ResumeHooks } from "./destination-parts.ts";
+import type { DestinationDeps, DestinationRun, PreparedState, ResumeHooks } from "./destination-deps.ts";
 import { MEMORY_LOST } from "./incoming-stream.ts";
 import { KeptPages } from "./kept-pages.ts";
 import { MemoryReception } from "./memory-reception.ts";
@@ -51,7 +51,7 @@ export class DestinationDriver {
   readonly migration: MigrationId;
   readonly context: DestinationContext;
   readonly domain: DomainDescription;
-  readonly #parts: DestinationParts;
+  readonly #deps: DestinationDeps;
   readonly #machine: MachineDriver<DestinationState, DestinationEvent, DestinationEffect>;
   readonly #blocks: BlockReception;
   readonly #memory: MemoryReception;
@@ -72,38 +72,38 @@ export class DestinationDriver {
     initial: DestinationState,
     domain: DomainDescription,
     context: DestinationContext,
-    parts: DestinationParts,
+    deps: DestinationDeps,
   ) {
     this.migration = migration;
     this.context = context;
     this.domain = domain;
-    this.#parts = parts;
+    this.#deps = deps;
     this.#staging = new Staging({
-      stage: (loaded) => parts.stage(loaded, this.#resumeHooks()),
-      unstage: () => parts.unstage(),
-      log: parts.log,
+      stage: (loaded) => deps.stage(loaded, this.#resumeHooks()),
+      unstage: () => deps.unstage(),
+      log: deps.log,
     });
     this.#machine = new MachineDriver(initial, {
       step: (state, event) => step(state, event, context),
       perform: (effect) => this.#perform(effect),
       changed: (state) => {
         if (isOver(state)) void this.#closeKnown();
-        this.#parts.changed(state);
+        this.#deps.changed(state);
       },
       failed: (error, state) => this.#failed(error, state),
       workFailed: (error) => this.#failure(error),
     });
     const run: DestinationRun = {
       domain,
-      parts,
+      deps,
       machine: this.#machine,
       failBeforeHandover: (error) => this.#failBeforeHandover(error),
     };
     this.#blocks = new BlockReception(run);
-    this.#keptPages = new KeptPages(() => parts.keptMemory.file());
+    this.#keptPages = new KeptPages(() => deps.keptMemory.file());
     this.#memory = new MemoryReception(run, this.#keptPages, (message) => this.#session?.send(message));
     const sizesBytes = domain.vbds.map(({ sizeBytes }) => sizeBytes);
-    this.#offers = new OfferReception(() => parts.knownDisks(), sizesBytes);
+    this.#offers = new OfferReception(() => deps.knownDisks(), sizesBytes);
   }
 
   get state(): DestinationState {
@@ -112,7 +112,7 @@ export class DestinationDriver {
 
   async start(effects: readonly DestinationEffect[]): Promise<void> {
     await this.#machine.begin(effects);
-    this.#parts.changed(this.state);
+    this.#deps.changed(this.state);
   }
 
   /** Makes `session` the source's session and ends the older one with all that it had in flight. */
@@ -123,7 +123,7 @@ export class DestinationDriver {
     this.#session = session;
     // Send this before any other message: it tells the source which optional features it may use from now on, such as
     // compression.
-    session.send({ type: "abilities", names: presentAbilities(this.#parts.spareMemoryBytes()) });
+    session.send({ type: "abilities", names: presentAbilities(this.#deps.spareMemoryBytes()) });
     if (!hasEnded(this.state)) session.allowLongWindow();
   }
 
@@ -140,7 +140,7 @@ export class DestinationDriver {
     if (message.type === "schedules") {
       // Store the schedules only if this host has accepted the migration.
       if (!isOver(this.state) && this.state.phase !== "examining")
-        await this.#parts.keepSchedules?.(message.schedules);
+        await this.#deps.keepSchedules?.(message.schedules);
       return;
     }
     if (message.type === "offer" || message.type === "ask-pages") {
@@ -206,7 +206,7 @@ export class DestinationDriver {
   }
 
   async #perform(effect: DestinationEffect): Promise<void> {
-    const parts = this.#parts;
+    const deps = this.#deps;
     const blocks = this.#blocks;
     const machine = this.#machine;
     const memory = this.#memory;
@@ -216,18 +216,18 @@ export class DestinationDriver {
         return this.#send(effect);
       case "examine":
         return machine.later(async () => {
-          const found = await parts.examine(effect.domain, effect.generation);
+          const found = await deps.examine(effect.domain, effect.generation);
           if ("refused" in found) return { type: "refused", ...found.refused };
           this.#point = found.point;
           return { type: "examined", copies: found.copies };
         });
       case "open-copies":
-        blocks.copies = await parts.openCopies(this.domain, effect.choices);
+        blocks.copies = await deps.openCopies(this.domain, effect.choices);
         return;
       case "close-copies": {
         const { copies } = blocks;
         blocks.copies = undefined;
-        return parts.closeCopies(copies);
+        return deps.closeCopies(copies);
       }
       case "digest":
         return blocks.digest(effect);
@@ -257,7 +257,7 @@ export class DestinationDriver {
           return { type: "flushed", counts: blocks.open().counts() };
         });
       case "forget":
-        return parts.forget();
+        return deps.forget();
       case "drop-link":
         return this.#session?.end(new Error(effect.reason));
     }
@@ -274,8 +274,8 @@ export class DestinationDriver {
     this.#session?.send(message);
     // The next effect drops the link, so give the source time to read this message.
     if (message.type === "held-up") await this.#session?.part(LAST_WORD_MS);
-    if (message.type === "prepared") await this.#parts.faults.point("destination-prepared");
-    if (message.type === "resumed") await this.#parts.faults.point("destination-resumed");
+    if (message.type === "prepared") await this.#deps.faults.point("destination-prepared");
+    if (message.type === "resumed") await this.#deps.faults.point("destination-resumed");
   }
 
   #makeDurable(effect: Extract<DestinationEffect, { type: "make-durable" }>): void {
@@ -286,7 +286,7 @@ export class DestinationDriver {
       await this.#blocks.stored();
       // Wait for a flush that is in progress. If it fails, the kernel reports the error only once, so nobody would
       // notice the error when the copies are opened again.
-      await Promise.all([this.#parts.keepMissing(missing), this.#blocks.flushed]);
+      await Promise.all([this.#deps.keepMissing(missing), this.#blocks.flushed]);
       const given = this.#memory.given(attempt);
       if (given !== undefined) this.#staging.begin(given);
       return { type: "durable", attempt };
@@ -294,11 +294,11 @@ export class DestinationDriver {
   }
 
   async #persist(record: DestinationRecord): Promise<void> {
-    const { faults } = this.#parts;
+    const { faults } = this.#deps;
     if (record.phase === "prepared") await faults.point("destination-before-prepared-persist");
     if (record.phase === "owner") await faults.point("destination-handover-received");
     if (record.phase === "synchronised") await faults.point("destination-before-synchronised-persist");
-    await this.#parts.persist(record, this.#prepared);
+    await this.#deps.persist(record, this.#prepared);
     if (record.phase === "prepared") await faults.point("destination-after-prepared-persist");
     if (record.phase === "owner") await faults.point("destination-owner-persisted");
   }
@@ -316,7 +316,7 @@ export class DestinationDriver {
     this.#machine.later(async () => {
       try {
         await this.#staging.finish();
-        blocks.copies = await this.#parts.resume(blocks.copies, generation, this.#resumeHooks());
+        blocks.copies = await this.#deps.resume(blocks.copies, generation, this.#resumeHooks());
         this.#attempt = "done";
       } catch (error) {
         this.#attempt = "none";
@@ -358,7 +358,7 @@ export class DestinationDriver {
   #failure(error: unknown): DestinationEvent {
     const { code = "DESTINATION_FAILED" } = error as { code?: string };
     const reason = reasonOf(error);
-    this.#parts.log.error("a step failed", { source: this.context.source, code, reason });
+    this.#deps.log.error("a step failed", { source: this.context.source, code, reason });
     if (!isDiskFull(error)) return { type: "failed", code, reason };
     const full = error instanceof RecordRefused ? reason : "no space is left for the blocks that arrive";
     return { type: "failed", code: "DESTINATION_FULL", reason: limitReached(error) ?? full };
@@ -370,7 +370,7 @@ export class DestinationDriver {
    */
   #failed(error: unknown, state: DestinationState): DestinationEvent | undefined {
     const failure = this.#failure(error);
-    this.#parts.log.warn("the session ends", { phase: state.phase });
+    this.#deps.log.warn("the session ends", { phase: state.phase });
     const isPeers = (error as { code?: string }).code?.startsWith("PROTOCOL_") ?? false;
     if (!isPeers) return failure;
     this.#session?.end(toError(error));

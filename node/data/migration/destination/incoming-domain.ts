@@ -7,7 +7,7 @@ import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
-import type { DomainDescription, MigrationId, RungChoice, VbdIndex } from "../../../../protocol/messages.ts";
+import type { DomainDescription, MigrationId, SyncChoice, VbdIndex } from "../../../../protocol/messages.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isOffState, type TravellingState } from "../../../../protocol/travelling-state.ts";
 import type { Generation } from "../../../../protocol/units.ts";
@@ -34,12 +34,12 @@ import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/qcow2
 import { enlarge } from "../../domains/resize-vbd.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
-import type { DestinationParts, ResumeHooks } from "./destination-parts.ts";
-import { disksKnownTo, type KnownDisksParts } from "./known-disks.ts";
+import type { DestinationDeps, ResumeHooks } from "./destination-deps.ts";
+import { disksKnownTo, type KnownDisksDeps } from "./known-disks.ts";
 import { ArrivedCopies, NO_MEMORY } from "./no-guest.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 
-export type IncomingDomainParts = Pick<KnownDisksParts, "templates"> & {
+export type IncomingDomainDeps = Pick<KnownDisksDeps, "templates"> & {
   self: string;
   paths: HostPaths;
   metadata: Metadata;
@@ -72,10 +72,10 @@ export class DomainReception {
    * that are here are kept, and the domain gets new files.
    */
   doubt: string | undefined;
-  readonly keptMemory: DestinationParts["keptMemory"];
-  readonly #parts: IncomingDomainParts;
+  readonly keptMemory: DestinationDeps["keptMemory"];
+  readonly #deps: IncomingDomainDeps;
   readonly #incoming: IncomingDomain;
-  #choices: readonly RungChoice[] = [];
+  #choices: readonly SyncChoice[] = [];
   #copies: CopyAttachment | undefined;
   #hasWritten = false;
   #generationStarted: Promise<void> | undefined;
@@ -90,13 +90,13 @@ export class DomainReception {
    */
   readonly #begun = new Map<VbdIndex, PresenceLog>();
 
-  constructor(parts: IncomingDomainParts, incoming: IncomingDomain) {
-    this.#parts = parts;
+  constructor(deps: IncomingDomainDeps, incoming: IncomingDomain) {
+    this.#deps = deps;
     this.#incoming = incoming;
     const { domain, generation, source } = incoming;
     this.keptMemory = {
-      file: () => parts.keptMemory.fileFor({ owner: source, generation }, domain.id),
-      forget: () => parts.keptMemory.forget(domain.id),
+      file: () => deps.keptMemory.fileFor({ owner: source, generation }, domain.id),
+      forget: () => deps.keptMemory.forget(domain.id),
     };
   }
 
@@ -107,19 +107,19 @@ export class DomainReception {
 
   /** Returns how much memory is left for this host's processes once the arriving domains have theirs. */
   spareMemoryBytes(): number {
-    const { domains, room } = this.#parts;
+    const { domains, room } = this.#deps;
     const { domain, migration } = this.#incoming;
     if (domains.hasOwnMemory(domain.hypervisor)) return process.availableMemory();
     return room.spareMemoryBytes(migration, domain.memoryBytes);
   }
 
-  openCopies(choices: readonly RungChoice[]): Promise<Copies> {
+  openCopies(choices: readonly SyncChoice[]): Promise<Copies> {
     const { domain } = this.#incoming;
-    return this.#parts.domains.locks.files.run(domain.id, () => this.#openCopies(choices));
+    return this.#deps.domains.locks.files.run(domain.id, () => this.#openCopies(choices));
   }
 
-  async #openCopies(choices: readonly RungChoice[]): Promise<Copies> {
-    const { metadata, paths, domains } = this.#parts;
+  async #openCopies(choices: readonly SyncChoice[]): Promise<Copies> {
+    const { metadata, paths, domains } = this.#deps;
     const { domain } = this.#incoming;
     const hypervisor = domains.hypervisor(domain.hypervisor);
     this.#choices = choices;
@@ -148,7 +148,7 @@ export class DomainReception {
     for (const { path, sizeBytes } of vbds) {
       if (!existsSync(path)) await FileBlockStore.create(path, { sizeBytes }).close();
     }
-    const { room } = this.#parts;
+    const { room } = this.#deps;
     const { migration } = this.#incoming;
     room.begin(
       migration,
@@ -164,7 +164,7 @@ export class DomainReception {
   }
 
   async #reasonToKeep(reason: string): Promise<Keeping> {
-    const { metadata, self, clock, log } = this.#parts;
+    const { metadata, self, clock, log } = this.#deps;
     const { domain, migration, source } = this.#incoming;
     const generation = (await metadata.replicas.get(domain.id, self))?.generation ?? 0;
     log.warn(
@@ -183,7 +183,7 @@ export class DomainReception {
   /** Returns the disks on which this host looks for blocks that the source offers. */
   async knownDisks(): Promise<KnownDisks> {
     const own = (await this.#vbds()).map(({ path }) => path);
-    return { own, others: await disksKnownTo(this.#incoming.source, this.#parts) };
+    return { own, others: await disksKnownTo(this.#incoming.source, this.#deps) };
   }
 
   /**
@@ -193,7 +193,7 @@ export class DomainReception {
    * as unknown.
    */
   async closeCopies(copies: Copies | undefined): Promise<void> {
-    const { metadata, self, clock, domains } = this.#parts;
+    const { metadata, self, clock, domains } = this.#deps;
     const { domain } = this.#incoming;
     await this.#closeBegun();
     if (copies !== undefined) {
@@ -236,7 +236,7 @@ export class DomainReception {
   }
 
   async prepareMemory(): Promise<IncomingMemory> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const { domain, generation } = this.#incoming;
     await this.#startGeneration();
     const spec = domains.vbds.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
@@ -257,13 +257,13 @@ export class DomainReception {
    */
   async discardMemory(): Promise<void> {
     const { domain } = this.#incoming;
-    const hypervisor = this.#parts.domains.hypervisor(domain.hypervisor);
+    const hypervisor = this.#deps.domains.hypervisor(domain.hypervisor);
     const { state } = await hypervisor.status(domain.id);
     // Call `destroy` even if the guest has ended by itself, because the domain's folder is still there.
     if (state !== "running") await hypervisor.destroy(domain.id);
     const reserved = this.#reserved;
     this.#reserved = undefined;
-    if (reserved !== undefined) await this.#parts.domains.vbds.unreserve(reserved);
+    if (reserved !== undefined) await this.#deps.domains.vbds.unreserve(reserved);
   }
 
   /**
@@ -277,7 +277,7 @@ export class DomainReception {
   async #keepMissing(missing: readonly BlockBitmap[]): Promise<void> {
     await this.#closeBegun();
     if (this.#isOff) return this.#keepWhole(missing);
-    const { paths, domains } = this.#parts;
+    const { paths, domains } = this.#deps;
     const unflushed = this.#copies!.unflushed();
     const { domain, generation, migration } = this.#incoming;
     await Promise.all(
@@ -319,7 +319,7 @@ export class DomainReception {
    * so it is created while the memory is still being copied, not during the freeze.
    */
   #startGeneration(): Promise<void> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     this.#generationStarted ??= this.#vbds().then((vbds) =>
       domains.vbds.startGeneration(this.#record(), vbds),
     );
@@ -331,7 +331,7 @@ export class DomainReception {
     const { domain, generation } = this.#incoming;
     const vbds = domain.vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes }));
     const { id, name, hypervisor, memoryBytes, config } = domain;
-    const facts = { generation: generation + 1, owner: this.#parts.self, createdAt: 0 };
+    const facts = { generation: generation + 1, owner: this.#deps.self, createdAt: 0 };
     return { id, name, hypervisor, memoryBytes, config, vbds, ...facts, state: "prepared" };
   }
 
@@ -342,7 +342,7 @@ export class DomainReception {
    */
   async stage(loaded: Promise<unknown>, hooks: ResumeHooks): Promise<void> {
     if (this.#isOff) return;
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const { domain } = this.#incoming;
     this.#staged = await domains.vbds.stage(this.#record(), this.#arrivals(hooks));
     await domains.hypervisor(domain.hypervisor).makeReady(domain.id, loaded);
@@ -356,7 +356,7 @@ export class DomainReception {
     await this.#closeBegun();
     // Let the hypervisor connect to the disk exports again: the memory stream may go on, or a new process may start.
     if (this.#reserved !== undefined)
-      this.#parts.domains.vbds.reserve(this.#reserved, this.#incoming.generation + 1);
+      this.#deps.domains.vbds.reserve(this.#reserved, this.#incoming.generation + 1);
   }
 
   /**
@@ -364,7 +364,7 @@ export class DomainReception {
    * after a restart of the daemon.
    */
   async resume(copies: Copies | undefined, hooks: ResumeHooks): Promise<Copies> {
-    const { domains, metadata } = this.#parts;
+    const { domains, metadata } = this.#deps;
     const { domain } = this.#incoming;
     await copies?.close();
     if (this.#isOff) {
@@ -392,12 +392,12 @@ export class DomainReception {
     const { state } = staged === undefined ? await hypervisor.status(domain.id) : SUSPENDED;
     if (state === "suspended" || state === "incoming") {
       if (this.#incoming.state !== "suspended") await hypervisor.resume(domain.id);
-      void this.#parts.hooks.run("post-resume", {
+      void this.#deps.hooks.run("post-resume", {
         domain: domain.id,
         name: domain.name,
         migration: this.#incoming.migration,
         from: this.#incoming.source,
-        to: this.#parts.hostName,
+        to: this.#deps.hostName,
         generation: record.generation,
       });
     }
@@ -414,20 +414,20 @@ export class DomainReception {
       },
       pull: (vbd, runs) => hooks.needBlocks({ type: "need-blocks", vbd, runs }),
       complete: () => hooks.nothingMissing(),
-      superseding: () => this.#parts.faults.point("destination-superseding-write"),
+      superseding: () => this.#deps.faults.point("destination-superseding-write"),
     };
   }
 
   /** Post-copy is over: delete the records of missing blocks. */
   async forgetMissing(): Promise<void> {
-    const { paths, domains } = this.#parts;
+    const { paths, domains } = this.#deps;
     const { domain } = this.#incoming;
     for (const { name } of domain.vbds) await rm(paths.presenceLog(domain.id, name), { force: true });
     await domains.hypervisor(domain.hypervisor).manager?.hasAllBlocks(domain);
   }
 
   async #vbds(): Promise<VbdRecord[]> {
-    return this.#parts.domains.vbds.vbdsOf({
+    return this.#deps.domains.vbds.vbdsOf({
       id: this.#incoming.domain.id,
       vbds: [...this.#incoming.domain.vbds],
     });

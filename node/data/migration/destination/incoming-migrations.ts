@@ -14,7 +14,7 @@ import { NodeError } from "../../../errors/errors.ts";
 import { refusalOf } from "../../../errors/peer-words.ts";
 import type { Channel } from "../../../network/network.ts";
 import type { Log } from "../../../system/log.ts";
-import { type CopiesParts, type ExaminedCopies, examineCopies } from "../../domains/copies.ts";
+import { type CopiesDeps, type ExaminedCopies, examineCopies } from "../../domains/copies.ts";
 import type { IncomingPoints } from "../../replication/incoming-points.ts";
 import { keepTerms } from "../../replication/terms.ts";
 import { codec } from "../../transfer/codec.ts";
@@ -23,15 +23,15 @@ import { Records } from "../records.ts";
 import { Session } from "../session.ts";
 import { Turn } from "../turn.ts";
 import { type DestinationFacts, destinationCommit, knownBefore } from "./destination-commits.ts";
+import type { DestinationDeps, Examination, PreparedState } from "./destination-deps.ts";
 import { DestinationDriver } from "./destination-driver.ts";
-import type { DestinationParts, Examination, PreparedState } from "./destination-parts.ts";
-import { DomainReception, type IncomingDomainParts } from "./incoming-domain.ts";
+import { DomainReception, type IncomingDomainDeps } from "./incoming-domain.ts";
 import { readMemoryOpen } from "./incoming-stream.ts";
 import { ReceptionDoor } from "./reception-door.ts";
 import { isFrozenElsewhere, isOver, isWorkedOn } from "./reception-stage.ts";
 
-export type IncomingParts = CopiesParts &
-  IncomingDomainParts & {
+export type IncomingDeps = CopiesDeps &
+  IncomingDomainDeps & {
     log: Log;
     limits: { atOnceMax: number };
     changed(domain: string): void;
@@ -67,7 +67,7 @@ type Incoming = {
 };
 
 export class IncomingMigrations {
-  readonly #parts: IncomingParts;
+  readonly #deps: IncomingDeps;
   readonly #drivers = new Map<string, DestinationDriver>();
   /**
    * The drivers of migrations that this host has just admitted. These migrations already count towards the limit of
@@ -80,11 +80,11 @@ export class IncomingMigrations {
   readonly #memoryTurn = new Turn<object>();
   readonly #afterLoading: (() => void)[] = [];
 
-  constructor(parts: IncomingParts) {
-    this.#parts = parts;
+  constructor(deps: IncomingDeps) {
+    this.#deps = deps;
     const busy = (): number =>
       this.all().filter((driver) => isWorkedOn(driver.state) || this.#fresh.has(driver)).length;
-    this.#door = new ReceptionDoor({ atOnceMax: parts.limits.atOnceMax, busy });
+    this.#door = new ReceptionDoor({ atOnceMax: deps.limits.atOnceMax, busy });
   }
 
   all(): readonly DestinationDriver[] {
@@ -113,7 +113,7 @@ export class IncomingMigrations {
     for (const [id, driver] of this.#drivers) {
       if (driver.domain.id !== domain) continue;
       this.#drivers.delete(id);
-      this.#parts.room.leave(id);
+      this.#deps.room.leave(id);
       // After a finished migration the copies are the running domain's files: do not close them here.
       if (isOver(driver.state)) await driver.stop();
       else await driver.release();
@@ -189,9 +189,9 @@ export class IncomingMigrations {
 
   async restore(entry: Extract<JournalEntry, { role: "destination" }>): Promise<void> {
     const { record } = entry;
-    if (record.phase === "aborted") return this.#parts.metadata.journal.remove(record.migration);
+    if (record.phase === "aborted") return this.#deps.metadata.journal.remove(record.migration);
     const { migration, generation, domain } = record;
-    const { state: guest } = await this.#parts.domains.hypervisor(domain.hypervisor).status(domain.id);
+    const { state: guest } = await this.#deps.domains.hypervisor(domain.hypervisor).status(domain.id);
     // Memory that has not fully arrived is lost: its stream ended with the process that received it. A domain that is off
     // has none to lose.
     const isMemoryLost = guest !== "suspended" && !isOffState(unpacked(domain).state);
@@ -218,7 +218,7 @@ export class IncomingMigrations {
     const known = this.#known(peer, message.migration);
     if (known !== undefined) return known;
     if (message.type !== "begin") return this.#fromJournal(peer, message.migration);
-    const { hostName } = this.#parts;
+    const { hostName } = this.#deps;
     if (message.version !== PROTOCOL_VERSION) {
       const versions = { ours: message.version, theirs: PROTOCOL_VERSION };
       throw new NodeError("PEER_VERSION", { host: hostName, ...versions });
@@ -257,8 +257,8 @@ export class IncomingMigrations {
    * ended.
    */
   async #fromJournal(peer: string, migration: string): Promise<DestinationDriver | undefined> {
-    const { journal } = this.#parts.metadata;
-    await this.#parts.thawed((await journal.get(migration))?.domain ?? "");
+    const { journal } = this.#deps.metadata;
+    await this.#deps.thawed((await journal.get(migration))?.domain ?? "");
     const entry = await journal.get(migration);
     if (entry?.role !== "destination" || !("source" in entry.record)) return undefined;
     if (entry.record.source !== peer) throw new Error(`${peer} is not the source of ${migration}`);
@@ -280,31 +280,31 @@ export class IncomingMigrations {
   #driver(incoming: Incoming, initial: destination.DestinationState): DestinationDriver {
     const { migration, source, generation } = incoming;
     const { domain, state } = unpacked(incoming.domain);
-    const reception = new DomainReception(this.#parts, { ...incoming, domain, state });
-    const parts = this.#parts;
+    const reception = new DomainReception(this.#deps, { ...incoming, domain, state });
+    const deps = this.#deps;
     const over = new AbortController();
     let phase = initial.phase;
     let before: DestinationFacts["before"] | undefined;
     let prepared: PreparedState | undefined;
-    const records = new Records<destination.DestinationRecord>(parts, async (record) => {
+    const records = new Records<destination.DestinationRecord>(deps, async (record) => {
       // Read this host's older metadata only once: a frozen guest waits while the later records are written.
-      before ??= await knownBefore(parts, domain.id);
-      const facts = { self: parts.self, nowMs: parts.clock.wallMs(), before, prepared };
+      before ??= await knownBefore(deps, domain.id);
+      const facts = { self: deps.self, nowMs: deps.clock.wallMs(), before, prepared };
       const { replicas, ...commit } = destinationCommit(domain.id, record, facts);
       // If the source has not proved that it has the domain, this host's old replica stays: keep its label.
       if (record.phase === "receiving" && reception.doubt !== undefined) return commit;
       return { ...commit, ...(replicas && { replicas }) };
     });
     const owner = { phase: "owner", migration, source, domain: incoming.domain, generation } as const;
-    const placementNews = new PhaseNews(() => parts.changed(domain.id));
+    const placementNews = new PhaseNews(() => deps.changed(domain.id));
     const driver: DestinationDriver = new DestinationDriver(
       migration,
       initial,
       domain,
       { source: incoming.source, session: randomUUID() },
       {
-        log: parts.log.child({ migration, domain: domain.id }),
-        faults: parts.faults,
+        log: deps.log.child({ migration, domain: domain.id }),
+        faults: deps.faults,
         examine: () => this.#examineFor(reception, incoming, over.signal),
         ...resourcesOf(reception),
         persist: async (record, state) => {
@@ -314,13 +314,13 @@ export class IncomingMigrations {
           if (record.phase === "synchronised") await reception.forgetMissing();
         },
         keepSchedules: (schedules) =>
-          keepTerms(parts, { domain: domain.id, owner: source, generation, schedules }),
+          keepTerms(deps, { domain: domain.id, owner: source, generation, schedules }),
         rehearse: () => records.rehearse(owner),
-        forget: () => parts.metadata.journal.remove(migration),
+        forget: () => deps.metadata.journal.remove(migration),
         prepareMemory: () => reception.prepareMemory(),
         memoryTurn: async () => {
           await this.#memoryTurn.take(driver);
-          await parts.room.beginMemory(migration, parts.domains.hypervisor(domain.hypervisor));
+          await deps.room.beginMemory(migration, deps.domains.hypervisor(domain.hypervisor));
           // If the migration ended while it waited for the turn, `#look` gives the turn to the next migration.
           this.#look(driver);
         },
@@ -335,11 +335,11 @@ export class IncomingMigrations {
           // Announce only new phases, not every block: each announcement makes listeners look up the domain.
           if (state.phase === phase) return;
           phase = state.phase;
-          parts.log.info("phase changed", { migration, domain: domain.id, to: phase });
+          deps.log.info("phase changed", { migration, domain: domain.id, to: phase });
           placementNews.tell(phase);
           if (isOver(state)) {
             over.abort(new Error("the migration has ended"));
-            parts.room.leave(migration);
+            deps.room.leave(migration);
             this.#retire();
           }
         },
@@ -378,38 +378,38 @@ export class IncomingMigrations {
   ): Promise<Examination> {
     const { migration, generation, source, dataBytes } = incoming;
     const { domain, state } = unpacked(incoming.domain);
-    const wish = { domain, generation, source, bytesNeeded: dataBytes, isOff: isOffState(state) };
-    const { points } = this.#parts;
+    const request = { domain, generation, source, bytesNeeded: dataBytes, isOff: isOffState(state) };
+    const { points } = this.#deps;
     try {
       if (!incoming.mayDropPoints) await points.refuseToLose(domain);
     } catch (error) {
       return { refused: refusalOf(error) };
     }
     const point = await points.settle(domain.id);
-    const found = await this.#examine(wish);
+    const found = await this.#examine(request);
     if ("refused" in found) return found;
     reception.doubt = found.doubt;
-    this.#parts.room.promise(migration, found.need);
+    this.#deps.room.promise(migration, found.need);
     try {
       if (!incoming.mayDropPoints) await points.setAside(domain.id, signal);
     } catch (error) {
-      this.#parts.room.leave(migration);
+      this.#deps.room.leave(migration);
       return { refused: refusalOf(error) };
     }
     return { copies: found.copies, ...(point && found.doubt === undefined && { point }) };
   }
 
   async #examine(
-    wish: Omit<Parameters<typeof examineCopies>[1], "hypervisor">,
+    request: Omit<Parameters<typeof examineCopies>[1], "hypervisor">,
   ): Promise<ExaminedCopies | Extract<Examination, { refused: unknown }>> {
     try {
-      const { id, name } = wish.domain;
-      const migration = this.#parts.leaving(id);
+      const { id, name } = request.domain;
+      const migration = this.#deps.leaving(id);
       // The domain is returning before its migration away from here has finished. That migration's cleanup would end the
       // returned domain.
       if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration });
-      const hypervisor = this.#parts.domains.hypervisorFor(wish.domain);
-      return await examineCopies(this.#parts, { ...wish, hypervisor });
+      const hypervisor = this.#deps.domains.hypervisorFor(request.domain);
+      return await examineCopies(this.#deps, { ...request, hypervisor });
     } catch (error) {
       return { refused: refusalOf(error) };
     }
@@ -427,7 +427,7 @@ function unknownMigration(session: Session<SourceMessage>, message: SourceMessag
 /** The disks and the memory of this host that a migration may use. */
 function resourcesOf(
   reception: DomainReception,
-): Pick<DestinationParts, "openCopies" | "closeCopies" | "knownDisks" | "keptMemory" | "spareMemoryBytes"> {
+): Pick<DestinationDeps, "openCopies" | "closeCopies" | "knownDisks" | "keptMemory" | "spareMemoryBytes"> {
   return {
     openCopies: (_domain, choices) => reception.openCopies(choices),
     closeCopies: (copies) => reception.closeCopies(copies),

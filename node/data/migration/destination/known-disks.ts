@@ -7,7 +7,7 @@
 
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 
-export type KnownDisksParts = {
+export type KnownDisksDeps = {
   self: string;
   metadata: Pick<Metadata, "custody" | "domains" | "replicas" | "vbds">;
   /**
@@ -19,7 +19,7 @@ export type KnownDisksParts = {
 
 export async function disksKnownTo(
   source: string,
-  { self, metadata, templates = [] }: KnownDisksParts,
+  { self, metadata, templates = [] }: KnownDisksDeps,
 ): Promise<string[]> {
   const disks = [...templates];
   for (const { id, vbds } of await metadata.domains.list()) {

@@ -4,7 +4,7 @@ import type { DestinationEffect } from "../../../../protocol/destination.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import { rehearseHandover } from "../rehearsal.ts";
-import type { DestinationRun } from "./destination-parts.ts";
+import type { DestinationRun } from "./destination-deps.ts";
 import { IncomingStream } from "./incoming-stream.ts";
 import type { KeptPages } from "./kept-pages.ts";
 
@@ -39,16 +39,16 @@ export class MemoryReception {
 
   /** Starts the hypervisor's receiver, and posts `memory-ready` when it can take the memory. */
   begin(attempt: number, flushCopies: () => Promise<void>): void {
-    const { domain, failBeforeHandover, machine, parts } = this.#run;
-    void rehearseHandover(() => parts.rehearse());
-    const preparing = parts.prepareMemory(domain);
+    const { domain, failBeforeHandover, machine, deps } = this.#run;
+    void rehearseHandover(() => deps.rehearse());
+    const preparing = deps.prepareMemory(domain);
     preparing.catch(() => undefined);
     this.#preparing = preparing;
     machine.later(async () => {
       // Flush the last blocks of pre-copy while the hypervisor starts.
       await flushCopies();
       const memory = await preparing;
-      await parts.memoryTurn();
+      await deps.memoryTurn();
       await this.#kept.told;
       if (this.#preparing !== preparing) return undefined;
       const incoming = new IncomingStream(
@@ -80,7 +80,7 @@ export class MemoryReception {
 
   /** Ends the receiver and drops the memory that it has. */
   async discard(): Promise<void> {
-    const { domain, parts } = this.#run;
+    const { domain, deps } = this.#run;
     const preparing = this.#preparing;
     this.#preparing = undefined;
     // Wait for a hypervisor that is still starting, or its process would outlive the discard.
@@ -88,7 +88,7 @@ export class MemoryReception {
     const incoming = this.#incoming;
     this.#incoming = undefined;
     await incoming?.memory.discard();
-    await parts.discardMemory(domain);
+    await deps.discardMemory(domain);
   }
 
   /** Call this when the source's message `prepare` arrives, before `load`. */
@@ -129,6 +129,6 @@ export class MemoryReception {
   finish(): void {
     this.#incoming = undefined;
     void this.#kept.close();
-    void this.#run.parts.keptMemory.forget();
+    void this.#run.deps.keptMemory.forget();
   }
 }

@@ -4,13 +4,13 @@
  */
 
 export class ReceptionDoor {
-  readonly #parts: { atOnceMax: number; busy(): number };
+  readonly #deps: { atOnceMax: number; busy(): number };
   readonly #waiting: (() => void)[] = [];
   /** Number of domains that were admitted just now and that `busy` does not count yet. */
   #entering = 0;
 
-  constructor(parts: { atOnceMax: number; busy(): number }) {
-    this.#parts = parts;
+  constructor(deps: { atOnceMax: number; busy(): number }) {
+    this.#deps = deps;
   }
 
   /** Number of waiting sources. */
@@ -39,6 +39,6 @@ export class ReceptionDoor {
   }
 
   #hasRoom(): boolean {
-    return this.#parts.busy() + this.#entering < this.#parts.atOnceMax;
+    return this.#deps.busy() + this.#entering < this.#deps.atOnceMax;
   }
 }

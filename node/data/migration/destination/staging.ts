@@ -6,7 +6,7 @@
 import { messageOf } from "../../../../protocol/errors.ts";
 import type { Log } from "../../../system/log.ts";
 
-export type StagingParts = {
+export type StagingDeps = {
   /**
    * Exports the vbds, and connects the hypervisor to them. `loaded` resolves when the hypervisor has the domain's memory.
    */
@@ -16,13 +16,13 @@ export type StagingParts = {
 };
 
 export class Staging {
-  readonly #parts: StagingParts;
+  readonly #deps: StagingDeps;
   /** Resolves when the preparation that was begun has ended; undefined if none was begun. Never rejects. */
   #work: Promise<void> | undefined;
   #giveUp: ((reason: Error) => void) | undefined;
 
-  constructor(parts: StagingParts) {
-    this.#parts = parts;
+  constructor(deps: StagingDeps) {
+    this.#deps = deps;
   }
 
   get isBegun(): boolean {
@@ -39,11 +39,11 @@ export class Staging {
     const stage = async (): Promise<void> => {
       const loaded = Promise.race([(await Promise.race([given, promise])).loaded, promise]);
       loaded.catch(() => undefined);
-      await this.#parts.stage(loaded);
+      await this.#deps.stage(loaded);
     };
     this.#work = stage().catch((error: unknown) => {
       // Only log the error: `resume` does the same work again after the handover, and reports what fails.
-      this.#parts.log.info("the domain could not be prepared before the handover", {
+      this.#deps.log.info("the domain could not be prepared before the handover", {
         reason: messageOf(error),
       });
     });
@@ -59,6 +59,6 @@ export class Staging {
     // Do not wait for the rest of the memory stream: it may never come.
     this.#giveUp?.(new Error("the handover did not come"));
     await this.finish();
-    await this.#parts.unstage();
+    await this.#deps.unstage();
   }
 }

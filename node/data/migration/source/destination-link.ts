@@ -16,7 +16,7 @@ import { wait, watchForStall } from "../../transfer/stall-watch.ts";
 import { Session } from "../session.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
 import { FirstContact, type Refusal, refusalOfOlder } from "./refusal.ts";
-import type { SourceRun } from "./source-parts.ts";
+import type { SourceRun } from "./source-deps.ts";
 
 export type LinkHooks = {
   /** Awaited before the session's next message is read. */
@@ -38,7 +38,7 @@ export class DestinationLink {
   constructor(run: SourceRun, hooks: LinkHooks) {
     this.#run = run;
     this.#hooks = hooks;
-    this.#firstContact = new FirstContact(run.parts.clock, run.options.stallTimeoutMs);
+    this.#firstContact = new FirstContact(run.deps.clock, run.options.stallTimeoutMs);
     this.#renewal = new ConnectionRenewal(run.options.connectionBytesMax, (reason) =>
       this.end(new Error(reason)),
     );
@@ -94,7 +94,7 @@ export class DestinationLink {
 
   /** Why the destination's version cannot take this domain; undefined if it can. */
   #whyTooOld(): string | undefined {
-    const { isOff, openingBlocks } = this.#run.parts;
+    const { isOff, openingBlocks } = this.#run.deps;
     if (openingBlocks !== undefined && !this.has("qcow2")) return TAKES_NO_QCOW2;
     return isOff && !this.has("off-domains") ? TAKES_NO_OFF_DOMAINS : undefined;
   }
@@ -122,8 +122,8 @@ export class DestinationLink {
    * sent none.
    */
   async #oneSession(): Promise<boolean> {
-    const { context, machine, options, packer, parts, stopping } = this.#run;
-    const { log, network } = parts;
+    const { context, machine, options, packer, deps, stopping } = this.#run;
+    const { log, network } = deps;
     let connection: Connection | undefined;
     let hasAnswered = false;
     try {
@@ -138,7 +138,7 @@ export class DestinationLink {
         {
           received: (told) => {
             hasAnswered = true;
-            const message = "reason" in told ? { ...told, reason: wordsOf(parts.toName, told.reason) } : told;
+            const message = "reason" in told ? { ...told, reason: wordsOf(deps.toName, told.reason) } : told;
             if (message.type === "abilities") return this.#peerHas(message.names);
             const tooOld = this.#whyTooOld();
             const answer = tooOld === undefined ? message : refusalOfOlder(message, tooOld);

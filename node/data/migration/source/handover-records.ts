@@ -11,11 +11,11 @@ import type { RecordCommit } from "../../../../storage/metadata/migration-journa
 import type { CustodyRecord, DomainRecord } from "../../../../storage/metadata/records.ts";
 import { certify } from "../../../network/certificates.ts";
 import { Records } from "../records.ts";
-import type { OutgoingParts } from "./outgoing-parts.ts";
+import type { OutgoingDeps } from "./outgoing-deps.ts";
 import { sourceCommit } from "./source-commits.ts";
 
 export class HandoverRecords {
-  readonly #parts: OutgoingParts;
+  readonly #deps: OutgoingDeps;
   readonly #domain: DomainRecord;
   readonly #context: SourceContext;
   readonly #records: Records<SourceRecord>;
@@ -29,16 +29,16 @@ export class HandoverRecords {
   /** The certificate of the present handover; undefined until it is made. */
   #nextCertificate: CustodyRecord | undefined;
 
-  constructor(parts: OutgoingParts, domain: DomainRecord, context: SourceContext) {
-    this.#parts = parts;
+  constructor(deps: OutgoingDeps, domain: DomainRecord, context: SourceContext) {
+    this.#deps = deps;
     this.#domain = domain;
     this.#context = context;
-    this.#records = new Records(parts, (record) => this.#commitOf(record));
+    this.#records = new Records(deps, (record) => this.#commitOf(record));
   }
 
   /** Reads the certificate of the domain's last handover, because the next certificate refers to it. */
   async open(): Promise<void> {
-    this.#lastCertificate = (await this.#parts.metadata.custody.list(this.#domain.id)).at(-1);
+    this.#lastCertificate = (await this.#deps.metadata.custody.list(this.#domain.id)).at(-1);
   }
 
   /**
@@ -72,7 +72,7 @@ export class HandoverRecords {
   }
 
   async #commitOf(record: SourceRecord): Promise<RecordCommit> {
-    const { metadata, self, clock } = this.#parts;
+    const { metadata, self, clock } = this.#deps;
     const domain = (await metadata.domains.get(this.#domain.id)) ?? this.#domain;
     const facts = { self, nowMs: clock.wallMs(), domain, context: this.#context, written: this.#written };
     return { ...sourceCommit(record, facts), ...this.#custody(record) };
@@ -88,7 +88,7 @@ export class HandoverRecords {
    * process did not freeze the domain, or if the certificate is stored already.
    */
   #certificate(): CustodyRecord | undefined {
-    const { self, clock, sign } = this.#parts;
+    const { self, clock, sign } = this.#deps;
     const { generation, destination, domain } = this.#context;
     const before = this.#lastCertificate;
     const written = this.#written;

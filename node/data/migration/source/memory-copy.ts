@@ -20,7 +20,7 @@ import { KnownPages, MemoryPages } from "./memory-pages.ts";
 import { MemoryRelay } from "./memory-relay.ts";
 import { NoMemory } from "./no-memory.ts";
 import { PreFreeze } from "./pre-freeze.ts";
-import type { SourceRun } from "./source-parts.ts";
+import type { SourceRun } from "./source-deps.ts";
 import { Standstill } from "./standstill.ts";
 
 /** Wait at most this long for the disk's flush before a freeze: a slow disk must not delay the migration for ever. */
@@ -48,18 +48,18 @@ export class MemoryCopy {
   #dropping: Promise<void> = Promise.resolve();
 
   constructor(run: SourceRun, link: DestinationLink) {
-    const { machine, options, parts } = run;
+    const { machine, options, deps } = run;
     this.#run = run;
     this.#link = link;
-    this.#dial = new MemoryDial(async () => parts.network.dial(await options.address(), run.stopping));
+    this.#dial = new MemoryDial(async () => deps.network.dial(await options.address(), run.stopping));
     this.#preFreeze = new PreFreeze({
-      run: () => parts.beforeFreeze(),
+      run: () => deps.beforeFreeze(),
       tell: (converged) => {
         if (this.#stream === undefined) return;
         machine.post({ type: "memory-pass", attempt: this.#stream.attempt, converged });
       },
     });
-    this.#flushAhead = new FlushAhead(() => parts.attachment.flush());
+    this.#flushAhead = new FlushAhead(() => deps.attachment.flush());
     this.#standstill = new Standstill(options.freezeTimeoutMs, {
       tryAgain: (error) => link.end(error),
       inVain: (reason) => machine.post({ type: "failed", reason }),
@@ -85,8 +85,8 @@ export class MemoryCopy {
 
   /** Resends the stream from `offset`, where the destination did not find a page that was left out. */
   lacking({ attempt, offset }: Extract<DestinationMessage, { type: "lacking-pages" }>): void {
-    const { context, parts } = this.#run;
-    parts.log.warn("the destination has lost memory that it had kept: all is sent", {
+    const { context, deps } = this.#run;
+    deps.log.warn("the destination has lost memory that it had kept: all is sent", {
       migration: context.migration,
     });
     if (this.#stream?.attempt === attempt) this.#stream.relay.sendAgain(offset);
@@ -94,20 +94,20 @@ export class MemoryCopy {
 
   /** Starts the hypervisor's memory stream and sends it. The domain runs on until `freeze`. */
   async begin(attempt: number): Promise<undefined> {
-    const { context, limiter, machine, meter, parts } = this.#run;
+    const { context, limiter, machine, meter, deps } = this.#run;
     this.#wantedAttempt = attempt;
-    void rehearseHandover(() => parts.rehearse());
+    void rehearseHandover(() => deps.rehearse());
     // Ignore an error here: if the log of written blocks cannot be written, the guest's next write fails too and
     // reports it.
-    parts.attachment.expectFreeze().catch(() => undefined);
-    await parts.faults.point("source-memory-copy");
+    deps.attachment.expectFreeze().catch(() => undefined);
+    await deps.faults.point("source-memory-copy");
     // Domains take turns to copy memory. A domain that is off has none, so it does not wait.
-    if (!parts.isOff) await parts.memoryTurn();
+    if (!deps.isOff) await deps.memoryTurn();
     if (this.#wantedAttempt !== attempt) return undefined;
     const { id, memoryBytes } = context.domain;
     await this.#dropping;
-    const isSlow = this.#isSlow && !parts.isOff;
-    const file = isSlow ? await parts.keptMemory.begin(id, memoryBytes) : undefined;
+    const isSlow = this.#isSlow && !deps.isOff;
+    const file = isSlow ? await deps.keptMemory.begin(id, memoryBytes) : undefined;
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
     const source = await this.#beginStream();
@@ -123,7 +123,7 @@ export class MemoryCopy {
     });
     this.#stream = { attempt, source, relay };
     source.onPass(({ converged, remainingBytes }) => {
-      parts.memoryPassed(remainingBytes);
+      deps.memoryPassed(remainingBytes);
       relay.shorten();
       void this.#flushAhead.once();
       this.#preFreeze.passed(converged);
@@ -137,10 +137,10 @@ export class MemoryCopy {
   }
 
   async #beginStream(): Promise<OutgoingMemory> {
-    const { context, parts } = this.#run;
-    if (parts.isOff) return NoMemory.begin(parts.resting);
-    const memory = await parts.hypervisor.migrateOut(context.domain.id);
-    return parts.openingBlocks === undefined ? memory : new HeldTail(memory);
+    const { context, deps } = this.#run;
+    if (deps.isOff) return NoMemory.begin(deps.resting);
+    const memory = await deps.hypervisor.migrateOut(context.domain.id);
+    return deps.openingBlocks === undefined ? memory : new HeldTail(memory);
   }
 
   /** Opens the connection for the memory, and sends the stream from `offset` on. */
@@ -193,25 +193,25 @@ export class MemoryCopy {
 
   /** Freezes the domain without blocking the state machine, which must keep the memory stream flowing meanwhile. */
   freeze(attempt: number): void {
-    const { machine, meter, parts, stopping } = this.#run;
+    const { machine, meter, deps, stopping } = this.#run;
     this.#freezeAttempt = attempt;
     const isWanted = (): boolean => this.#freezeAttempt === attempt;
     machine.later(async () => {
       const stream = this.#stream;
       // First let the link drain, and flush the disk. Otherwise the frozen guest would have to wait for both.
       const flushed = Promise.race([this.#flushAhead.once(), wait(FLUSH_PATIENCE_MS, stopping)]);
-      await Promise.all([stream?.relay.narrow(stopping), flushed, parts.lendLease?.()]);
+      await Promise.all([stream?.relay.narrow(stopping), flushed, deps.lendLease?.()]);
       if (!isWanted() || stream === undefined) return undefined;
       // Stop slowing writes: a guest that waits for a delayed write would be frozen only after it.
-      parts.attachment.throttleWrites?.(1);
-      const askedAtMs = parts.clock.nowMs();
+      deps.attachment.throttleWrites?.(1);
+      const askedAtMs = deps.clock.nowMs();
       this.#isFreezeAsked = true;
       const frozen = stream.source.freeze();
       void this.#flushAhead.until(frozen, stopping);
       await frozen;
-      if (parts.isOff) return { type: "domain-frozen", attempt };
+      if (deps.isOff) return { type: "domain-frozen", attempt };
       if (isWanted()) this.#standstill.begin(stream.relay);
-      meter.frozen(stream.source.stoppedForMs?.() ?? parts.clock.nowMs() - askedAtMs);
+      meter.frozen(stream.source.stoppedForMs?.() ?? deps.clock.nowMs() - askedAtMs);
       if (stream.source instanceof HeldTail) await stream.source.closed();
       return { type: "domain-frozen", attempt };
     }, isWanted);
@@ -241,31 +241,31 @@ export class MemoryCopy {
 
   /** Lets the guest run again. After a restart no memory stream is known, so the guest's process is asked for its state. */
   async unfreeze(): Promise<void> {
-    const { context, meter, parts } = this.#run;
+    const { context, meter, deps } = this.#run;
     const { id } = context.domain;
     meter.thawed();
     await this.cancel({ mayRun: true });
-    await parts.resting?.stays();
-    const { state } = await parts.hypervisor.status(id);
-    if (state === "suspended" && !parts.isPaused) await parts.hypervisor.resume(id);
+    await deps.resting?.stays();
+    const { state } = await deps.hypervisor.status(id);
+    if (state === "suspended" && !deps.isPaused) await deps.hypervisor.resume(id);
   }
 
   /** Ends the frozen guest that stayed here, once the domain runs at the destination. */
   async destroyRemains(): Promise<void> {
-    const { context, parts } = this.#run;
+    const { context, deps } = this.#run;
     const stream = this.#stream;
     this.#stream = undefined;
     stream?.relay.stop();
     this.#known.forget();
     try {
-      void this.#file?.close().then(() => parts.keptMemory.shrink());
+      void this.#file?.close().then(() => deps.keptMemory.shrink());
       await stream?.source.cancel().catch(() => undefined);
       // Do not wait for the close: it takes round trips, and the migration ends only when the guest is gone.
       void this.disconnect();
-      await parts.hypervisor.destroy(context.domain.id);
+      await deps.hypervisor.destroy(context.domain.id);
     } catch (error) {
       const facts = { migration: context.migration, reason: messageOf(error) };
-      parts.log.error("the frozen guest that stayed here could not be ended", facts);
+      deps.log.error("the frozen guest that stayed here could not be ended", facts);
     }
   }
 
@@ -300,7 +300,7 @@ export class MemoryCopy {
     const file = this.#file;
     this.#file = undefined;
     await file?.close();
-    const { context, parts } = this.#run;
-    await parts.keptMemory.forget(context.domain.id);
+    const { context, deps } = this.#run;
+    await deps.keptMemory.forget(context.domain.id);
   }
 }

@@ -4,7 +4,7 @@ import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
 import { refuseOpenElsewhere } from "../../domains/vbd-users.ts";
-import type { OutgoingParts } from "./outgoing-parts.ts";
+import type { OutgoingDeps } from "./outgoing-deps.ts";
 
 /** Journal phases in which a guest may be frozen by its migration. */
 const FROZEN: ReadonlySet<string> = new Set(["begun", "handed-over", "prepared", "owner"]);
@@ -15,7 +15,7 @@ const FROZEN: ReadonlySet<string> = new Set(["begun", "handed-over", "prepared",
  * has a disk of a domain open that is off.
  */
 export async function movable(
-  { domains, metadata }: Pick<OutgoingParts, "domains" | "metadata">,
+  { domains, metadata }: Pick<OutgoingDeps, "domains" | "metadata">,
   record: DomainRecord,
 ): Promise<DomainRecord> {
   const { id } = record;

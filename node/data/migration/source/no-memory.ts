@@ -4,7 +4,7 @@
  */
 
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Resting } from "./source-parts.ts";
+import type { Resting } from "./source-deps.ts";
 
 /** An empty pass is reported at this interval, because the migration freezes a domain only after a pass. */
 const PASS_EVERY_MS = 50;

@@ -28,10 +28,10 @@ import { PhaseNews } from "../phase-news.ts";
 import { reasonOf } from "../session.ts";
 import { HandoverRecords } from "./handover-records.ts";
 import { hadNoRoom, type Names, type Outcome } from "./outcome.ts";
-import type { OutgoingParts, SharedTurns } from "./outgoing-parts.ts";
+import type { OutgoingDeps, SharedTurns } from "./outgoing-deps.ts";
+import type { Resting } from "./source-deps.ts";
 import { SourceDriver } from "./source-driver.ts";
-import type { Resting } from "./source-parts.ts";
-import type { ProtectionAccess } from "./travelling-protection.ts";
+import type { ReplicationAccess } from "./travelling-replication.ts";
 import { isUndecided, isUnheard, TurnTaking } from "./turn-taking.ts";
 
 const PROGRESS_EVERY_MS = 250;
@@ -44,7 +44,7 @@ export class OutgoingMigration {
   readonly settled: Promise<Outcome>;
   /** Resolves when the destination has been told how the migration ended, so that nothing is left to do. */
   readonly ended: Promise<void>;
-  readonly #parts: OutgoingParts;
+  readonly #deps: OutgoingDeps;
   readonly #domain: DomainRecord;
   readonly #to: string;
   readonly #settle = Promise.withResolvers<Outcome>();
@@ -58,7 +58,7 @@ export class OutgoingMigration {
   #resting: Attachment | undefined;
   readonly #initial: SourceState;
   readonly #records: HandoverRecords;
-  readonly #placementNews = new PhaseNews(() => this.#parts.changed(this.#domain.id));
+  readonly #placementNews = new PhaseNews(() => this.#deps.changed(this.#domain.id));
   readonly #progressNews = new PhaseNews(() => this.#tellProgress());
   /** Limits how long the caller waits for a silent peer. The migration itself waits without a limit. */
   readonly #patience: Limit;
@@ -74,7 +74,7 @@ export class OutgoingMigration {
   readonly #foretold: ForetoldMove;
 
   constructor(
-    parts: OutgoingParts,
+    deps: OutgoingDeps,
     {
       domain,
       context,
@@ -83,7 +83,7 @@ export class OutgoingMigration {
     }: { domain: DomainRecord; context: SourceContext; to: string; turns: SharedTurns },
     initial: SourceState,
   ) {
-    this.#parts = parts;
+    this.#deps = deps;
     this.#domain = domain;
     this.context = context;
     this.#to = to;
@@ -93,13 +93,13 @@ export class OutgoingMigration {
     // True if what is left of the domain here has become a replica. The phase `finishing` is recorded only after
     // that.
     this.#hasLeft = initial.phase === "finishing";
-    this.#records = new HandoverRecords(parts, domain, context);
+    this.#records = new HandoverRecords(deps, domain, context);
     this.settled = this.#settle.promise;
     this.ended = this.#end.promise;
-    this.#startedAtMs = parts.clock.wallMs();
-    const { stallTimeoutMs, bandwidthMaxBytesPerSecond: bytesPerSecond } = parts.link;
-    this.#limiter = new RateLimiter(parts.clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
-    this.#foretold = new ForetoldMove(parts, context, {
+    this.#startedAtMs = deps.clock.wallMs();
+    const { stallTimeoutMs, bandwidthMaxBytesPerSecond: bytesPerSecond } = deps.link;
+    this.#limiter = new RateLimiter(deps.clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
+    this.#foretold = new ForetoldMove(deps, context, {
       bytesPerSecondMax: () => this.#limiter.ruledBytesPerSecond,
       memorySent: () => this.#driver?.meter.report().memoryBytesSent ?? 0,
       zeroesSent: () => this.#driver?.meter.zeroBytes ?? 0,
@@ -117,7 +117,7 @@ export class OutgoingMigration {
 
   get names(): Names {
     const { isOff } = this;
-    return { domain: this.#domain.name, self: this.#parts.hostName, to: this.#to, isOff };
+    return { domain: this.#domain.name, self: this.#deps.hostName, to: this.#to, isOff };
   }
 
   get state(): SourceState {
@@ -149,7 +149,7 @@ export class OutgoingMigration {
 
   /** Starts the migration. Throws MIGRATION_FAILED if the operator's `pre-migrate` hook refuses it. */
   async start(effects: readonly SourceEffect[]): Promise<void> {
-    const { domains, log, faults, clock, cores, network, keptMemory } = this.#parts;
+    const { domains, log, faults, clock, cores, network, keptMemory } = this.#deps;
     const { context } = this;
     if (this.#initial.phase === "negotiating") await this.#askHook();
     const attachment = await this.#attachment();
@@ -177,7 +177,7 @@ export class OutgoingMigration {
         resting: this.isOff ? await this.#restingDomain() : undefined,
         persist: (record) => this.#records.persist(record),
         rehearse: () => this.#records.rehearse(),
-        forget: () => this.#parts.metadata.journal.remove(context.migration),
+        forget: () => this.#deps.metadata.journal.remove(context.migration),
         memoryTurn: async () => {
           const askedAtMs = clock.nowMs();
           await this.#turn.take();
@@ -187,16 +187,16 @@ export class OutgoingMigration {
         },
         memoryPassed: (remainingBytes) => this.#foretold.meter.memoryPassed(remainingBytes),
         beforeFreeze: () => this.#beforeFreeze(),
-        lendLease: () => this.#parts.lendLease(context.domain.id, context.destination),
+        lendLease: () => this.#deps.lendLease(context.domain.id, context.destination),
         keepReplica: (generation) => this.#keepReplica(generation, attachment),
         fenced: (written) => this.#records.fenced(written),
         loading: () => this.#records.prepare(),
         changed: (state) => this.#changed(state),
       },
       {
-        ...this.#parts.link,
+        ...this.#deps.link,
         limiter: this.#limiter,
-        address: () => this.#parts.addressOf(context.destination),
+        address: () => this.#deps.addressOf(context.destination),
       },
     );
     this.#driver = driver;
@@ -205,8 +205,8 @@ export class OutgoingMigration {
     if (this.#cancelReason !== undefined) driver.cancel(this.#cancelReason);
   }
 
-  #protection(): ProtectionAccess {
-    const { protections } = this.#parts;
+  #protection(): ReplicationAccess {
+    const { protections } = this.#deps;
     return {
       mayDropPoints: this.mayDropPoints,
       schedules: () => protections.schedules(this.#domain.id),
@@ -218,7 +218,7 @@ export class OutgoingMigration {
    * Returns the functions that forbid and allow starts by other programs; undefined if only Sojourn can start the domain.
    */
   async #restingDomain(): Promise<Resting | undefined> {
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const resting = domains.hypervisor(this.#domain.hypervisor).manager?.resting;
     if (resting === undefined) return undefined;
     const spec = domains.vbds.spec(this.#domain, await domains.vbds.vbdsOf(this.#domain));
@@ -231,7 +231,7 @@ export class OutgoingMigration {
    * third host.
    */
   async #beforeFreeze(): Promise<void> {
-    const { hooks, link } = this.#parts;
+    const { hooks, link } = this.#deps;
     if (this.isOff) return;
     await hooks.run("pre-freeze", this.#facts());
     const isFree = new AbortController();
@@ -240,11 +240,11 @@ export class OutgoingMigration {
   }
 
   async #askHook(): Promise<void> {
-    const result = await this.#parts.hooks.run("pre-migrate", this.#facts());
+    const result = await this.#deps.hooks.run("pre-migrate", this.#facts());
     if (result.outcome !== "failed") return;
     throw new NodeError("MIGRATION_FAILED", {
       domain: this.#domain.name,
-      host: this.#parts.hostName,
+      host: this.#deps.hostName,
       reason: `the hook pre-migrate refused it: ${result.reason}`,
     });
   }
@@ -255,7 +255,7 @@ export class OutgoingMigration {
       domain: context.domain.id,
       name: context.domain.name,
       migration: context.migration,
-      from: this.#parts.hostName,
+      from: this.#deps.hostName,
       to: this.#to,
       generation: context.generation + 1,
     };
@@ -269,7 +269,7 @@ export class OutgoingMigration {
   /** Asks the migration to stop. Resolves when it is known where the domain is: a handover may have been faster. */
   cancel(reason: string): Promise<Outcome> {
     const { migration, domain } = this.context;
-    this.#parts.log.info("cancel asked for", { migration, domain: domain.id, reason });
+    this.#deps.log.info("cancel asked for", { migration, domain: domain.id, reason });
     this.#cancelReason = reason;
     this.#driver?.cancel(reason);
     return Promise.race([this.#arrive.promise, this.settled]);
@@ -312,14 +312,14 @@ export class OutgoingMigration {
       ...progress,
       ...this.#foretold.progress(this.state),
       migration: this.context.migration,
-      fromName: this.#parts.hostName,
+      fromName: this.#deps.hostName,
       toName: this.#to,
     };
   }
 
   /** The vbds to read from: the domain's own attachment, or the bare files once the domain has been handed over. */
   async #attachment(): Promise<Attachment> {
-    const { domains, self } = this.#parts;
+    const { domains, self } = this.#deps;
     const { generation } = this.context;
     const { phase } = this.#initial;
     if (this.#domain.owner === self) {
@@ -342,7 +342,7 @@ export class OutgoingMigration {
 
   /** Closes the files and stores their identity, by which a later migration recognises the replica. */
   async #keepReplica(generation: number, attachment: Attachment): Promise<void> {
-    const { domains, metadata, self, clock } = this.#parts;
+    const { domains, metadata, self, clock } = this.#deps;
     await attachment.close();
     const { id } = this.#domain;
     const replica = {
@@ -356,7 +356,7 @@ export class OutgoingMigration {
     this.#hasLeft = true;
     // Without the identity, a migration back to this host compares hashes. Nothing else depends on it, so only log an error.
     await metadata.journal.commit({ vbds, replicas: [replica] }).catch((error: unknown) => {
-      this.#parts.log.warn(
+      this.#deps.log.warn(
         "the identity of the copy that stays was not stored: the way back compares hashes",
         { domain: id, reason: reasonOf(error) },
       );
@@ -367,7 +367,7 @@ export class OutgoingMigration {
       // The vbd was enlarged on this host while the domain migrated. The domain does not see the new size at the
       // destination, so tell the operator what to do.
       const what = "a vbd was enlarged while its domain left: `sojourn resize` there gives it that size";
-      this.#parts.log.warn(what, { domain: id, vbd, to: this.#to, sizeBytes, foundBytes });
+      this.#deps.log.warn(what, { domain: id, vbd, to: this.#to, sizeBytes, foundBytes });
     }
   }
 
@@ -377,7 +377,7 @@ export class OutgoingMigration {
   }
 
   #changed(state: SourceState): void {
-    const { clock, log } = this.#parts;
+    const { clock, log } = this.#deps;
     const now = clock.nowMs();
     const isNewPhase = state.phase !== this.#lastPhase;
     if (isNewPhase)
@@ -418,7 +418,7 @@ export class OutgoingMigration {
   async #aborted(reason: string): Promise<void> {
     const outcome = await this.#outcomeOfAbort(reason);
     // If the destination only had no room, the migration is queued again, so it has not failed.
-    if (!hadNoRoom(outcome)) void this.#parts.hooks.run("failed", { ...this.#facts(), reason });
+    if (!hadNoRoom(outcome)) void this.#deps.hooks.run("failed", { ...this.#facts(), reason });
     this.#settle.resolve(outcome);
   }
 
@@ -428,7 +428,7 @@ export class OutgoingMigration {
     if (refusal !== undefined) return { kind: "refused", ...refusal };
     if (this.isOff) return { kind: "failed", reason };
     // If the guest has ended, report that rather than the error that followed from it.
-    const { domains } = this.#parts;
+    const { domains } = this.#deps;
     const { id, hypervisor } = this.#domain;
     const status = await domains
       .hypervisor(hypervisor)
@@ -443,7 +443,7 @@ export class OutgoingMigration {
     const report: HopReport = {
       migration: context.migration,
       domain: context.domain.name,
-      from: this.#parts.hostName,
+      from: this.#deps.hostName,
       to: this.#to,
       generation: context.generation + 1,
       ...this.#driver!.meter.report(),
@@ -454,9 +454,9 @@ export class OutgoingMigration {
     this.#settle.resolve({ kind: "completed", report });
     if (this.#isInHistory) return;
     this.#isInHistory = true;
-    void this.#parts.hooks.run("post-migrate", this.#facts());
+    void this.#deps.hooks.run("post-migrate", this.#facts());
     void this.#foretold.ended(report);
-    const { metadata, self, clock } = this.#parts;
+    const { metadata, self, clock } = this.#deps;
     await metadata.history.add(
       {
         migration: context.migration,

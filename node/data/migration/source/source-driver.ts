@@ -34,9 +34,9 @@ import { MemoryCopy } from "./memory-copy.ts";
 import { Offers } from "./offers.ts";
 import { PushWindow } from "./push-window.ts";
 import type { Refusal } from "./refusal.ts";
+import type { SourceDeps, SourceOptions, SourceRun } from "./source-deps.ts";
 import { SourceMeter } from "./source-figures.ts";
-import type { SourceOptions, SourceParts, SourceRun } from "./source-parts.ts";
-import { TravellingProtection } from "./travelling-protection.ts";
+import { TravellingReplication } from "./travelling-replication.ts";
 
 /** With fewer blocks, a message would compress badly. */
 const MESSAGE_BLOCKS_MIN = 16;
@@ -45,8 +45,8 @@ const PLAN_EVERY_MS = 1000;
 export class SourceDriver {
   readonly context: SourceContext;
   readonly meter: SourceMeter;
-  readonly protection: TravellingProtection;
-  readonly #parts: SourceParts;
+  readonly protection: TravellingReplication;
+  readonly #deps: SourceDeps;
   readonly #machine: MachineDriver<SourceState, SourceEvent, SourceEffect>;
   readonly #link: DestinationLink;
   readonly #memory: MemoryCopy;
@@ -61,12 +61,12 @@ export class SourceDriver {
   #writeSlowdown = 0;
   #remainsGone: Promise<void> = Promise.resolve();
 
-  constructor(initial: SourceState, context: SourceContext, parts: SourceParts, options: SourceOptions) {
+  constructor(initial: SourceState, context: SourceContext, deps: SourceDeps, options: SourceOptions) {
     this.context = context;
-    this.#parts = parts;
-    this.protection = new TravellingProtection(context, parts.protection);
+    this.#deps = deps;
+    this.protection = new TravellingReplication(context, deps.protection);
     this.meter = new SourceMeter(
-      parts.clock,
+      deps.clock,
       context.domain.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes)),
     );
     this.#machine = new MachineDriver(initial, {
@@ -79,16 +79,16 @@ export class SourceDriver {
     const { limiter } = options;
     this.#limiter = limiter;
     this.#offers = new Offers(limiter);
-    this.#pushes = new PushWindow(parts.clock, context.inFlightBlocksMax);
+    this.#pushes = new PushWindow(deps.clock, context.inFlightBlocksMax);
     const run: SourceRun = {
       context,
-      parts,
+      deps,
       options,
       machine: this.#machine,
       meter: this.meter,
       limiter,
       offers: this.#offers,
-      packer: new Packer({ clock: parts.clock, cores: parts.cores, limiter, codec }),
+      packer: new Packer({ clock: deps.clock, cores: deps.cores, limiter, codec }),
       stopping: this.#stopping.signal,
     };
     this.#link = new DestinationLink(run, {
@@ -132,7 +132,7 @@ export class SourceDriver {
       this.#limiter.plan(Number.POSITIVE_INFINITY);
       return;
     }
-    const now = this.#parts.clock.nowMs();
+    const now = this.#deps.clock.nowMs();
     if (now < this.#planAgainAtMs) return;
     this.#planAgainAtMs = now + PLAN_EVERY_MS;
     const plan = planFor(withinSeconds * 1000, {
@@ -152,7 +152,7 @@ export class SourceDriver {
   /** Performs the first effects, then keeps the link up until the migration has ended. */
   async start(effects: readonly SourceEffect[]): Promise<void> {
     await this.#machine.begin(effects);
-    this.#parts.changed(this.state);
+    this.#deps.changed(this.state);
     this.#link.keep();
   }
 
@@ -190,7 +190,7 @@ export class SourceDriver {
   }
 
   async #perform(effect: SourceEffect): Promise<void> {
-    const { attachment, faults, log } = this.#parts;
+    const { attachment, faults, log } = this.#deps;
     const machine = this.#machine;
     const memory = this.#memory;
     switch (effect.type) {
@@ -201,7 +201,7 @@ export class SourceDriver {
       case "persist":
         return this.#persist(effect.record);
       case "forget":
-        return this.#parts.forget();
+        return this.#deps.forget();
       case "start-tracking":
         return this.#startTracking(effect.attempt);
       case "stop-tracking":
@@ -246,16 +246,16 @@ export class SourceDriver {
         // Wait until the frozen guest that stayed here has ended. Otherwise it could be confused with the domain, if
         // that returns.
         await this.#remainsGone;
-        return this.#parts.keepReplica(effect.generation);
+        return this.#deps.keepReplica(effect.generation);
       case "drop-link":
         return this.#link.end(new Error(effect.reason));
     }
   }
 
   async #startTracking(attempt: number): Promise<void> {
-    await this.#parts.attachment.beginWindow();
-    const tracked = this.#parts.attachment.startRounds();
-    const atMs = this.#parts.clock.nowMs();
+    await this.#deps.attachment.beginWindow();
+    const tracked = this.#deps.attachment.startRounds();
+    const atMs = this.#deps.clock.nowMs();
     const since = await this.protection.sincePoint();
     const vbds = tracked.map((vbd, index) => ({ ...vbd, point: since?.[index] }));
     this.#machine.post({ type: "tracking", attempt, atMs, vbds });
@@ -266,14 +266,14 @@ export class SourceDriver {
   }
 
   #collectDirty(attempt: number): void {
-    const blocks = this.#parts.attachment.takeRound();
+    const blocks = this.#deps.attachment.takeRound();
     this.meter.dirtied(blocks);
     const { count: carriedBlocks } = this.#carried;
-    this.#machine.post({ type: "dirty", attempt, atMs: this.#parts.clock.nowMs(), carriedBlocks, blocks });
+    this.#machine.post({ type: "dirty", attempt, atMs: this.#deps.clock.nowMs(), carriedBlocks, blocks });
   }
 
   async #persist(record: SourceRecord): Promise<void> {
-    const { faults, persist } = this.#parts;
+    const { faults, persist } = this.#deps;
     if (record.phase === "handed-over") await faults.point("source-before-handover-persist");
     await persist(record);
     if (record.phase === "completed") await faults.point("source-completed");
@@ -281,9 +281,9 @@ export class SourceDriver {
   }
 
   async #send({ message }: Extract<SourceEffect, { type: "send" }>): Promise<void> {
-    const { faults } = this.#parts;
+    const { faults } = this.#deps;
     // The destination has the blocks with which QEMU opens its qcow2 images, so QEMU may get the end of the memory.
-    if (message.type === "prepare" && this.#parts.openingBlocks) this.#memory.end(message.attempt);
+    if (message.type === "prepare" && this.#deps.openingBlocks) this.#memory.end(message.attempt);
     if (message.type === "prepare") await faults.point("source-frozen");
     const { session } = this.#link;
     if (message.type === "begin") this.protection.begins(session);
@@ -292,22 +292,22 @@ export class SourceDriver {
       this.#memory.askPages(session);
     }
     session?.send(message);
-    if (message.type === "prepare") this.#parts.fenced(message.written);
+    if (message.type === "prepare") this.#deps.fenced(message.written);
     // The destination loads the memory now. Prepare the handover's record meanwhile, so that the frozen guest does
     // not wait for it.
-    if (message.type === "memory-ended") void this.#link.session?.drained().then(() => this.#parts.loading());
+    if (message.type === "memory-ended") void this.#link.session?.drained().then(() => this.#deps.loading());
     if (message.type === "handover") await faults.point("source-handover-sent");
   }
 
   #sendBlocks({ ticket, purpose, vbd, runs }: Extract<SourceEffect, { type: "send-blocks" }>): void {
-    const store = this.#parts.attachment.store(vbd);
+    const store = this.#deps.attachment.store(vbd);
     const sent = this.meter.blocksQueued(vbd, runs);
     if (purpose !== "precopy") this.#pushes.sent(ticket);
     const { session } = this.#link;
-    const isQuestion = purpose === "precopy" && this.#offers.areWorthwhile;
+    const isMethod = purpose === "precopy" && this.#offers.areWorthwhile;
     session?.sendLater(
       async () => {
-        await this.#parts.faults.point(purpose === "precopy" ? "source-precopy" : "source-postcopy");
+        await this.#deps.faults.point(purpose === "precopy" ? "source-precopy" : "source-postcopy");
         const isCurrent = purpose === "precopy" && session === this.#link.session;
         const due = isCurrent ? this.#withhold({ ticket, vbd, runs }) : runs;
         if (due.length === 0) {
@@ -319,7 +319,7 @@ export class SourceDriver {
         sent(due, message.data.length);
         return this.#carried.sending(this.#offers.of(message, this.#link.pace));
       },
-      purpose === "pull" ? "urgent" : isQuestion ? "question" : "bulk",
+      purpose === "pull" ? "urgent" : isMethod ? "question" : "bulk",
     );
   }
 
@@ -336,7 +336,7 @@ export class SourceDriver {
     vbd: VbdIndex;
     runs: readonly BlockRun[];
   }): readonly BlockRun[] {
-    const round = this.#parts.attachment.roundOf(vbd);
+    const round = this.#deps.attachment.roundOf(vbd);
     if (round === undefined || round.population === 0) return runs;
     const { inside, outside } = splitRuns(runs, round);
     if (inside.length > 0) this.#machine.post({ type: "withheld", ticket, runs: inside });
@@ -367,7 +367,7 @@ export class SourceDriver {
     const { ticket } = message;
     const { offered, ...wanted } = this.#offers.lacking(message);
     this.meter.found(offered - countOf(wanted.runs));
-    const store = this.#parts.attachment.store(wanted.vbd);
+    const store = this.#deps.attachment.store(wanted.vbd);
     session.sendLater(async () => {
       const blocks = await this.#read(store, { ticket, ...wanted });
       return blocks && this.#carried.sending(blocks);
@@ -375,14 +375,14 @@ export class SourceDriver {
   }
 
   async #compare(effect: Extract<SourceEffect, { type: "compare-digests" }>): Promise<SourceEvent> {
-    await this.#parts.faults.point("source-reconciling");
-    return compareDigests(this.#parts.attachment.store(effect.vbd), effect);
+    await this.#deps.faults.point("source-reconciling");
+    return compareDigests(this.#deps.attachment.store(effect.vbd), effect);
   }
 
   async #fence(attempt: number): Promise<void> {
-    await this.#parts.faults.point("source-freezing");
-    const { dirty, written, durable } = await this.#parts.attachment.fence();
-    const needed = this.#parts.openingBlocks?.();
+    await this.#deps.faults.point("source-freezing");
+    const { dirty, written, durable } = await this.#deps.attachment.fence();
+    const needed = this.#deps.openingBlocks?.();
     if (needed === undefined) this.#memory.end(attempt);
     this.#lastWrites.fenced(durable);
     this.#machine.later(() => durable.then(() => undefined));
@@ -395,7 +395,7 @@ export class SourceDriver {
     this.#keepDeadline(state);
     this.#link.observe(state);
     this.#memory.observe(state);
-    this.#parts.changed(state);
+    this.#deps.changed(state);
     if (hasEnded(state)) void this.#leave();
   }
 
@@ -409,7 +409,7 @@ export class SourceDriver {
   #workFailed(error: unknown): SourceEvent | undefined {
     if (this.#stopping.signal.aborted) return undefined;
     const reason = reasonOf(error);
-    this.#parts.log.error("a step failed", { migration: this.context.migration, reason });
+    this.#deps.log.error("a step failed", { migration: this.context.migration, reason });
     return { type: "failed", reason };
   }
 
@@ -417,7 +417,7 @@ export class SourceDriver {
   #failed(error: unknown, state: SourceState): SourceEvent | undefined {
     const reason = reasonOf(error);
     const who = error instanceof ProtocolError ? "the peer broke the protocol" : "a step failed";
-    this.#parts.log.error(who, { migration: this.context.migration, phase: state.phase, reason });
+    this.#deps.log.error(who, { migration: this.context.migration, phase: state.phase, reason });
     if (isHandoverRefused(error)) return { type: "not-handed-over", reason };
     if (isBeforeHandover(state)) return { type: "failed", reason };
     this.#link.end(toError(error));

@@ -1,7 +1,7 @@
 /** Measures a migration at its source: the bytes and blocks that it sent, and how long the guest was frozen. */
 
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
-import type { PostCopyCounts, RungChoice, VbdIndex } from "../../../../protocol/messages.ts";
+import type { PostCopyCounts, SyncChoice, VbdIndex } from "../../../../protocol/messages.ts";
 import type { SourceEvent, SourceState } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
@@ -42,7 +42,7 @@ export class SourceMeter {
   #blockBytes = 0;
   #blocksFound = 0;
   #pagesFound = 0;
-  #choices: readonly RungChoice[] = [];
+  #choices: readonly SyncChoice[] = [];
   #iterations = 0;
   #counts = ZERO_COUNTS;
   #writeShare = 1;
@@ -251,13 +251,15 @@ export class SourceMeter {
   }
 }
 
-const RUNG_ORDER = ["bitmaps", "hashes", "allocated", "everything"] as const;
+const SYNC_METHOD_ORDER = ["bitmaps", "hashes", "allocated", "everything"] as const;
 
-function costliest(choices: readonly RungChoice[]): RungChoice {
-  const none: RungChoice = { rung: "bitmaps", reason: "nothing was sent" };
-  return choices.reduce<RungChoice>(
+function costliest(choices: readonly SyncChoice[]): SyncChoice {
+  const none: SyncChoice = { rung: "bitmaps", reason: "nothing was sent" };
+  return choices.reduce<SyncChoice>(
     (worst, choice) =>
-      worst === none || RUNG_ORDER.indexOf(choice.rung) > RUNG_ORDER.indexOf(worst.rung) ? choice : worst,
+      worst === none || SYNC_METHOD_ORDER.indexOf(choice.rung) > SYNC_METHOD_ORDER.indexOf(worst.rung)
+        ? choice
+        : worst,
     none,
   );
 }

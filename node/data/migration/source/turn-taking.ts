@@ -5,7 +5,7 @@
 
 import type { SourceState } from "../../../../protocol/source.ts";
 import { Limit } from "../../transfer/stall-watch.ts";
-import type { SharedTurns } from "./outgoing-parts.ts";
+import type { SharedTurns } from "./outgoing-deps.ts";
 
 /** After this time without a link, a migration lets others go first. */
 const REST_AFTER_MS = 3_000;

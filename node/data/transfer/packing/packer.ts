@@ -40,7 +40,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
  */
 const FRAME_BYTES_MIN = 8 << 10;
 
-export type PackerParts = {
+export type PackerDeps = {
   clock: Clock;
   cores: SpareCores;
   limiter: RateLimiter;
@@ -52,7 +52,7 @@ export type PackerParts = {
 export type PackOptions = { stream?: PackingStream | undefined; readMs?: number };
 
 export class Packer {
-  readonly #parts: PackerParts;
+  readonly #deps: PackerDeps;
   readonly #coreSlowness: number;
   /**
    * True if a frame may be sent uncompressed just to measure the link. Set this to false while a guest waits for later
@@ -68,9 +68,9 @@ export class Packer {
   /** Selects the frames to compress. Each frame adds `Compression.share`, and is compressed if the sum reaches 1. */
   #due = 0;
 
-  constructor(parts: PackerParts) {
-    this.#parts = parts;
-    this.#coreSlowness = parts.coreSlowness ?? coreSlowness();
+  constructor(deps: PackerDeps) {
+    this.#deps = deps;
+    this.#coreSlowness = deps.coreSlowness ?? coreSlowness();
   }
 
   /**
@@ -109,7 +109,7 @@ export class Packer {
    * speed.
    */
   #worthATry(link: Pace | undefined): Pace | undefined {
-    const isLimited = link !== undefined && this.#parts.limiter.bytesPerSecond <= link.bytesPerSecond;
+    const isLimited = link !== undefined && this.#deps.limiter.bytesPerSecond <= link.bytesPerSecond;
     return this.mayTry && !isLimited ? link : undefined;
   }
 
@@ -120,7 +120,7 @@ export class Packer {
     stream: PackingStream | undefined,
   ): Promise<{ packed: Frame; tookMs: number }> {
     const sizeBytes = lengthOf(frame);
-    const { codec, cores, limiter } = this.#parts;
+    const { codec, cores, limiter } = this.#deps;
     const asItIs = { packed: frame, tookMs: 0 };
     const inStream = this.#areStreamsUnderstood ? stream : undefined;
     const isLong = inStream !== undefined && this.#mayBeLong && isSlow(link, limiter, this.#coreSlowness);
@@ -138,17 +138,17 @@ export class Packer {
     }
     if (!this.#isDue(compression.share)) return asItIs;
     const { level } = compression;
-    const octets = Buffer.concat(frame);
+    const bytes = Buffer.concat(frame);
     // With a long window, compress even data that does not shrink: if it is sent again, zstd finds it in the window.
-    if (!isLong && !isCompressible(octets)) return asItIs;
+    if (!isLong && !isCompressible(bytes)) return asItIs;
     // A wrong reference in the compressed stream may damage only a few octets, and a sparse sum would not notice that.
-    codec.sumWholly(octets);
+    codec.sumWholly(bytes);
     if (inStream !== undefined) {
-      const done = await inStream.pack(octets, { level, isLong });
+      const done = await inStream.pack(bytes, { level, isLong });
       this.#took(sizeBytes, done);
       return { packed: codec.encode(done.packed)[0]!, tookMs: done.tookMs };
     }
-    const { data, tookMs } = await pack(octets, level);
+    const { data, tookMs } = await pack(bytes, level);
     this.#took(sizeBytes, { level, tookMs });
     const packed = data === undefined ? frame : codec.encode({ type: "packed", sizeBytes, data })[0]!;
     return { packed, tookMs };
@@ -162,14 +162,14 @@ export class Packer {
   }
 
   #probeOf(connection: object): LinkProbe {
-    const probe = this.#probes.get(connection) ?? new LinkProbe(this.#parts.clock);
+    const probe = this.#probes.get(connection) ?? new LinkProbe(this.#deps.clock);
     this.#probes.set(connection, probe);
     return probe;
   }
 
   #took(sizeBytes: number, { level, tookMs }: { level: number; tookMs: number }): void {
     const neededMs = millisecondsOf(sizeBytes, level) * this.#coreSlowness;
-    this.#parts.cores.used(neededMs);
+    this.#deps.cores.used(neededMs);
     this.#slowness = slownessAfter(this.#slowness, { tookMs, neededMs });
   }
 }

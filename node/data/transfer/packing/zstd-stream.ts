@@ -6,9 +6,9 @@
 
 import { setImmediate } from "node:timers/promises";
 import * as zlib from "node:zlib";
+import { badField } from "../../../../protocol/bytes.ts";
 import { toError } from "../../../../protocol/errors.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import { badField } from "../../../../protocol/octets.ts";
 import { Turns } from "../../../../storage/turns.ts";
 import { HAS_ZSTD, onThread } from "./zstd.ts";
 
@@ -42,10 +42,10 @@ export class PackingStream {
 
   /** Compresses the next frame on another thread. `tookMs`: how long that took. */
   pack(
-    octets: Buffer,
+    bytes: Buffer,
     { level, isLong = false }: PackingSettings,
   ): Promise<{ packed: PackedNext; level: number; tookMs: number }> {
-    return this.#turns.run(() => onThread(() => this.#pack(octets, { level, isLong })));
+    return this.#turns.run(() => onThread(() => this.#pack(bytes, { level, isLong })));
   }
 
   close(): void {
@@ -54,7 +54,7 @@ export class PackingStream {
   }
 
   async #pack(
-    octets: Buffer,
+    bytes: Buffer,
     wanted: Required<PackingSettings>,
   ): Promise<{ packed: PackedNext; level: number; tookMs: number }> {
     if (this.#isClosed) throw new Error("the channel is closed");
@@ -65,9 +65,9 @@ export class PackingStream {
       this.#stream = { zstd: new Through(compressor(wanted)), ...wanted };
     }
     const { zstd, level } = this.#stream!;
-    this.#levelBytes += octets.length;
-    const data = await zstd.take(octets, Number.POSITIVE_INFINITY);
-    const packed = { type: "packed-next", isFirst, sizeBytes: octets.length, data } as const;
+    this.#levelBytes += bytes.length;
+    const data = await zstd.take(bytes, Number.POSITIVE_INFINITY);
+    const packed = { type: "packed-next", isFirst, sizeBytes: bytes.length, data } as const;
     return { packed, level, tookMs: performance.now() - startedAtMs };
   }
 
@@ -176,9 +176,9 @@ class Through {
     this.#closed.promise.catch(() => undefined);
   }
 
-  async take(octets: Uint8Array, outBytesMax: number): Promise<Buffer> {
+  async take(bytes: Uint8Array, outBytesMax: number): Promise<Buffer> {
     this.#outBytesMax = outBytesMax;
-    const written = new Promise<void>((resolve) => void this.#zstd.write(octets, () => resolve()));
+    const written = new Promise<void>((resolve) => void this.#zstd.write(bytes, () => resolve()));
     await Promise.race([written, this.#closed.promise]);
     while (this.#zstd.readableLength > 0) await setImmediate();
     if (this.#failure !== undefined) throw this.#failure;

@@ -2,8 +2,8 @@
 
 import { promisify } from "node:util";
 import * as zlib from "node:zlib";
+import { badField } from "../../../../protocol/bytes.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import { badField } from "../../../../protocol/octets.ts";
 
 /** False on versions of Node.js without zstd: such a host neither sends nor accepts compressed frames. */
 export const HAS_ZSTD = typeof zlib.zstdCompress === "function";
@@ -28,12 +28,12 @@ const FASTEST_LEVEL = -5;
 const GAIN_MIN = 0.05;
 
 /** Says in some microseconds whether it is worth compressing the octets. */
-export function isCompressible(octets: Buffer): boolean {
-  const pieces = Math.ceil(octets.length / STRETCH_BYTES);
+export function isCompressible(bytes: Buffer): boolean {
+  const pieces = Math.ceil(bytes.length / STRETCH_BYTES);
   const sample = Buffer.allocUnsafe(pieces * PIECE_BYTES);
   let filled = 0;
-  for (let from = 0; from < octets.length; from += STRETCH_BYTES) {
-    filled += octets.copy(sample, filled, from, from + PIECE_BYTES);
+  for (let from = 0; from < bytes.length; from += STRETCH_BYTES) {
+    filled += bytes.copy(sample, filled, from, from + PIECE_BYTES);
   }
   const packed = zlib.zstdCompressSync(sample.subarray(0, filled), optionsOf(FASTEST_LEVEL, filled));
   return packed.length < filled * (1 - GAIN_MIN);
@@ -44,13 +44,13 @@ export function isCompressible(octets: Buffer): boolean {
  * `tookMs`: how long the compression took.
  */
 export function pack(
-  octets: Buffer,
+  bytes: Buffer,
   level: number,
 ): Promise<{ data: Uint8Array | undefined; tookMs: number }> {
   return onThread(async () => {
     const startedAtMs = performance.now();
-    const packed = await promisify(zlib.zstdCompress)(octets, optionsOf(level, octets.length));
-    const data = packed.length < octets.length * (1 - GAIN_MIN) ? packed : undefined;
+    const packed = await promisify(zlib.zstdCompress)(bytes, optionsOf(level, bytes.length));
+    const data = packed.length < bytes.length * (1 - GAIN_MIN) ? packed : undefined;
     return { data, tookMs: performance.now() - startedAtMs };
   });
 }

@@ -7,7 +7,7 @@ import { type Ask, startTestHttp, type TestHttp } from "./test-http.ts";
 const operate = { role: "operate" } as const;
 const post = (body: unknown): Ask => ({ ...operate, method: "POST", body });
 const id = progress.migration;
-const wish = { domain: "web", to: "beta", generation: 3 };
+const request = { domain: "web", to: "beta", generation: 3 };
 
 /**
  * Starts an HTTP server for a daemon on which `web` can migrate to beta. The test decides when the migration ends.
@@ -44,13 +44,13 @@ describe("when a migration is requested over HTTP", () => {
   test("a migration that is requested twice begins once, and has its own URL", async () => {
     const { http, begun } = await withMigration();
     await using _ = http;
-    const first = await http.ask("/api/v1/migrations", post(wish));
+    const first = await http.ask("/api/v1/migrations", post(request));
     expect(first).toMatchObject({ status: 202, headers: { location: `/api/v1/migrations/${id}` } });
-    expect(await http.ask("/api/v1/migrations", post(wish))).toMatchObject({ status: 200, json: { id } });
-    expect(begun).toEqual([{ ...wish, anywhere: true }]);
+    expect(await http.ask("/api/v1/migrations", post(request))).toMatchObject({ status: 200, json: { id } });
+    expect(begun).toEqual([{ ...request, anywhere: true }]);
     const { json } = await http.ask(first.headers.location!);
     expect(json).toMatchObject({ id, state: "running", domainIs: "at-source" });
-    expect(await http.ask("/api/v1/migrations", post({ ...wish, to: "gamma" }))).toMatchObject({
+    expect(await http.ask("/api/v1/migrations", post({ ...request, to: "gamma" }))).toMatchObject({
       status: 409,
       json: { code: "MIGRATION_BUSY" },
     });
@@ -59,7 +59,7 @@ describe("when a migration is requested over HTTP", () => {
   test("a migration is refused if the domain has a newer generation than the request names", async () => {
     const { http, begun } = await withMigration();
     await using _ = http;
-    const { status, json } = await http.ask("/api/v1/migrations", post({ ...wish, generation: 2 }));
+    const { status, json } = await http.ask("/api/v1/migrations", post({ ...request, generation: 2 }));
     expect({ status, json, begun }).toMatchObject({
       status: 409,
       json: { code: "GENERATION_PASSED" },
@@ -70,7 +70,7 @@ describe("when a migration is requested over HTTP", () => {
   test("a migration is cancelled once, and not after the domain has arrived", async () => {
     const { http, cancelled } = await withMigration();
     await using _ = http;
-    await http.ask("/api/v1/migrations", post(wish));
+    await http.ask("/api/v1/migrations", post(request));
     const cancel = () => http.ask(`/api/v1/migrations/${id}/cancel`, post({}));
     for (let again = 0; again < 2; again++) {
       expect(await cancel()).toMatchObject({
@@ -90,7 +90,7 @@ describe("when a migration is requested over HTTP", () => {
   test("the audit log has the cancellation of a migration with the token's name", async () => {
     const { http } = await withMigration();
     await using _ = http;
-    await http.ask("/api/v1/migrations", post(wish));
+    await http.ask("/api/v1/migrations", post(request));
     await http.ask(`/api/v1/migrations/${id}/cancel`, post({}));
     const [entry] = await http.audit.read({ last: 10 });
     expect(entry).toMatchObject({
@@ -267,11 +267,11 @@ describe("when a drain is requested over HTTP", () => {
     const others = (json as { domains: { to: string }[] }).domains.slice(1).map(({ to }) => to);
     expect(others.sort()).toEqual(["beta", "gamma"]);
     expect((await http.ask("/api/v1/drains")).json).toMatchObject({ items: [json] });
-    for (const wish of [
+    for (const request of [
       { nearest: true, to: "beta" },
       { nearest: true, host: "beta" },
     ])
-      expect(await http.ask("/api/v1/drains", post(wish))).toMatchObject({ status: 400 });
+      expect(await http.ask("/api/v1/drains", post(request))).toMatchObject({ status: 400 });
   });
 });
 

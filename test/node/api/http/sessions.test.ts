@@ -1,8 +1,8 @@
 import { expect, test } from "vitest";
 import { accessHandlers } from "../../../../node/api/cluster/access-methods.ts";
+import type { ApiDeps } from "../../../../node/api/deps.ts";
 import { TokenFile } from "../../../../node/api/http/token-file.ts";
 import { Visitors } from "../../../../node/api/http/visitors.ts";
-import type { ApiParts } from "../../../../node/api/parts.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { runSojourn } from "../../cli/run-sojourn.ts";
 import { startTestDaemon } from "../test-daemon.ts";
@@ -43,8 +43,8 @@ test("a host's clock that is set back prolongs neither a sign-in code, nor a ses
 test("`sojourn token` lists the browsers that are signed in, and signs them out", async () => {
   await using http = await startTestHttp({ list: () => [] });
   const { visitors } = http;
-  const parts = { visitors, httpUrl: () => http.server.url } as unknown as ApiParts;
-  await using daemon = await startTestDaemon(accessHandlers(parts));
+  const deps = { visitors, httpUrl: () => http.server.url } as unknown as ApiDeps;
+  await using daemon = await startTestDaemon(accessHandlers(deps));
   const said = async (...args: string[]) => (await runSojourn(["token", ...args], daemon)).stdout;
   const { json } = await enter(http, visitors.code(anna).code);
   await enter(http, visitors.code({ ...anna, role: "view" }).code);

@@ -6,7 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
-import { Happenings } from "../../../../node/api/events/happenings.ts";
+import { EventLog } from "../../../../node/api/events/event-log.ts";
 import { HttpMeter } from "../../../../node/api/http/meter.ts";
 import { HttpServer, type HttpServerOptions } from "../../../../node/api/http/server.ts";
 import type { Role } from "../../../../node/api/http/sessions.ts";
@@ -73,7 +73,7 @@ export async function startTestHttp(
   const migrations = new MigrationBook(now);
   const members = new Set<(change: MembershipChange) => void>();
   const listen = (): (() => void) => () => undefined;
-  const happenings = new Happenings({
+  const eventLog = new EventLog({
     hostName: "alpha",
     membership: {
       views: () => [],
@@ -87,9 +87,9 @@ export async function startTestHttp(
     migrations,
     now,
   });
-  happenings.start();
+  eventLog.start();
   const meter = new HttpMeter();
-  const parts = { hostName: "alpha", dispatcher, visitors, meter, log, audit, now, migrations, happenings };
+  const parts = { hostName: "alpha", dispatcher, visitors, meter, log, audit, now, migrations, eventLog };
   const server = new HttpServer(parts, { host: "127.0.0.1", port: 0, names: [], tls: undefined, ...options });
   const end = async (): Promise<void> => {
     await server.stop();
@@ -132,10 +132,10 @@ export async function startTestHttp(
  */
 async function ask(port: number, path: string, { method = "GET", headers = {}, body }: Ask): Promise<Answer> {
   const isRaw = body === undefined || typeof body === "string" || body instanceof Uint8Array;
-  const octets = isRaw ? body : JSON.stringify(body);
+  const bytes = isRaw ? body : JSON.stringify(body);
   const type = isRaw ? {} : { "content-type": "application/json" };
   // Set the length of the body explicitly, because Node does not send it for every method.
-  const length = octets === undefined ? {} : { "content-length": String(Buffer.byteLength(octets)) };
+  const length = bytes === undefined ? {} : { "content-length": String(Buffer.byteLength(bytes)) };
   return new Promise((resolve, reject) => {
     const sent = request(
       { port, host: "127.0.0.1", path, method, headers: { ...type, ...length, ...headers } },
@@ -154,6 +154,6 @@ async function ask(port: number, path: string, { method = "GET", headers = {}, b
       },
     );
     sent.on("error", reject);
-    sent.end(octets);
+    sent.end(bytes);
   });
 }

@@ -22,8 +22,8 @@ import {
   SYSTEM_PATHS,
 } from "../../../../node/cli/doctor/hypervisors.ts";
 import { examineKeptMemory } from "../../../../node/cli/doctor/left-over.ts";
-import { examineGuard } from "../../../../node/cli/doctor/qemu-guard.ts";
 import { howToInstallQemu } from "../../../../node/cli/doctor/qemu-package.ts";
+import { examineSandbox } from "../../../../node/cli/doctor/qemu-sandbox.ts";
 import { examineStorage } from "../../../../node/cli/doctor/storage.ts";
 import { buildProgram } from "../../../../node/cli/main.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
@@ -140,9 +140,9 @@ describe("when `doctor` checks QEMU's sandbox", () => {
 
   test("QEMU's sandbox is ok with seccomp; without it the report says what the host lacks", async () => {
     const guard = { idsOf: () => ({ uid: 1, gid: 1 }), sandbox: "on" };
-    expect(await examineGuard(qemu, async () => ({ guard }))).toMatchObject({ state: "ok" });
+    expect(await examineSandbox(qemu, async () => ({ guard }))).toMatchObject({ state: "ok" });
     const remedy = "another QEMU";
-    expect(await examineGuard(qemu, async () => ({ guard, lacks: "seccomp", remedy }))).toMatchObject({
+    expect(await examineSandbox(qemu, async () => ({ guard, lacks: "seccomp", remedy }))).toMatchObject({
       state: "limited",
       found: "QEMU runs without seccomp",
       remedy,
@@ -152,7 +152,7 @@ describe("when `doctor` checks QEMU's sandbox", () => {
   test.skipIf(process.geteuid?.() !== 0)(
     "a configured user for QEMU who does not exist on this host is reported",
     async () => {
-      expect(await examineGuard({ ...qemu, user: "nobody-of-that-name" })).toMatchObject({
+      expect(await examineSandbox({ ...qemu, user: "nobody-of-that-name" })).toMatchObject({
         state: "missing",
         found: expect.stringContaining("nobody-of-that-name"),
       });

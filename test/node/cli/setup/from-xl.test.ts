@@ -50,12 +50,12 @@ describe("when a domain is taken over from xl", () => {
 
   it("an xl configuration may have any usual encoding, but no letter in a value that cannot be decoded", async () => {
     const text = `# für alle\n${TEXT}`.replaceAll("\n", "\r\n");
-    for (const octets of [
+    for (const bytes of [
       Buffer.from(`\uFEFF${text}`, "utf16le"),
       Buffer.from(`\uFEFF${text}`),
       Buffer.from(text, "latin1"),
     ]) {
-      writeFileSync(file, octets);
+      writeFileSync(file, bytes);
       expect(await readXlDomain(file, options)).toMatchObject({ name: "web", memoryBytes: 512 << 20 });
     }
     writeFileSync(file, Buffer.from(TEXT.replace("vg0/web", "vg0/büro"), "latin1"));

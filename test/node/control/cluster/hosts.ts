@@ -36,19 +36,19 @@ export class ClusterNode {
   readonly audited: readonly AuditEntry[];
 
   private constructor(
-    parts: Pick<
+    deps: Pick<
       ClusterNode,
       "name" | "folder" | "identity" | "cluster" | "keys" | "network" | "lines" | "audited"
     >,
   ) {
-    this.name = parts.name;
-    this.folder = parts.folder;
-    this.identity = parts.identity;
-    this.cluster = parts.cluster;
-    this.keys = parts.keys;
-    this.network = parts.network;
-    this.lines = parts.lines;
-    this.audited = parts.audited;
+    this.name = deps.name;
+    this.folder = deps.folder;
+    this.identity = deps.identity;
+    this.cluster = deps.cluster;
+    this.keys = deps.keys;
+    this.network = deps.network;
+    this.lines = deps.lines;
+    this.audited = deps.audited;
   }
 
   static async start(name: string, folder?: string): Promise<ClusterNode> {

@@ -2,7 +2,7 @@ import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { ApiCall } from "../../../../node/contract/api.ts";
 import { API_METHODS } from "../../../../node/contract/methods.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";
-import { decodeJson, encodeJson } from "../../../../node/control/peers/question.ts";
+import { decodeJson, encodeJson } from "../../../../node/control/peers/request.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { hopReport, progress } from "../../api/samples.ts";
 import { ANNA, CommandHosts } from "./hosts.ts";
@@ -161,10 +161,10 @@ describe("if a domain is on another host", () => {
     const beta = await hosts.start("beta", { handlers: { bandwidth: () => limited } });
     const alpha = await hosts.start("alpha", { placed: { web: "beta" } });
     await beta.allow(alpha, ["cancel"]);
-    const wish = { domain: "web", bandwidth: [{ bytesPerSecond: 1 << 20 }] };
-    expect(await alpha.type("bandwidth", wish)).toMatchObject({ error: { code: "COMMANDS_NOT_TAKEN" } });
+    const request = { domain: "web", bandwidth: [{ bytesPerSecond: 1 << 20 }] };
+    expect(await alpha.type("bandwidth", request)).toMatchObject({ error: { code: "COMMANDS_NOT_TAKEN" } });
     await beta.allow(alpha, ["migrate"]);
-    expect(await alpha.type("bandwidth", wish)).toEqual({ result: limited });
+    expect(await alpha.type("bandwidth", request)).toEqual({ result: limited });
   });
 
   test("the result of a newer host is accepted without the fields that this version does not know", async () => {

@@ -6,11 +6,11 @@
 import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import type { ApiDeps } from "../../../../node/api/deps.ts";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
 import { travellingHandlers } from "../../../../node/api/domains/travelling-methods.ts";
 import { MigrationBook } from "../../../../node/api/migrations/migration-book.ts";
 import { domainElsewhere } from "../../../../node/api/names.ts";
-import type { ApiParts } from "../../../../node/api/parts.ts";
 import { type DrainNote, writeDrainNotes } from "../../../../node/config/drained-file.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import type {
@@ -104,7 +104,7 @@ export class CommandHost {
       await this.#metadata.domains.put(handedOver, { sync: true });
     }
     const own = handlersOf(this.#options.handlers);
-    const handlers = { ...own, ...travellingHandlers(this.#parts, own) };
+    const handlers = { ...own, ...travellingHandlers(this.#deps, own) };
     this.dispatcher = new Dispatcher({ handlers, log: NO_LOG, audit });
     if (!this.#options.isOld) {
       await this.network.handle(COMMANDS_PROTOCOL, (...opened) => this.#handler(...opened));
@@ -121,7 +121,7 @@ export class CommandHost {
       dispatcher: this.dispatcher,
       nameOf: (host: string) => host,
       nowMs: () => systemClock.nowMs() + this.aheadMs,
-      hostOf: async (domain) => (await domainElsewhere(this.#parts, domain))?.host,
+      hostOf: async (domain) => (await domainElsewhere(this.#deps, domain))?.host,
     });
     const handle = async (_: string, handler: ChannelHandler): Promise<void> =>
       void (this.#handler = handler);
@@ -163,7 +163,7 @@ export class CommandHost {
     return connection;
   }
 
-  get #parts(): ApiParts {
+  get #deps(): ApiDeps {
     const { self } = this.network;
     const claims = Object.entries(this.#options.placed).map(([name, host]) => ({
       claim: { domain: `id-of-${name}`, name, host, generation: 3, state: "running" },
@@ -182,7 +182,7 @@ export class CommandHost {
         views: () => ["alpha", "beta", "gamma"].map((host) => ({ host, hostName: host, address: "" })),
       },
       placements: { views: () => claims.filter(({ claim }) => claim.host !== self) },
-      data: () => ({ status: { lookAtAll: async () => [{ outgoing: {} }] } }),
-    } as unknown as ApiParts;
+      data: () => ({ status: { reportAll: async () => [{ outgoing: {} }] } }),
+    } as unknown as ApiDeps;
   }
 }

@@ -2,9 +2,9 @@ import { expect, onTestFinished, test } from "vitest";
 import { z } from "zod";
 import { FreshLinks } from "../../../../node/control/failover/fresh-links.ts";
 import { Links } from "../../../../node/control/peers/links.ts";
-import { answerOn, askHost } from "../../../../node/control/peers/question.ts";
+import { answerOn, askHost } from "../../../../node/control/peers/request.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
-import { GUARD_PROTOCOL } from "../../../../protocol/limits.ts";
+import { FAILOVER_PROTOCOL } from "../../../../protocol/limits.ts";
 import { freePorts } from "../../../../testnet/free-ports.ts";
 import { LinkProxy } from "../../../../testnet/link-proxy.ts";
 import { Hosts } from "../../network/hosts.ts";
@@ -15,7 +15,7 @@ test("an ask on a connection that has stalled is answered on a new one, which re
   const hosts = new Hosts();
   onTestFinished(() => hosts.stop());
   const [owner, voter] = [await hosts.create({ role: "control" }), await hosts.create({ role: "control" })];
-  await answerOn(voter, { protocol: GUARD_PROTOCOL, question: z.string() }, async () => "granted");
+  await answerOn(voter, { protocol: FAILOVER_PROTOCOL, question: z.string() }, async () => "granted");
   await Promise.all([owner.start(), voter.start()]);
   const [address] = voter.addresses() as [string];
   const [port] = (await freePorts(1)) as [number];
@@ -24,19 +24,19 @@ test("an ask on a connection that has stalled is answered on a new one, which re
   onTestFinished(() => cable.stop());
   const links = new Links({ network: owner, clock: systemClock }, { dialTimeoutMs: 10_000 });
   const fresh = new FreshLinks(links);
-  const to = { host: voter.self, protocol: GUARD_PROTOCOL };
+  const to = { host: voter.self, protocol: FAILOVER_PROTOCOL };
   const ask = (): Promise<unknown> =>
     fresh.ask(voter.self, LEASE_MS, () => askHost(links, to, "a lease", AbortSignal.timeout(LEASE_MS)));
 
   links.setAddresses(voter.self, [address.replace(/tcp\/\d+/, `tcp/${port}`)]);
   expect(await ask()).toBe("granted");
-  const stalled = links.existing(voter.self, GUARD_PROTOCOL);
+  const stalled = links.existing(voter.self, FAILOVER_PROTOCOL);
   await cable.stall();
   links.setAddresses(voter.self, [address]);
   expect(await ask()).toBe("granted");
-  const working = links.existing(voter.self, GUARD_PROTOCOL);
+  const working = links.existing(voter.self, FAILOVER_PROTOCOL);
   expect(working).not.toBe(stalled);
 
   expect(await ask()).toBe("granted");
-  expect(links.existing(voter.self, GUARD_PROTOCOL)).toBe(working);
+  expect(links.existing(voter.self, FAILOVER_PROTOCOL)).toBe(working);
 });

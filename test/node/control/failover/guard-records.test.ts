@@ -6,8 +6,8 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { keyFile } from "../../../../node/config/data-folder.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
-import { withoutLost } from "../../../../node/control/failover/guard-upkeep.ts";
-import { tickMsOf } from "../../../../node/control/failover/guards.ts";
+import { tickMsOf } from "../../../../node/control/failover/failover.ts";
+import { withoutLost } from "../../../../node/control/failover/failover-upkeep.ts";
 import { bestFirst } from "../../../../node/control/failover/journal-facts.ts";
 import { signVote } from "../../../../node/control/failover/votes.ts";
 import { reportOf } from "../../../../node/control/recovery/chain-report.ts";
@@ -16,7 +16,7 @@ import { certify, custodyCrypto } from "../../../../node/network/certificates.ts
 import { hostSigner } from "../../../../node/network/host-signer.ts";
 import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
 import type { Claim } from "../../../../protocol/guard/claim.ts";
-import type { Guards } from "../../../../storage/metadata/guard-repository.ts";
+import type { Failover } from "../../../../storage/metadata/guard-repository.ts";
 import { LevelMetadata } from "../../../../storage/metadata/metadata.ts";
 
 let folder: string;
@@ -60,11 +60,11 @@ describe("a voter's records", () => {
     cpSync(from, to, { recursive: true, preserveTimestamps: true });
   const seals = (): string[] => readdirSync(at("host")).filter((name) => name.includes("seal"));
 
-  async function opened<T>(work: (guards: Guards) => Promise<T>): Promise<T> {
+  async function opened<T>(work: (guards: Failover) => Promise<T>): Promise<T> {
     const metadata = await LevelMetadata.open({ folder: at("host", "metadata") });
     return work(metadata.guards).finally(() => metadata.close());
   }
-  const vote = (domain: string, promised: number) => (guards: Guards) =>
+  const vote = (domain: string, promised: number) => (guards: Failover) =>
     guards.put({ domain, claim, promised, isBlank: false });
   const areRestored = (): Promise<boolean> => opened((guards) => guards.areRestored());
   const replace = (...names: string[]): void => {

@@ -48,7 +48,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
     if (typeof alpha === "string") throw Object.assign(new Error(alpha), { code: alpha });
     return alpha;
   };
-  const parts = {
+  const deps = {
     nowMs: () => upMs,
     afterBootMs: 300_000,
     nameOf: (host: string) => host,
@@ -68,7 +68,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
     shutdown: { obstacle: undefined },
     ...otherParts,
   };
-  return new OwnCopies(parts as unknown as ConstructorParameters<typeof OwnCopies>[0]);
+  return new OwnCopies(deps as unknown as ConstructorParameters<typeof OwnCopies>[0]);
 }
 
 const FROZEN: Partial<Testimony> = {

@@ -63,7 +63,7 @@ export class GossipHost {
   aheadMs = 0;
   #isStopped = false;
 
-  constructor(name: string, privateKey: Ed25519PrivateKey, parts: { folder: string; store?: MemoryStore }) {
+  constructor(name: string, privateKey: Ed25519PrivateKey, deps: { folder: string; store?: MemoryStore }) {
     this.name = name;
     this.privateKey = privateKey;
     this.id = peerIdFromPrivateKey(privateKey).toString();
@@ -82,7 +82,7 @@ export class GossipHost {
       { role: "control", listen: ["/ip4/127.0.0.1/tcp/0"], gossip: { onOffence: noteOn(log) } },
     );
     this.links = new Links({ network: this.network, clock }, { dialTimeoutMs: 1000 });
-    this.store = parts.store ?? new MemoryStore();
+    this.store = deps.store ?? new MemoryStore();
     this.metadata = new MemoryMetadata(this.store);
     this.sign = hostSigner(privateKey);
     const common = { self: this.id, network: this.network, links: this.links, clock, log };
@@ -93,7 +93,7 @@ export class GossipHost {
         verify: hostVerifier(verifyByHost, "test membership"),
         describe: async () => ({ name, addresses: [], freeBytes: 1 << 30, domainCount: 0 }),
       },
-      { config: FAST, incarnationFile: join(parts.folder, `${name}.incarnation`) },
+      { config: FAST, incarnationFile: join(deps.folder, `${name}.incarnation`) },
     );
     this.placements = new HostPlacements(
       {

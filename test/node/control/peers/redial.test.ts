@@ -5,7 +5,7 @@
 
 import { afterEach, expect, it } from "vitest";
 import { HostDialBack } from "../../../../node/control/peers/dial-back.ts";
-import { answerQuestions } from "../../../../node/control/peers/host-questions.ts";
+import { serveRequests } from "../../../../node/control/peers/host-requests.ts";
 import { Links } from "../../../../node/control/peers/links.ts";
 import { Peers } from "../../../../node/control/peers/peers.ts";
 import { Redial } from "../../../../node/control/peers/redial.ts";
@@ -47,7 +47,7 @@ class Host {
     });
     host.links.summonBy(dialBack.summon);
     const unasked = () => Promise.reject(new Error("not asked here"));
-    await answerQuestions(host.network, {
+    await serveRequests(host.network, {
       hears: () => [],
       moves: unasked,
       facts: unasked,
@@ -177,13 +177,13 @@ it("a host cannot make another one dial a third host, or a host that it does not
   for (const host of [alpha, evil]) await edge.links.connect(host.id, HOSTS_PROTOCOL);
   await evil.links.connect(alpha.id, HOSTS_PROTOCOL);
   const signal = AbortSignal.timeout(5_000);
-  const wish = { ask: "dial-back", from: edge.id, to: alpha.id } as const;
+  const request = { ask: "dial-back", from: edge.id, to: alpha.id } as const;
   // A host may ask alpha only to have others connect to itself. Here evil asks alpha to make edge connect to a third
   // host, and alpha must refuse.
   await expect(
-    evil.peers.askToDial({ ...wish, to: evil.id.slice(0, -1) }, [alpha.id], signal),
+    evil.peers.askToDial({ ...request, to: evil.id.slice(0, -1) }, [alpha.id], signal),
   ).rejects.toThrow();
-  await expect(evil.peers.askToDial({ ...wish, to: "nobody" }, [edge.id], signal)).rejects.toThrow(
+  await expect(evil.peers.askToDial({ ...request, to: "nobody" }, [edge.id], signal)).rejects.toThrow(
     /announces/,
   );
 });

@@ -1,7 +1,7 @@
 /** Tests how hosts tell each other where domains are, over real networks on loopback. */
 
 import { afterEach, expect, it } from "vitest";
-import { joinPlacement, type Placement, placementOctets } from "../../../../protocol/placement.ts";
+import { joinPlacement, type Placement, placementBytes } from "../../../../protocol/placement.ts";
 import { encodePlacementMessage, PLACEMENT_PROTOCOL } from "../../../../protocol/placement-messages.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { CountingStore } from "../../../storage/blocks/counting-store.ts";
@@ -38,7 +38,7 @@ function hears(host: GossipHost, id: string, from: GossipHost, generation: numbe
 }
 
 function signedBy(host: GossipHost, said: Placement): Uint8Array {
-  const octets = placementOctets(said);
+  const octets = placementBytes(said);
   return joinPlacement(said, { octets, signature: host.sign(octets) }).octets;
 }
 

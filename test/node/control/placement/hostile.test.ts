@@ -9,7 +9,7 @@ import {
   joinPlacement,
   PLACEMENT_SIZE_MAX,
   type Placement,
-  placementOctets,
+  placementBytes,
 } from "../../../../protocol/placement.ts";
 import {
   encodePlacementMessage,
@@ -56,7 +56,7 @@ async function scene(): Promise<{ alpha: GossipHost; beta: GossipHost; evil: Gos
 }
 
 function signedBy(host: GossipHost, said: Placement): Uint8Array {
-  const octets = placementOctets(said);
+  const octets = placementBytes(said);
   return joinPlacement(said, { octets, signature: host.sign(octets) }).octets;
 }
 

@@ -1,5 +1,5 @@
 import { afterEach, expect, test } from "vitest";
-import { ClaimChecks, type ClaimChecksParts } from "../../../../node/control/recovery/claim-checks.ts";
+import { ClaimChecks, type ClaimChecksDeps } from "../../../../node/control/recovery/claim-checks.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
@@ -12,7 +12,7 @@ afterEach(() => checks?.stop());
 async function stage(
   quietMs: (domain: string) => number | Promise<number>,
   domains = ["web", "db"],
-  checkAll: ClaimChecksParts["checkAll"] = async () => new Map(),
+  checkAll: ClaimChecksDeps["checkAll"] = async () => new Map(),
 ) {
   const metadata = new MemoryMetadata();
   for (const id of domains) await metadata.domains.put(domainRecord({ id, name: id }), { sync: false });

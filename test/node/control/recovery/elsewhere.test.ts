@@ -1,8 +1,8 @@
 /** Tests `recover` on a host that has no copy of the domain: its answer must name a host that has one. */
 
 import { expect, test } from "vitest";
-import { HostRefusal } from "../../../../node/control/peers/question.ts";
-import { type ElsewhereParts, recoverElsewhere } from "../../../../node/control/recovery/elsewhere.ts";
+import { HostRefusal } from "../../../../node/control/peers/request.ts";
+import { type ElsewhereDeps, recoverElsewhere } from "../../../../node/control/recovery/elsewhere.ts";
 
 const web = { id: "d", name: "web", owner: "B" };
 const names: Record<string, string> = { A: "alpha", B: "beta", C: "gamma" };
@@ -15,7 +15,7 @@ function partsWith(
   failure: Error,
   copies: readonly string[],
   held: Record<string, number | undefined> = {},
-): ElsewhereParts {
+): ElsewhereDeps {
   const custody = async (host: string) => {
     const ends = { claim: undefined, outgoing: undefined, incoming: undefined, replica: held[host] };
     return { testimony: { host, guest: "none", isStopped: false, ...ends } as const, description: undefined };
@@ -50,8 +50,8 @@ test("`recover` also finds copies that the domain's host has not reported, and n
 });
 
 test("if the domain's host refuses to recover it, `recover` gives that host's reason", async () => {
-  const parts = partsWith(new HostRefusal("it is being migrated"), ["A"]);
-  await expect(recoverElsewhere(parts, web, { isAdoption: false })).rejects.toMatchObject({
+  const deps = partsWith(new HostRefusal("it is being migrated"), ["A"]);
+  await expect(recoverElsewhere(deps, web, { isAdoption: false })).rejects.toMatchObject({
     code: "PEER_REFUSED",
     message: "beta refused: it is being migrated",
   });

@@ -2,12 +2,12 @@
 
 import { afterEach, expect, test } from "vitest";
 import { Peers } from "../../../../node/control/peers/peers.ts";
+import { Recovery } from "../../../../node/control/recovery/recovery.ts";
 import {
   answerRecovery,
   RECOVERY_PROTOCOL,
   type RecoveryAnswers,
-} from "../../../../node/control/recovery/questions.ts";
-import { Recovery } from "../../../../node/control/recovery/recovery.ts";
+} from "../../../../node/control/recovery/requests.ts";
 import type { DataSide } from "../../../../node/ipc/data-side.ts";
 import { certify, countersigned } from "../../../../node/network/certificates.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
@@ -79,7 +79,7 @@ async function startWith(count: number, { rival }: { rival?: string } = {}): Pro
   const peers = new Peers({ links, clock: systemClock, log: NO_LOG });
   const data = {
     status: {
-      lookAtAll: async (asked: readonly unknown[]) => {
+      reportAll: async (asked: readonly unknown[]) => {
         costs.looks += 1;
         return asked.map(() => ({ hypervisorState: "shutoff", lacking: [] }));
       },

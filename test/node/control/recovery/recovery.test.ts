@@ -5,8 +5,8 @@
 
 import { beforeEach, describe, expect, test } from "vitest";
 import type { CustodyKeeper } from "../../../../node/control/recovery/custody-keeper.ts";
-import type { RecoveryAsker } from "../../../../node/control/recovery/questions.ts";
 import { Recovery } from "../../../../node/control/recovery/recovery.ts";
+import type { RecoveryAsker } from "../../../../node/control/recovery/requests.ts";
 import type { AdoptionWord } from "../../../../node/ipc/data-side.ts";
 import { custodyCrypto } from "../../../../node/network/certificates.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
@@ -64,7 +64,7 @@ beforeEach(async () => {
         return { did: "booted it" };
       },
     },
-    status: { lookAtAll: async () => [] },
+    status: { reportAll: async () => [] },
   };
   const custody = async (host: string) => {
     if (host === "C") {

@@ -6,7 +6,7 @@
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
 import { beforeEach, expect, test } from "vitest";
-import type { Custody } from "../../../../node/control/recovery/questions.ts";
+import type { Custody } from "../../../../node/control/recovery/requests.ts";
 import { type Claim, Rivals } from "../../../../node/control/recovery/rivals.ts";
 import { certify, custodyCrypto } from "../../../../node/network/certificates.ts";
 import { hostSigner } from "../../../../node/network/host-signer.ts";

@@ -8,7 +8,7 @@ import { afterAll, expect, test } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { doubtOfArrival } from "../../../../node/control/recovery/custody-arrival.ts";
 import { CustodyKeeper } from "../../../../node/control/recovery/custody-keeper.ts";
-import { type CopiesParts, examineCopies } from "../../../../node/data/domains/copies.ts";
+import { type CopiesDeps, examineCopies } from "../../../../node/data/domains/copies.ts";
 import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
 import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
@@ -25,7 +25,7 @@ afterAll(() => rmSync(dataDir, { recursive: true }));
  * Makes host A, which has handed the domain over to B and still has a copy at `path`. The domain now migrates to A,
  * and the source shows no certificate to prove that it has the domain.
  */
-async function hostWith(path: string): Promise<CopiesParts> {
+async function hostWith(path: string): Promise<CopiesDeps> {
   const metadata = new MemoryMetadata();
   const shape = { name: "root", sizeBytes: SIZE_BYTES };
   const facts = { name: "web", hypervisor: "wasm", memoryBytes: 1, config: "{}", createdAt: 0 };
@@ -37,14 +37,14 @@ async function hostWith(path: string): Promise<CopiesParts> {
   const asker = { chain: async () => [], signed: async () => undefined };
   const sign = () => new Uint8Array(64);
   const custody = new CustodyKeeper({ self: "A", metadata, asker, sign, log: NO_LOG });
-  const parts = { self: "A", metadata, custody, clock: systemClock, isMember: () => false };
+  const deps = { self: "A", metadata, custody, clock: systemClock, isMember: () => false };
   const limits = { freeBytesMin: 1, checkMemory: true };
   return {
     metadata,
     paths,
     self: "A",
     hostName: "alpha",
-    control: { doubtOfArrival: (domain, source) => doubtOfArrival(parts, { domain, source }) },
+    control: { doubtOfArrival: (domain, source) => doubtOfArrival(deps, { domain, source }) },
     room: new ReceptionRoom({ hostName: "alpha", paths, limits }),
   };
 }

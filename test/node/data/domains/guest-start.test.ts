@@ -5,7 +5,7 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
 import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
-import { type GuestStartParts, noteStart } from "../../../../node/data/domains/guest-start.ts";
+import { type GuestStartDeps, noteStart } from "../../../../node/data/domains/guest-start.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
 import type { Manager } from "../../../../node/hypervisors/hypervisor.ts";
@@ -26,7 +26,7 @@ let folder: string;
 let nbd: NbdServer;
 let domains: HostDomains;
 let hypervisor: SharedHypervisor;
-let parts: GuestStartParts & { migrations: Migrations };
+let deps: GuestStartDeps & { migrations: Migrations };
 let web: DomainRecord;
 
 beforeEach(async () => {
@@ -51,7 +51,7 @@ beforeEach(async () => {
     attach: (_domain, options) => NbdAttachment.open(options),
   });
   const migrations = { outgoing: () => undefined, incoming: () => undefined, recheck: async () => undefined };
-  parts = { ...common, domains, hypervisors, migrations: migrations as unknown as Migrations };
+  deps = { ...common, domains, hypervisors, migrations: migrations as unknown as Migrations };
   web = await domains.create({
     name: "web",
     hypervisor: "wasm",
@@ -60,7 +60,7 @@ beforeEach(async () => {
     vbds: [{ name: "root", sizeBytes: 1 << 20 }],
   });
   await hypervisor.destroy(web.id);
-  await noteEnd(web.id, parts);
+  await noteEnd(web.id, deps);
 });
 
 afterEach(async () => {
@@ -71,14 +71,14 @@ afterEach(async () => {
 });
 
 async function stateOf({ id }: DomainRecord): Promise<string | undefined> {
-  return (await parts.metadata.domains.get(id))?.state;
+  return (await deps.metadata.domains.get(id))?.state;
 }
 
 test("a domain that another program has started is recorded as running, and one that is off is not", async () => {
-  await noteStart(web.id, parts);
+  await noteStart(web.id, deps);
   expect(await stateOf(web)).toBe("stopped");
   await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
-  await noteStart(web.id, parts);
+  await noteStart(web.id, deps);
   expect(await stateOf(web)).toBe("running");
   expect(domains.vbds.attached).toEqual([web.id]);
 });
@@ -86,6 +86,6 @@ test("a domain that another program has started is recorded as running, and one 
 test("the start of a domain that migrates is recorded only when the migration has ended", async () => {
   await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
   const outgoing = { isOff: true } as unknown as ReturnType<Migrations["outgoing"]>;
-  await noteStart(web.id, { ...parts, migrations: { outgoing: () => outgoing, incoming: () => undefined } });
+  await noteStart(web.id, { ...deps, migrations: { outgoing: () => outgoing, incoming: () => undefined } });
   expect(await stateOf(web)).toBe("stopped");
 });

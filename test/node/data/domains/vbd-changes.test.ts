@@ -27,9 +27,9 @@ function made(name: string): VbdRecord {
   return { domain: ID, name, path, sizeBytes: MIB, exportToken: "t" };
 }
 
-function changes(wish: Parameters<typeof vbdChanges>[1], known: readonly VbdRecord[] = []) {
+function changes(request: Parameters<typeof vbdChanges>[1], known: readonly VbdRecord[] = []) {
   const paths = hostPaths(folder);
-  return vbdChanges({ id: ID, name: "web", vbds, known: [...vbds, ...known], paths }, wish);
+  return vbdChanges({ id: ID, name: "web", vbds, known: [...vbds, ...known], paths }, request);
 }
 
 test("the disks that stay keep their order, and new ones come after them", () => {

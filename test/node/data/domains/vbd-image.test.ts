@@ -155,8 +155,8 @@ describe("if a vbd is made from an ISO image", () => {
 });
 
 test("a compressed image is refused with the command that unpacks it; the name decides, not the content", async () => {
-  const octets = gzipSync(Buffer.alloc(SIZE_BYTES));
-  for (const name of ["disk.img.gz", "disk.img"]) writeFileSync(at(name), octets);
+  const encoded = gzipSync(Buffer.alloc(SIZE_BYTES));
+  for (const name of ["disk.img.gz", "disk.img"]) writeFileSync(at(name), encoded);
   refuseImage(at("disk.img"));
   await expect(copyImage(at("disk.img.gz"), at("copy"), { flatten: true })).rejects.toMatchObject({
     code: "VBD_FORMAT",

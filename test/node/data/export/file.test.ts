@@ -84,8 +84,8 @@ async function read({
   }
 }
 
-function flipped(octets: Buffer, at: number): Buffer {
-  const copy = Buffer.from(octets);
+function flipped(bytes: Buffer, at: number): Buffer {
+  const copy = Buffer.from(bytes);
   copy[at]! ^= 1;
   return copy;
 }

@@ -3,7 +3,7 @@
 import { readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { type ExportParts, ExportRun } from "../../../../node/data/export/export-run.ts";
+import { type ExportDeps, ExportRun } from "../../../../node/data/export/export-run.ts";
 import { FileReader } from "../../../../node/data/export/file/file-reader.ts";
 import { FileWriter } from "../../../../node/data/export/file/file-writer.ts";
 import type { ImportSource } from "../../../../node/data/export/file-link.ts";
@@ -51,7 +51,7 @@ async function exportDomain(
     blocks += piece.data.length / 4096;
     return append(piece, left);
   };
-  const parts: ExportParts = {
+  const parts: ExportDeps = {
     ...alpha.parts,
     // Each step seems to take a minute.
     clock: { nowMs: () => (nowMs += 60_000), wallMs: Date.now },
@@ -69,8 +69,8 @@ async function exportDomain(
     await writer.begin(contents);
     const run = new ExportRun(parts, { domain, file: writer, signal: new AbortController().signal });
     const disks = isRunning ? copies.disks : await stoppedDisks(alpha.domains, domain);
-    const instant = await run.write(disks, { quiesce: true }).finally(() => disks.close());
-    await writer.finish(contents, { number: 1, ...instant });
+    const snapshot = await run.write(disks, { quiesce: true }).finally(() => disks.close());
+    await writer.finish(contents, { number: 1, ...snapshot });
     return blocks;
   } finally {
     await writer.close();
@@ -185,9 +185,9 @@ test("an interrupted import continues, and the domain's host does not trust a co
 
 test("a salvaged file makes no whole copy, and a point sends only the damaged piece", async () => {
   await exportDomain();
-  const octets = readFileSync(path);
-  octets[octets.lastIndexOf("SJRC") - 20]! ^= 1;
-  writeFileSync(path, octets);
+  const bytes = readFileSync(path);
+  bytes[bytes.lastIndexOf("SJRC") - 20]! ^= 1;
+  writeFileSync(path, bytes);
   expect(await importIt({ isSalvage: true })).toEqual({ isWhole: false, writtenBytes: 3 * 4096 });
   expect(await new KeptPoints(hosts.beta.parts).goBackToWhole(ID)).toBeUndefined();
   expect(await hosts.send()).toBe(3);

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { Forecasts, type ForecastsParts } from "../../../../node/data/forecast/forecasts.ts";
+import { Forecasts, type ForecastsDeps } from "../../../../node/data/forecast/forecasts.ts";
 import { NetworkError } from "../../../../node/network/errors.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { ToldMove } from "../../../../storage/metadata/forecast-repository.ts";
@@ -21,7 +21,7 @@ const WAY = {
  * Makes the forecasts of a host. `time.ms` is the wall clock. `measured` lists the hosts to which the link was
  * measured.
  */
-function host(store = new MemoryStore(), changes: Partial<ForecastsParts> = {}) {
+function host(store = new MemoryStore(), changes: Partial<ForecastsDeps> = {}) {
   const time = { ms: 1e12 };
   const measured: string[] = [];
   const forecasts = new Forecasts({

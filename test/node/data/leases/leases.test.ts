@@ -7,15 +7,15 @@ import { finished } from "node:stream/promises";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { parseConfig } from "../../../../node/config/config.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
-import { fuseFolder } from "../../../../node/data/leases/fuse-launch.ts";
-import { Leases, type LeasesParts } from "../../../../node/data/leases/leases.ts";
+import { fencingFolder } from "../../../../node/data/leases/fencing-launch.ts";
+import { Leases, type LeasesDeps } from "../../../../node/data/leases/leases.ts";
 import { readSaved } from "../../../../node/fencing/orders.ts";
 import { DomainFolder, startTimeOf } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
-import type { Guardable, Lease } from "../../../../node/ipc/lease-side.ts";
+import type { FailoverCandidate, Lease } from "../../../../node/ipc/lease-side.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { uptimeMs } from "../../../../node/system/uptime.ts";
 import { fusesOf, removeFuse } from "../../../../testnet/restarts/fuses.ts";
@@ -36,7 +36,7 @@ let vbds: NbdVbds;
 let folder: string;
 let kind: string;
 let spec: DomainSpec;
-let domain: Guardable;
+let domain: FailoverCandidate;
 /** The hypervisor without leases, as an operator reaches it. */
 let bare: Hypervisor;
 let leases: Leases;
@@ -45,7 +45,7 @@ let hypervisor: Hypervisor;
 async function prepare(wanted: "wasm" | "qemu"): Promise<void> {
   kind = wanted;
   vbds = await serveVbds([4 * MIB, MIB + 512]);
-  folder = fuseFolder(vbds.dir);
+  folder = fencingFolder(vbds.dir);
   const { runDir } = hostPaths(vbds.dir);
   if (kind === "wasm") {
     const config = JSON.stringify({ fillBytes: MIB, touchedMemoryBytes: MIB });
@@ -55,15 +55,15 @@ async function prepare(wanted: "wasm" | "qemu"): Promise<void> {
     await vbds.stores[0]!.write(0, await bootSector());
     spec = { id: ID, name: "web", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}", vbds: vbds.vbds };
     const host = { executable: QEMU_EXECUTABLE!, kernelFolder: vbds.dir, extraArguments: false };
-    const parts = { runDir, qmp: new QmpConnections(), guestSockets: vbds.guestSockets };
-    bare = new QemuHypervisor({ ...parts, host: { ...host, acceleration: "tcg" } });
+    const deps = { runDir, qmp: new QmpConnections(), guestSockets: vbds.guestSockets };
+    bare = new QemuHypervisor({ ...deps, host: { ...host, acceleration: "tcg" } });
   }
   domain = { ...spec, hypervisor: kind };
   open();
 }
 
 /** Does what a new data process does. */
-function open(parts: Partial<LeasesParts> = {}, restart = {}): void {
+function open(deps: Partial<LeasesDeps> = {}, restart = {}): void {
   leases?.stop();
   leases = new Leases({
     paths: hostPaths(vbds.dir),
@@ -77,7 +77,7 @@ function open(parts: Partial<LeasesParts> = {}, restart = {}): void {
     changed: () => {},
     ended: () => {},
     keepAway: async () => {},
-    ...parts,
+    ...deps,
   });
   leases.vbdsAreOpen();
   hypervisor = leases.hypervisors.get(kind)!;
@@ -100,7 +100,7 @@ function sees(what: string, holds: () => unknown): Promise<unknown> {
 
 const works = (): Promise<void> => vbds.stores[0]!.further(5);
 const isSuspended = async (): Promise<boolean> => (await bare.status(ID)).state === "suspended";
-const wick = (): ReturnType<typeof readSaved>["order"]["wicks"][string] | undefined =>
+const deadline = (): ReturnType<typeof readSaved>["order"]["wicks"][string] | undefined =>
   readSaved(folder).order.wicks[ID];
 
 async function guestPid(): Promise<number> {
@@ -115,7 +115,7 @@ async function runGuarded(): Promise<number> {
 
 async function holdGuest(): Promise<void> {
   await leases.renew([lease(0)]);
-  await sees("the fuse knows of the suspension", () => wick()?.isStill);
+  await sees("the fuse knows of the suspension", () => deadline()?.isStill);
   await leases.renew([lease(0, 0)]);
 }
 
@@ -127,7 +127,7 @@ describe.each(KINDS)("a guarded guest of %s", (each) => {
   it("is suspended when its lease runs out, is spared by the fuse, and goes on with the next lease", async () => {
     const pid = await runGuarded();
     await holdGuest();
-    await sees("the end of the lease", () => uptimeMs() > wick()!.endAtMs + 300);
+    await sees("the end of the lease", () => uptimeMs() > deadline()!.endAtMs + 300);
     expect(await isSuspended()).toBe(true);
     await hypervisor.resume(ID);
     expect(await isSuspended()).toBe(true);
@@ -168,11 +168,11 @@ describe.each(KINDS)("a guarded guest of %s", (each) => {
     await memory.freeze();
     await leases.renew([lease(0)]);
     await sees("the migration is cancelled", () => cancels > 3);
-    expect(wick()?.isStill).toBe(false);
+    expect(deadline()?.isStill).toBe(false);
     await expect(memory.thaw()).rejects.toThrow("no lease");
     await memory.cancel({ mayRun: true });
     await hypervisor.resume(ID);
-    await sees("the fuse knows of the suspension", () => wick()?.isStill);
+    await sees("the fuse knows of the suspension", () => deadline()?.isStill);
     expect(await isSuspended()).toBe(true);
     await leases.renew([lease(LONG_MS)]);
     await Promise.all([works(), read]);
@@ -220,7 +220,7 @@ describe("leases", () => {
     process.kill(fuse!, "SIGKILL");
     const next = lease(2 * LONG_MS, 2 * LONG_MS);
     await leases.guard(domain, next);
-    expect(wick()?.endAtMs).toBe(next.endAtMs);
+    expect(deadline()?.endAtMs).toBe(next.endAtMs);
 
     leases.stop();
     await bare.destroy(ID);

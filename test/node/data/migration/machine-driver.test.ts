@@ -1,10 +1,10 @@
 import { describe, expect, it } from "vitest";
-import { MachineDriver, type MachineParts } from "../../../../node/data/migration/machine-driver.ts";
+import { type MachineDeps, MachineDriver } from "../../../../node/data/migration/machine-driver.ts";
 
 type State = { seen: readonly string[] };
 type Effect = { name: string };
 
-function driver(parts: Partial<MachineParts<State, string, Effect>>): MachineDriver<State, string, Effect> {
+function driver(deps: Partial<MachineDeps<State, string, Effect>>): MachineDriver<State, string, Effect> {
   return new MachineDriver<State, string, Effect>(
     { seen: [] },
     {
@@ -17,7 +17,7 @@ function driver(parts: Partial<MachineParts<State, string, Effect>>): MachineDri
       workFailed: (error) => {
         throw error;
       },
-      ...parts,
+      ...deps,
     },
   );
 }

@@ -2,7 +2,7 @@ import { expect, it } from "vitest";
 import type { DestinationLink } from "../../../../node/data/migration/source/destination-link.ts";
 import { MemoryDial } from "../../../../node/data/migration/source/memory-connection.ts";
 import { MemoryCopy } from "../../../../node/data/migration/source/memory-copy.ts";
-import type { SourceRun } from "../../../../node/data/migration/source/source-parts.ts";
+import type { SourceRun } from "../../../../node/data/migration/source/source-deps.ts";
 import type { Connection } from "../../../../node/network/network.ts";
 import type { SourceState } from "../../../../protocol/source.ts";
 import { MemoryHub } from "../../network/memory-network.ts";
@@ -46,7 +46,7 @@ it("the source connects for the memory while it still copies the disk", async ()
   await b.start();
   const run = {
     options: { address: async () => b.addresses()[0]!, freezeTimeoutMs: 1000 },
-    parts: { network: a },
+    deps: { network: a },
     stopping: new AbortController().signal,
   };
   const memory = new MemoryCopy(run as unknown as SourceRun, {} as DestinationLink);

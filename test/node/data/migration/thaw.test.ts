@@ -5,7 +5,7 @@
 
 import { expect, test } from "vitest";
 import type { HostDomains } from "../../../../node/data/domains/host-domains.ts";
-import { type ThawParts, untilMayRun, wouldThaw } from "../../../../node/data/migration/thaw.ts";
+import { type ThawDeps, untilMayRun, wouldThaw } from "../../../../node/data/migration/thaw.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import type { JournalEntry } from "../../../../storage/metadata/journal-records.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
@@ -24,8 +24,8 @@ test.each([
   const metadata = new MemoryMetadata();
   await metadata.domains.put(domainRecord({ id: "d", owner }), { sync: true });
   const domains = { hypervisor: () => ({ status: async () => ({ state }) }) } as unknown as HostDomains;
-  const parts: ThawParts = { self: "A", metadata, domains, log: NO_LOG, mayRun: async () => undefined };
-  expect(await wouldThaw(entry, parts)).toBe(expected);
+  const deps: ThawDeps = { self: "A", metadata, domains, log: NO_LOG, mayRun: async () => undefined };
+  expect(await wouldThaw(entry, deps)).toBe(expected);
 });
 
 test("a frozen guest waits as long as another host may have its domain", async () => {

@@ -3,7 +3,7 @@
 import { readdirSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { copyInstant } from "../../../../node/data/backup/copy-instant.ts";
+import { replicaSnapshot } from "../../../../node/data/backup/replica-snapshot.ts";
 import { type Blocks, copyBlocks } from "../../../../node/data/transfer/copy.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCKS_PER_MESSAGE_MAX } from "../../../../protocol/limits.ts";
@@ -22,11 +22,11 @@ afterEach(() => hosts.stop());
 
 /** Returns the first bytes of the blocks `TRIMMED` and `KEPT` in a point on beta. */
 async function bytesIn(point: string): Promise<number[]> {
-  const instant = await copyInstant(hosts, ID, { point, onEnd: async () => undefined });
+  const snapshot = await replicaSnapshot(hosts, ID, { point, onEnd: async () => undefined });
   const bytes = Buffer.alloc(2);
   for (const [at, block] of [TRIMMED, KEPT].entries())
-    await instant.vbds[0]!.store.read(block * BLOCK_SIZE_BYTES, bytes.subarray(at, at + 1));
-  await instant.close();
+    await snapshot.vbds[0]!.store.read(block * BLOCK_SIZE_BYTES, bytes.subarray(at, at + 1));
+  await snapshot.close();
   return [...bytes];
 }
 

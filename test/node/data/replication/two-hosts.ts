@@ -26,7 +26,7 @@ import { SpareCores } from "../../../../node/system/spare-cores.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
 import type { WriteOperation } from "../../../../storage/metadata/key-value-store.ts";
-import type { DomainRecord, ProtectionRecord } from "../../../../storage/metadata/records.ts";
+import type { DomainRecord, ReplicationRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
 import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "../../network/memory-network.ts";
@@ -156,7 +156,7 @@ export class TwoHosts {
   beta!: PointHost;
   points!: IncomingPoints;
   copies!: LackingCopies;
-  protection: ProtectionRecord = { domain: ID, host: "beta", everyMs: 60_000 };
+  protection: ReplicationRecord = { domain: ID, host: "beta", everyMs: 60_000 };
   #hub!: MemoryHub;
   #snapshots = 0;
   #number = 0;

@@ -12,11 +12,11 @@ import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import { leftOverOf, removeLeftOver } from "../../../../node/data/domains/left-over.ts";
 import { releaseDomain } from "../../../../node/data/domains/release.ts";
-import { fuseFolder } from "../../../../node/data/leases/fuse-launch.ts";
+import { fencingFolder } from "../../../../node/data/leases/fencing-launch.ts";
 import { hostLeases } from "../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../node/data/leases/leases.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
-import { DomainRecovery, type DomainRecoveryParts } from "../../../../node/data/recovery/domain-recovery.ts";
+import { DomainRecovery, type DomainRecoveryDeps } from "../../../../node/data/recovery/domain-recovery.ts";
 import { readSaved } from "../../../../node/fencing/orders.ts";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
@@ -68,7 +68,7 @@ let folder: DomainFolder;
 let disk: string;
 let leases: Leases | undefined;
 
-function parts() {
+function deps() {
   const hypervisors = new Map([["libvirt", hypervisor]]);
   const common = { self: "A", hostName: "alpha", log: NO_LOG, clock: systemClock };
   return { ...common, paths, metadata, domains, hypervisors, changed: () => {}, isMoving: () => false };
@@ -95,7 +95,7 @@ beforeEach(async () => {
     endWindow: async () => {},
   });
   domains = new HostDomains({
-    ...parts(),
+    ...deps(),
     exports: new ExportRegistry(),
     refuseBusy: () => {},
     attach: async (domain, options) => {
@@ -116,7 +116,7 @@ beforeEach(async () => {
 
 afterEach(async () => {
   leases?.stop();
-  if (leases !== undefined) await removeFuse(fuseFolder(paths.dataDir));
+  if (leases !== undefined) await removeFuse(fencingFolder(paths.dataDir));
   leases = undefined;
   await domains.vbds.stopAll();
   rmSync(host.root, { recursive: true, maxRetries: 3 });
@@ -211,7 +211,7 @@ test("nothing is started, closed or removed while libvirt does not answer", asyn
     () => hypervisor.start(spec),
     () => hypervisor.adopt(spec),
     () => hypervisor.migrateIn(spec),
-    () => releaseDomain(parts(), record),
+    () => releaseDomain(deps(), record),
     () => domains.purge(record),
   ])
     await expect(refused()).rejects.toThrow("libvirt does not answer");
@@ -251,14 +251,14 @@ test.each(["the start-up check", "the check for ended guests"])(
     await domains.openOwned();
     expect(await domains.mine(ID)).toMatchObject({ state: "running" });
     says("shut off (unknown)");
-    if (first !== "the start-up check") await noteEnd(ID, { ...parts(), migrations });
+    if (first !== "the start-up check") await noteEnd(ID, { ...deps(), migrations });
     await sees("the crash", async () => (await domains.mine(ID)).state === "crashed");
   },
 );
 
 test.each(["the image folder", "the data folder"])("a release keeps a disk in %s", async (place) => {
   if (place === "the data folder") await putDisk(paths.vbdFile(ID, "vda"));
-  expect((await releaseDomain(parts(), record)).vbds).toEqual([{ name: "vda", path: disk }]);
+  expect((await releaseDomain(deps(), record)).vbds).toEqual([{ name: "vda", path: disk }]);
   expect(existsSync(disk)).toBe(true);
   expect(await metadata.domains.get(ID)).toBeUndefined();
 });
@@ -268,9 +268,9 @@ test("a running domain whose vbds are not open is released, unless its QEMU uses
     host.giveQemu(UUID, { "query-named-block-nodes": { return: [{ file }] } });
   says("running (booted)");
   uses(`nbd+unix:///${spec.vbds[0]!.exportName}?socket=sojourn`);
-  await expect(releaseDomain(parts(), record)).rejects.toThrow("still connected");
+  await expect(releaseDomain(deps(), record)).rejects.toThrow("still connected");
   uses("/srv/another.img");
-  expect((await releaseDomain(parts(), record)).lines).toEqual(["it runs on"]);
+  expect((await releaseDomain(deps(), record)).lines).toEqual(["it runs on"]);
   expect(asked("destroy")).toEqual([]);
 });
 
@@ -324,8 +324,8 @@ test("a purge of an old copy keeps the refusal and the UEFI variables of a new d
 test("the file of a first migration that was cancelled can be removed", async () => {
   await metadata.domains.remove(ID, { sync: true });
   await putDisk(disk);
-  expect((await leftOverOf(parts())).map(({ path, stays }) => [path, stays])).toEqual([[disk, undefined]]);
-  expect(await removeLeftOver(parts(), ID)).toEqual([]);
+  expect((await leftOverOf(deps())).map(({ path, stays }) => [path, stays])).toEqual([[disk, undefined]]);
+  expect(await removeLeftOver(deps(), ID)).toEqual([]);
   expect(existsSync(disk)).toBe(false);
 });
 
@@ -334,7 +334,7 @@ async function guarded(): Promise<Leases> {
   await writeMark(paths.dataDir, ID, { hypervisor: "libvirt", uuid: UUID });
   const config = parseConfig({}, "a test");
   leases = hostLeases({
-    ...parts(),
+    ...deps(),
     config,
     domains: () => domains,
     outgoing: () => undefined,
@@ -350,7 +350,8 @@ test.each(["says that it arrives", "is gone"])(
     await (how === "is gone" ? folder.remove() : folder.write({ mode: "incoming", spec }));
     says("paused (user)");
     await guarded();
-    const isStill = (): boolean | undefined => readSaved(fuseFolder(paths.dataDir)).order.wicks[ID]?.isStill;
+    const isStill = (): boolean | undefined =>
+      readSaved(fencingFolder(paths.dataDir)).order.wicks[ID]?.isStill;
     await sees("the fuse spares the paused guest", isStill);
     says("running (unpaused)");
     await sees("the fuse no longer spares it", () => isStill() === false);
@@ -379,10 +380,10 @@ test("libvirt refuses and forgets a protected domain that is off, when another h
     ownEnd: async (known: DomainRecord) => void (await domains.writesNow(known)),
   };
   const recovery = new DomainRecovery({
-    ...parts(),
+    ...deps(),
     migrations,
     protections,
-  } as unknown as DomainRecoveryParts);
+  } as unknown as DomainRecoveryDeps);
   const mine = await recovery.testify(ID);
   const theirs = { ...mine, host: "B", claim: { owner: "B", generation: 4 }, guest: "running" } as const;
   await recovery.carryOut(ID, { asked: mine, theirs, description: undefined });

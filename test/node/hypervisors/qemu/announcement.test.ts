@@ -50,8 +50,8 @@ describe.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(
       };
       const host = { executable: QEMU_EXECUTABLE!, acceleration: "tcg", kernelFolder: "" } as const;
       [source, target] = ["a", "b"].map((side) => {
-        const parts = { host: { ...host, extraArguments: false }, qmp: new QmpConnections() };
-        return new QemuHypervisor({ runDir: join(vbds.dir, side), ...parts });
+        const deps = { host: { ...host, extraArguments: false }, qmp: new QmpConnections() };
+        return new QemuHypervisor({ runDir: join(vbds.dir, side), ...deps });
       }) as [QemuHypervisor, QemuHypervisor];
       await source.start(spec);
       await vbds.stores[0]!.further(20);

@@ -47,12 +47,12 @@ describe("when QEMU may stop a guest that moves", () => {
   const old = { major: 7, minor: 2 };
 
   it("QEMU before 8.2 gets no parameter that it does not know, and stops the guest at the same rest of its memory", () => {
-    const wish = { bytes: 3 * MIB, bandwidth: 100 * MIB, measured: 1000 * MIB };
-    expect(stopLimit({ major: 8, minor: 2 }, wish)).toEqual({
+    const request = { bytes: 3 * MIB, bandwidth: 100 * MIB, measured: 1000 * MIB };
+    expect(stopLimit({ major: 8, minor: 2 }, request)).toEqual({
       "downtime-limit": 1,
       "avail-switchover-bandwidth": 3 * MIB * 1000,
     });
-    expect(stopLimit(old, wish)).toEqual({ "downtime-limit": 30 });
+    expect(stopLimit(old, request)).toEqual({ "downtime-limit": 30 });
   });
 
   it("an old QEMU never gets 0, with which it would stop any guest after the first pass", () => {

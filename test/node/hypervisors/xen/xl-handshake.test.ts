@@ -5,8 +5,8 @@ describe("when an xl that receives a domain reports its progress", () => {
   it("xl's reports that it is ready and has the domain are understood, even octet by octet", () => {
     const words = new ReceiverWords();
     const seen: string[] = [];
-    for (const octet of Buffer.from(BANNER + RECEIVED)) {
-      words.push(Buffer.from([octet]));
+    for (const byte of Buffer.from(BANNER + RECEIVED)) {
+      words.push(Buffer.from([byte]));
       const now = `${words.isReady} ${words.hasReceived}`;
       if (seen.at(-1) !== now) seen.push(now);
     }

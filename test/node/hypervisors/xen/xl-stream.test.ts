@@ -41,8 +41,8 @@ describe("when a stream of `xl migrate` is read", () => {
     });
     const reader = new XlStreamReader();
     const seen: string[] = [];
-    for (const octet of first) {
-      reader.push(Buffer.from([octet]));
+    for (const byte of first) {
+      reader.push(Buffer.from([byte]));
       const { pass, nextPage } = reader.progress;
       if (seen.at(-1) !== `${pass}:${nextPage}`) seen.push(`${pass}:${nextPage}`);
     }

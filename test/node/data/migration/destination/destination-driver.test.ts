@@ -7,8 +7,8 @@ import { Readable } from "node:stream";
 import { afterEach, beforeEach, expect, it } from "vitest";
 import type { Copies } from "../../../../../node/data/attachment/attachment.ts";
 import { CopyAttachment } from "../../../../../node/data/attachment/copy-attachment.ts";
+import type { DestinationDeps } from "../../../../../node/data/migration/destination/destination-deps.ts";
 import { DestinationDriver } from "../../../../../node/data/migration/destination/destination-driver.ts";
-import type { DestinationParts } from "../../../../../node/data/migration/destination/destination-parts.ts";
 import { Session } from "../../../../../node/data/migration/session.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { PackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
@@ -29,7 +29,7 @@ const WHOLE = { start: 0, count: BLOCK_COUNT };
 const COPIES_TO_FLUSH = (4 << 20) / DOMAIN.vbds[0]!.sizeBytes;
 
 let folder: string;
-let parts: DestinationParts;
+let deps: DestinationDeps;
 let driver: DestinationDriver;
 let session: Session<SourceMessage>;
 let phases: string[];
@@ -54,7 +54,7 @@ beforeEach(async () => {
   spareMemoryBytes = 2 ** 31;
   isKept = Promise.withResolvers();
   const done = async (): Promise<void> => undefined;
-  parts = {
+  deps = {
     log: NO_LOG,
     faults: new FaultPoints({ enabled: false }),
     spareMemoryBytes: () => spareMemoryBytes,
@@ -79,7 +79,7 @@ beforeEach(async () => {
     changed: ({ phase }: DestinationState) => phases.push(phase),
   };
   const story = new DestinationStory().toOpen();
-  driver = new DestinationDriver("m1", story.state, DOMAIN, CONTEXT, parts);
+  driver = new DestinationDriver("m1", story.state, DOMAIN, CONTEXT, deps);
   await driver.start([{ type: "open-copies", choices: CHOICES }]);
   session = await openSession();
   driver.attach(session);
@@ -146,7 +146,7 @@ it("the source may use a long window from its first message on, until the migrat
   };
   expect(await sendLong()).toBe("the peer ended the session");
   const running = driver;
-  driver = new DestinationDriver("m2", new DestinationStory().state, DOMAIN, CONTEXT, parts);
+  driver = new DestinationDriver("m2", new DestinationStory().state, DOMAIN, CONTEXT, deps);
   expect(driver.state.phase).toBe("idle");
   expect(await sendLong()).toBe("the peer ended the session");
   driver = running;

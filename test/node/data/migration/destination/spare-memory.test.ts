@@ -1,9 +1,9 @@
 import { expect, it } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
-import { HostDomains, type HostDomainsParts } from "../../../../../node/data/domains/host-domains.ts";
+import { HostDomains, type HostDomainsDeps } from "../../../../../node/data/domains/host-domains.ts";
 import {
   DomainReception,
-  type IncomingDomainParts,
+  type IncomingDomainDeps,
 } from "../../../../../node/data/migration/destination/incoming-domain.ts";
 import { ReceptionRoom } from "../../../../../node/data/transfer/reception-room.ts";
 import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
@@ -25,14 +25,14 @@ it.each([
       ["qemu", {}],
       ["xen", { freeMemoryBytes: async () => MUCH }],
     ]);
-    const domains = new HostDomains({ paths, log: NO_LOG, hypervisors } as unknown as HostDomainsParts);
+    const domains = new HostDomains({ paths, log: NO_LOG, hypervisors } as unknown as HostDomainsDeps);
     const room = new ReceptionRoom({ hostName: "b", paths, limits: { checkMemory: true } });
     const domain = { ...DOMAIN, hypervisor, memoryBytes: MUCH };
     room.promise("m1", { diskBytes: 0, memoryBytes: MUCH });
     room.promise("m2", { diskBytes: 0, memoryBytes: 2 * MUCH });
     const incoming = { migration: "m1", generation: 1, domain, state: "running" as const, source: "A" };
     const reception = new DomainReception(
-      { domains, room } as Partial<IncomingDomainParts> as IncomingDomainParts,
+      { domains, room } as Partial<IncomingDomainDeps> as IncomingDomainDeps,
       incoming,
     );
     expect(Math.round(-reception.spareMemoryBytes() / MUCH) + 0).toBe(needed);

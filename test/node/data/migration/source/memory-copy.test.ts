@@ -6,7 +6,7 @@
 import { expect, it } from "vitest";
 import type { DestinationLink } from "../../../../../node/data/migration/source/destination-link.ts";
 import { MemoryCopy } from "../../../../../node/data/migration/source/memory-copy.ts";
-import type { SourceRun } from "../../../../../node/data/migration/source/source-parts.ts";
+import type { SourceRun } from "../../../../../node/data/migration/source/source-deps.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
 import type { Channel } from "../../../../../node/network/network.ts";
 import { MEMORY_PROTOCOL } from "../../../../../protocol/limits.ts";
@@ -25,7 +25,7 @@ it.each([
   const rules = limit === undefined ? [] : [{ bytesPerSecond: limit }];
   const limiter = new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, rules);
   if (planned !== undefined) limiter.plan(planned);
-  const run = { limiter, machine: {}, options: {}, parts: {}, stopping: new AbortController().signal };
+  const run = { limiter, machine: {}, options: {}, deps: {}, stopping: new AbortController().signal };
   const link = { pace: { bytesPerSecond }, has: () => true };
   const memory = new MemoryCopy(run as unknown as SourceRun, link as unknown as DestinationLink);
   const sent: unknown[] = [];
@@ -56,7 +56,7 @@ it.each([
     meter: { memorySent: () => undefined },
     options: { address: async () => there.addresses()[0]! },
     packer: { pack: async (frame: Frame) => frame },
-    parts: {
+    deps: {
       attachment: { expectFreeze: async () => undefined },
       faults: { point: async () => undefined },
       hypervisor: { migrateOut: async () => source },

@@ -4,8 +4,8 @@ import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import type { Attachment } from "../../../../../node/data/attachment/attachment.ts";
 import { Session } from "../../../../../node/data/migration/session.ts";
+import type { SourceDeps, SourceOptions } from "../../../../../node/data/migration/source/source-deps.ts";
 import { SourceDriver } from "../../../../../node/data/migration/source/source-driver.ts";
-import type { SourceOptions, SourceParts } from "../../../../../node/data/migration/source/source-parts.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
 import type { Channel } from "../../../../../node/network/network.ts";
@@ -83,7 +83,7 @@ async function startSource(
       faults: new FaultPoints({ enabled: false }),
       attachment: { ...attachment, store: () => disk } as Partial<Attachment>,
       changed: () => undefined,
-    } as Partial<SourceParts> as SourceParts,
+    } as Partial<SourceDeps> as SourceDeps,
     {
       address: async () => there.addresses()[0]!,
       stallTimeoutMs: 60_000,

@@ -1,0 +1,86 @@
+/**
+ * The parts of this host's daemon that the control API's methods use. Nothing here depends on whether a request came
+ * by the unix socket or by HTTP.
+ */
+
+import type { Metadata } from "../../storage/metadata/metadata.ts";
+import type { Doubt } from "../config/config-doubts.ts";
+import type { MigrationSummary } from "../contract/api.ts";
+import type { AuditLog } from "../control/audit/audit-log.ts";
+import type { Cluster } from "../control/cluster/cluster.ts";
+import type { HostCluster } from "../control/cluster/host-cluster.ts";
+import type { AllowedHosts } from "../control/commands/allowed-hosts.ts";
+import type { CommandSender } from "../control/commands/command-sender.ts";
+import type { Failover } from "../control/failover/failover.ts";
+import type { HostShutdown } from "../control/host-shutdown.ts";
+import type { ClusterClock } from "../control/membership/cluster-clock.ts";
+import type { HostMembership } from "../control/membership/host-membership.ts";
+import type { FarReader } from "../control/peers/far-reading.ts";
+import type { Peers } from "../control/peers/peers.ts";
+import type { HostPlacements } from "../control/placement/host-placements.ts";
+import type { Recovery } from "../control/recovery/recovery.ts";
+import type { DataSide } from "../ipc/data-side.ts";
+import type { Log } from "../system/log.ts";
+import type { EventLog } from "./events/event-log.ts";
+import type { Visitors } from "./http/visitors.ts";
+import type { MigrationBook } from "./migrations/migration-book.ts";
+import type { SingleCopyDomains } from "./status/single-copy-domains.ts";
+
+export type ApiDeps = {
+  self: string;
+  hostName: string;
+  dataDir: string;
+  migrationsAtOnceMax: number;
+  /** The hosts, by name, that get points of each new domain. */
+  protectByDefault: { on: readonly string[]; everyMs: number; keep: number };
+  startedAtMs: number;
+  metadata: Metadata;
+  cluster: Cluster;
+  hostCluster: Pick<HostCluster, "invite" | "join" | "unaware">;
+  peers: Peers;
+  membership: HostMembership;
+  clock: Pick<ClusterClock, "isSet" | "ahead">;
+  placements: HostPlacements;
+  recovery: Pick<Recovery, "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun">;
+  guards: Failover;
+  shutdown: HostShutdown;
+  audit: Pick<AuditLog, "read">;
+  /** The list of hosts that may command this one. */
+  allowed: AllowedHosts;
+  /** Sends commands to other hosts. */
+  commands: Pick<CommandSender, "send" | "taken">;
+  /** Reads on other hosts what only they know. */
+  reader: Pick<FarReader, "read">;
+  migrations: MigrationBook;
+  eventLog: EventLog;
+  visitors: Visitors;
+  putAway: SingleCopyDomains;
+  /** The address of this host's HTTP interface; undefined if it has none. */
+  httpUrl(): string | undefined;
+  /** The configured address of the HTTP interface, while another program has its port. */
+  httpTaken(): string | undefined;
+  /** Throws KERNELS_UNGUARDED if every user could change the kernel that the new domain boots. */
+  checkKernels(domain: { hypervisor: string; config: string }): Promise<void>;
+  /** This host's settings that most likely do not say what the user means. */
+  doubts(): Promise<readonly Doubt[]>;
+  /** How often the data process has died since the daemon's start. */
+  dataRestarts(): number;
+  log: Log;
+  /**
+   * Returns the data process's methods. Call this anew for each use, because a restarted data process has a
+   * new object.
+   */
+  data(): DataSide;
+  addresses(): readonly string[];
+  /** The IP addresses to which large packets get lost on the way. */
+  narrowPaths(): readonly string[];
+  domainCount(): Promise<number>;
+  freeBytes(): Promise<number>;
+  /** The hypervisors with which this host can run domains now. */
+  hypervisors(): Promise<readonly string[]>;
+  /**
+   * Calls `listener` whenever the domain's migration makes progress. Returns a function that removes the listener.
+   */
+  onProgress(domain: string, listener: (progress: MigrationSummary) => void): () => void;
+  stop(): void;
+};

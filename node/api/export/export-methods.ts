@@ -1,0 +1,26 @@
+/**
+ * `export` and `import`. The caller has the file open, so it gets a socket on which it exchanges the data with the data
+ * process.
+ */
+
+import type { ApiHandlers } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
+import { domainHere } from "../names.ts";
+
+export function exportHandlers(deps: ApiDeps): Pick<ApiHandlers, "export" | "import"> {
+  return {
+    export: async ({ domain: query, quiesce = false }, { emit }) => {
+      const domain = await domainHere(deps, query);
+      const { courier } = deps.data();
+      const socket = await courier.listen();
+      emit({ socket });
+      return courier.export(socket, { domain, cluster: deps.cluster.id, quiesce });
+    },
+    import: async ({ file }, { emit }) => {
+      const { courier } = deps.data();
+      const socket = await courier.listen();
+      emit({ socket });
+      return courier.import(socket, { file, cluster: deps.cluster.id });
+    },
+  };
+}

@@ -1,0 +1,90 @@
+/** Extends other commands with the checks and steps for a domain that restarts by itself. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { majorityOf } from "../../../protocol/guard/claim.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
+import type { RecoverReport } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf } from "../names.ts";
+import { withRestart } from "./failover-rows.ts";
+
+/** Tells the voters that the domain was shut down. Returns a warning if no majority has heard that. */
+export async function toldOff({ guards }: ApiDeps, id: string): Promise<{ notes?: string[] }> {
+  if (await guards.told(id)) return {};
+  return { notes: ["no majority of its voters has heard that yet, so another host may still restart it"] };
+}
+
+/** Throws HOST_UNFIT if the domain restarts by itself, and the destination of a migration could not run it with a lease. */
+export async function refuseLeaseless(
+  deps: ApiDeps,
+  id: string,
+  { host, hostName }: { host: string; hostName: string },
+): Promise<void> {
+  const record = deps.guards.look(id) && (await deps.metadata.domains.get(id));
+  if (record === undefined || host === deps.self) return;
+  const { obstacle } = await deps.guards.fitness(host, record);
+  if (obstacle === undefined) return;
+  const other = `${toType`sojourn protect ${record.name} --no-restart`} lets it go there without a lease`;
+  throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
+}
+
+/**
+ * Throws DOMAIN_GUARDED if a guest here needs a lease: once the daemon has left, the lease expires and the fuse ends the
+ * guest.
+ */
+export async function refuseLeaving({ guards, metadata, self }: ApiDeps): Promise<void> {
+  for (const id of guards.domains) {
+    const record = await metadata.domains.get(id);
+    if (record?.owner !== self || isOffState(record.state)) continue;
+    const remedy = "`sojourn drain` moves it away first";
+    throw new NodeError("DOMAIN_GUARDED", {
+      domain: record.name,
+      reason: "would be ended without this daemon",
+      remedy,
+    });
+  }
+}
+
+/** Throws DOMAIN_GUARDED if a domain would have no majority of living voters without the host. */
+export function refuseLastVoter(deps: ApiDeps, host: string): void {
+  const { guards, membership, placements, self } = deps;
+  for (const id of guards.domains) {
+    const { guard } = guards.look(id)!.claim;
+    const isLeft = (voter: string): boolean =>
+      voter !== host && (voter === self || membership.active().includes(voter));
+    if (!guard.voters.includes(host) || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
+    const domain = placements.view(id)?.claim.name ?? id;
+    throw new NodeError("DOMAIN_GUARDED", {
+      domain,
+      reason: `without ${hostNameOf(deps, host)} no majority of its voters is up, so it could run nowhere`,
+      remedy: `on its host, ${toType`sojourn protect ${domain} --restart --witness HOST`} chooses other voters; --force revokes the host nevertheless`,
+    });
+  }
+}
+
+/** Runs `recover` without `--adopt`. If it cannot decide, the advice says whether the voters will restart the domain. */
+export async function recoverGuarded(deps: ApiDeps, query: string): Promise<RecoverReport> {
+  const record = await deps.metadata.domains.find(query);
+  const look = record && deps.guards.look(record.id);
+  const isHeld = look?.role === "holder" && look.isHeld;
+  // A guest that was suspended for lack of a lease may only be resumed by a new lease, not by `recover`.
+  const report: RecoverReport =
+    record !== undefined && isHeld
+      ? { domain: record.id, name: record.name, found: [], did: [], decision: "wait", where: deps.hostName }
+      : await deps.recovery.recover(query, {});
+  const { restart } = withRestart(deps, {
+    id: report.domain,
+    name: report.name,
+    state: "unknown",
+    memoryBytes: record?.memoryBytes ?? 0,
+  });
+  if (restart === undefined || report.decision !== "wait") return report;
+  if (restart.takesOver === undefined && !["cut-off", "restarting"].includes(restart.state))
+    return { ...report, advice: `${restart.says}. ${report.advice}` };
+  const { adoption: _adoption, ...rest } = report;
+  return {
+    ...rest,
+    advice: `it restarts by itself: ${[restart.says, restart.remedy ?? []].flat().join("; ")}`,
+  };
+}

@@ -1,0 +1,175 @@
+/** Says for a domain that restarts by itself who votes, who would take over, what would be lost, and what it waits for. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { type Claim, successorsOf } from "../../../protocol/guard/claim.ts";
+import type { DomainRow, Restart } from "../../contract/api.ts";
+import type { HolderStatus, WatcherStatus } from "../../control/failover/failover-status.ts";
+import { lackOfMemory } from "../../control/failover/own-copies.ts";
+import { BOOTS_MAX, BOOTS_WITHIN_MS } from "../../control/failover/restarts.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf } from "../names.ts";
+import { named, roughly } from "../status/status-words.ts";
+
+type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "guards" | "membership" | "placements">;
+type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;
+type Told = Omit<Restart, "voters" | "patience" | "term">;
+type About = { row: Row; claim: Claim; nameOf(host: string): string };
+
+const STOPPED: Told = { state: "stopped", says: "it was shut down, and stays off if its host is lost" };
+const PAUSED: Told = {
+  state: "paused",
+  says: "failover is paused, because its voters have shut down; it resumes when a majority of them is back",
+};
+
+/**
+ * Adds `restart` to the row of a domain that restarts by itself, if this host is a voter or has a copy; others cannot tell.
+ */
+export function withRestart<R extends Row>(deps: Deps, row: R): R & Pick<DomainRow, "restart"> {
+  const look = deps.guards.look(row.id);
+  if (look === undefined) return row;
+  const { claim } = look;
+  const about = { row, claim, nameOf: (host: string) => hostNameOf(deps, host) };
+  const voters = claim.guard.voters.map((host) => ({
+    host,
+    hostName: about.nameOf(host),
+    ...(look.role === "holder" && { answers: look.answering.includes(host) }),
+  }));
+  const told = look.role === "holder" ? atHolder(look, about) : atWatcher(deps, look, about);
+  return { ...row, restart: { ...told, voters, patience: claim.guard.patience, term: claim.term } };
+}
+
+function atHolder(look: HolderStatus, about: About): Told {
+  const { row, claim, nameOf } = about;
+  const { answering, leaseMs, problem = clockProblemOf(look, about) } = look;
+  const known = { leaseSeconds: leaseMs / 1000, ...(problem !== undefined && { problem }) };
+  const silent = claim.guard.voters.filter((host) => !answering.includes(host)).map(nameOf);
+  const here = nameOf(claim.owner);
+  if (look.isElected)
+    return { ...known, state: "restarting", says: `${here} was elected, and boots it`, takesOver: here };
+  if (claim.wish === "off" && row.state === "shutoff") return { ...known, ...STOPPED };
+  if (look.isPaused) return { ...known, ...PAUSED };
+  if (look.givesWayTo !== undefined) {
+    const takesOver = nameOf(look.givesWayTo);
+    const says = `${here} has failed to boot it ${BOOTS_MAX} times, and lets ${takesOver} take over`;
+    return { ...known, state: "electing", says, takesOver };
+  }
+  if (look.isHeld || leaseMs === 0) {
+    const why = silent.length > 0 ? `${here} gets no lease from ${named(silent)}` : `${here} has no lease`;
+    const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;
+    return {
+      ...known,
+      state: "cut-off",
+      says: `${why}; it goes on with the next one, unless another host has taken over`,
+      remedy: `look at the network; if the other voters are certainly off, ${adopt} on ${here} lets it run without them`,
+    };
+  }
+  if (row.state === "crashed" && look.isExhausted) {
+    const says = `it was booted ${BOOTS_MAX} times within ${roughly(BOOTS_WITHIN_MS / 1000)}, and is off again`;
+    return {
+      ...known,
+      state: "gave-up",
+      says,
+      remedy: `${toType`sojourn start ${row.name}`} tries again at once`,
+    };
+  }
+  if (row.state === "crashed")
+    return { ...known, state: "restarting", says: `it has crashed, and ${here} boots it again` };
+  return { ...known, ...successorOf(look, about) };
+}
+
+function clockProblemOf({ fastClocks }: HolderStatus, { claim, nameOf }: About): string | undefined {
+  if (fastClocks.length === 0) return undefined;
+  const hosts = named(fastClocks.map(({ host }) => nameOf(host)));
+  const percent = Math.round(100 * (Math.max(...fastClocks.map(({ rate }) => rate)) - 1));
+  return `time runs ${percent} % faster on ${hosts} than on ${nameOf(claim.owner)}, so leases are shorter; look at the clocks and time services of these hosts`;
+}
+
+function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): Told {
+  const reasons: string[] = [];
+  let lacksMemory: string | undefined;
+  for (const host of claim.copies) {
+    const takesOver = nameOf(host);
+    const answer = fitness.get(host) ?? {};
+    const { obstacle, freeMemoryBytes } = answer;
+    const lack = lackOfMemory(answer, row);
+    const point = row.protection?.find((copy) => copy.host === host)?.point;
+    if (obstacle !== undefined) reasons.push(obstacle);
+    else if (lack !== undefined) {
+      reasons.push(`${takesOver} ${lack}`);
+      lacksMemory ??= takesOver;
+    } else if (point === undefined || Number.parseInt(point.name, 10) < claim.since)
+      reasons.push(`${takesOver} has no point yet`);
+    else {
+      const says = `${takesOver} would take over, and the last ${roughly(point.ageSeconds)} would be lost`;
+      return {
+        state: "ready",
+        says,
+        takesOver,
+        losesSeconds: point.ageSeconds,
+        ...(freeMemoryBytes !== undefined && { freeMemoryBytes }),
+      };
+    }
+  }
+  if (reasons.length > 0) {
+    const another = toType`sojourn protect ${row.name} --on HOST`;
+    return {
+      state: "no-copy",
+      says: `no host could take over now: ${reasons.join("; ")}`,
+      ...(lacksMemory !== undefined && {
+        remedy: `end a guest on ${lacksMemory}, or give the domain another copy: ${another}`,
+      }),
+    };
+  }
+  const remedy = `${toType`sojourn protect ${row.name} --restart`} chooses a host for one`;
+  return { state: "no-copy", says: "no host could take over, because none keeps a fresh copy", remedy };
+}
+
+function atWatcher(
+  { self, membership, placements }: Deps,
+  look: WatcherStatus,
+  { row, claim, nameOf }: About,
+): Told {
+  const { silentMs, freeInMs, copy, reachesVoters } = look;
+  const owner = nameOf(claim.owner);
+  const successors = successorsOf(claim);
+  const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;
+  const remedy = `${membership.statusOf(claim.owner) === "alive" ? `look at ${owner}` : `bring ${owner} up`}; if the domain is certainly off there, ${adopt} on a host with a copy runs that copy`;
+  if (claim.wish !== "on") {
+    if (placements.view(row.id)?.claim.state !== "running") return STOPPED;
+    if (silentMs === undefined) return PAUSED;
+    return { state: "waits", says: `${owner} fell silent while failover was paused`, remedy };
+  }
+  if (silentMs === undefined) {
+    const published = placements.view(row.id)?.claim;
+    if (published !== undefined && published.host !== claim.owner && published.generation < claim.since)
+      return { state: "restarting", says: `${owner} was elected, and boots it`, takesOver: owner };
+    const [first] = claim.copies.map(nameOf);
+    if (first === undefined)
+      return { state: "no-copy", says: "no host could take over, because none keeps a fresh copy" };
+    return { state: "ready", says: `${first} would take over from ${owner}`, takesOver: first };
+  }
+  const silent = `${owner} has asked for no lease for ${roughly(silentMs / 1000)}`;
+  const obstacle =
+    successors.includes(self) && copy !== undefined && "obstacle" in copy ? copy.obstacle : undefined;
+  const mayWin = (host: string): boolean =>
+    host === self ? obstacle === undefined : membership.statusOf(host) === "alive";
+  const next = (copy !== undefined && "obstacle" in copy && copy.yieldsTo) || successors.find(mayWin);
+  // An election takes a few seconds. If the owner has been silent much longer, the election is blocked.
+  if (next !== undefined && (freeInMs > 0 || silentMs < 60_000 * claim.guard.patience)) {
+    const when = freeInMs > 0 ? `in about ${roughly(freeInMs / 1000)}` : "now";
+    return {
+      state: "electing",
+      says: `${silent}; ${nameOf(next)} takes over ${when}`,
+      takesOver: nameOf(next),
+    };
+  }
+  const why =
+    obstacle !== undefined
+      ? `${nameOf(self)} cannot take over: ${obstacle}`
+      : next === undefined
+        ? "no host with a copy of what ran last is up"
+        : reachesVoters
+          ? `${nameOf(next)} has not been elected: it cannot start its copy, or other voters still hear ${owner}`
+          : "no majority of the voters answers";
+  return { state: "waits", says: `${silent}, and ${why}`, remedy };
+}

@@ -1,0 +1,63 @@
+/** Metrics about restarts that depend on other hosts: their memory, the trials of their copies, and their silence. */
+
+import type { DomainRow, MetricFamily, Want } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
+import type { FailoverNotices } from "../failover/failover-notices.ts";
+import { withRestart } from "../failover/failover-rows.ts";
+import { memoryNeeds } from "../status/failover-problems.ts";
+import { type TriedCopies, untriedRestarts } from "../trials/tried-copies.ts";
+import { gauge } from "./family.ts";
+
+/** `domains` are this host's own. */
+export async function takeoverFamilies(
+  parts: ApiDeps,
+  {
+    domains,
+    tried,
+    failovers,
+  }: { domains: readonly DomainRow[]; tried: TriedCopies; failovers: Pick<FailoverNotices, "open"> },
+): Promise<MetricFamily[]> {
+  const restarted = new Set((await failovers.open()).map(({ domain }) => domain));
+  return [
+    gauge(
+      "restart_unacknowledged",
+      "1 if the domain has restarted on another host and no operator has acknowledged that; absent otherwise",
+      domains.filter(({ id }) => restarted.has(id)).map(({ name }) => [{ domain: name }, 1]),
+    ),
+    gauge(
+      "restart_memory_lacks_bytes",
+      "the memory that that host lacks to restart all domains which it would take over from this one",
+      memoryNeeds(domains).map(({ host, neededBytes, freeBytes }) => [
+        { host },
+        Math.max(0, neededBytes - freeBytes),
+      ]),
+    ),
+    gauge(
+      "restart_copy_untried",
+      "1 if the domain would restart from a copy on that host which was never tried; absent otherwise",
+      (await untried(parts, domains, tried)).map(({ domain, host }) => [{ domain: domain!, host: host! }, 1]),
+    ),
+    gauge(
+      "restart_waits",
+      "1 if the domain's host is silent and no other one may take over; absent otherwise. Its voters and the hosts with a copy report it",
+      [...waitingNames(parts)].map((domain) => [{ domain }, 1]),
+    ),
+  ];
+}
+
+async function untried(parts: ApiDeps, domains: readonly DomainRow[], tried: TriedCopies): Promise<Want[]> {
+  // Listing the trials means asking other hosts, so do it only if a domain is ready to restart elsewhere.
+  if (!domains.some(({ restart }) => restart?.state === "ready")) return [];
+  return untriedRestarts({ domains, tried: await tried.all(), self: parts.self });
+}
+
+/** Returns the names of the domains that wait for a silent host. That host cannot report them itself. */
+function waitingNames(parts: ApiDeps): Set<string> {
+  const names = new Set<string>();
+  for (const id of parts.guards.domains) {
+    const { name = id, memoryBytes = 0 } = parts.placements.view(id)?.claim ?? {};
+    const { restart } = withRestart(parts, { id, name, memoryBytes, state: "unknown" });
+    if (restart?.state === "waits") names.add(name);
+  }
+  return names;
+}

@@ -1,0 +1,168 @@
+/** Begins and ends the protection of a domain, and lists its points on all hosts. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
+import { namedHost } from "../../contract/named-host.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
+import type { ApiDeps } from "../deps.ts";
+import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
+import { pointOf, protections, ratesText } from "./replication-rows.ts";
+
+/** How long `points` waits for a host's answer. */
+const ASKED_MS = 5_000;
+
+export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" | "unprotect" | "points"> {
+  return {
+    protect: (params) => protect(deps, params),
+    unprotect: async ({ domain: query, host }) => {
+      const domain = await domainHere(deps, query);
+      const { name } = (await deps.metadata.domains.get(domain))!;
+      const one = host === undefined ? undefined : await keeperCalled(deps, domain, host);
+      // If no host gets points any more, turn automatic restarts off: a lost lease would only stop the domain.
+      if (one === undefined) await deps.guards.end(domain);
+      const ended = await deps.data().replication.unprotect(domain, one?.host);
+      if (one !== undefined && ended.length === 0)
+        throw new NodeError("USAGE", { reason: `${one.hostName} gets no points of ${name}` });
+      return { domain, name, protection: await protectionOf(deps, domain) };
+    },
+    points: ({ domain }) => points(deps, domain),
+  };
+}
+
+/**
+ * Finds a host by its name or id. Looks first among the hosts that get points of the domain, which may have left the
+ * cluster.
+ */
+async function keeperCalled(
+  deps: ApiDeps,
+  domain: string,
+  query: string,
+): Promise<{ host: string; hostName: string }> {
+  const keepers = (await deps.metadata.protections.list(domain)).flatMap(({ host, everyMs }) =>
+    everyMs === undefined ? [] : [{ host, hostName: deps.peers.nameOf(host) }],
+  );
+  try {
+    return namedHost(keepers, query);
+  } catch (error) {
+    if ((error as NodeError).code !== "HOST_UNKNOWN") throw error;
+    return hostCalled(deps, query);
+  }
+}
+
+async function protect(
+  deps: ApiDeps,
+  { domain: query, host: wanted, quiesce, ...schedule }: Api["protect"]["params"],
+): Promise<Api["protect"]["result"]> {
+  const domain = await domainHere(deps, query);
+  const { host, hostName } = hostCalled(deps, wanted);
+  const request = { host, name: hostName, ...schedule, ...(quiesce && { quiesce }) };
+  const { name } = await deps.data().replication.protect(domain, request);
+  const outrun = await deps.data().replication.outrun(domain, request);
+  const notes = [
+    ...(outrun === undefined
+      ? []
+      : [
+          `${hostName} will fall behind: ${ratesText(outrun.writtenBytesPerSecond, outrun.sentBytesPerSecond)}; a longer --every sends less`,
+        ]),
+    ...((schedule.keep ?? 1) > 1
+      ? [
+          `a move of ${name} to ${hostName} first sets the older points there aside, in a second copy of its disks; a failover loses them`,
+        ]
+      : []),
+  ];
+  return { domain, name, protection: await protectionOf(deps, domain), ...(notes.length > 0 && { notes }) };
+}
+
+/** Protects a new domain on the hosts in `protect.on` of config.json. Returns a note for each failure. Never rejects. */
+export async function protectNew(deps: ApiDeps, { id, name }: DomainRecord): Promise<string[]> {
+  const { on, ...schedule } = deps.protectByDefault;
+  const notes: string[] = [];
+  for (const wanted of on) {
+    try {
+      const { host, hostName } = hostCalled(deps, wanted);
+      // Skip this host, so that all hosts can share one list. A host that is down gets its copy when it is back.
+      if (host !== deps.self)
+        await deps.data().replication.protect(id, { host, name: hostName, ...schedule, isUnasked: true });
+    } catch (error) {
+      const remedy = `correct protect.on in config.json; ${toType`sojourn protect ${name} --on HOST`} protects it now`;
+      notes.push(`${name} is not protected on ${wanted}: ${messageOf(error)}; ${remedy}`);
+    }
+  }
+  return notes;
+}
+
+/** Lists the domain's points by host: first the hosts that this one sends points to, then any other host with points. */
+async function points(deps: ApiDeps, query: string): Promise<Api["points"]["result"]> {
+  const { metadata, self } = deps;
+  const record = await metadata.domains.find(query);
+  const isMine = record?.owner === self;
+  const id = isMine
+    ? record.id
+    : ((await domainElsewhere(deps, query).catch(() => undefined))?.id ?? record?.id);
+  const domain = id ?? (await domainHere(deps, query));
+  const scheduled = isMine ? await protectionOf(deps, domain) : [];
+  const hosts = [{ host: self, hostName: deps.hostName }, ...deps.peers.views()];
+  const held = new Map(
+    await Promise.all(hosts.map(async ({ host }) => [host, await heldBy(deps, host, domain)] as const)),
+  );
+  const withKept = (row: Protection): Protection => {
+    const found = held.get(row.host);
+    return found === undefined
+      ? row
+      : { ...row, kept: [...found.points, ...(found.setAside ?? [])].map(keptOf) };
+  };
+  const others = hosts.flatMap(({ host, hostName }): Protection[] => {
+    const { points: [newest] = [], setAside } = held.get(host) ?? {};
+    if (scheduled.some((row) => row.host === host)) return [];
+    // Skip copies that a migration left behind (`.end`): `sojourn replicas` lists those.
+    if (newest !== undefined && !newest.name.endsWith(".end"))
+      return [{ host, hostName, point: pointOf(newest) }];
+    return setAside === undefined ? [] : [{ host, hostName }];
+  });
+  if (!isMine && others.length === 0) await domainHere(deps, query);
+  return [...scheduled, ...others].map(withKept);
+}
+
+/**
+ * Asks a host which points of the domain it keeps. Returns undefined if it does not answer, or runs an earlier
+ * version.
+ */
+async function heldBy(deps: ApiDeps, host: string, domain: string): Promise<HeldPoints | undefined> {
+  if (host === deps.self) return deps.data().replication.heldPoints(domain);
+  if (deps.membership.view(host)?.status === "dead") return undefined;
+  const signal = AbortSignal.timeout(ASKED_MS);
+  const asked = deps.peers.ask(host).then((asker) => asker.points(domain, signal));
+  return untilAborted(asked, signal).catch(() => undefined);
+}
+
+function keptOf({
+  bytes,
+  isFrozen,
+  ownEndUntilMs,
+  isLaterState,
+  isChanged,
+  untilMs,
+  ...point
+}: HeldPoint & { untilMs?: number }): NonNullable<Protection["kept"]>[number] {
+  const until = ownEndUntilMs === undefined ? undefined : new Date(ownEndUntilMs).toISOString();
+  return {
+    ...pointOf(point),
+    bytes,
+    isFrozen,
+    ...(until !== undefined && (isLaterState ? { laterStateUntil: until } : { ownEndUntil: until })),
+    ...(untilMs !== undefined && { setAsideUntil: new Date(untilMs).toISOString() }),
+    ...(isChanged && { isChanged }),
+  };
+}
+
+/** For a domain of this host: returns the state of each copy that this host sends points to. */
+export async function protectionOf(deps: ApiDeps, domain: string): Promise<readonly Protection[]> {
+  const record = await deps.metadata.domains.get(domain);
+  if (record === undefined) return [];
+  const [look] = await deps.data().status.reportAll([{ record, generations: [] }]);
+  return protections(deps, look?.protection);
+}

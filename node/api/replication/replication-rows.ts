@@ -1,0 +1,49 @@
+/** Says how fresh the copies of a domain are on other hosts, and why one is late. */
+
+import { nameOfPoint } from "../../../protocol/points/messages.ts";
+import type { Protection } from "../../contract/api.ts";
+import type { ReplicaStatus } from "../../ipc/data-side.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { hostNameOf, type Names } from "../names.ts";
+
+export function protections(names: Names, looks: readonly ReplicaStatus[] = []): readonly Protection[] {
+  return looks.map((look) => {
+    const { host, everyMs, point, problem, isLast, sentBytesPerSecond: _rate, ...told } = look;
+    const late = lateText(look);
+    return {
+      host,
+      hostName: hostNameOf(names, host),
+      everySeconds: everyMs / 1000,
+      ...told,
+      ...(point && { point: pointOf({ name: nameOfPoint(point), atMs: point.atMs }) }),
+      ...(isLast && { isLast, behindBytes: 0 }),
+      ...(late !== undefined && { late }),
+      ...(late !== undefined && problem !== undefined && { isFailing: true }),
+    };
+  });
+}
+
+export function pointOf({ name, atMs }: { name: string; atMs: number }): NonNullable<Protection["point"]> {
+  return { name, at: new Date(atMs).toISOString(), ageSeconds: Math.max(0, (Date.now() - atMs) / 1000) };
+}
+
+/** Compares the guest's write rate with the link's rate: "it writes 31 Mbit/s, the link takes 18". */
+export function ratesText(writtenBytesPerSecond: number, sentBytesPerSecond: number): string {
+  const megabits = (bytes: number): number => Number(((bytes * 8) / 1e6).toPrecision(bytes < 12.5e6 ? 2 : 3));
+  return `it writes ${megabits(writtenBytesPerSecond)} Mbit/s, the link takes ${megabits(sentBytesPerSecond)}`;
+}
+
+/** Returns why the copy is late, if it is. Sending a point takes time, so an age of up to two intervals is not late. */
+function lateText(look: ReplicaStatus): string | undefined {
+  const { everyMs, point, problem, isLast, leftBytes, behindBytes, sentBytesPerSecond } = look;
+  const ageMs = Date.now() - (point?.atMs ?? 0);
+  if (isLast || (point !== undefined && ageMs <= 2 * everyMs)) return undefined;
+  if (problem !== undefined) return problem;
+  const left = leftBytes === undefined ? "" : `, with ${formatSize(leftBytes)} left`;
+  if (point === undefined) return `the first copy is being made${left}`;
+  const writtenBytesPerSecond = ((behindBytes ?? 0) * 1000) / ageMs;
+  // The rates are only the reason if the link needs most of an interval for what the guest writes in one.
+  if (sentBytesPerSecond === undefined || writtenBytesPerSecond < sentBytesPerSecond / 2)
+    return `the next point takes longer than that${left}`;
+  return `${ratesText(writtenBytesPerSecond, sentBytesPerSecond)}${left}`;
+}

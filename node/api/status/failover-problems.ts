@@ -1,0 +1,82 @@
+/** Finds the problems of domains that restart by themselves, for `status`. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainRow, Want } from "../../contract/api.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { named } from "./status-words.ts";
+
+type Facts = { domains: readonly DomainRow[] };
+
+/** Reports domains that do not run and cannot be restarted automatically now. */
+export function stuckRestarts({ domains }: Facts): Want[] {
+  return domains.flatMap(({ name, hostName, restart }): Want[] => {
+    if (restart === undefined || !["cut-off", "waits", "gave-up"].includes(restart.state)) return [];
+    const { says, remedy } = restart;
+    return [
+      {
+        code: "RESTART_STUCK",
+        isUrgent: true,
+        domain: name,
+        host: hostName,
+        says: `${name} does not ${restart.state === "waits" ? "restart" : "run"}: ${says}`,
+        ...(remedy && { remedy }),
+      },
+    ];
+  });
+}
+
+/** Reports running domains that would stop if one more host were lost. */
+export function unreadyRestarts({ domains }: Facts): Want[] {
+  return [...domains.flatMap(unready), ...withoutRoom(domains)];
+}
+
+function unready({ name, hostName, restart }: DomainRow): Want[] {
+  if (restart === undefined || !["ready", "no-copy", "paused"].includes(restart.state)) return [];
+  const { state, says, remedy, voters, problem } = restart;
+  const want = { code: "RESTART_UNREADY", isUrgent: false, domain: name, host: hostName } as const;
+  const silent = voters.filter(({ answers }) => answers === false).map((voter) => voter.hostName);
+  const wants: Want[] = [];
+  if (state !== "ready")
+    wants.push({ ...want, says: `${name} would not restart: ${says}`, ...(remedy && { remedy }) });
+  if (problem !== undefined) wants.push({ ...want, says: `The guard of ${name} has a problem: ${problem}` });
+  if (silent.length > 0 && state !== "paused") {
+    const answering = voters.length - silent.length;
+    const risk = 2 * (answering - 1) < voters.length ? ", so one more loss suspends it" : "";
+    wants.push({
+      ...want,
+      says: `${answering} of ${voters.length} voters of ${name} answer${risk}`,
+      remedy: `bring ${named(silent)} up; after ten minutes another member votes instead, if there is one`,
+    });
+  }
+  return wants;
+}
+
+type MemoryNeed = { host: string; names: string[]; neededBytes: number; freeBytes: number };
+
+/** Returns, for each host that would take domains over, the memory for all of them: they restart at the same time. */
+export function memoryNeeds(domains: readonly DomainRow[]): MemoryNeed[] {
+  const measured = domains.filter(({ restart }) => restart?.freeMemoryBytes !== undefined);
+  return [...Map.groupBy(measured, ({ restart }) => restart!.takesOver!)].map(([host, all]) => ({
+    host,
+    names: all.map(({ name }) => name),
+    neededBytes: all.reduce((sum, { memoryBytes }) => sum + memoryBytes, 0),
+    freeBytes: Math.min(...all.map(({ restart }) => restart!.freeMemoryBytes!)),
+  }));
+}
+
+/** Reports hosts with too little memory for all domains that they would take over. */
+function withoutRoom(domains: readonly DomainRow[]): Want[] {
+  return memoryNeeds(domains).flatMap(({ host, names, neededBytes, freeBytes }): Want[] => {
+    if (neededBytes <= freeBytes) return [];
+    return [
+      {
+        code: "RESTART_NO_ROOM",
+        isUrgent: false,
+        host,
+        domains: names.slice(0, 100),
+        says: `${host} has ${formatSize(freeBytes)} of memory free, and would need ${formatSize(neededBytes)} to restart ${named(names)}`,
+        remedy: `end a guest on ${host}, or give a domain another copy: ${toType`sojourn protect ${names[0]!} --on HOST`}`,
+      },
+    ];
+  });
+}

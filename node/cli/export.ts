@@ -1,0 +1,181 @@
+/** `sojourn export` and `sojourn import`: a domain's first copy travels in a file. This process reads and writes it. */
+
+import { resolve } from "node:path";
+import type { Command } from "commander";
+import { toType } from "../../protocol/command-text.ts";
+import type { Api, Imported } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { FileReader } from "../data/export/file/file-reader.ts";
+import { FileWriter } from "../data/export/file/file-writer.ts";
+import { type ExportTarget, type ImportSource, offerFile } from "../data/export/file-link.ts";
+import { formatSize } from "../system/sizes.ts";
+import { sizeWithUnit } from "./arguments.ts";
+import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { tellingWhatGoesOn } from "./interrupted.ts";
+import { printable, UsageError } from "./output.ts";
+import { ProgressLine } from "./progress-line.ts";
+import { askHidden, readStandardInput } from "./secret-input.ts";
+
+type ExportOptions = ApiOptions & { encrypt?: boolean; quiesce?: boolean; partSize?: number };
+type ImportOptions = ApiOptions & { check?: boolean; salvage?: boolean; encrypted?: boolean };
+
+const NOT_ENCRYPTED =
+  "the file is not encrypted, so no passphrase proves who wrote it; --encrypted refuses such a file";
+
+export function addExportAndImport(program: Command): void {
+  addApiCommand(program, "export", {
+    summary: "write a domain's disks to a file, which takes its first copy to a far host",
+    example: "sojourn export web /mnt/usb/web.sojourn",
+  })
+    .argument("<domain>", "name or id; it may run, and goes on running")
+    .argument("<file>", "a new file; the file of an interrupted export is continued")
+    .option("--encrypt", "encrypt it; the passphrase is asked for, or read from standard input")
+    .option(
+      "--quiesce",
+      "freeze the guest's file systems for the instant that the file has; needs a guest agent",
+    )
+    .option(
+      "--part-size <size>",
+      "go on in FILE.part2 and so on after this size (default: when the file system takes no larger file)",
+      sizeWithUnit("GiB"),
+    )
+    .action(exportDomain);
+  addApiCommand(program, "import", {
+    summary: "make a file of `export` this host's copy of the domain",
+    example: "sojourn import /mnt/usb/web.sojourn",
+  })
+    .argument("<file>", "the file, or its first part; a passphrase is asked for, or read from standard input")
+    .option("--encrypted", "refuse a file that is not encrypted: anybody could have put that in its place")
+    .option("--check", "only read and check every block; needs no daemon")
+    .option("--salvage", "take what can be read of a damaged or cut file; the rest comes over the network")
+    .action(importFile);
+}
+
+async function exportDomain(domain: string, given: string, options: ExportOptions): Promise<void> {
+  const path = pathOf(given);
+  const line = new ProgressLine(`export of ${domain}`);
+  await withClient(options, async (client) => {
+    const file = await FileWriter.open(path, {
+      isEncrypted: options.encrypt === true,
+      passphrase,
+      partBytesMax: options.partSize,
+      onProgress: (fileBytes, leftBytes) =>
+        line.show(() =>
+          leftBytes === undefined
+            ? `${formatSize(fileBytes)} of the earlier attempt compared`
+            : `${formatSize(fileBytes)} written, ${formatSize(Math.max(0, leftBytes))} to read`,
+        ),
+    });
+    try {
+      const params = { domain, file: path, ...(options.quiesce && { quiesce: true }) };
+      const done = await callWithFile(client, "export", params, file);
+      const { paths: files, sizeBytes: fileBytes, keptBytes, isEncrypted } = file;
+      line.end();
+      printResult(options, { ...done, files, fileBytes, keptBytes, isEncrypted }, () =>
+        linesOf([
+          `${done.name}, as it was at ${done.at}, is in ${files.join(", ")}: ${formatSize(fileBytes)}, ${isEncrypted ? "" : "not "}encrypted`,
+          keptBytes > 0 && `${formatSize(keptBytes)} of that were there from an earlier attempt`,
+          done.notFrozen !== undefined && `its file systems were not frozen: ${done.notFrozen}`,
+          `unmount the disk before you pull it; on the other host: ${toType`sojourn import ${[given, ...(isEncrypted ? ["--encrypted"] : [])]}`}`,
+        ]),
+      );
+    } finally {
+      line.end();
+      await file.close();
+    }
+  });
+}
+
+async function importFile(given: string, options: ImportOptions): Promise<void> {
+  if (options.check && options.salvage)
+    throw new UsageError("--check changes nothing, so it takes no --salvage");
+  const path = pathOf(given);
+  const line = new ProgressLine(given);
+  const file = await FileReader.open(path, {
+    passphrase: () => passphrase(false),
+    isSalvage: options.salvage === true,
+    mustBeEncrypted: options.encrypted === true,
+    onProgress: (read, all) => line.show(() => `${formatSize(read)} of ${formatSize(all)}`),
+  });
+  try {
+    if (options.check) {
+      await file.check();
+      const { contents, ending } = await file.describe();
+      const { domain, generation, sourceName } = contents;
+      const at = new Date(ending!.atMs).toISOString();
+      const facts = { domain: domain.id, name: domain.name, generation, sourceName, at };
+      line.end();
+      return printResult(options, { ...facts, files: file.file.paths, isEncrypted: file.isEncrypted }, () =>
+        linesOf([
+          `${given} is complete and intact: ${domain.name} of ${sourceName}, as it was at ${at}`,
+          !file.isEncrypted && NOT_ENCRYPTED,
+        ]),
+      );
+    }
+    const done = await withClient(options, (client) => callWithFile(client, "import", { file: path }, file));
+    line.end();
+    const { isEncrypted } = file;
+    printResult(
+      options,
+      { ...done, isEncrypted },
+      () => linesOf([!isEncrypted && NOT_ENCRYPTED]) + formatImported(done),
+    );
+  } finally {
+    line.end();
+    await file.close();
+  }
+}
+
+function formatImported({ name, at, sourceName, hostName, isWhole, writtenBytes }: Imported): string {
+  const protect = toType`sojourn protect ${name} --on ${hostName}`;
+  return linesOf([
+    isWhole
+      ? `${hostName} has a copy of ${name}, as it was at ${at}; ${formatSize(writtenBytes)} were written`
+      : `${hostName} has what could be read of ${name} (${formatSize(writtenBytes)} were written); that cannot be started yet`,
+    `on ${sourceName}, ${protect} or ${toType`sojourn migrate ${name} ${hostName}`} now sends only what differs`,
+  ]);
+}
+
+async function callWithFile<Method extends "export" | "import">(
+  client: ControlClient,
+  method: Method,
+  params: Api[Method]["params"],
+  file: ExportTarget | ImportSource,
+): Promise<Api[Method]["result"]> {
+  let withdraw = (): void => undefined;
+  const onEvent = (event: unknown): void => {
+    withdraw = offerFile((event as { socket: string }).socket, file);
+  };
+  try {
+    return await tellingWhatGoesOn(
+      () => `the ${method} was interrupted; the same command continues it`,
+      () => client.call(method, params, { onEvent }),
+    );
+  } finally {
+    withdraw();
+  }
+}
+
+function pathOf(given: string): string {
+  if (given === "-" || given === "") throw new UsageError("name a file: a pipe could not be continued");
+  return resolve(given);
+}
+
+async function passphrase(isNew: boolean): Promise<string> {
+  const lineOf = (text: string): string => text.replace(/\r?\n$/, "");
+  const { isTTY } = process.stdin;
+  const text = lineOf(
+    isTTY
+      ? await askHidden("the file's passphrase (it is not shown): ")
+      : await readStandardInput("the file's passphrase"),
+  );
+  if (text === "") throw new UsageError("the passphrase is empty");
+  if (/[\r\n]/.test(text)) throw new UsageError("the passphrase must be one line");
+  if (isNew && isTTY && lineOf(await askHidden("the same again: ")) !== text)
+    throw new UsageError("the two passphrases differ; nothing was written");
+  return text;
+}
+
+function linesOf(lines: readonly (string | false)[]): string {
+  return lines.map((line) => (line === false ? "" : `${printable(line)}\n`)).join("");
+}

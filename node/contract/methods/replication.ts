@@ -1,0 +1,51 @@
+/** The questions about fresh copies of a running domain on other hosts. */
+
+import { z } from "zod";
+import { KEEP_MAX } from "../../../protocol/limits.ts";
+import { bandwidth, DAY_MS, domainParams, reference } from "../fields.ts";
+import { method } from "../method.ts";
+import { Protected, Protection } from "../schemas/replication.ts";
+
+export const replicationMethods = {
+  /**
+   * Keeps a fresh copy of the running domain on another host. That host gets a point (all disks at one instant) every
+   * `everyMs`. If the host has a schedule already, this replaces it.
+   */
+  protect: method({
+    params: z.strictObject({
+      domain: reference,
+      host: reference,
+      everyMs: z
+        .int()
+        .min(10_000, "a point takes at least 10 s")
+        .max(365 * DAY_MS),
+      bandwidth: bandwidth.exactOptional(),
+      keep: z
+        .int()
+        .min(1)
+        .max(KEEP_MAX, `a host keeps at most ${KEEP_MAX} points`)
+        .describe("how many points the host keeps; one by default")
+        .exactOptional(),
+      quiesce: z.boolean().describe("freeze the guest's file systems for each point").exactOptional(),
+    }),
+    /** How fresh the domain's copies are now. */
+    result: Protected,
+    audited: ["host", "everyMs", "bandwidth", "keep", "quiesce"],
+  }),
+  /** Stops sending points to `host`, or to all hosts if it is absent. The copies stay. */
+  unprotect: method({
+    params: z.strictObject({ domain: reference, host: reference.exactOptional() }),
+    result: Protected,
+    audited: ["host"],
+  }),
+  /** Lists the points of the domain on all hosts that answer. */
+  points: method({
+    params: domainParams,
+    result: z.array(Protection).readonly(),
+    audited: false,
+    http: {
+      path: "/domains/{domain}/points",
+      summary: "The points that the domain's copies on other hosts are at",
+    },
+  }),
+};

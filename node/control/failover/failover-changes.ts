@@ -1,0 +1,161 @@
+/** Begins, replaces and ends the guards of this host's domains. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { compareGuards, type Guard, TIMES, timesOf } from "../../../protocol/guard/claim.ts";
+import { isGuarded, isOver, mayChange, nextGuardOf } from "../../../protocol/guard/guard.ts";
+import { isConfirmed } from "../../../protocol/guard/owner.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { wordsOf } from "../../errors/peer-words.ts";
+import type { FailoverDeps } from "./failover-deps.ts";
+import type { FailoverDomain } from "./failover-domain.ts";
+import type { FailoverLink, Fitness } from "./failover-link.ts";
+import type { LeaseFeed } from "./lease-feed.ts";
+
+export type ChangeDeps = FailoverDeps & { link: FailoverLink; feed: LeaseFeed };
+export type FailoverRequest = Pick<Guard, "voters" | "patience">;
+
+/** Begins or replaces a guard. The caller runs one change at a time. Throws RESTART_REFUSED, DOMAIN_GUARDED. */
+export async function beginGuard(
+  deps: ChangeDeps,
+  domain: FailoverDomain,
+  wish: FailoverRequest,
+): Promise<void> {
+  const { leases, feed, nowMs, self } = deps;
+  const record = await ownRecord(deps, domain);
+  const obstacle = await leases().obstacle(record);
+  if (obstacle !== undefined) throw refused(record, obstacle, "nothing was changed");
+  const present = presentGuard(domain);
+  const isSame =
+    present?.patience === wish.patience && present.voters.toSorted().join() === wish.voters.toSorted().join();
+  if (isSame && domain.state.record?.claim.wish !== "ended") return;
+  if (present !== undefined) {
+    // Wait until a majority has confirmed the present guard: they need its invitations, which the new ones overwrite.
+    const isHeard = await domain.until(
+      () => isGuarded(domain.state) && isConfirmed(domain.state),
+      TIMES.renewMs,
+    );
+    refuseUnsettled(deps, domain, record);
+    if (!isHeard) throw unanswered(record, "this host reaches no majority of its voters");
+  }
+  await deps.mayRun(record.id);
+  const guard = { ...wish, ...nextGuardOf(domain.state, record.generation) };
+  await Promise.all(
+    guard.voters.filter((host) => host !== self).map((host) => invite(deps, { host, record, guard })),
+  );
+  // Another `patience` changes the lease's length. End the old guard first, so that the fuse learns that before the voters.
+  if (present !== undefined && present.patience !== wish.patience) await endGuard(deps, domain);
+  const { suspendMs, endMs } = timesOf(guard);
+  await feed.leavingAlone(record.id, async () => {
+    if (presentGuard(domain) === undefined)
+      await leases().guard(record, { suspendAtMs: nowMs() + suspendMs, endAtMs: nowMs() + endMs });
+    await domain.act({ type: "begin", guard });
+  });
+  const hasBegun = (): boolean => {
+    const { state } = domain;
+    return isGuarded(state) && compareGuards(state.record.claim.guard, guard) === 0 && isConfirmed(state);
+  };
+  if (!(await domain.until(hasBegun, suspendMs)))
+    throw unanswered(record, "its new voters have not confirmed that yet");
+}
+
+/** Does nothing if the domain has no guard. Throws DOMAIN_GUARDED. */
+export async function endGuard(deps: ChangeDeps, domain: FailoverDomain): Promise<void> {
+  const record = await ownRecord(deps, domain);
+  const present = presentGuard(domain);
+  if (present === undefined) return;
+  refuseUnsettled(deps, domain, record);
+  await domain.act({ type: "end" });
+  if (!(await domain.until(() => presentGuard(domain) === undefined, timesOf(present).suspendMs)))
+    throw unanswered(record, "that ends only when a majority of its voters has answered");
+  await deps.feed.feed();
+}
+
+/** Returns the domain's current guard; undefined if it has none, or the guard has ended and this host needs no lease. */
+export function presentGuard({ state, read }: FailoverDomain): Guard | undefined {
+  if (!isGuarded(state) || (read !== undefined && isOver(state, read))) return undefined;
+  return state.record.claim.guard;
+}
+
+/** Asks whether the host could run the domain under a lease. If the host does not answer, `obstacle` says so. */
+export async function fitnessOf(
+  { link, nameOf }: ChangeDeps,
+  host: string,
+  record: DomainRecord,
+): Promise<Fitness> {
+  try {
+    const { obstacle, ...fitness } = await link.fitness(host, record);
+    return obstacle === undefined ? fitness : { obstacle: wordsOf(nameOf(host), obstacle) };
+  } catch (error) {
+    return { obstacle: silenceOf(error, nameOf(host)) };
+  }
+}
+
+async function ownRecord({ self, nameOf }: ChangeDeps, domain: FailoverDomain): Promise<DomainRecord> {
+  await domain.act();
+  const record = domain.read?.record;
+  if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: domain.id });
+  if (record.owner !== self)
+    throw new NodeError("DOMAIN_ELSEWHERE", { domain: record.name, host: nameOf(record.owner) });
+  return record;
+}
+
+function refuseUnsettled(
+  { feed, nameOf, self }: ChangeDeps,
+  domain: FailoverDomain,
+  record: DomainRecord,
+): void {
+  const { state, lendingTo: movingTo } = domain;
+  if (!isGuarded(state)) return;
+  const { owner } = state.record.claim;
+  const facts = {
+    domain: record.name,
+    remedy: `${toType`sojourn show ${record.name}`} says more; nothing was changed`,
+  };
+  if (owner !== self)
+    throw new NodeError("DOMAIN_GUARDED", {
+      ...facts,
+      reason: `its voters have given it to ${nameOf(owner)}`,
+    });
+  if (!mayChange(state, { journal: record, movingTo }))
+    throw new NodeError("DOMAIN_GUARDED", { ...facts, reason: "it is being handed over" });
+  if (domain.isPaused || !feed.hasLease(record.id, TIMES.renewMs))
+    throw unanswered(record, "this host reaches no majority of its voters");
+}
+
+async function invite(
+  { link, nameOf }: ChangeDeps,
+  { host, record, guard }: { host: string; record: DomainRecord; guard: Guard },
+): Promise<void> {
+  try {
+    await link.invite(host, record.id, guard);
+  } catch (error) {
+    const other = toType`sojourn protect ${record.name} --restart --witness HOST`;
+    throw refused(
+      record,
+      silenceOf(error, nameOf(host)),
+      `all voters have to be up for this; ${other} chooses another one`,
+    );
+  }
+}
+
+/** Turns the error of a failed question to the host `name` into a sentence for the user. */
+export function silenceOf(error: unknown, name: string): string {
+  if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
+    return `${name} runs an earlier version of Sojourn, which knows no leases; install this version there, too`;
+  return `${name} does not take part: ${wordsOf(name, messageOf(error))}`;
+}
+
+function refused({ name }: DomainRecord, reason: string, remedy: string): NodeError {
+  return new NodeError("RESTART_REFUSED", { domain: name, reason, remedy });
+}
+
+function unanswered({ name }: DomainRecord, reason: string): NodeError {
+  const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
+  return new NodeError("DOMAIN_GUARDED", {
+    domain: name,
+    reason,
+    remedy: `bring the voters up; if they are lost for good, ${adopt} lets it run here without them`,
+  });
+}

@@ -1,0 +1,79 @@
+/** The parts of a running daemon that the guard uses. */
+
+import type { Published } from "../../../protocol/guard/trust.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DataSide } from "../../ipc/data-side.ts";
+import type { LeaseSide } from "../../ipc/lease-side.ts";
+import { type HostSigner, hostSigner } from "../../network/host-signer.ts";
+import type { Identity } from "../../network/identity.ts";
+import type { Log } from "../../system/log.ts";
+import { uptimeMs } from "../../system/uptime.ts";
+import type { ClusterView } from "../cluster-view.ts";
+import type { HostShutdown } from "../host-shutdown.ts";
+import type { Links } from "../peers/links.ts";
+import { type PointsDeps, pointsAsker } from "../recovery/copies.ts";
+import { RecoveryAsker } from "../recovery/requests.ts";
+import { PublishedOwners } from "./published-owners.ts";
+
+export type FailoverDeps = PointsDeps & {
+  self: string;
+  metadata: Metadata;
+  links: Pick<Links, "connect" | "revive" | "watch">;
+  log: Log;
+  sign: HostSigner;
+  /** The clock of leases: the time since this host has booted. */
+  nowMs(): number;
+  /** This host takes over no domain until it has been up for so long. */
+  afterBootMs: number;
+  shutdown: Pick<HostShutdown, "obstacle">;
+  data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
+  leases(): LeaseSide;
+  nameOf(host: string): string;
+  /** Asks another host for the generation of its complete copy of the domain; undefined if it has none. */
+  replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
+  /** The other members that are alive. */
+  living(): readonly string[];
+  /** Returns the hosts that announce to the cluster that they own the domain. */
+  claimants(domain: string): readonly { host: string; generation: number }[];
+  /** Returns the domain's host by the cluster's placement records; undefined if no host has published the domain. */
+  published(domain: string): Published | undefined;
+  /** Throws if another host has adopted the domain. */
+  mayRun(domain: string): Promise<unknown>;
+};
+
+type LocalDeps = Pick<
+  FailoverDeps,
+  "metadata" | "log" | "afterBootMs" | "shutdown" | "data" | "leases" | "mayRun"
+> & {
+  identity: Identity;
+  hostName: string;
+};
+
+export function failoverDeps(
+  {
+    links,
+    peers,
+    placements,
+    membership,
+  }: Pick<ClusterView, "links" | "peers" | "placements" | "membership">,
+  { identity: { hostId: self, privateKey }, hostName, ...deps }: LocalDeps,
+): FailoverDeps {
+  const owners = new PublishedOwners(placements, uptimeMs);
+  return {
+    ...deps,
+    self,
+    links,
+    sign: hostSigner(privateKey),
+    nowMs: uptimeMs,
+    nameOf: (host) => (host === self ? hostName : peers.nameOf(host)),
+    pointsOf: pointsAsker({ self, links, data: deps.data }),
+    replicaOn: async (host, domain, signal) =>
+      (await new RecoveryAsker(links).custody(host, domain, signal)).testimony.replica,
+    published: (domain) => owners.of(domain),
+    living: () => membership.active().filter((host) => host !== self),
+    claimants: (domain) => {
+      const view = placements.view(domain);
+      return view === undefined ? [] : [view.claim, ...view.others];
+    },
+  };
+}

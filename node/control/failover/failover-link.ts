@@ -1,0 +1,204 @@
+/** The messages about guarded domains, on the control network (GUARD.md §23.7). */
+
+import { z } from "zod";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Answer, Request } from "../../../protocol/guard/state.ts";
+import { FAILOVER_PROTOCOL } from "../../../protocol/limits.ts";
+import { GuardName, Ordinal, StoredClaim } from "../../../storage/metadata/guard-repository.ts";
+import type { FailoverCandidate } from "../../ipc/lease-side.ts";
+import type { Network } from "../../network/network.ts";
+import type { Log } from "../../system/log.ts";
+import type { Links } from "../peers/links.ts";
+import { answerOn, askHost, DomainDescribed, IdText } from "../peers/request.ts";
+import { ClockRates } from "./clock-rates.ts";
+import type { FailoverDeps } from "./failover-deps.ts";
+import { FreshLinks } from "./fresh-links.ts";
+
+/** Most requests in one message. This many fit into a frame, and so do their answers. */
+const REQUESTS_MAX = 256;
+/** While this many messages to a host are unanswered, further ones are dropped. */
+const UNANSWERED_MAX = 32;
+const REQUEST_TIMEOUT_MS = 15_000;
+
+const about = { domain: IdText, claim: StoredClaim };
+const SentRequest = z.discriminatedUnion("type", [
+  z.strictObject({ ...about, type: z.enum(["ask", "poll"]) }),
+  z.strictObject({ ...about, type: z.literal("stand"), term: Ordinal, generation: Ordinal }),
+]);
+
+const Answers = z.array(
+  z
+    .object({
+      isYes: z.boolean(),
+      promised: Ordinal,
+      isBlank: z.boolean(),
+      newer: z.exactOptional(StoredClaim),
+      signature: z.exactOptional(z.string().length(128)),
+      /** The answering host's clock. */
+      atMs: z.exactOptional(z.number()),
+    })
+    .nullable(),
+);
+
+const Question = z.discriminatedUnion("ask", [
+  z.strictObject({ ask: z.literal("requests"), requests: z.array(SentRequest).max(REQUESTS_MAX) }),
+  z.strictObject({ ask: z.literal("invite"), domain: IdText, guard: GuardName }),
+  z.strictObject({
+    ask: z.literal("fitness"),
+    domain: DomainDescribed.pick({ id: true, name: true, hypervisor: true, config: true }),
+  }),
+  z.strictObject({ ask: z.literal("leased"), domain: IdText }),
+  z.strictObject({ ask: z.literal("outlook"), domain: IdText }),
+  z.strictObject({ ask: z.literal("farewell") }),
+]);
+
+/** `obstacle`: why the host could not run the domain under a lease. `freeMemoryBytes` is absent if the host sets no limit. */
+const Fitness = z.object({
+  obstacle: z.exactOptional(z.string().max(4096)),
+  freeMemoryBytes: z.exactOptional(z.number().min(0)),
+});
+export type Fitness = z.infer<typeof Fitness>;
+
+/**
+ * A host's view of a guarded domain. `isBound`: the host has granted a lease lately, and may not vote for another owner
+ * yet. `mayTakeOver`: it will ask for votes when that lease is over. `isLeaseless`: it owns the domain, and would run it
+ * without a lease.
+ */
+const Outlook = z.object({
+  isBound: z.boolean(),
+  mayTakeOver: z.boolean(),
+  isLeaseless: z.exactOptional(z.boolean()),
+});
+export type Outlook = z.infer<typeof Outlook>;
+
+export type FailoverAnswers = {
+  nowMs(): number;
+  /** Resolves with undefined if this host does not answer the request. */
+  request(peer: string, domain: string, request: Request): Promise<Answer | undefined>;
+  invite(peer: string, domain: string, guard: GuardName): Promise<void>;
+  fitness(domain: FailoverCandidate): Promise<Fitness>;
+  /** Resolves when this host, the destination of the domain's migration, has got a lease and passed it to its fuse. */
+  leased(domain: string): Promise<void>;
+  outlook(domain: string): Promise<Outlook>;
+  /** `peer` shuts down. Resolves when this host's guests can run on without its vote. */
+  farewell(peer: string): Promise<void>;
+};
+
+export function serveFailover(network: Pick<Network, "handle">, answers: FailoverAnswers): Promise<void> {
+  return answerOn(network, { protocol: FAILOVER_PROTOCOL, question: Question }, async (peer, question) => {
+    switch (question.ask) {
+      case "requests":
+        return Promise.all(
+          question.requests.map(async ({ domain, ...request }) => {
+            const answer = await answers.request(peer, domain, { ...request, sentAtMs: 0 });
+            return answer === undefined ? null : { ...answer, atMs: answers.nowMs() };
+          }),
+        );
+      case "invite":
+        return answers.invite(peer, question.domain, question.guard);
+      case "fitness":
+        return answers.fitness(question.domain);
+      case "leased":
+        return answers.leased(question.domain);
+      case "outlook":
+        return answers.outlook(question.domain);
+      case "farewell":
+        return answers.farewell(peer);
+    }
+  });
+}
+
+type Letter = {
+  domain: string;
+  request: Request;
+  timeoutMs: number;
+  answered(answer: Answer | undefined): void;
+};
+
+export class FailoverLink {
+  readonly clocks = new ClockRates();
+  readonly #nowMs: () => number;
+  readonly #links: Pick<Links, "connect">;
+  readonly #fresh: FreshLinks;
+  readonly #log: Log;
+  readonly #waiting = new Map<string, Letter[]>();
+  readonly #unanswered = new Map<string, number>();
+
+  constructor({ links, log, nowMs }: Pick<FailoverDeps, "links" | "log" | "nowMs">) {
+    this.#nowMs = nowMs;
+    this.#links = links;
+    this.#fresh = new FreshLinks(links);
+    this.#log = log;
+  }
+
+  /** Requests that are made at about the same time share a message. Resolves with undefined if there is no answer. */
+  request(host: string, letter: Omit<Letter, "answered">): Promise<Answer | undefined> {
+    return new Promise((answered) => {
+      const waiting = this.#waiting.get(host);
+      if (waiting !== undefined) return void waiting.push({ ...letter, answered });
+      this.#waiting.set(host, [{ ...letter, answered }]);
+      setTimeout(() => this.#flush(host), 5);
+    });
+  }
+
+  async invite(host: string, domain: string, { born, number }: GuardName): Promise<void> {
+    await this.#ask(host, { ask: "invite", domain, guard: { born, number } });
+  }
+
+  async fitness(host: string, { id, name, hypervisor, config }: FailoverCandidate): Promise<Fitness> {
+    return Fitness.parse(await this.#ask(host, { ask: "fitness", domain: { id, name, hypervisor, config } }));
+  }
+
+  async leased(host: string, domain: string, timeoutMs: number): Promise<void> {
+    await this.#ask(host, { ask: "leased", domain }, timeoutMs);
+  }
+
+  async outlook(host: string, domain: string, timeoutMs: number): Promise<Outlook> {
+    return Outlook.parse(await this.#ask(host, { ask: "outlook", domain }, timeoutMs));
+  }
+
+  /** Rejects if the host runs an earlier version, which refuses this question. */
+  async farewell(host: string, timeoutMs: number): Promise<void> {
+    await this.#ask(host, { ask: "farewell" }, timeoutMs);
+  }
+
+  #flush(host: string): void {
+    const letters = this.#waiting.get(host) ?? [];
+    this.#waiting.delete(host);
+    while (letters.length > 0) void this.#send(host, letters.splice(0, REQUESTS_MAX));
+  }
+
+  async #send(host: string, letters: readonly Letter[]): Promise<void> {
+    const count = (more: number): void =>
+      void this.#unanswered.set(host, (this.#unanswered.get(host) ?? 0) + more);
+    const requests = letters.map(({ domain, request: { sentAtMs: _sentAtMs, ...request } }) => ({
+      domain,
+      ...request,
+    }));
+    let answers: z.infer<typeof Answers> = [];
+    count(1);
+    try {
+      if (this.#unanswered.get(host)! > UNANSWERED_MAX) return;
+      const timeoutMs = Math.max(...letters.map((letter) => letter.timeoutMs));
+      const ask = (): Promise<unknown> => this.#ask(host, { ask: "requests", requests }, timeoutMs);
+      const sentAtMs = this.#nowMs();
+      answers = Answers.parse(await this.#fresh.ask(host, timeoutMs, ask));
+      const theirsMs = answers.find((answer) => answer !== null)?.atMs;
+      if (theirsMs !== undefined) this.clocks.see(host, { sentAtMs, answeredAtMs: this.#nowMs(), theirsMs });
+    } catch (error) {
+      this.#log.debug("a voter does not answer", { peer: host, reason: messageOf(error) });
+    } finally {
+      count(-1);
+      for (const [index, { answered }] of letters.entries()) answered(answers[index] ?? undefined);
+    }
+  }
+
+  #ask(host: string, question: z.input<typeof Question>, timeoutMs = REQUEST_TIMEOUT_MS): Promise<unknown> {
+    return askHost(
+      this.#links,
+      { host, protocol: FAILOVER_PROTOCOL },
+      question,
+      AbortSignal.timeout(timeoutMs),
+    );
+  }
+}

@@ -1,0 +1,100 @@
+/** Describes a guarded domain for users, as this host sees it now. */
+
+import type { Claim } from "../../../protocol/guard/claim.ts";
+import { isOwnerSilent } from "../../../protocol/guard/election.ts";
+import { isGuarded } from "../../../protocol/guard/guard.ts";
+import { timesIn } from "../../../protocol/guard/state.ts";
+import type { FailoverDomain } from "./failover-domain.ts";
+import type { FailoverLink, Fitness } from "./failover-link.ts";
+import type { FailoverUpkeep } from "./failover-upkeep.ts";
+import { givesWayTo } from "./giving-way.ts";
+import type { LeaseFeed } from "./lease-feed.ts";
+import type { OwnCopies, OwnCopy } from "./own-copies.ts";
+import type { Restarts } from "./restarts.ts";
+
+export type HolderStatus = {
+  role: "holder";
+  /** The voters that have granted a lease lately. */
+  answering: readonly string[];
+  leaseMs: number;
+  /** The guest is suspended because it has no lease. */
+  isHeld: boolean;
+  /** The guest runs without its voters, which have shut down. */
+  isPaused: boolean;
+  /** This host was elected, and has not adopted the domain yet. */
+  isElected: boolean;
+  /** The domain has been booted too often to be booted again now. */
+  isExhausted: boolean;
+  /** The host that should take over, because this host cannot boot the domain. */
+  givesWayTo: string | undefined;
+  problem: string | undefined;
+  /** The voters whose clocks run faster than this host's, and by which factor. */
+  fastClocks: readonly { host: string; rate: number }[];
+  fitness: ReadonlyMap<string, Fitness | undefined>;
+};
+
+export type WatcherStatus = {
+  role: "watcher";
+  /** Time since this host last granted the owner a lease; undefined while that lease lasts. */
+  silentMs: number | undefined;
+  /** Time until this host may vote for another owner. */
+  freeInMs: number;
+  /** Whether this host could start its copy of the domain. Undefined unless the owner is silent. */
+  copy: OwnCopy | undefined;
+  /** A majority of the voters has answered the last polls. */
+  reachesVoters: boolean;
+};
+
+export type FailoverStatus = { claim: Claim } & (HolderStatus | WatcherStatus);
+
+type LookDeps = {
+  nowMs(): number;
+  feed: LeaseFeed;
+  link: Pick<FailoverLink, "clocks">;
+  copies: OwnCopies;
+  restarts: Restarts;
+  upkeep: FailoverUpkeep;
+};
+
+/** Describes the domain's guard; undefined if it has none, or this host has no part in it. */
+export function lookAt(
+  { nowMs, feed, link, copies, restarts, upkeep }: LookDeps,
+  domain: FailoverDomain,
+): FailoverStatus | undefined {
+  const { id, state, read } = domain;
+  if (!isGuarded(state) || !domain.isActive) return undefined;
+  const { claim } = state.record;
+  const { promiseMs, renewMs } = timesIn(state);
+  if (!domain.isHolder) {
+    const isSilent = isOwnerSilent(state, nowMs());
+    return {
+      claim,
+      role: "watcher",
+      freeInMs: Math.max(0, state.boundUntilMs - nowMs()),
+      silentMs: isSilent ? nowMs() - state.boundUntilMs + promiseMs : undefined,
+      copy: isSilent ? copies.lately(id, claim) : undefined,
+      reachesVoters: state.reachedSinceMs !== undefined,
+    };
+  }
+  const fuse = feed.look(id);
+  const { problem = fuse?.problem, isExhausted } = restarts.look(id);
+  return {
+    claim,
+    role: "holder",
+    problem,
+    isExhausted,
+    isHeld: fuse?.isHeld === true,
+    isPaused: domain.isPaused,
+    givesWayTo: givesWayTo({ restarts, upkeep }, domain),
+    fastClocks: claim.guard.voters
+      .map((host) => ({ host, rate: link.clocks.of(host) }))
+      .filter(({ rate }) => rate > 1),
+    answering: claim.guard.voters.filter((host) => {
+      const { ms, hasGranted } = domain.silenceOf(host);
+      return hasGranted && ms < 3 * renewMs;
+    }),
+    leaseMs: Math.max(0, (fuse?.lease.suspendAtMs ?? 0) - nowMs()),
+    isElected: claim.generation > (read?.journal?.generation ?? 0),
+    fitness: new Map(claim.copies.map((host) => [host, upkeep.fitness(id, host)])),
+  };
+}

@@ -1,0 +1,461 @@
+/**
+ * This host's part in all guarded domains: those that restart by themselves when their host is lost (GUARD.md). While it
+ * has no such part, it sends nothing, writes nothing and has no timer.
+ */
+
+import { setTimeout as pause } from "node:timers/promises";
+import { toType } from "../../../protocol/command-text.ts";
+import { type Claim, isMajority, partiesOf, TIMES } from "../../../protocol/guard/claim.ts";
+import { mayTakeOver } from "../../../protocol/guard/election.ts";
+import { isGuarded, repaired, start } from "../../../protocol/guard/guard.ts";
+import { isConfirmed } from "../../../protocol/guard/owner.ts";
+import { type GuardRecord, timesIn } from "../../../protocol/guard/state.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
+import type { GuardName } from "../../../storage/metadata/guard-repository.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { Turns } from "../../../storage/turns.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { Network } from "../../network/network.ts";
+import {
+  beginGuard,
+  type ChangeDeps,
+  endGuard,
+  type FailoverRequest,
+  fitnessOf,
+  presentGuard,
+  silenceOf,
+} from "./failover-changes.ts";
+import type { FailoverDeps } from "./failover-deps.ts";
+import { FAREWELL_MS, FailoverDomain } from "./failover-domain.ts";
+import { FailoverLink, type Fitness, type Outlook, serveFailover } from "./failover-link.ts";
+import { type FailoverStatus, lookAt } from "./failover-status.ts";
+import { FailoverUpkeep } from "./failover-upkeep.ts";
+import { givesWayTo } from "./giving-way.ts";
+import { LeaseFeed } from "./lease-feed.ts";
+import { adopterOf, OwnCopies } from "./own-copies.ts";
+import { OBJECTION_MS } from "./published-owners.ts";
+import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
+
+const TICK_MS = 500;
+/** A guard's `patience` stretches the time between ticks, but only up to this limit: commands have fixed timeouts. */
+const TICK_MAX_MS = 2_000;
+/** How long a command waits for the voters. */
+const ANSWER_WITHIN_MS = 8_000;
+const OUTLOOK_WITHIN_MS = 3_000;
+const INVITER_CHECK_MS = 250;
+/** Most domains for which this host stores a guard's record at the request of other members. */
+const DOMAINS_MAX = 50_000;
+
+/** Returns the time between two ticks, given the `patience` of each guard that this host has a part in. */
+export function tickMsOf(patiences: readonly number[]): number {
+  if (patiences.length === 0) return TICK_MS;
+  return patiences.reduce((ms, patience) => Math.min(ms, TICK_MS * patience), TICK_MAX_MS);
+}
+
+export class Failover {
+  readonly #deps: ChangeDeps & { copies: OwnCopies; restarts: Restarts; upkeep: FailoverUpkeep };
+  readonly #domains = new Map<string, FailoverDomain>();
+  /** Guards change one at a time. */
+  readonly #changes = new Turns();
+  /** The domains whose guard is being changed. */
+  readonly #changing = new Set<string>();
+  #startedAtMs = 0;
+  #timer: NodeJS.Timeout | undefined;
+  #isRunning = false;
+
+  constructor(deps: FailoverDeps) {
+    const feed = new LeaseFeed({ ...deps, domains: this.#domains });
+    const shared = { ...deps, feed, link: new FailoverLink(deps), restarts: new Restarts({ ...deps, feed }) };
+    const upkeep = new FailoverUpkeep({ ...shared, replace: (domain, wish) => this.begin(domain, wish) });
+    this.#deps = { ...shared, upkeep, copies: new OwnCopies(shared) };
+  }
+
+  /** Reads the records, and answers other hosts. Call it before the network starts. */
+  async serve(network: Pick<Network, "handle">): Promise<void> {
+    const { metadata, nowMs, copies, self, log } = this.#deps;
+    if (await metadata.guards.areRestored()) {
+      await metadata.guards.doubt((record) => repaired(record, self));
+      log.warn("the data folder is a backup or a copy: this host votes when it has heard the other voters");
+    }
+    this.#startedAtMs = nowMs();
+    for (const { domain, ...record } of await metadata.guards.list()) this.#add(domain, record);
+    for (const invitation of await metadata.guards.invitations())
+      this.#of(invitation.domain).invitation = invitation;
+    await serveFailover(network, {
+      nowMs,
+      request: async (peer, domain, request) => {
+        const answer = await this.#of(domain).answer(peer, request);
+        this.#wake();
+        return answer;
+      },
+      invite: (peer, domain, guard) => this.#invited(peer, domain, guard),
+      fitness: (domain) => copies.fitness(domain),
+      leased: (domain) => this.#leased(domain),
+      outlook: (domain) => this.#outlook(domain),
+      farewell: async (peer) => void (await Promise.all(this.#active.map((domain) => domain.farewell(peer)))),
+    });
+  }
+
+  async start(): Promise<void> {
+    await Promise.allSettled(this.#active.map((domain) => domain.act()));
+    this.#isRunning = true;
+    this.#wake();
+  }
+
+  async stop(): Promise<void> {
+    if (this.#isRunning) await this.#sayFarewell();
+    this.#isRunning = false;
+    clearTimeout(this.#timer);
+    const all = [...this.#domains.values()];
+    await Promise.all(all.map((domain) => this.#renewLast(domain)));
+    await Promise.all(all.map((domain) => domain.stop()));
+  }
+
+  look(domain: string): FailoverStatus | undefined {
+    const known = this.#domains.get(domain);
+    return known && lookAt(this.#deps, known);
+  }
+
+  /** The domains in whose guards this host has a part. */
+  get domains(): string[] {
+    return this.#active.map(({ id }) => id);
+  }
+
+  /** The newest claim of each domain whose guard this host knows, also if that guard has ended. */
+  get claims(): ReadonlyMap<string, Claim> {
+    return new Map(
+      [...this.#domains].flatMap(([id, { state }]) =>
+        isGuarded(state) ? [[id, state.record.claim] as const] : [],
+      ),
+    );
+  }
+
+  /** Call this when the domain's record has changed. */
+  changed(domain: string): void {
+    const known = this.#domains.get(domain);
+    // The next tick reports a failure.
+    if (known?.isActive && this.#isRunning) known.act().catch(() => undefined);
+  }
+
+  /** Guards a domain of this host, or changes its guard. Throws RESTART_REFUSED, DOMAIN_GUARDED, FUSE_FAILED. */
+  async begin(id: string, wish: FailoverRequest): Promise<void> {
+    const domain = this.#of(id);
+    await this.#change(id, () => beginGuard(this.#deps, domain, wish));
+    await this.#deps.upkeep.ask(domain);
+  }
+
+  /** Ends the guard of a domain of this host, if it has one. Throws DOMAIN_GUARDED. */
+  async end(id: string): Promise<void> {
+    const domain = this.#domains.get(id);
+    if (domain?.isActive) await this.#change(id, () => endGuard(this.#deps, domain));
+  }
+
+  /** Asks whether the host could run the domain under a lease. */
+  fitness(host: string, record: DomainRecord): Promise<Fitness> {
+    const { self, copies } = this.#deps;
+    return host === self ? copies.fitness(record) : fitnessOf(this.#deps, host, record);
+  }
+
+  /** Returns why the host cannot vote; undefined if it can. */
+  whyNoVoter(host: string, domain: string): Promise<string | undefined> {
+    const { link, nameOf } = this.#deps;
+    return link.outlook(host, domain, OUTLOOK_WITHIN_MS).then(
+      () => undefined,
+      (error) => silenceOf(error, nameOf(host)),
+    );
+  }
+
+  /**
+   * Waits briefly for a lease before an operator starts the domain. If none comes, it throws DOMAIN_GUARDED, and the domain
+   * boots later with the next lease. `undrain` needs that: after a shutdown of all hosts it runs before the other voters
+   * are up.
+   */
+  async beforeStart(id: string): Promise<void> {
+    const { feed, restarts } = this.#deps;
+    const domain = this.#domains.get(id);
+    if (!domain?.isHolder) return;
+    // Forget the failed boots first: after too many of them, this host does not ask for a lease (see `givesWayTo`).
+    restarts.reset(id);
+    const hasLease = await domain.until(() => feed.hasLease(id, LEASE_LEFT_MS), ANSWER_WITHIN_MS);
+    const record = domain.read?.record;
+    restarts.reset(id, { isOwed: !hasLease && record !== undefined && isOffState(record.state) });
+    if (hasLease) return;
+    throw new NodeError("DOMAIN_GUARDED", {
+      domain: record?.name ?? id,
+      reason: "this host has no lease for it now; it starts as soon as a majority of its voters answers",
+      remedy: `${toType`sojourn show ${record?.name ?? id}`} names the voters that are silent`,
+    });
+  }
+
+  /** Tells the voters that an operator has started or stopped the domain. Returns false if no majority has heard that. */
+  async told(id: string): Promise<boolean> {
+    const domain = this.#domains.get(id);
+    if (!domain?.isHolder) return true;
+    this.#deps.restarts.reset(id);
+    await domain.act();
+    const isHeard = (): boolean =>
+      isGuarded(domain.state) && (isConfirmed(domain.state) || domain.state.isDisarmed);
+    return domain.until(isHeard, ANSWER_WITHIN_MS);
+  }
+
+  /** Resolves when the destination of the domain's migration has a lease of its own. */
+  async lendLease(id: string, destination: string): Promise<void> {
+    const { link, nameOf } = this.#deps;
+    if (this.#changing.has(id)) throw new Error("its guard is being changed");
+    const domain = this.#domains.get(id);
+    if (domain === undefined) return;
+    domain.lendingTo = destination;
+    try {
+      await domain.act();
+      const { state } = domain;
+      if (presentGuard(domain) === undefined || !isGuarded(state)) return;
+      if (!domain.isHolder || state.record.claim.heir !== destination)
+        throw new Error("this host has no lease to hand on");
+      await link.leased(destination, id, timesIn(state).suspendMs).catch((cause: unknown) => {
+        throw new Error(`${nameOf(destination)} gets no lease from a majority of the domain's voters`, {
+          cause,
+        });
+      });
+    } finally {
+      domain.lendingTo = undefined;
+    }
+  }
+
+  /**
+   * Returns the generation that an operator's adoption has to exceed; 0 if the domain has no guard. Throws DOMAIN_GUARDED
+   * if a majority of the voters answers, and either a lease still lasts or a host is about to be elected.
+   */
+  async beforeAdoption(id: string): Promise<number> {
+    const { self, link, nameOf, feed, metadata } = this.#deps;
+    const domain = this.#domains.get(id);
+    if (domain === undefined || !isGuarded(domain.state)) return 0;
+    const { claim } = domain.state.record;
+    if (!domain.isActive) return 0;
+    const ask = (host: string): Promise<Outlook> =>
+      host === self ? this.#outlook(id) : link.outlook(host, id, OUTLOOK_WITHIN_MS);
+    const all = await Promise.all(
+      partiesOf(claim).map((host) =>
+        ask(host).then(
+          (outlook) => [{ host, ...outlook }],
+          () => [],
+        ),
+      ),
+    );
+    const answers = all.flat();
+    // An election raises the claim's generation by at most three.
+    const outdone = claim.generation + 3;
+    if (domain.isHolder && feed.hasLease(id, 0)) return 0;
+    if (
+      !isMajority(
+        claim.guard,
+        answers.map(({ host }) => host),
+      )
+    )
+      return outdone;
+    const next = answers.find((answer) => answer.mayTakeOver);
+    if (next === undefined && !answers.some(({ isBound, host }) => isBound && host !== claim.owner))
+      return outdone;
+    const name = (await metadata.domains.get(id))?.name ?? id;
+    const reason = answers.some(({ isBound }) => isBound)
+      ? `the lease of ${nameOf(claim.owner)} is not over yet`
+      : `its voters are about to give it to ${nameOf(next!.host)}`;
+    throw new NodeError("DOMAIN_GUARDED", {
+      domain: name,
+      reason,
+      remedy: `wait half a minute; ${toType`sojourn show ${name}`} says where it runs then`,
+    });
+  }
+
+  /** Runs `adopt`, in which an operator makes this host the domain's owner. That ends the guard. */
+  async adopting<T>(id: string, adopt: () => Promise<T>): Promise<T> {
+    const { feed, data } = this.#deps;
+    if (!this.#domains.get(id)?.isActive && feed.look(id) === undefined) return adopt();
+    const wasHeld = feed.look(id)?.isHeld === true;
+    try {
+      return await this.#withoutMark(id, adopt);
+    } catch (error) {
+      // The adoption has failed, and the data process has forgotten that the guest is suspended for lack of a lease.
+      // Calling `start` without a lease records that again, so the next lease resumes the guest.
+      const isMarked = feed.look(id) !== undefined && this.#domains.get(id)?.isHolder === true;
+      if (wasHeld && isMarked)
+        await data()
+          .domains.start(id)
+          .catch(() => undefined);
+      throw error;
+    }
+  }
+
+  #withoutMark<T>(id: string, adopt: () => Promise<T>): Promise<T> {
+    const { feed, leases, metadata, self } = this.#deps;
+    const domain = this.#domains.get(id);
+    return this.#change(id, () =>
+      feed.leavingAlone(id, async () => {
+        const before = (await metadata.domains.get(id))?.generation ?? 0;
+        await leases().unguard(id, { staysSuspended: true });
+        try {
+          return await adopt();
+        } finally {
+          const { owner, generation = 0 } = (await metadata.domains.get(id)) ?? {};
+          if (owner === self && generation > before)
+            await domain?.act({ type: "overrule", owner, generation });
+        }
+      }),
+    );
+  }
+
+  /** Tells the owners for which this host votes that it shuts down, so that their guests are not suspended for that. */
+  async #sayFarewell(): Promise<void> {
+    const { self, link, living } = this.#deps;
+    const claims = this.#active.flatMap(({ state }) => state.record?.claim ?? []);
+    const owners = new Set(
+      claims.filter(({ guard }) => guard.voters.includes(self)).map(({ owner }) => owner),
+    );
+    const reached = living().filter((host) => owners.has(host));
+    await Promise.allSettled(reached.map((host) => link.farewell(host, FAREWELL_MS)));
+  }
+
+  /**
+   * Renews the lease before this daemon stops, so that the next one has as long as possible to start. Waits only briefly.
+   */
+  async #renewLast(domain: FailoverDomain): Promise<void> {
+    const { feed, nowMs } = this.#deps;
+    const { id, state } = domain;
+    if (!isGuarded(state) || !domain.isHolder || !feed.hasLease(id, 0)) return;
+    const { renewMs, suspendMs } = timesIn(state);
+    const wantedMs = nowMs() + suspendMs;
+    // The `leased` callback (see `#add`) passes the new lease to the fuse.
+    domain.askNow().catch(() => undefined);
+    await domain.until(() => (feed.look(id)?.lease.suspendAtMs ?? 0) >= wantedMs, renewMs / 2);
+  }
+
+  async #change<T>(id: string, work: () => Promise<T>): Promise<T> {
+    return this.#changes.run(async () => {
+      this.#changing.add(id);
+      try {
+        this.#wake();
+        return await work();
+      } finally {
+        this.#changing.delete(id);
+      }
+    });
+  }
+
+  #add(id: string, record: GuardRecord | undefined): FailoverDomain {
+    const { self, feed } = this.#deps;
+    const isFit = (domain: FailoverDomain): boolean =>
+      feed.isFit(domain) && givesWayTo(this.#deps, domain) === undefined;
+    const deps = { ...this.#deps, isFit, leased: () => void feed.feed() };
+    const domain = new FailoverDomain(deps, id, start(self, record, { nowMs: this.#startedAtMs }));
+    this.#domains.set(id, domain);
+    return domain;
+  }
+
+  #of(id: string): FailoverDomain {
+    const known = this.#domains.get(id);
+    if (known === undefined && this.#domains.size >= DOMAINS_MAX)
+      throw new Error(`it votes on ${DOMAINS_MAX} domains already`);
+    return known ?? this.#add(id, undefined);
+  }
+
+  get #active(): FailoverDomain[] {
+    return [...this.#domains.values()].filter(({ isActive }) => isActive);
+  }
+
+  #wake(): void {
+    if (!this.#isRunning || this.#timer !== undefined) return;
+    const patiences = this.#active.map(({ state }) => state.record?.claim.guard.patience ?? 1);
+    this.#timer = setTimeout(() => this.#tick(), tickMsOf(patiences));
+  }
+
+  #tick(): void {
+    const { feed, restarts, upkeep } = this.#deps;
+    const active = this.#active;
+    this.#timer = undefined;
+    for (const domain of active) {
+      domain.tick();
+      if (!this.#changing.has(domain.id)) restarts.tend(domain);
+      upkeep.tend(domain);
+      this.#yieldToOperator(domain);
+    }
+    if (feed.hasMarks || active.some(({ isHolder, isHeir }) => isHolder || isHeir)) void feed.feed();
+    else if (active.length === 0 && this.#changing.size === 0) return;
+    this.#wake();
+  }
+
+  /**
+   * Ends the guard if an operator has adopted the domain on a host that has no part in the guard. Two conditions apply:
+   * this host's journal names that host as the owner, and a majority of the voters has just answered without a newer claim.
+   */
+  #yieldToOperator(domain: FailoverDomain): void {
+    const { id, state, read } = domain;
+    if (!isGuarded(state) || state.record.claim.owner !== state.self || state.round === undefined) return;
+    const { claim } = state.record;
+    const adopter = adopterOf(this.#deps, id, claim);
+    if (
+      adopter === undefined ||
+      read?.journal?.owner !== adopter.host ||
+      partiesOf(claim).includes(adopter.host)
+    )
+      return;
+    const { heard, request } = state.round;
+    const isFresh = this.#deps.nowMs() - request.sentAtMs <= timesIn(state).renewMs;
+    if (!isMajority(claim.guard, heard) || !isFresh) return;
+    domain
+      .act({ type: "overrule", owner: adopter.host, generation: read.journal.generation })
+      .catch(() => undefined);
+  }
+
+  async #invited(by: string, id: string, guard: GuardName): Promise<void> {
+    const { metadata, self, claimants, nameOf, nowMs } = this.#deps;
+    const record = await metadata.domains.get(id);
+    const [claimant] = claimants(id);
+    const isOwn = record?.owner === self;
+    const isOthers = claimant !== undefined && claimant.host !== by && claimant.generation >= guard.born;
+    if (isOwn || isOthers)
+      throw new Error(`it knows that ${nameOf(isOwn ? self : claimant!.host)} has the domain`);
+    const [domain, invitation] = [this.#of(id), { domain: id, guard, by }];
+    // The domain may have come to the inviting host a moment ago.
+    const endMs = nowMs() + OBJECTION_MS + OUTLOOK_WITHIN_MS;
+    while (!(await domain.mayInvite(by))) {
+      if (!this.#isRunning || nowMs() >= endMs)
+        throw new Error(`it is not certain that ${nameOf(by)} has the domain`);
+      await pause(INVITER_CHECK_MS);
+    }
+    await metadata.guards.invite(invitation);
+    domain.invitation = invitation;
+  }
+
+  async #leased(id: string): Promise<void> {
+    const { feed } = this.#deps;
+    const domain = this.#of(id);
+    const hasLease = (): boolean => {
+      const { state } = domain;
+      return (
+        isGuarded(state) &&
+        domain.isHeir &&
+        isConfirmed(state) &&
+        feed.hasLease(id, timesIn(state).suspendMs / 2)
+      );
+    };
+    // The owner's request that names this host as the heir (the migration's destination) may still be on its way.
+    await domain.until(() => domain.isHeir, TIMES.suspendMs);
+    const { suspendMs } = isGuarded(domain.state) ? timesIn(domain.state) : TIMES;
+    if (!(await domain.until(hasLease, suspendMs))) throw new Error("it has no lease");
+  }
+
+  async #outlook(id: string): Promise<Outlook> {
+    const { nowMs, copies, feed, metadata, self } = this.#deps;
+    const isOwn = (await metadata.domains.get(id))?.owner === self;
+    const isLeaseless = isOwn && feed.look(id) === undefined;
+    const state = this.#domains.get(id)?.state;
+    if (state === undefined || !isGuarded(state)) return { isBound: false, mayTakeOver: false, isLeaseless };
+    // On the owner, skip the check of the copy: it needs the data process, which may hang.
+    const copy = isOwn ? undefined : await copies.now(id, state.record.claim);
+    return {
+      isLeaseless,
+      isBound: state.record.claim.wish !== "ended" && nowMs() < state.boundUntilMs,
+      mayTakeOver:
+        copy !== undefined && "generation" in copy && mayTakeOver(state, { copy: copy.generation }),
+    };
+  }
+}

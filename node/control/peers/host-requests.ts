@@ -1,0 +1,227 @@
+/**
+ * Questions between hosts before a migration, such as whether a domain would fit on the other host, and at
+ * which address that host takes disk data. The answers are advice only; none gives a host the right to run a
+ * domain.
+ */
+
+import { z } from "zod";
+import { HOSTS_PROTOCOL, NAME_LENGTH_MAX, PROTOCOL_VERSION, VBDS_MAX } from "../../../protocol/limits.ts";
+import { hostNameOrId } from "../../../protocol/names.ts";
+import { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { Candidate, HostDifference, Needy, Probe } from "../../ipc/data-side.ts";
+import { HeldPoints } from "../../ipc/held-points.ts";
+import { NONCE_LENGTH } from "../../network/dial-back.ts";
+import type { Network } from "../../network/network.ts";
+import type { Links } from "./links.ts";
+import { answerOn, askHost, DomainDescribed, IdText } from "./request.ts";
+
+const HostFacts = z.strictObject({
+  host: IdText,
+  hostName: z.string().min(1).max(NAME_LENGTH_MAX),
+  version: z.string().max(64),
+  protocolVersion: z.int().min(0),
+  dataAddresses: z.array(z.string().max(512)).max(16),
+  domains: z.int().min(0),
+  freeBytes: z.number().min(0),
+});
+export type HostFacts = z.infer<typeof HostFacts>;
+
+const DialBack = z.strictObject({
+  ask: z.literal("dial-back"),
+  /** `from` is the host that is asked to dial, `to` the one that it dials. */
+  from: IdText,
+  to: IdText,
+  /**
+   * If this is set, `from` opens a connection for disk and memory data, and presents the nonce (a random text) there.
+   * Otherwise it opens a control connection.
+   */
+  data: z.exactOptional(z.strictObject({ nonce: z.string().length(NONCE_LENGTH) })),
+});
+export type DialBack = z.infer<typeof DialBack>;
+
+const HEARD_MAX = 1000;
+const NEEDS_LENGTH_MAX = 16 << 10;
+
+/** How well the asked host hears one other member, as the asked host reports it. */
+const Heard = z.strictObject({
+  host: IdText,
+  status: z.enum(["alive", "suspect", "dead", "left"]),
+  roundTripMs: z.exactOptional(z.number().min(0)),
+  /**
+   * Seconds since the asked host received a message from this member itself. Absent if it knows the member only
+   * through other hosts.
+   */
+  heardSecondsAgo: z.exactOptional(z.number().min(0)),
+});
+export type Heard = z.infer<typeof Heard>;
+
+/** How many of the newest migrations are sent. They are enough to forecast how long a migration back would take. */
+const MOVES_MAX = 8;
+
+const Question = z.discriminatedUnion("ask", [
+  z.strictObject({ ask: z.literal("facts") }),
+  z.strictObject({ ask: z.literal("hears") }),
+  /**
+   * Asks how long migrations from the asked host to this one took, and how much they sent. A forecast of a migration
+   * back to that host uses this.
+   */
+  z.strictObject({ ask: z.literal("moves") }),
+  z.strictObject({
+    ask: z.literal("probe"),
+    domain: DomainDescribed,
+    generation: z.int().min(0),
+    bytesNeeded: z.int().min(0),
+  }),
+  /** Asks what the other host lacks to run a domain that runs on this one. */
+  z.strictObject({
+    ask: z.literal("differences"),
+    domain: DomainDescribed,
+    needs: z.string().max(NEEDS_LENGTH_MAX),
+  }),
+  /** Asks which machine types the other host's QEMU supports. */
+  z.strictObject({ ask: z.literal("machines") }),
+  /** Asks which points (past states of the domain's disks) the other host's copy can be started from. */
+  z.strictObject({ ask: z.literal("points"), domain: IdText }),
+  DialBack,
+]);
+export type Question = z.infer<typeof Question>;
+
+const ProbeAnswer = z.union([
+  z.strictObject({ refusal: z.string().max(4096) }),
+  z.strictObject({
+    copies: z
+      .array(
+        z.discriminatedUnion("kind", [
+          z.strictObject({ kind: z.literal("replica"), generation: z.int().min(0) }),
+          z.strictObject({ kind: z.literal("unknown"), reason: z.string().max(4096) }),
+          z.strictObject({ kind: z.literal("none") }),
+        ]),
+      )
+      .max(VBDS_MAX),
+  }),
+]);
+
+const Differences = z.array(z.strictObject({ text: z.string().max(1024), isFatal: z.boolean() })).max(64);
+
+/** Names of the machine types that a QEMU supports. A QEMU has fewer than a hundred. */
+const Machines = z.array(z.string().max(64)).max(256);
+
+export type HostAnswers = {
+  facts(): Promise<HostFacts>;
+  hears(): readonly Heard[];
+  /** Returns the latest migrations from this host to `peer`, the newest first. */
+  moves(peer: string): Promise<readonly ToldMove[]>;
+  probe(peer: string, guest: Candidate): Promise<Probe>;
+  differences(needy: Needy): Promise<readonly HostDifference[]>;
+  machines(): Promise<readonly string[]>;
+  points(domain: string): Promise<HeldPoints>;
+  dialBack(peer: string, request: DialBack): Promise<void>;
+};
+
+/** Answers other hosts' questions. An invalid question gets an error as its answer. */
+export function serveRequests(network: Network, answers: HostAnswers): Promise<void> {
+  return answerOn(network, { protocol: HOSTS_PROTOCOL, question: Question }, async (peer, question) => {
+    switch (question.ask) {
+      case "facts":
+        return answers.facts();
+      case "hears":
+        return answers.hears().slice(0, HEARD_MAX);
+      case "moves":
+        return (await answers.moves(peer)).slice(0, MOVES_MAX);
+      case "probe":
+        return answers.probe(peer, question);
+      case "differences":
+        return answers.differences(question);
+      case "machines":
+        return answers.machines();
+      case "points":
+        return answers.points(question.domain);
+      case "dial-back":
+        return answers.dialBack(peer, question);
+    }
+  });
+}
+
+/** Sends questions to one peer, over the control connection that gossip uses, too. */
+export class HostAsker {
+  readonly host: string;
+  readonly #links: Links;
+
+  constructor(links: Links, host: string) {
+    this.#links = links;
+    this.host = host;
+  }
+
+  async facts(signal: AbortSignal): Promise<HostFacts> {
+    const told = HostFacts.parse(await this.#ask({ ask: "facts" }, signal));
+    if (told.host !== this.host) throw new Error(`${this.host} calls itself ${told.host}`);
+    const facts = { ...told, hostName: hostNameOrId(told.host, told.hostName) };
+    if (facts.protocolVersion !== PROTOCOL_VERSION) {
+      throw new NodeError("PEER_VERSION", {
+        host: facts.hostName,
+        ours: PROTOCOL_VERSION,
+        theirs: facts.protocolVersion,
+      });
+    }
+    return facts;
+  }
+
+  /**
+   * Returns how well the peer hears each member. Rejects if the peer runs an earlier version, which refuses this
+   * question.
+   */
+  async hears(signal: AbortSignal): Promise<readonly Heard[]> {
+    return z
+      .array(Heard)
+      .max(HEARD_MAX)
+      .parse(await this.#ask({ ask: "hears" }, signal));
+  }
+
+  /**
+   * Returns the peer's latest migrations to this host. Rejects if the peer runs an earlier version, which refuses
+   * this question.
+   */
+  async moves(signal: AbortSignal): Promise<readonly ToldMove[]> {
+    return z
+      .array(ToldMove)
+      .max(MOVES_MAX)
+      .parse(await this.#ask({ ask: "moves" }, signal));
+  }
+
+  async probe({ domain, ...facts }: Candidate, signal: AbortSignal): Promise<Probe> {
+    const copy = { ...domain, vbds: domain.vbds.map((vbd) => ({ ...vbd })) };
+    return ProbeAnswer.parse(await this.#ask({ ask: "probe", domain: copy, ...facts }, signal));
+  }
+
+  /**
+   * Returns what the peer lacks to run the domain. Rejects if the peer runs an earlier version, which refuses this
+   * question.
+   */
+  async differences({ domain, needs }: Needy, signal: AbortSignal): Promise<readonly HostDifference[]> {
+    const copy = { ...domain, vbds: domain.vbds.map((vbd) => ({ ...vbd })) };
+    return Differences.parse(await this.#ask({ ask: "differences", domain: copy, needs }, signal));
+  }
+
+  /**
+   * Returns the machine types that the peer's QEMU supports; none if it has no QEMU. Rejects if the peer runs an earlier
+   * version, which refuses this question.
+   */
+  async machines(signal: AbortSignal): Promise<readonly string[]> {
+    return Machines.parse(await this.#ask({ ask: "machines" }, signal));
+  }
+
+  /** Returns the peer's points of the domain. Rejects if the peer runs an earlier version, which refuses this question. */
+  async points(domain: string, signal: AbortSignal): Promise<HeldPoints> {
+    return HeldPoints.parse(await this.#ask({ ask: "points", domain }, signal));
+  }
+
+  /** Asks the peer to dial another host, or to forward that request. Resolves when the dial has succeeded. */
+  async dialBack(request: DialBack, signal: AbortSignal): Promise<void> {
+    await this.#ask(request, signal);
+  }
+
+  #ask(question: Question, signal: AbortSignal): Promise<unknown> {
+    return askHost(this.#links, { host: this.host, protocol: HOSTS_PROTOCOL }, question, signal);
+  }
+}

@@ -1,0 +1,92 @@
+/** Connects `Recovery` with the parts of a running daemon, over which it asks other hosts. */
+
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DataSide, RecoverySide, StatusSide } from "../../ipc/data-side.ts";
+import { hostSigner } from "../../network/host-signer.ts";
+import type { Identity } from "../../network/identity.ts";
+import type { Log } from "../../system/log.ts";
+import type { ClusterView } from "../cluster-view.ts";
+import type { Failover } from "../failover/failover.ts";
+import { FirstAnswers } from "../placement/first-answers.ts";
+import type { AdoptionDeps } from "./adoption-checks.ts";
+import { pointsAsker } from "./copies.ts";
+import { CustodyKeeper } from "./custody-keeper.ts";
+import { RecoveryAsker } from "./requests.ts";
+import type { RivalsDeps } from "./rivals.ts";
+
+export type RecoveryDeps = AdoptionDeps & {
+  self: string;
+  hostName: string;
+  metadata: Metadata;
+  asker: RecoveryAsker;
+  custody: CustodyKeeper;
+  log: Log;
+  data(): { recovery: RecoverySide; status: Pick<StatusSide, "reportAll"> };
+  /** The guards of domains that restart by themselves. Absent if no domain can do that here. */
+  guards?(): Pick<Failover, "beforeAdoption" | "adopting">;
+  isMember(host: string): boolean;
+  isTwice(host: string): boolean;
+  /**
+   * Returns the hosts that say they own the domain. The one with the highest generation (a number that grows with
+   * each move) comes first.
+   */
+  claimants(domain: string): readonly { host: string; generation: number }[];
+  members: RivalsDeps["members"];
+  ownPast: RivalsDeps["ownPast"];
+  laterStay: RivalsDeps["laterStay"];
+  /** Returns the id and name of a domain if some host says that it has the domain. */
+  heardOf(query: string): { id: string; name: string } | undefined;
+};
+
+/** The parts of a running daemon that `Recovery` uses, besides the connections with other hosts. */
+export type LocalDeps = Pick<RecoveryDeps, "hostName" | "metadata" | "clock" | "log" | "guards"> & {
+  identity: Identity;
+  data(): Pick<DataSide, "replication" | "recovery" | "status">;
+};
+
+export function recoveryParts(
+  {
+    links,
+    peers,
+    placements,
+    membership,
+  }: Pick<ClusterView, "links" | "peers" | "placements" | "membership">,
+  { identity, ...deps }: LocalDeps,
+): RecoveryDeps {
+  const { hostName, metadata, log } = deps;
+  const { hostId: self, privateKey } = identity;
+  const asker = new RecoveryAsker(links);
+  const members = (): string[] => [
+    ...new Set([...membership.active(), ...peers.views().map(({ host }) => host)]),
+  ];
+  const answers = new FirstAnswers({ members, ask: (host) => placements.ask(host) });
+  placements.onAnswer((host) => answers.answered(host));
+  return {
+    ...deps,
+    self,
+    asker,
+    custody: new CustodyKeeper({ self, metadata, asker, sign: hostSigner(privateKey), log }),
+    nameOf: (host) => (host === self ? hostName : peers.nameOf(host)),
+    isMember: (host) => membership.isMember(host),
+    members,
+    isTwice: (host) => membership.isTwice(host),
+    isAlive: (host) => membership.statusOf(host) === "alive",
+    living: () => membership.active(),
+    pointsOf: pointsAsker({ self, links, data: deps.data }),
+    claimants: (domain) => {
+      const view = placements.view(domain);
+      return view === undefined ? [] : [view.claim, ...view.others];
+    },
+    copiesOf: (domain) => {
+      const { host: owner, replicas = [] } = placements.view(domain)?.claim ?? {};
+      const others = replicas.filter(({ host }) => host !== owner);
+      return others.toSorted((a, b) => b.generation - a.generation).map(({ host }) => host);
+    },
+    heardOf: (query) => {
+      const claim = placements.find(query)?.claim;
+      return claim === undefined ? undefined : { id: claim.domain, name: claim.name };
+    },
+    ownPast: () => answers.wait(),
+    laterStay: (domain, generation) => placements.laterStay(domain, generation),
+  };
+}

@@ -1,0 +1,28 @@
+/** All vbds of a domain as they were at one instant, for backups and trials. */
+
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+
+export type DiskSnapshot = {
+  name: string;
+  atMs: number;
+  domain: DomainRecord;
+  /** The stores are read-only. A qcow2 image's store has the bytes of its file, followed by zeroes. */
+  vbds: readonly { name: string; store: BlockStore }[];
+  /** Per vbd: the blocks that may have changed since the instant `SnapshotRequest.since`. Absent if they are not known. */
+  changed?: readonly BlockBitmap[];
+  /** What the user must be told: another program has, or may have, changed the disks. */
+  warning?: string | undefined;
+  /** Call this when all is read. Rejects if another program has written to a replica meanwhile. */
+  refuseChanged?(): Promise<void>;
+  /** Idempotent. */
+  close(): Promise<void>;
+};
+
+export type SnapshotRequest = {
+  /** The name of an earlier instant. */
+  since?: string | undefined;
+  /** Called when the disks are needed for something else. The reader must stop and call `close`. */
+  onEnd(reason: string): Promise<void>;
+};

@@ -1,0 +1,246 @@
+/** Runs this host's exports and imports: decides whether one may begin, and ends an export when its disks are needed. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { Exported, Imported } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { SeedingSide } from "../../ipc/seeding-side.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { changeOf } from "../domains/vbd-identity.ts";
+import type { Freezer } from "../quiesce/freezer.ts";
+import type { IncomingPoints } from "../replication/incoming-points.ts";
+import { PointRefused } from "../replication/point-talk.ts";
+import type { Replication } from "../replication/replication.ts";
+import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { type ExportDeps, ExportRun } from "./export-run.ts";
+import { Contents, Ending } from "./file/format.ts";
+import type { ExportTarget, ImportSource } from "./file-link.ts";
+import { FileSocket } from "./file-socket.ts";
+import { importFile } from "./import-run.ts";
+
+export type SeedingDeps = ExportDeps & {
+  self: string;
+  hostName: string;
+  metadata: Metadata;
+  domains: StoppedDeps & Pick<HostDomains, "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "survey">;
+  points: Pick<IncomingPoints, "receiveFromFile">;
+  protections: Pick<Replication, "nextNumber">;
+  freezer: Pick<Freezer, "refuseWithout">;
+  room: Pick<ReceptionRoom, "reserves">;
+  /** Throws MIGRATION_BUSY if a migration of the domain has begun. */
+  refuseBusy(domain: DomainRecord): void;
+  /** Called when this host has got a copy of the domain. */
+  changed(domain: string): void;
+};
+
+type ExportRequest = Parameters<SeedingSide["export"]>[1];
+type ImportRequest = Parameters<SeedingSide["import"]>[1];
+
+/** These errors have their own remedy, so they are passed on unchanged. */
+const TOLD: ReadonlySet<unknown> = new Set(["COURIER_FILE", "IMPORT_REFUSED"]);
+
+export class Seeding implements SeedingSide {
+  readonly #deps: SeedingDeps;
+  readonly #links = new Map<string, FileSocket>();
+  readonly #exports = new Map<string, { link: FileSocket; ended: Promise<unknown> }>();
+  /** The domains that must not be exported now, each with the number of `without` calls in progress. */
+  readonly #barred = new Map<string, number>();
+
+  constructor(deps: SeedingDeps) {
+    this.#deps = deps;
+  }
+
+  async listen(): Promise<string> {
+    const link = await FileSocket.listen(this.#deps.paths.runDir);
+    this.#links.set(link.path, link);
+    link.signal.addEventListener("abort", () => this.#links.delete(link.path));
+    return link.path;
+  }
+
+  async stop(): Promise<void> {
+    for (const link of this.#links.values()) link.end("the daemon stops");
+    await Promise.all([...this.#exports.values()].map(({ ended }) => ended));
+  }
+
+  /** Ends the domain's export, and runs `work` before another one can begin. */
+  async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
+    try {
+      const running = this.#exports.get(domain);
+      running?.link.end("another command needs the domain's disks");
+      await running?.ended;
+      return await work();
+    } finally {
+      const left = this.#barred.get(domain)! - 1;
+      if (left > 0) this.#barred.set(domain, left);
+      else this.#barred.delete(domain);
+    }
+  }
+
+  export(socket: string, request: ExportRequest): Promise<Exported> {
+    return this.#over(socket, async (link) => {
+      const known = await this.#deps.domains.mine(request.domain);
+      const { id, name } = known;
+      this.#deps.refuseBusy(known);
+      if (this.#exports.has(id)) throw stopped(`export of ${name}`, "another export of it is in progress");
+      if (this.#barred.has(id))
+        throw stopped(`export of ${name}`, "another command needs the domain's disks");
+      const exporting = this.#export(link, known, request);
+      const ended = exporting.catch(() => undefined).then(() => this.#exports.delete(id));
+      this.#exports.set(id, { link, ended });
+      await ended;
+      return exporting;
+    });
+  }
+
+  async #export(
+    link: FileSocket,
+    known: DomainRecord,
+    { cluster, quiesce }: ExportRequest,
+  ): Promise<Exported> {
+    const { domains, metadata, freezer, self, hostName } = this.#deps;
+    const { domain, isRunning } = await domains.promptly(known, async () => {
+      const domain = await domains.survey(await domains.fit(await domains.mine(known.id)));
+      await domains.closeLeft(domain);
+      return {
+        domain,
+        isRunning: !isOff((await domains.hypervisor(domain.hypervisor).status(domain.id)).state),
+      };
+    });
+    if (quiesce && isRunning) await freezer.refuseWithout(domain);
+    const { id, name, generation } = domain;
+    const contents: Contents = {
+      ...(cluster !== undefined && { cluster }),
+      source: self,
+      sourceName: hostName,
+      generation,
+      domain: domains.describe(domain),
+    };
+    try {
+      const attachment = domains.vbds.attachment(id);
+      if (isRunning && attachment?.points === undefined)
+        throw new Error("the daemon does not have its disks yet");
+      const file = await link.file<ExportTarget>();
+      await file.begin(contents, await this.#deps.room.reserves(await metadata.vbds.list()));
+      const run = new ExportRun(this.#deps, { domain, file, signal: link.signal });
+      let number = 0;
+      // The number is taken with the snapshot, so that recovery points that are taken later have higher ones.
+      const before = async (): Promise<void> => {
+        number = await this.#deps.protections.nextNumber(id);
+      };
+      const disks = isRunning ? runningDisks(attachment!) : await stoppedDisks(domains, domain);
+      const { atMs, notFrozen, ...snapshot } = await run
+        .write(disks, { quiesce, before })
+        .catch((error: unknown) => {
+          throw isRunning && domains.vbds.attachment(id) !== attachment
+            ? new Error("its guest ended")
+            : error;
+        })
+        .finally(() => disks.close());
+      // Record the export before the file is complete: any host may then import it and adopt the domain.
+      await metadata.exports.put({ domain: id, generation, number }, { sync: true });
+      await file.finish(contents, { number, atMs, ...snapshot });
+      const at = new Date(atMs).toISOString();
+      return { domain: id, name, generation, at, ...snapshot, ...(notFrozen && { notFrozen }) };
+    } catch (error) {
+      throw told(`export of ${name}`, error, link);
+    }
+  }
+
+  import(socket: string, request: ImportRequest): Promise<Imported> {
+    return this.#over(socket, (link) =>
+      this.#import(link, request).catch((error: unknown) =>
+        Promise.reject(told(`import of ${request.file}`, error, link)),
+      ),
+    );
+  }
+
+  async #import(link: FileSocket, request: ImportRequest): Promise<Imported> {
+    const { points, hostName, changed } = this.#deps;
+    const file = await link.file<ImportSource>();
+    const described = await file.describe();
+    const contents = Contents.parse(described.contents);
+    const ending = Ending.optional().parse(described.ending);
+    const { domain, generation, sourceName } = contents;
+    const facts = {
+      domain: domain.id,
+      name: domain.name,
+      generation,
+      sourceName,
+      hostName,
+      ...(ending && { at: new Date(ending.atMs).toISOString() }),
+    };
+    const refuse = (reason: string, remedy: string): never => {
+      throw new NodeError("IMPORT_REFUSED", { file: request.file, domain: domain.name, reason, remedy });
+    };
+    if (contents.cluster === undefined || contents.cluster !== request.cluster)
+      refuse(
+        `it comes from ${sourceName}, and ${hostName} is not in the cluster that ${sourceName} was in`,
+        `\`sojourn invite\` on ${sourceName} and \`sojourn join\` here make this host a member; then import again`,
+      );
+    if (await this.#hasAlready(contents, ending, refuse)) return { ...facts, isWhole: true, writtenBytes: 0 };
+    try {
+      return { ...facts, ...(await importFile(points, { contents, ending, file })) };
+    } catch (error) {
+      if (!(error instanceof PointRefused)) throw error;
+      return refuse(error.message, "mend that, and run the same command again: it continues");
+    } finally {
+      changed(domain.id);
+    }
+  }
+
+  /** Whether this host's copy already equals the point in the file. Calls `refuse` if the file would replace newer data. */
+  async #hasAlready(
+    { domain, generation, source }: Contents,
+    ending: Ending | undefined,
+    refuse: (reason: string, remedy: string) => never,
+  ): Promise<boolean> {
+    const { metadata, self, hostName } = this.#deps;
+    const known = await metadata.domains.get(domain.id);
+    const elsewhere = "import it on the host that shall get the copy";
+    if (known?.owner === self && known.state !== "gone")
+      refuse(`the domain itself is on ${hostName}`, elsewhere);
+    if (source === self) refuse(`${hostName} has exported it itself`, elsewhere);
+    const needless = `the file is not needed: ${toType`sojourn protect ${domain.name} --on ${hostName}`} and \`migrate\` send only what that copy lacks`;
+    if (known !== undefined && known.generation > generation)
+      refuse(
+        `it has generation ${generation}, and ${hostName} has had generation ${known.generation}`,
+        needless,
+      );
+    const record = await presentPoint(metadata, { domain: domain.id, self });
+    const point = record?.whole?.point;
+    if (point?.generation !== generation) return false;
+    if (ending === undefined || point.atMs > ending.atMs)
+      refuse(
+        `${hostName} has a ${ending ? "newer" : "whole"} copy, of ${new Date(point.atMs).toISOString()}`,
+        needless,
+      );
+    if (point.atMs < ending.atMs || record?.arriving !== undefined) return false;
+    const changes = (await metadata.vbds.list(domain.id)).map((vbd) => changeOf(vbd).catch(messageOf));
+    return (await Promise.all(changes)).every((change) => change === undefined);
+  }
+
+  async #over<T>(socket: string, work: (link: FileSocket) => Promise<T>): Promise<T> {
+    const link = this.#links.get(socket);
+    if (link === undefined) throw stopped("transfer", "the command has ended");
+    try {
+      return await work(link);
+    } finally {
+      link.end("it is over");
+    }
+  }
+}
+
+function stopped(what: string, reason: string): NodeError {
+  return new NodeError("COURIER_STOPPED", { what, reason });
+}
+
+function told(what: string, error: unknown, { signal }: FileSocket): unknown {
+  if (TOLD.has((error as { code?: unknown }).code)) return error;
+  return stopped(what, messageOf(signal.aborted ? signal.reason : error));
+}

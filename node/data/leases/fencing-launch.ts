@@ -1,0 +1,92 @@
+/** Starts the host's fuse, and says where it keeps its socket and its deadlines. */
+
+import { execFile, spawn } from "node:child_process";
+import { createHash } from "node:crypto";
+import { lstatSync, mkdirSync, readFileSync, realpathSync } from "node:fs";
+import type { Socket } from "node:net";
+import { dirname, join } from "node:path";
+import { fileURLToPath } from "node:url";
+import { xenPath } from "../../hypervisors/xen/xl.ts";
+
+export const FUSE_UNIT = "sojourn-fuse.service";
+
+/** Turns off V8's helper threads: the fuse would wait for them, and they have no real-time priority. */
+const NODE_FLAGS = ["--single-threaded", "--max-semi-space-size=1", "--disable-warning=ExperimentalWarning"];
+
+/**
+ * The fuse's systemd unit exists only while the fuse runs. It is separate from the daemon's unit, so neither a restart of
+ * the daemon nor an update of the package touches it.
+ */
+const UNIT_PROPERTIES = [
+  "Description=Sojourn: ends guests whose lease is over",
+  "Restart=on-failure",
+  "RestartSec=100ms",
+  "StartLimitIntervalSec=0",
+  // At a shutdown, stop the fuse after the daemon, and give it more time than the longest lease lasts.
+  "Before=sojourn.service",
+  "TimeoutStopSec=180",
+  "RefuseManualStop=yes",
+  // Keep the fuse out of swap: it cannot lock all of its memory itself.
+  "MemorySwapMax=0",
+];
+
+/** Returns the folder of the fuse of the host with this data folder. It is on a tmpfs, so renewals need no disk. */
+export function fencingFolder(dataDir: string): string {
+  const uid = process.geteuid?.();
+  const name = createHash("sha256").update(realpathSync(dataDir)).digest("hex").slice(0, 16);
+  return join(uid === 0 ? "/run/sojourn" : `/dev/shm/sojourn-${uid}`, `fuse-${name}`);
+}
+
+/** Makes the folder. Throws if another user could give orders to the fuse there. */
+export function makeFencingFolder(folder: string): void {
+  mkdirSync(folder, { recursive: true, mode: 0o700 });
+  for (const path of [dirname(folder), folder]) {
+    const { uid, mode } = lstatSync(path);
+    if (uid !== process.geteuid?.() || (mode & 0o022) !== 0)
+      throw new Error(`another user can change ${path}`);
+  }
+}
+
+/** Starts a fuse. Resolves when `systemd-run` or the child process has ended, with the reason if it has failed. */
+export function launchFuse(folder: string, dataDir: string): Promise<string | undefined> {
+  // In the bundled build, fuse.js is in the same folder as this code.
+  const script = import.meta.url.endsWith(".ts") ? "../../fencing/fuse.ts" : "./fuse.js";
+  const args = [...NODE_FLAGS, fileURLToPath(new URL(script, import.meta.url)), folder, dataDir];
+  return isService() ? asUnit(args) : asChild(args);
+}
+
+function isService(): boolean {
+  return /\/sojourn\.service$/m.test(readFileSync("/proc/self/cgroup", "utf8"));
+}
+
+function asUnit(args: readonly string[]): Promise<string | undefined> {
+  const options = [
+    ...["--quiet", "--collect", `--unit=${FUSE_UNIT}`, `--setenv=PATH=${xenPath()}`],
+    ...UNIT_PROPERTIES.map((property) => `--property=${property}`),
+  ];
+  return new Promise((resolve) => {
+    execFile("systemd-run", [...options, process.execPath, ...args], (error, _output, words) =>
+      resolve(error === null ? undefined : words.trim() || error.message),
+    );
+  });
+}
+
+function asChild(args: readonly string[]): Promise<string | undefined> {
+  const { LD_LIBRARY_PATH } = process.env;
+  const child = spawn(process.execPath, args, {
+    // A session of its own: neither a terminal's signals nor the end of the daemon reach it.
+    detached: true,
+    cwd: "/",
+    stdio: ["ignore", "ignore", "pipe"],
+    env: { PATH: xenPath(), ...(LD_LIBRARY_PATH && { LD_LIBRARY_PATH }) },
+  });
+  child.unref();
+  let words = "";
+  (child.stderr as Socket | null)?.unref().on("data", (chunk) => {
+    words += chunk;
+  });
+  return new Promise((resolve) => {
+    child.on("error", (error) => resolve(error.message));
+    child.once("close", (code) => resolve(code ? /^\w*Error.*/m.exec(words)?.[0] : undefined));
+  });
+}

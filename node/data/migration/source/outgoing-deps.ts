@@ -1,0 +1,96 @@
+/**
+ * The parts from which an outgoing migration is made: services of this host, the turns that all migrations share, and
+ * facts about its domain.
+ */
+
+import { randomUUID } from "node:crypto";
+import type { SourceContext } from "../../../../protocol/source.ts";
+import { travellingConfig } from "../../../../protocol/travelling-state.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import type { HostSigner } from "../../../network/host-signer.ts";
+import type { Network } from "../../../network/network.ts";
+import type { Clock } from "../../../system/clock.ts";
+import type { FaultPoints } from "../../../system/fault-points.ts";
+import type { Log } from "../../../system/log.ts";
+import type { SpareCores } from "../../../system/spare-cores.ts";
+import type { HostDomains } from "../../domains/host-domains.ts";
+import type { KeptMemory } from "../../domains/kept-memory.ts";
+import type { Forecasts } from "../../forecast/forecasts.ts";
+import type { Hooks } from "../../hooks/hooks.ts";
+import type { Replication } from "../../replication/replication.ts";
+import type { Turn } from "../turn.ts";
+import type { SourceOptions } from "./source-deps.ts";
+
+export type OutgoingDeps = {
+  self: string;
+  hostName: string;
+  network: Network;
+  domains: HostDomains;
+  metadata: Metadata;
+  clock: Clock;
+  cores: SpareCores;
+  log: Log;
+  faults: FaultPoints;
+  limits: Pick<
+    SourceContext,
+    | "inFlightBlocksMax"
+    | "iterationsMax"
+    | "totalSentFactorMax"
+    | "remainingBlocksToFreeze"
+    | "hotSendsMax"
+    | "writeSlowdownMax"
+    | "withinSeconds"
+    | "sentInVainMax"
+    | "leftSecondsMax"
+  >;
+  link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
+  hooks: Hooks;
+  protections: Pick<Replication, "schedules" | "since">;
+  keptMemory: KeptMemory;
+  forecasts: Forecasts;
+  /** Signs this host's custody certificates, which prove which host had the domain in which generation. */
+  sign: HostSigner;
+  /** The address of a cluster host's data listener. Throws if the host is unknown. */
+  addressOf(host: string): Promise<string>;
+  /** The host's name for messages. */
+  nameOf(host: string): Promise<string>;
+  changed(domain: string): void;
+  /**
+   * Gives the destination a lease if the domain needs one to run, because it restarts by itself. Otherwise does nothing.
+   */
+  lendLease(domain: string, destination: string): Promise<void>;
+};
+
+/** Locks and signals that all migrations of this host share. */
+export type SharedTurns = {
+  /** A lock: one domain's memory is copied at a time. The domain holds it until it runs at its destination. */
+  memory: Turn<object>;
+  /** Resolves when this host is not loading the memory of any guest that is frozen at its source. */
+  untilNoneIsLoaded(): Promise<void>;
+  /**
+   * Call this when a migration begins to wait for an absent destination, or stops waiting for it: other migrations
+   * may then go first.
+   */
+  changed(): void;
+};
+
+/** Returns what the state machine of an outgoing migration must know about its domain. */
+export function outgoingContext(
+  domain: DomainRecord,
+  rest: Pick<SourceContext, "destination" | "dataBytes" | "log" | "replicas"> & {
+    migration?: string;
+    limits: OutgoingDeps["limits"];
+  },
+): SourceContext {
+  const { id, name, hypervisor, memoryBytes, vbds, generation } = domain;
+  const config = travellingConfig(domain.state, domain.config);
+  const { limits, migration = randomUUID(), ...others } = rest;
+  return {
+    ...limits,
+    ...others,
+    migration,
+    generation,
+    domain: { id, name, hypervisor, memoryBytes, config, vbds },
+  };
+}

@@ -1,0 +1,122 @@
+/**
+ * Types of the functions and options that a `SourceDriver` needs, and of what it shares with the files that handle
+ * its connection and the memory.
+ */
+
+import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
+import type {
+  SourceContext,
+  SourceEffect,
+  SourceEvent,
+  SourceRecord,
+  SourceState,
+} from "../../../../protocol/source.ts";
+import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+import type { Network } from "../../../network/network.ts";
+import type { Clock } from "../../../system/clock.ts";
+import type { FaultPoints } from "../../../system/fault-points.ts";
+import type { Log } from "../../../system/log.ts";
+import type { SpareCores } from "../../../system/spare-cores.ts";
+import type { Attachment } from "../../attachment/attachment.ts";
+import type { KeptMemory } from "../../domains/kept-memory.ts";
+import type { Packer } from "../../transfer/packing/packer.ts";
+import type { RateLimiter } from "../../transfer/rate-limiter.ts";
+import type { MachineDriver } from "../machine-driver.ts";
+import type { Offers } from "./offers.ts";
+import type { SourceMeter } from "./source-figures.ts";
+import type { ReplicationAccess } from "./travelling-replication.ts";
+
+/** `leaves` keeps other programs from starting the domain on this host. `stays` allows that again. */
+export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
+
+export type SourceDeps = {
+  network: Network;
+  hypervisor: Hypervisor;
+  attachment: Attachment;
+  clock: Clock;
+  log: Log;
+  cores: SpareCores;
+  faults: FaultPoints;
+  keptMemory: Pick<KeptMemory, "begin" | "forget" | "shrink">;
+  /** Absent if the domain cannot be protected. */
+  protection?: ReplicationAccess;
+  /** The destination's name, for messages. */
+  toName: string;
+  /** The operator has paused the domain: it stays paused whether or not the migration succeeds. */
+  isPaused: boolean;
+  /** The domain is off: it has no memory to copy, and no guest waits for the handover. */
+  isOff: boolean;
+  /** For a domain with qcow2 images: returns the blocks that QEMU reads when it opens them. Call it after the fence. */
+  openingBlocks?: (() => readonly BlockBitmap[]) | undefined;
+  /** For a domain that is off, and that another program could start here: see `RestingDomains`. */
+  resting?: Resting | undefined;
+  /**
+   * Writes a journal record and the ownership and replica labels that belong to it. Resolves when all of them are
+   * durable.
+   */
+  persist(record: SourceRecord): Promise<void>;
+  /**
+   * Builds the handover's record without writing it. V8 has then compiled the code when a frozen guest waits for it.
+   */
+  rehearse(): Promise<void>;
+  forget(): Promise<void>;
+  /** Resolves when it is this domain's turn to copy its memory, or the migration has ended. */
+  memoryTurn(): Promise<void>;
+  /** Called after each pass over the memory, with what the guest changed meanwhile. */
+  memoryPassed(remainingBytes: number): void;
+  /**
+   * Called before the domain is frozen. The domain runs on, and is frozen only when the returned promise has
+   * resolved.
+   */
+  beforeFreeze(): Promise<void>;
+  /** Called just before each freeze. If the domain needs a lease to run, gives the destination one, or rejects. */
+  lendLease?(): Promise<void>;
+  /**
+   * Closes the vbds and keeps them as a replica, which has the domain's state at the end of `generation` (one stay on
+   * a host). Also stores their identity, by which later changes are noticed.
+   */
+  keepReplica(generation: number): Promise<void>;
+  /**
+   * Called when the guest can no longer write to its vbds and the destination has been told. `written`: the blocks
+   * that the domain wrote during its stay on this host.
+   */
+  fenced(written: readonly BlockBitmap[]): void;
+  /**
+   * Called when all memory has been sent. The destination is busy loading it, so there is time to prepare the handover's
+   * record.
+   */
+  loading(): void;
+  /** Called after every step of the migration's state machine. */
+  changed(state: SourceState): void;
+};
+
+export type SourceOptions = {
+  /** The address of the destination's data listener. Asked for at each dial, because it may change. */
+  address(): Promise<string>;
+  stallTimeoutMs: number;
+  freezeTimeoutMs: number;
+  limiter: RateLimiter;
+  /** A connection that has carried this many bytes is replaced while the guest runs. */
+  connectionBytesMax: number;
+  reconnectDelayMs: { min: number; max: number };
+};
+
+/** What a `SourceDriver` shares with the files that handle its connection and the memory. */
+export type SourceRun = {
+  readonly context: SourceContext;
+  readonly deps: SourceDeps;
+  readonly options: SourceOptions;
+  readonly machine: MachineDriver<SourceState, SourceEvent, SourceEffect>;
+  readonly meter: SourceMeter;
+  /** Limits the bytes per second of disk and memory together. */
+  readonly limiter: RateLimiter;
+  /**
+   * Asks the destination which blocks it has already, so that they need not be sent. Does so only where that saves
+   * time.
+   */
+  readonly offers: Offers;
+  /** Compresses what is sent, where that saves time. */
+  readonly packer: Packer;
+  /** Aborted when the daemon stops. */
+  readonly stopping: AbortSignal;
+};

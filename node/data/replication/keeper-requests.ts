@@ -1,0 +1,62 @@
+/** Short sessions with a host that keeps a copy, in which no point is sent. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { POINTS_PROTOCOL } from "../../../protocol/limits.ts";
+import type { Schedule } from "../../../protocol/messages.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { wordsOf } from "../../errors/peer-words.ts";
+import { RateLimiter } from "../transfer/rate-limiter.ts";
+import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
+import { say } from "./point-link.ts";
+
+/** A host that has not answered after this time counts as absent. With `wan` timings, the handshake alone may take 45 s. */
+const ANSWER_MS = 60_000;
+
+/** Asks whether the host would keep a copy as the schedule says. Throws PROTECTION_REFUSED. */
+export async function greet(
+  deps: OutgoingPointDeps,
+  domain: DomainRecord,
+  { host, keep = 1, name }: Schedule & { name: string },
+): Promise<void> {
+  const protection = { domain: domain.id, host };
+  const point = new OutgoingPoint(deps, { domain, protection, limiter: new RateLimiter(deps.clock, []) });
+  const timer = setTimeout(() => point.end(new Error("it does not answer")), ANSWER_MS);
+  const refused = (reason: string, remedy: string): NodeError =>
+    new NodeError("PROTECTION_REFUSED", { domain: domain.name, host: name, reason, remedy });
+  const update = `install this version on ${name}, too`;
+  const abilities = await point
+    .greet()
+    .catch((error: unknown) => {
+      if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
+        throw refused("it runs an earlier version of Sojourn", update);
+      throw refused(wordsOf(name, messageOf(error)), "`sojourn hosts` lists the others; nothing was changed");
+    })
+    .finally(() => clearTimeout(timer));
+  if (keep > 1 && !abilities.includes("kept-points"))
+    throw refused("it runs an earlier version of Sojourn, which keeps only the last point", update);
+}
+
+/** Sends changed schedules to a host with a copy. Never rejects, because the next point carries the schedules too. */
+export async function tellSchedules(
+  { network, addressOf }: Pick<OutgoingPointDeps, "network" | "addressOf">,
+  host: string,
+  told: { domain: string; generation: number; schedules: readonly Schedule[] },
+): Promise<void> {
+  const signal = AbortSignal.timeout(ANSWER_MS);
+  try {
+    const connection = await network.dial(await addressOf(host), signal);
+    try {
+      const channel = await connection.open(POINTS_PROTOCOL, signal);
+      signal.addEventListener("abort", () => channel.abort(new Error("it does not answer")));
+      await say(channel, { type: "schedules", ...told });
+      await channel.close();
+      // The other host ends the session when it has stored them.
+      for await (const _frame of channel.frames()) break;
+    } finally {
+      await connection.close();
+    }
+  } catch {
+    // The host is absent, or runs an earlier version.
+  }
+}

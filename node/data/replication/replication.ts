@@ -1,0 +1,522 @@
+/**
+ * Replicates this host's VMs to other hosts. Each replica has its own schedule, and gets its recovery points
+ * independently of the other replicas, of exports and of backups. No point is sent while the VM migrates. A stopped VM
+ * gets one last point.
+ */
+
+import { backOffMs } from "../../../protocol/back-off.ts";
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
+import type { Point, Schedule as ToldSchedule } from "../../../protocol/messages.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { ReplicaStatus, ReplicationRequest } from "../../ipc/data-side.ts";
+import type { Log } from "../../system/log.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import type { Disks } from "../snapshot/disks.ts";
+import { RateLimiter } from "../transfer/rate-limiter.ts";
+import { greet, tellSchedules } from "./keeper-requests.ts";
+import type { LackingCopies } from "./lacking-copies.ts";
+import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
+import { ownEndOf } from "./own-end.ts";
+import { PointSources } from "./point-sources.ts";
+import { type CheckDeps, hasLostPoint, replacedProblem } from "./resting-checks.ts";
+import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
+import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
+
+export type ReplicationDeps = OutgoingPointDeps &
+  CheckDeps & {
+    self: string;
+    hostName: string;
+    domains: HostDomains;
+    log: Log;
+    nameOf(host: string): Promise<string>;
+    /** True while a migration of the domain to or from this host is not over. */
+    isMoving(domain: string): boolean;
+    /** Called when another host has got its first point of the domain's present generation. */
+    changed(domain: string): void;
+  };
+
+/** Work that reads the VM's disks now: a point for `host`, or a caller of `lend`, which has no `host`. */
+type Running = { host?: string; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
+
+/** While this exists, no point is sent to `host`. Without `host`, nothing may read the VM's disks. */
+type Bar = { host: string | undefined };
+
+/**
+ * The wait after a failed attempt doubles from one second, up to this time or the schedule's interval, if that is
+ * shorter.
+ */
+const RETRY_MS = 15_000;
+
+const DISKS_NEEDED = "the domain's disks are needed for something else";
+
+/** Stands for all hosts with replicas, but not for backups. No host has this id. */
+const EVERY_HOST = "*";
+
+export class Replication {
+  readonly #deps: ReplicationDeps;
+  readonly #sources: PointSources;
+  readonly #schedules = new Map<string, Map<string, Schedule>>();
+  readonly #running = new Map<string, Set<Running>>();
+  readonly #timers = new Map<string, NodeJS.Timeout>();
+  /** Per VM: one entry for each `without` call in progress. */
+  readonly #bars = new Map<string, Set<Bar>>();
+  /** The highest number that a point of the domain has had. */
+  readonly #numbers = new Map<string, number>();
+  /** Per domain: the generation whose schedules were read. */
+  readonly #loaded = new Map<string, number>();
+  #isStarted = false;
+  #isStopped = false;
+
+  constructor(deps: ReplicationDeps) {
+    this.#deps = deps;
+    this.#sources = new PointSources(deps);
+  }
+
+  /** Resumes the schedules that this host has stored, or has received with a domain. */
+  async start(): Promise<void> {
+    const { protections, terms } = this.#deps.metadata;
+    this.#isStarted = true;
+    const records = [...(await protections.list()), ...(await terms.list())];
+    for (const domain of new Set(records.map((record) => record.domain))) await this.#load(domain);
+  }
+
+  async stop(): Promise<void> {
+    this.#isStopped = true;
+    for (const timer of this.#timers.values()) clearTimeout(timer);
+    await Promise.all([...this.#running.keys()].map((domain) => this.#end(domain, "this host stops")));
+  }
+
+  /** Call this at once when a domain has started, ended, come or gone. Never rejects. */
+  async changed(domain: string): Promise<void> {
+    this.#sources.changed(domain);
+    if (!this.#isStarted || this.#isStopped) return;
+    await this.#load(domain).catch((error: unknown) =>
+      this.#deps.log.warn("a domain's protection could not be read", { domain, reason: messageOf(error) }),
+    );
+  }
+
+  /**
+   * Starts sending points of the domain to another host, or changes that host's schedule. Throws PROTECTION_REFUSED if
+   * the host cannot keep the copy, and GUEST_AGENT.
+   */
+  async protect(
+    query: string,
+    { name, isUnasked, bandwidth, ...request }: ReplicationRequest,
+  ): Promise<DomainRecord> {
+    const { domains, metadata, self, hostName, freezer } = this.#deps;
+    const { host, everyMs, keep = 1, quiesce } = request;
+    const domain = await domains.mine(query);
+    const { id } = domain;
+    const usage = (reason: string): NodeError => new NodeError("USAGE", { reason });
+    if (host === self) throw usage(`${domain.name} is on ${hostName}; name another host`);
+    await this.#load(id);
+    const all = await schedulesOf(this.#deps, id);
+    const known = all.find((each) => each.host === host);
+    if (known === undefined && all.length >= SCHEDULES_MAX)
+      throw usage(
+        `${SCHEDULES_MAX} hosts have got points of ${domain.name}, and no more can; name one of them`,
+      );
+    if (quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
+    if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
+      await this.#without(id, host, async () =>
+        greet(this.#deps, await this.#described(id), { host, keep, name }),
+      );
+    const more = { ...(keep > 1 && { keep }), ...(quiesce && { quiesce }) };
+    await changeTerms(this.#deps, domain, (terms) => {
+      return {
+        ...terms,
+        schedules: [...terms.schedules.filter((each) => each.host !== host), { host, ...more }],
+      };
+    });
+    const { point, state } = (await metadata.protections.list(id)).find((each) => each.host === host) ?? {};
+    const record: ScheduledRecord = {
+      domain: id,
+      host,
+      everyMs,
+      ...(point && { point }),
+      ...(state && { state }),
+      ...(bandwidth && bandwidth.length > 0 && { bandwidth: [...bandwidth] }),
+    };
+    // No await between these two lines: a point that ended in between would store the old schedule again.
+    const stored = metadata.protections.put(record, { sync: true });
+    const schedule = this.#schedule(record, more);
+    if (isOffState(domain.state)) {
+      Object.assign(schedule, { isAsked: true, dueAtMs: this.#deps.clock.nowMs() });
+      this.#plan(id);
+    }
+    await stored;
+    await this.#tell(domain);
+    return domain;
+  }
+
+  /** Ends the protection on one host, or on all. What these hosts have stays there as ordinary copies. */
+  async unprotect(query: string, host: string | undefined): Promise<readonly string[]> {
+    const { domains, metadata } = this.#deps;
+    const domain = await domains.mine(query);
+    const { id } = domain;
+    await this.#load(id);
+    return this.#without(id, host ?? EVERY_HOST, async () => {
+      const all = (await metadata.protections.list(id)).filter(isScheduled);
+      const ended = all.filter((each) => host === undefined || each.host === host);
+      for (const { everyMs: _everyMs, ...record } of ended) {
+        await metadata.protections.put(record, { sync: true });
+        this.#schedules.get(id)?.delete(record.host);
+      }
+      const hosts = ended.map((record) => record.host);
+      await this.#tell(domain, hosts);
+      return hosts;
+    });
+  }
+
+  /** What is known of the copies that are kept fresh. Empty for a domain without protection. */
+  look(domain: string): readonly ReplicaStatus[] {
+    return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) => {
+      const { host } = schedule.record;
+      const look = lookOf(schedule, this.#sending(domain, host)?.point, this.#sources.running(domain));
+      return this.#isBarred(domain, host) ? { ...look, problem: DISKS_NEEDED } : look;
+    });
+  }
+
+  /** Tries once to send each point of the domain that is due, and resolves when these attempts have ended. */
+  async catchUp(domain: string): Promise<void> {
+    await this.#load(domain);
+    const catchUp = async (host: string): Promise<void> => {
+      while (this.#sending(domain, host) !== undefined) await this.#sending(domain, host)!.ended;
+      const schedule = this.#schedules.get(domain)?.get(host);
+      if (schedule === undefined || this.#isStopped || this.#isBarred(domain, host)) return;
+      if (schedule.dueAtMs <= this.#deps.clock.nowMs()) await this.#begin(schedule);
+    };
+    await Promise.all([...(this.#schedules.get(domain)?.keys() ?? [])].map(catchUp));
+  }
+
+  /** Runs `remove`, which purges or releases the domain. Then tells the hosts with copies that no more points come. */
+  async removing<T>(id: string, remove: () => Promise<T>): Promise<T> {
+    const record = await this.#deps.metadata.domains.get(id);
+    const hosts = record?.owner === this.#deps.self ? await schedulesOf(this.#deps, id) : [];
+    const result = await remove();
+    const told = {
+      domain: id,
+      generation: record?.generation ?? 1,
+      schedules: hosts.map(({ host }) => ({ host })),
+    };
+    for (const { host } of hosts) void tellSchedules(this.#deps, host, told);
+    return result;
+  }
+
+  /** Returns the schedules that go with the domain to another host. */
+  schedules(domain: string): Promise<ToldSchedule[]> {
+    return schedulesOf(this.#deps, domain);
+  }
+
+  /** Returns the blocks that were written since the host's point; undefined if that is not known. */
+  since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
+    return this.#sources.since(record, host, point);
+  }
+
+  /** See `ownEndOf`. Call this within `without`. */
+  ownEnd(known: DomainRecord, owner: string): ReturnType<typeof ownEndOf> {
+    return ownEndOf(this.#deps, this.#sources, { known, owner });
+  }
+
+  /** Ends the VM's points that are being sent, and its backups. Runs `work` before others can begin. */
+  without<T>(domain: string, work: () => Promise<T>): Promise<T> {
+    return this.#without(domain, undefined, work);
+  }
+
+  /**
+   * Lets `work` take snapshots of a running VM, beside its points and other readers. `without` aborts the signal, and
+   * waits for `work`. Throws DOMAIN_STATE if the VM is off, or its disks are needed for something else.
+   */
+  async lend<T>(
+    domain: string,
+    work: (loan: { disks: Disks; signal: AbortSignal }) => Promise<T>,
+  ): Promise<T> {
+    const { domains, isMoving } = this.#deps;
+    const { name } = await domains.mine(domain);
+    const refused = (state: string): NodeError =>
+      new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "running" });
+    const copies = this.#sources.running(domain);
+    if (copies === undefined) throw refused("off");
+    if (isMoving(domain)) throw refused("migrating");
+    if (this.#isBarred(domain, undefined) || this.#isStopped) throw refused("busy");
+    return this.#run(domain, {}, ({ stop }) => work({ disks: copies.disks, signal: stop.signal }));
+  }
+
+  /** Like `without`. With `host`, only that host's points are ended and held back. */
+  async #without<T>(domain: string, host: string | undefined, work: () => Promise<T>): Promise<T> {
+    const bar: Bar = { host };
+    addTo(this.#bars, domain, bar);
+    this.#plan(domain);
+    try {
+      await this.#end(domain, DISKS_NEEDED, bar);
+      return await work();
+    } finally {
+      removeFrom(this.#bars, domain, bar);
+      this.#plan(domain);
+    }
+  }
+
+  #isBarred(domain: string, host: string | undefined): boolean {
+    return [...(this.#bars.get(domain) ?? [])].some((bar) => covers(bar, host));
+  }
+
+  #sending(domain: string, host: string): Running | undefined {
+    return [...(this.#running.get(domain) ?? [])].find((running) => running.host === host);
+  }
+
+  /** Runs `work` as a reader of the VM's disks. */
+  #run<T>(domain: string, about: Pick<Running, "host">, work: (running: Running) => Promise<T>): Promise<T> {
+    const ended = Promise.withResolvers<void>();
+    const running: Running = { ...about, stop: new AbortController(), ended: ended.promise };
+    addTo(this.#running, domain, running);
+    this.#plan(domain);
+    return work(running).finally(() => {
+      removeFrom(this.#running, domain, running);
+      this.#plan(domain);
+      ended.resolve();
+    });
+  }
+
+  async #end(domain: string, reason: string, bar: Bar = { host: undefined }): Promise<void> {
+    const ending = [...(this.#running.get(domain) ?? [])].filter(({ host }) => covers(bar, host));
+    for (const { stop, point } of ending) {
+      stop.abort(new Error(reason));
+      point?.end(stop.signal.reason as Error);
+    }
+    await Promise.all(ending.map(({ ended }) => ended));
+  }
+
+  /** Brings the schedules in memory up to date with where the domain is, and whether it runs. */
+  #load(id: string): Promise<void> {
+    const { metadata, domains, self, clock } = this.#deps;
+    return domains.locks.schedules.run(id, async () => {
+      const domain = await metadata.domains.get(id);
+      if (domain?.owner !== self) return this.#forget(id);
+      if (this.#loaded.get(id) !== domain.generation) {
+        await takeOverTerms(this.#deps, domain);
+        const told = await schedulesOf(this.#deps, id);
+        const records = (await metadata.protections.list(id)).filter(isScheduled);
+        this.#schedules.delete(id);
+        for (const record of records) {
+          const { keep, quiesce } = told.find(({ host }) => host === record.host) ?? {};
+          this.#schedule(record, { ...(keep && { keep }), ...(quiesce && { quiesce }) });
+        }
+        this.#loaded.set(id, domain.generation);
+      }
+      for (const schedule of this.#schedules.get(id)?.values() ?? []) {
+        // A domain that is off gets its last point at once, and one that has started needs points again.
+        const isDue = schedule.problem !== undefined || schedule.isLast === true || isOffState(domain.state);
+        if (isDue) schedule.dueAtMs = clock.nowMs();
+        if (!isOffState(domain.state)) schedule.isLast = false;
+      }
+      this.#plan(id);
+    });
+  }
+
+  /** The domain has left this host, or was purged or released. */
+  #forget(id: string): void {
+    for (const map of [this.#schedules, this.#loaded, this.#numbers]) map.delete(id);
+    this.#sources.forget(id);
+    this.#plan(id);
+  }
+
+  /** Tells the hosts with copies the present schedules, without waiting for them. `ended` may have half a copy. */
+  async #tell({ id, generation }: DomainRecord, ended: readonly string[] = []): Promise<void> {
+    const schedules = await schedulesOf(this.#deps, id);
+    for (const { host, point } of schedules)
+      if (point !== undefined || ended.includes(host))
+        void tellSchedules(this.#deps, host, { domain: id, generation, schedules });
+  }
+
+  #schedule(record: ScheduledRecord, more: Schedule["more"]): Schedule {
+    const { domain, host, everyMs, point, bandwidth = [] } = record;
+    const all = this.#schedules.get(domain) ?? new Map<string, Schedule>();
+    this.#schedules.set(domain, all);
+    const { clock } = this.#deps;
+    const known = all.get(host);
+    if (known !== undefined) {
+      Object.assign(known, { record, more, dueAtMs: Math.min(known.dueAtMs, clock.nowMs() + everyMs) });
+      known.limiter.change(bandwidth);
+    } else {
+      const ageMs = point === undefined ? everyMs : clock.wallMs() - point.atMs;
+      const dueAtMs = clock.nowMs() + Math.min(everyMs, Math.max(0, everyMs - ageMs));
+      all.set(host, { record, more, limiter: new RateLimiter(clock, bandwidth), dueAtMs, failures: 0 });
+    }
+    this.#plan(domain);
+    return all.get(host)!;
+  }
+
+  /** Sets the timer for the VM's next point. Leaves out hosts that are getting one, or are barred. */
+  #plan(domain: string): void {
+    clearTimeout(this.#timers.get(domain));
+    this.#timers.delete(domain);
+    if (this.#isStopped) return;
+    const [next] = [...(this.#schedules.get(domain)?.values() ?? [])]
+      .filter(
+        ({ record: { host } }) => this.#sending(domain, host) === undefined && !this.#isBarred(domain, host),
+      )
+      .sort((a, b) => a.dueAtMs - b.dueAtMs);
+    if (next === undefined) return;
+    const inMs = Math.max(0, next.dueAtMs - this.#deps.clock.nowMs());
+    // A timer cannot wait for more than 24 days.
+    const begin = (): void => (inMs < 2 ** 31 ? void this.#begin(next) : this.#plan(domain));
+    this.#timers.set(domain, setTimeout(begin, Math.min(inMs, 2 ** 31 - 1)).unref());
+  }
+
+  #begin(schedule: Schedule): Promise<void> {
+    const { domain, host } = schedule.record;
+    return this.#run(domain, { host }, (running) => this.#attempt(schedule, running));
+  }
+
+  async #attempt(schedule: Schedule, running: Running): Promise<void> {
+    const { clock, log } = this.#deps;
+    const { domain, host } = schedule.record;
+    const beganMs = clock.nowMs();
+    // No next point is due during this attempt. If the domain stops meanwhile, `#load` sets a due time.
+    schedule.dueAtMs = Number.POSITIVE_INFINITY;
+    try {
+      schedule.problem = await this.#send(schedule, running);
+    } catch (error) {
+      schedule.problem = await this.#reasonOf(error, schedule);
+      if (!running.stop.signal.aborted)
+        log.info("a point was cut short", { domain, host, reason: schedule.problem });
+    }
+    const { everyMs } = schedule.record;
+    schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
+    const retryAtMs =
+      clock.nowMs() + backOffMs(schedule.failures, { firstMs: 500, maxMs: Math.min(everyMs, RETRY_MS) });
+    // If a point took longer than the interval, the next one begins at once.
+    schedule.dueAtMs = schedule.failures > 0 ? retryAtMs : Math.min(schedule.dueAtMs, beganMs + everyMs);
+  }
+
+  /** Sends a point. Returns why there is none to send; undefined when the other host has it. */
+  async #send(schedule: Schedule, running: Running): Promise<string | undefined> {
+    const { domains, metadata, self, isMoving } = this.#deps;
+    const { domain: id, host, point } = schedule.record;
+    const known = await metadata.domains.get(id);
+    if (known?.owner !== self) {
+      this.#forget(id);
+      return "the domain has left this host";
+    }
+    if (isMoving(id)) return "the domain migrates";
+    const isAsked = schedule.isAsked === true;
+    schedule.isAsked = false;
+    if (isAsked) schedule.checkAtMs = 0;
+    const isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    schedule.isLast = isLast && (await this.#isStillThere(schedule, running));
+    if (schedule.isLast) return undefined;
+    const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
+    const replaced = mayBeNewer ? await replacedProblem(this.#deps, known, host) : undefined;
+    if (replaced !== undefined) return replaced;
+    const domain = await this.#described(id);
+    if (!isOffState(domain.state)) {
+      const copies = this.#sources.running(id);
+      if (copies === undefined) return "the domain's disks are not open";
+      return void (await this.#sendFrom(copies, { schedule, running, domain }));
+    }
+    const resting = await domains.exclusive(id, async () => {
+      const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
+      return isOff(state) && !isSilent ? this.#sources.resting(await domains.mine(id)) : undefined;
+    });
+    if (resting === undefined) return "the domain is starting";
+    const { copies, rest } = resting;
+    const last = await this.#sendFrom(copies, { schedule, running, domain }).finally(() =>
+      copies.disks.close(),
+    );
+    await this.#sources.noteRest(domain, rest, { host, point: last });
+    schedule.isLast = true;
+    return undefined;
+  }
+
+  /** Whether the other host still has its last point, as far as is known. If it has not, forgets that point. */
+  async #isStillThere(schedule: Schedule, { stop }: Running): Promise<boolean> {
+    const isLost = await hasLostPoint(this.#deps, schedule, stop.signal).catch((error: unknown) => {
+      if (stop.signal.aborted) return false;
+      schedule.isLast = false;
+      throw error;
+    });
+    if (!isLost) return true;
+    const { point: _point, state: _state, ...record } = schedule.record;
+    schedule.record = record;
+    await this.#deps.metadata.protections.put(record, { sync: false });
+    return false;
+  }
+
+  async #sendFrom(
+    copies: LackingCopies,
+    { schedule, running, domain }: { schedule: Schedule; running: Running; domain: DomainRecord },
+  ): Promise<Point> {
+    const { metadata, changed } = this.#deps;
+    const { record: protection, limiter, more } = schedule;
+    const schedules = await schedulesOf(this.#deps, domain.id);
+    const quiesce = more.quiesce === true;
+    const point = new OutgoingPoint(this.#deps, { domain, protection, limiter, schedules, quiesce });
+    running.point = point;
+    running.stop.signal.throwIfAborted();
+    const sent = await point.send(copies, async () => {
+      const number = await this.nextNumber(domain.id);
+      // Store the number before it is used: the other host takes a repeated number as a sign of a restored backup.
+      await changeTerms(this.#deps, domain, (terms) => ({
+        ...terms,
+        number: Math.max(number, terms.number ?? 0),
+      }));
+      return number;
+    });
+    const isFirst = schedule.record.point?.generation !== sent.point.generation;
+    schedule.record = { ...schedule.record, ...sent };
+    schedule.sentBytesPerSecond = point.bytesPerSecond;
+    schedule.notFrozen = point.notFrozen;
+    await metadata.protections.put(schedule.record, { sync: false });
+    if (isFirst) changed(domain.id);
+    return sent.point;
+  }
+
+  /** Returns the domain's record with all that another host needs to start it. */
+  #described(id: string): Promise<DomainRecord> {
+    const { domains } = this.#deps;
+    return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
+  }
+
+  /** Returns a number that no point or export of the domain has used. */
+  async nextNumber(domain: string): Promise<number> {
+    const { exports, terms } = this.#deps.metadata;
+    const exported = (await exports.list(domain)).map(({ number }) => number);
+    const stored = (await terms.get(domain))?.number ?? 0;
+    const known = [...(this.#schedules.get(domain)?.values() ?? [])].map(
+      ({ record }) => record.point?.number ?? 0,
+    );
+    const number = Math.max(this.#numbers.get(domain) ?? 0, stored, ...known, ...exported) + 1;
+    this.#numbers.set(domain, number);
+    return number;
+  }
+
+  async #reasonOf(error: unknown, { record: { domain, host }, more }: Schedule): Promise<string> {
+    const { metadata, nameOf } = this.#deps;
+    const record = await metadata.domains.get(domain).catch(() => undefined);
+    return problemOf(error, {
+      domain: record?.name ?? domain,
+      host: await nameOf(host).catch(() => host),
+      ...more,
+    });
+  }
+}
+
+/** Whether the bar holds for the points of `host`; for an undefined `host`, whether it holds for backups. */
+function covers(bar: Bar, host: string | undefined): boolean {
+  return bar.host === undefined || (host !== undefined && (bar.host === EVERY_HOST || bar.host === host));
+}
+
+function addTo<T>(sets: Map<string, Set<T>>, domain: string, item: T): void {
+  sets.set(domain, (sets.get(domain) ?? new Set<T>()).add(item));
+}
+
+function removeFrom<T>(sets: Map<string, Set<T>>, domain: string, item: T): void {
+  const set = sets.get(domain);
+  set?.delete(item);
+  if (set?.size === 0) sets.delete(domain);
+}

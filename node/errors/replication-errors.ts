@@ -1,0 +1,50 @@
+/** The errors of fresh copies and their points. */
+
+import { toType } from "../../protocol/command-text.ts";
+import { entry } from "./error-entry.ts";
+
+export const REPLICATION_ERRORS = {
+  PROTECTION_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
+    1,
+    "A host cannot keep a fresh copy of the domain.",
+    ({ domain, host, reason }) => `${host} cannot keep a fresh copy of ${domain}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  POINT_UNKNOWN: entry<{ domain: string; host: string; point?: string; points: readonly string[] }>(
+    1,
+    "The host has no such point of the domain.",
+    ({ domain, host, point, points }) =>
+      points.length === 0
+        ? `${host} has no whole copy of ${domain}`
+        : `${host} has no point ${point} of ${domain}; it has ${points.slice(0, 5).join(", ")}${points.length > 5 ? " and older ones" : ""}`,
+    // Without any recovery point, only the VM's own host answers `points`. A copy that a migration has left is none.
+    ({ domain, points }) =>
+      points.some((point) => !point.endsWith(".end"))
+        ? `${toType`sojourn points ${domain}`} lists the points of all hosts`
+        : `${toType`sojourn show ${domain}`} names its host and its copies`,
+  ),
+  POINT_CHANGED: entry<{
+    domain: string;
+    host: string;
+    point: string;
+    path?: string;
+    way: "repair" | "name" | "adopt";
+  }>(
+    1,
+    "Another program has written to the replica, so it is not the recovery point any more.",
+    ({ domain, host, point, path }) =>
+      `another program has changed ${path ?? "the replica"} on ${host}, so that is not point ${point} of ${domain} any more`,
+    ({ domain, host, point, way }) =>
+      way === "repair"
+        ? `the next point repairs the replica, and ${toType`sojourn protect ${domain} --on ${host}`} on the VM's host asks for one`
+        : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} takes the disks as they are`,
+  ),
+  POINTS_KEPT: entry<{ domain: string; host: string; what: string; reason?: string }>(
+    1,
+    "The destination has no room to set aside the VM's older points, which a migration would destroy.",
+    ({ domain, host, what, reason }) =>
+      `${host} keeps ${what} of ${domain}, which would be lost${reason === undefined ? "" : `, and cannot set that aside: ${reason}`}`,
+    ({ domain, host }) =>
+      `make room on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} gives that up`,
+  ),
+};

@@ -1,0 +1,30 @@
+/** Errors of `--quiesce`, `export` and `import`. */
+
+import { entry } from "./error-entry.ts";
+
+export const SEEDING_ERRORS = {
+  GUEST_AGENT: entry<{ domain: string; reason: string; remedy: string }>(
+    1,
+    "The guest's file systems cannot be frozen, because no guest agent does it.",
+    ({ domain, reason }) => `the file systems of ${domain} cannot be frozen: ${reason}; nothing was changed`,
+    ({ remedy }) => remedy,
+  ),
+  COURIER_FILE: entry<{ file: string; reason: string; remedy: string }>(
+    1,
+    "The file of an export or import cannot be written or read, or is damaged.",
+    ({ file, reason }) => `${file} cannot be used: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  COURIER_STOPPED: entry<{ what: string; reason: string }>(
+    1,
+    "An export or import has ended early. It has not harmed the domain.",
+    ({ what, reason }) => `the ${what} is not complete: ${reason}`,
+    () => "run the same command again when that is over: it continues",
+  ),
+  IMPORT_REFUSED: entry<{ file: string; domain: string; reason: string; remedy: string }>(
+    1,
+    "This host does not take the copy in a file.",
+    ({ file, domain, reason }) => `${domain} is not imported from ${file}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+} as const;

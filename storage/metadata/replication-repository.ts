@@ -1,0 +1,32 @@
+/** Lists which hosts get points of this host's running domains, and how often. */
+import type { Durability, KeyValueStore } from "./key-value-store.ts";
+import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { ReplicationRecord } from "./records.ts";
+
+export interface Replication {
+  put(record: ReplicationRecord, durability: Durability): Promise<void>;
+  /** Returns the records of one domain, or of all. */
+  list(domain?: string): Promise<ReplicationRecord[]>;
+}
+
+export class ReplicationRepository implements Replication {
+  readonly #store: KeyValueStore;
+  readonly #records: RecordSpace<ReplicationRecord>;
+
+  constructor(store: KeyValueStore) {
+    this.#store = store;
+    this.#records = new RecordSpace(store, "protection", ReplicationRecord);
+  }
+
+  async put(record: ReplicationRecord, durability: Durability): Promise<void> {
+    await this.#store.write([this.#records.put([record.domain, record.host], record)], durability);
+  }
+
+  async list(domain?: string): Promise<ReplicationRecord[]> {
+    return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
+  }
+
+  async invalid(): Promise<InvalidRecord[]> {
+    return this.#records.invalid();
+  }
+}

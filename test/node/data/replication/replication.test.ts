@@ -1,0 +1,234 @@
+/** Tests when a host sends points of its domains, and what `protect` refuses. */
+
+import { rmSync, writeFileSync } from "node:fs";
+import { afterEach, beforeEach, expect, onTestFinished, test } from "vitest";
+import { cutInstant } from "../../../../node/data/backup/own-snapshot.ts";
+import { Replication } from "../../../../node/data/replication/replication.ts";
+import { systemClock } from "../../../../node/system/clock.ts";
+import { ID, TwoHosts } from "./two-hosts.ts";
+
+let hosts: TwoHosts;
+let protections: Replication;
+let isMoving = false;
+let aheadMs = 0;
+const clock = { ...systemClock, nowMs: () => systemClock.nowMs() + aheadMs };
+
+beforeEach(async () => {
+  isMoving = false;
+  hosts = new TwoHosts();
+  await hosts.start();
+  protections = newProtections();
+});
+afterEach(async () => {
+  await protections.stop();
+  await hosts.stop();
+});
+
+function newProtections(): Replication {
+  return new Replication({
+    ...hosts.alpha.parts,
+    isMoving: () => isMoving,
+    changed: () => {},
+    clock,
+    pointsOf: () => hosts.points.held(ID),
+  });
+}
+
+function protect(everyMs: number) {
+  return protections.protect("web", { host: "beta", name: "beta", everyMs });
+}
+
+function look() {
+  return protections.look(ID)[0];
+}
+
+/** Turns the domain off, protects it, and waits for its last point. */
+async function protectOff(): Promise<void> {
+  const { domains, metadata } = hosts.alpha;
+  await hosts.write(0, 0, 1);
+  const record = (await metadata.domains.get(ID))!;
+  await metadata.journal.commit({
+    domain: { ...record, state: "stopped" },
+    vbds: await domains.vbds.identify(record),
+  });
+  await protect(20);
+  await expect.poll(() => look()?.isLast).toBe(true);
+}
+
+test("a disk that was replaced while the domain is off overwrites the copy only after another `protect`", async () => {
+  await protectOff();
+  const before = hosts.beta.disks();
+  await protections.without(ID, async () =>
+    writeFileSync(hosts.alpha.paths.vbdFile(ID, "root"), Buffer.alloc(before[0]!.length, 7)),
+  );
+  await expect.poll(() => look()?.problem).toContain("`sojourn protect web --on beta`");
+  expect(hosts.beta.disks()[0]!.equals(before[0]!)).toBe(true);
+  await protect(20);
+  await expect.poll(() => look()?.isLast).toBe(true);
+  expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
+});
+
+test.each(["an hour", "`protect`"])(
+  "a lost copy of a domain that is off is made again after %s",
+  async (when) => {
+    await protectOff();
+    await protections.without(ID, () => hosts.points.stop());
+    await protect(20);
+    await protections.catchUp(ID);
+    expect(look()).toMatchObject({ isLast: true, point: { number: 1 } });
+    await protections.without(ID, async () => rmSync(hosts.beta.paths.vbdFile(ID, "root")));
+    if (when === "an hour") aheadMs += 3_600_000;
+    else await protect(20);
+    await expect.poll(look).toMatchObject({ isLast: true, point: { number: 2 } });
+    expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
+  },
+);
+
+test("points follow one another, also after a restart of the daemon", async () => {
+  await protect(20);
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(2);
+  await protections.stop();
+  const { number } = look()!.point!;
+  protections = newProtections();
+  await protections.start();
+  expect(look()).toMatchObject({ host: "beta", everyMs: 20, point: { generation: 3, number } });
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(number);
+});
+
+test("no point is taken while the domain's disks are needed for something else", async () => {
+  await protect(20);
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
+  let began = 0;
+  await protections.without(ID, async () => {
+    // Waits until the last session has ended on beta, too.
+    await hosts.points.stop();
+    hosts.beta.steps.on = () => {
+      began += 1;
+      return undefined;
+    };
+    // Several points were due in this time.
+    await new Promise((resolve) => setTimeout(resolve, 300));
+    expect(began).toBe(0);
+  });
+  await expect.poll(() => began).toBeGreaterThan(0);
+});
+
+test("a point that is being sent ends when the domain's disks are needed, and the next one is whole", async () => {
+  const sending = Promise.withResolvers<void>();
+  await hosts.write(0, 1, 1);
+  hosts.alpha.steps.on = (step) => {
+    if (step === "source-point-sending") sending.resolve();
+    return undefined;
+  };
+  await protections.protect("web", {
+    host: "beta",
+    name: "beta",
+    everyMs: 60_000,
+    bandwidth: [{ bytesPerSecond: 1 }],
+  });
+  await sending.promise;
+  await protections.without(ID, async () => expect(look()?.point).toBeUndefined());
+  await protections.protect("web", { host: "beta", name: "beta", everyMs: 20, bandwidth: [] });
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
+});
+
+test("while the domain migrates there are no points, and `show` says why", async () => {
+  isMoving = true;
+  await protect(20);
+  await expect.poll(() => look()?.problem).toBe("the domain migrates");
+  expect(look()).not.toHaveProperty("point");
+  isMoving = false;
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
+  expect(look()).not.toHaveProperty("problem");
+});
+
+test("after `--off` no more points come, also after a restart", async () => {
+  await protect(20);
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
+  expect(await protections.unprotect("web", undefined)).toEqual(["beta"]);
+  expect(protections.look(ID)).toEqual([]);
+  await protections.stop();
+  protections = newProtections();
+  await protections.start();
+  expect(protections.look(ID)).toEqual([]);
+  // Beta still has its copy, so alpha has to ask it before the domain runs here after a failure.
+  expect(await hosts.alpha.metadata.protections.list()).toMatchObject([{ host: "beta" }]);
+});
+
+test("a host with an earlier version is refused by name, and so is the domain's own", async () => {
+  await hosts.startOldBeta();
+  protections = newProtections();
+  const error = await protect(20).catch((thrown: unknown) => thrown);
+  expect(error).toMatchObject({ code: "PROTECTION_REFUSED" });
+  expect(`${error}`).toContain("beta cannot keep a fresh copy of web: it runs an earlier version of Sojourn");
+  expect(protections.look(ID)).toEqual([]);
+  await expect(protections.protect("web", { host: "alpha", name: "alpha", everyMs: 20 })).rejects.toThrow(
+    "name another host",
+  );
+});
+
+test("a domain that was purged gets no more points", async () => {
+  await protect(20);
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
+  await protections.without(ID, () => hosts.alpha.metadata.domains.remove(ID, { sync: true }));
+  await expect.poll(() => protections.look(ID)).toEqual([]);
+  expect(await hosts.alpha.metadata.protections.list()).toEqual([]);
+});
+
+test.each(["--off", "a release"])(
+  "after %s, the copy's host offers its older points to `purge`",
+  async (how) => {
+    await protections.protect("web", { host: "beta", name: "beta", everyMs: 20, keep: 2 });
+    await expect.poll(() => look()?.point?.number).toBeGreaterThan(1);
+    expect(await hosts.points.leftOver()).toEqual([]);
+    const remove = () => hosts.alpha.metadata.domains.remove(ID, { sync: true });
+    if (how === "--off") await protections.unprotect("web", "beta");
+    else await protections.without(ID, () => protections.removing(ID, remove));
+    await expect.poll(() => hosts.points.leftOver()).toHaveLength(2);
+    await hosts.points.stop();
+    await hosts.points.removeLeftOver(ID);
+    expect(await hosts.points.list(ID)).toHaveLength(1);
+  },
+);
+
+test("a replica behind a slow link holds up neither another replica's points nor its last one", async () => {
+  const { points } = await hosts.startGamma();
+  onTestFinished(() => points.stop());
+  await hosts.write(0, 1, 1);
+  const bandwidth = [{ bytesPerSecond: 1 }];
+  await protections.protect("web", { host: "gamma", name: "gamma", everyMs: 3_600_000, bandwidth });
+  await expect.poll(() => look()?.leftBytes).toBe(4096);
+  await protect(20);
+  await expect.poll(() => protections.look(ID)[1]?.point?.number).toBeGreaterThan(3);
+  await protections.unprotect("web", "beta");
+  // Neither `protect` nor `--off` for beta has interrupted gamma's first copy.
+  expect(look()).toEqual({ host: "gamma", everyMs: 3_600_000, leftBytes: 4096 });
+});
+
+test("points go on during backups, each backup keeps its instant, and all end when the disks are needed", async () => {
+  const domain = (await hosts.alpha.metadata.domains.get(ID))!;
+  const ends: string[] = [];
+  const backUp = async (since?: string) => {
+    const onEnd = async (reason: string): Promise<void> => {
+      ends.push(reason);
+      await snapshot.close();
+    };
+    const snapshot = await cutInstant({ ...hosts.alpha.parts, protections }, domain, { since, onEnd });
+    return snapshot;
+  };
+  await hosts.write(0, 1, 1);
+  const first = await backUp();
+  await hosts.write(0, 1, 2);
+  await protect(20);
+  await expect.poll(() => look()?.point?.number).toBeGreaterThan(2);
+  const second = await backUp(first.name);
+  expect(second.changed?.map((blocks) => [...blocks])).toEqual([[1], []]);
+  await hosts.write(0, 1, 3);
+  await expect.poll(() => hosts.beta.disks()[0]![4096]).toBe(3);
+  await protections.unprotect("web", undefined);
+  const bytes = Buffer.alloc(2);
+  for (const [at, { vbds }] of [first, second].entries())
+    await vbds[0]!.store.read(4096, bytes.subarray(at, at + 1));
+  expect([...bytes, ...ends]).toEqual([1, 2]);
+  await protections.without(ID, async () => expect(ends).toHaveLength(2));
+});
