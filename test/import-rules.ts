@@ -3,6 +3,7 @@
  * others. Each function gets a file and returns a sentence for each violation. `tidy.test.ts` applies them.
  */
 
+import { dirname } from "node:path";
 import { codeOf, importsOf, isFolder, type SourceFile } from "./sources.ts";
 
 /** From which other folders of the repository a folder may import. */
@@ -78,7 +79,7 @@ export const CLI_MAY_IMPORT = [
   "node/system/handed-text.ts",
   "node/network/identity.ts",
   "node/config/listen.ts",
-  "node/package/places.ts",
+  "node/config/package-places.ts",
   "node/daemon.ts",
   "node/control/cluster/local.ts",
   // For `operator-key` and `revoke`, which sign with a key that the daemon must never see.
@@ -141,6 +142,25 @@ export function importsOfOtherRooms(file: SourceFile): string[] {
     const other = /^node\/(\w+)\//.exec(target ?? "")?.[1];
     const isRefused = other !== undefined && ROOMS_NEVER_IMPORTED[room]?.includes(other);
     return isRefused ? [`${file.path} imports ${target}`] : [];
+  });
+}
+
+/** Returns each pair of folders that lie side by side and import each other, with one import of each direction. */
+export function foldersInCircles(files: readonly SourceFile[]): string[] {
+  const imports = new Map<string, string>();
+  for (const file of files) {
+    for (const { target = file.path } of importsOf(file)) {
+      const [from, to] = [dirname(file.path).split("/"), dirname(target).split("/")];
+      const fork = from.findIndex((name, depth) => name !== to[depth]);
+      if (fork < 0 || fork >= to.length) continue;
+      const pair = [from, to].map((path) => path.slice(0, fork + 1).join("/"));
+      imports.set(pair.join(" "), `${file.path} imports ${target}`);
+    }
+  }
+  return [...imports].flatMap(([pair, example]) => {
+    const [from, to] = pair.split(" ") as [string, string];
+    const back = imports.get(`${to} ${from}`);
+    return from < to && back !== undefined ? [`${example}, and ${back}`] : [];
   });
 }
 

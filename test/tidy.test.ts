@@ -10,13 +10,14 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join, normalize } from "node:path";
 import { describe, expect, it } from "vitest";
-import { FAULT_POINTS } from "../node/system/fault-points.ts";
+import { FAULT_POINTS } from "../node/errors/fault-points.ts";
 import { DESTINATION_BODIES } from "../protocol/wire/destination-bodies.ts";
 import { SOURCE_BODIES } from "../protocol/wire/source-bodies.ts";
 import { commandsByHand } from "./command-texts.ts";
 import {
   ADAPTER_EXCEPTIONS,
   CLI_MAY_IMPORT,
+  foldersInCircles,
   importsAgainstDirection,
   importsOfDaemon,
   importsOfOtherRooms,
@@ -128,6 +129,14 @@ describe("imports between files", () => {
     expect(of([a, b])).toEqual(["node/a.ts → node/b.ts → node/a.ts"]);
     expect(of([a, { ...b, text: "" }])).toEqual([]);
     expect(of(sources().filter(({ path }) => !path.startsWith("test/")))).toEqual([]);
+  });
+
+  it("no two folders import each other", () => {
+    const a = { path: "node/a/deep/one.ts", text: 'import { b } from "../../b/two.ts";\n' };
+    const b = { path: "node/b/three.ts", text: 'import type { a } from "../a/four.ts";\n' };
+    expect(foldersInCircles([a, b])).toHaveLength(1);
+    expect(foldersInCircles([a, { ...b, text: "" }])).toEqual([]);
+    expect(foldersInCircles(sources().filter(({ path }) => !path.startsWith("test")))).toEqual([]);
   });
 
   it("hypervisors, attachments and the network do not import each other", () => {

@@ -3,8 +3,8 @@
 import type { z } from "zod";
 import { parseDuration } from "../system/durations.ts";
 import { trimmed } from "../system/handed-text.ts";
+import { settingMeant } from "../system/key-hints.ts";
 import { valueAt } from "./config-flags.ts";
-import { settingMeant } from "./key-hints.ts";
 
 type Known = readonly (readonly string[])[];
 type Issue = z.core.$ZodIssue;

@@ -7,10 +7,10 @@ import { constants } from "node:fs";
 import { access, readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { toType } from "../../protocol/command-text.ts";
+import { isSlip } from "../system/key-hints.ts";
 import type { NodeConfig } from "./config.ts";
 import type { Doubt } from "./config-doubts.ts";
 import { hostPaths } from "./host-paths.ts";
-import { isSlip } from "./key-hints.ts";
 
 export const HOOKS = {
   "pre-migrate": "at the source, before anything is sent; a failure prevents the migration",

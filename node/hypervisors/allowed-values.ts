@@ -1,7 +1,7 @@
 /** Builds error texts from a schema: which values a domain's setting allows, and what is wrong with a given value. */
 
 import { z } from "zod";
-import { settingMeant } from "../config/key-hints.ts";
+import { settingMeant } from "../system/key-hints.ts";
 
 type Json = z.core.JSONSchema.JSONSchema;
 

@@ -22,11 +22,11 @@ import { dirname, join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 import { Command } from "commander";
+import { PACKAGED_PROGRAM, PROGRAM_FOLDER } from "../config/package-places.ts";
 import { VERSION } from "../version.ts";
 import { buildVersion } from "./build-version.ts";
 import { hostFiles } from "./host-files.ts";
 import { maintainerScripts } from "./maintainer-scripts.ts";
-import { PACKAGED_PROGRAM, PROGRAM_FOLDER } from "./places.ts";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 const ARCHITECTURES: Readonly<Record<string, string>> = { x64: "amd64", arm64: "arm64" };

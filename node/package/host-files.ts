@@ -5,7 +5,7 @@
  */
 
 import { xenEntries } from "../cli/setup/xen.ts";
-import { PACKAGED_DATA_FOLDER, PACKAGED_PROGRAM } from "./places.ts";
+import { PACKAGED_DATA_FOLDER, PACKAGED_PROGRAM } from "../config/package-places.ts";
 
 export type HostFile = { path: string; text: string; mode: number };
 

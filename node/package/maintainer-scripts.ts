@@ -6,10 +6,10 @@
 
 import { limitFiles } from "../cli/setup/shutdown-limits.ts";
 import { DAEMON_UNIT, DOMAINS_UNIT, UNIT_FOLDER } from "../cli/setup/systemd.ts";
+import { PACKAGED_DATA_FOLDER, PACKAGED_PROGRAM } from "../config/package-places.ts";
 import { blockScriptEntry } from "../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../hypervisors/xen/vif-script.ts";
 import { MARK } from "../system/marked-file.ts";
-import { PACKAGED_DATA_FOLDER, PACKAGED_PROGRAM } from "./places.ts";
 
 const UNITS = `${DAEMON_UNIT} ${DOMAINS_UNIT}`;
 const HAS_SYSTEMD = "[ -d /run/systemd/system ]";

@@ -2,9 +2,9 @@
 
 import { DESTINATION_BODIES } from "../wire/destination-bodies.ts";
 import type { MessageBodies } from "../wire/message-body.ts";
+import { readPoint, writePoint } from "../wire/point-fields.ts";
 import { SOURCE_BODIES } from "../wire/source-bodies.ts";
 import { type Crc32, Decoder, encodeMessage, type Frame } from "../wire.ts";
-import { readPoint, writePoint } from "./fields.ts";
 import { HOLE_BLOCKS_MAX, type PointKeeperMessage, type PointSenderMessage } from "./messages.ts";
 
 const HOLE_LIMITS = { runsMax: 1, blocksMax: HOLE_BLOCKS_MAX };

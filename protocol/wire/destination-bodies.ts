@@ -3,10 +3,10 @@
 import { assert } from "../errors.ts";
 import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES, DIGESTS_PER_MESSAGE_MAX } from "../limits.ts";
 import type { CopyAtDestination, DestinationMessage } from "../messages.ts";
-import { readPoint, writePoint } from "../points/fields.ts";
 import type { FieldReader, FieldWriter } from "./fields.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
+import { readPoint, writePoint } from "./point-fields.ts";
 import {
   CODE_LENGTH_MAX,
   digestCountOf,

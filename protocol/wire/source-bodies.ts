@@ -19,11 +19,11 @@ import type {
   SyncMethod,
   VbdDescription,
 } from "../messages.ts";
-import { readSchedules, writeSchedules } from "../points/fields.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../units.ts";
 import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape } from "./fields.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
+import { readSchedules, writeSchedules } from "./point-fields.ts";
 import {
   digestCountOf,
   GENERATION,

@@ -8,7 +8,7 @@ import { appendFileSync } from "node:fs";
 import { cp, mkdir, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { until } from "../../testnet/waiting.ts";

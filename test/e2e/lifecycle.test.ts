@@ -21,7 +21,7 @@ import type {
   VerifyReport,
   WatchEvent,
 } from "../../node/contract/api.ts";
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { guestFigures, guestIsFilled } from "../../testnet/guest.ts";

@@ -5,7 +5,7 @@
 
 import { afterEach, expect, test } from "vitest";
 import type { ApiErrorBody, DomainRow } from "../../node/contract/api.ts";
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";

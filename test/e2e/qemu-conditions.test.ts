@@ -8,7 +8,7 @@ import { once } from "node:events";
 import { mkdir, rm, stat, statfs, truncate, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { isRunning } from "../../testnet/processes.ts";

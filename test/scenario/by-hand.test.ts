@@ -17,7 +17,7 @@
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, it } from "vitest";
-import { FAULT_POINTS } from "../../node/system/fault-points.ts";
+import { FAULT_POINTS } from "../../node/errors/fault-points.ts";
 import { type HostName, TwoMachines } from "./two-machines.ts";
 
 const FOLDER = join(import.meta.dirname, "by-hand");

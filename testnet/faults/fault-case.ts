@@ -1,6 +1,6 @@
 /** A case of `npm run faults`, and its result. */
 
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import type { Stage, Workload } from "./stage.ts";
 
 export type Side = "source" | "destination" | "both" | "link" | "control link";

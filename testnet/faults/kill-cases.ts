@@ -4,7 +4,7 @@
  * the handover; at the source if the source itself died earlier.
  */
 
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { within } from "../waiting.ts";
 import { disturbed, type Expected, withForeignReplica } from "./disturbed.ts";

@@ -5,7 +5,7 @@
  */
 
 import type { HopReport } from "../../node/contract/api.ts";
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { blocksWritten, type GuestFigures, guestFigures } from "../guest.ts";
 import { bytesMax } from "../tour-checks.ts";
 import { pause, until } from "../waiting.ts";

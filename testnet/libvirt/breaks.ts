@@ -4,7 +4,7 @@
  */
 
 import { rm } from "node:fs/promises";
-import { FAULT_POINTS, type FaultPoint } from "../../node/system/fault-points.ts";
+import { FAULT_POINTS, type FaultPoint } from "../../node/errors/fault-points.ts";
 import { messageOf } from "../../protocol/errors.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { FaultLog } from "../faults/stage.ts";

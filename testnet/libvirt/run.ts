@@ -6,7 +6,7 @@
 import { Command, Option } from "commander";
 import { integer } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { messageOf } from "../../protocol/errors.ts";
 import { complain } from "../complaints.ts";
 import { guestParts } from "../qemu/qemu-cluster.ts";

@@ -2,7 +2,7 @@
 
 import { mkdtemp, rm } from "node:fs/promises";
 import { basename, join } from "node:path";
-import { FAULT_POINTS, type FaultPoint } from "../../node/system/fault-points.ts";
+import { FAULT_POINTS, type FaultPoint } from "../../node/errors/fault-points.ts";
 import type { DaemonWatch, Site, SiteHost } from "./site.ts";
 import { DOMAIN, type Writer } from "./writer.ts";
 

@@ -1,6 +1,6 @@
 /** The two hosts of `npm run points`, and what a run does to them. They are daemons of this machine, or nested Xen hosts. */
 
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import type { ClusterHost } from "../cluster.ts";
 
 export type SiteHost = Pick<ClusterHost, "name" | "call">;

@@ -1,7 +1,7 @@
 /** The faults that a seed draws. Each one ends by itself, and leaves all hosts up. */
 
 import { createHash } from "node:crypto";
-import { FAULT_POINTS } from "../../node/system/fault-points.ts";
+import { FAULT_POINTS } from "../../node/errors/fault-points.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { pause, within } from "../waiting.ts";
 import { DOMAIN, type Part, type Site } from "./site.ts";

@@ -3,7 +3,7 @@
  * before and after the handover, and resumes a domain by hand that waits for its handover.
  */
 
-import type { FaultPoint } from "../../node/system/fault-points.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { untilOnHost } from "../nested-host.ts";
 import { pause } from "../waiting.ts";
 import { writeLines } from "./shell.ts";

@@ -2,12 +2,12 @@
 
 import type { ApiCall, ApiHandlers, WatchEvent } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
-import { placedState } from "../domains/placed-rows.ts";
 import { refuseLeaving } from "../failover/failover-commands.ts";
 import { FarMigrations } from "../migrations/far-migrations.ts";
 import type { BookedMigration } from "../migrations/migration-book.ts";
 import { hostMaps } from "./host-map.ts";
 import { listedMembers, memberRows, quarrelEvents } from "./member-rows.ts";
+import { placedState } from "./placed-rows.ts";
 
 type Methods = "hosts" | "members" | "host-map" | "watch" | "leave";
 

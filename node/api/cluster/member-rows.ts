@@ -7,8 +7,8 @@ import type { MemberRow, Revocation, WatchEvent } from "../../contract/api.ts";
 import type { MemberView } from "../../control/membership/host-membership.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import type { ApiDeps } from "../deps.ts";
-import { placedState } from "../domains/placed-rows.ts";
 import { hostNameOf } from "../names.ts";
+import { placedState } from "./placed-rows.ts";
 
 /** Returns a row for each host that the member list or gossip names, with this host first. */
 export async function memberRows(deps: ApiDeps): Promise<MemberRow[]> {

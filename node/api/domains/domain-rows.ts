@@ -5,13 +5,19 @@ import type { DomainRow, DomainRowState, MigrationSummary, ReplicaSummary } from
 import type { DomainView } from "../../control/placement/host-placements.ts";
 import type { DomainReport } from "../../ipc/data-side.ts";
 import { revocationOf } from "../cluster/member-rows.ts";
+import {
+  conflictOf,
+  lastStateOf,
+  placedAgeSeconds,
+  placedReplicas,
+  placedState,
+} from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withRestart } from "../failover/failover-rows.ts";
 import { hostNameOf } from "../names.ts";
 import { protections } from "../replication/replication-rows.ts";
 import { reportsOf, type SeenDomain } from "./domain-reports.ts";
 import { olderRow } from "./older-rows.ts";
-import { conflictOf, lastStateOf, placedAgeSeconds, placedReplicas, placedState } from "./placed-rows.ts";
 
 export async function domainRows(deps: ApiDeps): Promise<DomainRow[]> {
   const { metadata, placements } = deps;

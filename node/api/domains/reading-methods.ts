@@ -5,7 +5,7 @@
  */
 
 import type { Api, ApiHandlers, PlanRow } from "../../contract/api.ts";
-import { TellsNothing } from "../../control/peers/far-reading.ts";
+import { TellsNothing } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";

@@ -19,7 +19,7 @@ import type {
 import { callerName } from "../../contract/caller-name.ts";
 import { METHODS } from "../../contract/methods.ts";
 import { knownPart, MovedOn, TakesNoCommands } from "../../control/commands/command-sender.ts";
-import { isShort } from "../../control/peers/far-reading.ts";
+import { isShort } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";

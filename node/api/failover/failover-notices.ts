@@ -7,9 +7,9 @@ import { toType } from "../../../protocol/command-text.ts";
 import { partiesOf } from "../../../protocol/guard/claim.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";
+import type { Acknowledgements } from "../acknowledgements.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";
-import type { Acknowledgements } from "../status/acknowledgements.ts";
 import { type Failover, failoverOf, failoverText } from "./failovers.ts";
 
 type Deps = Pick<ApiDeps, "self" | "guards" | "placements" | "membership" | "recovery" | "reader">;

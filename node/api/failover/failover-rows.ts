@@ -8,7 +8,7 @@ import { lackOfMemory } from "../../control/failover/own-copies.ts";
 import { BOOTS_MAX, BOOTS_WITHIN_MS } from "../../control/failover/restarts.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import { named, roughly } from "../status/status-words.ts";
+import { named, roughly } from "../words.ts";
 
 type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "guards" | "membership" | "placements">;
 type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;

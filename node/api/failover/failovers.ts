@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import type { CustodyReport } from "../../contract/api.ts";
-import { roughly } from "../status/status-words.ts";
+import { roughly } from "../words.ts";
 
 export type Failover = {
   domain: string;

@@ -1,6 +1,6 @@
 /** `GET /metrics`: this host's figures and those of the HTTP interface, for Prometheus. */
 
-import { byLabel, counter, gauge } from "../metrics/family.ts";
+import { byLabel, counter, gauge } from "../metric-family.ts";
 import { METRICS_TYPE, metricsText } from "../metrics/text.ts";
 import type { HttpMeter } from "./meter.ts";
 import { type Route, route } from "./route.ts";

@@ -4,7 +4,7 @@
  */
 
 import type { DomainRow, MetricFamily, Protection, Restart } from "../../contract/api.ts";
-import { byLabel, gauge } from "./family.ts";
+import { byLabel, gauge } from "../metric-family.ts";
 
 export type MeasuredDomain = DomainRow & {
   hypervisor: string;

@@ -3,10 +3,10 @@
 import type { DomainRow, MetricFamily, Want } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 import type { FailoverNotices } from "../failover/failover-notices.ts";
+import { memoryNeeds } from "../failover/failover-problems.ts";
 import { withRestart } from "../failover/failover-rows.ts";
-import { memoryNeeds } from "../status/failover-problems.ts";
+import { gauge } from "../metric-family.ts";
 import { type TriedCopies, untriedRestarts } from "../trials/tried-copies.ts";
-import { gauge } from "./family.ts";
 
 /** `domains` are this host's own. */
 export async function takeoverFamilies(

@@ -11,12 +11,12 @@ import type { ApiDeps } from "../deps.ts";
 import { reportsOf, type SeenDomain } from "../domains/domain-reports.ts";
 import { domainRow } from "../domains/domain-rows.ts";
 import type { FailoverNotices } from "../failover/failover-notices.ts";
+import { lostDomains } from "../failover/lost-hosts.ts";
+import { byLabel, counter, gauge } from "../metric-family.ts";
 import { newestMigrations } from "../migrations/migration-rows.ts";
-import { lostDomains } from "../status/lost-hosts.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
 import { domainFamilies, type MeasuredDomain } from "./domain-metrics.ts";
 import { takeoverFamilies } from "./failover-metrics.ts";
-import { byLabel, counter, gauge } from "./family.ts";
 import { MigrationCounts } from "./migration-counts.ts";
 
 const DOMAINS_MAX = 2000;

@@ -4,8 +4,8 @@
  */
 
 import type { HopReport, MetricFamily, Migration } from "../../contract/api.ts";
+import { byLabel, counter, gauge, Histogram } from "../metric-family.ts";
 import type { BookedMigration, MigrationBook } from "../migrations/migration-book.ts";
-import { byLabel, counter, gauge, Histogram } from "./family.ts";
 
 const PHASES: Readonly<Record<string, string>> = {
   negotiating: "pre-copy",

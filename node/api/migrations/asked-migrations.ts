@@ -4,7 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { isShort } from "../../control/peers/far-reading.ts";
+import { isShort } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";

@@ -5,7 +5,7 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Migration } from "../../contract/api.ts";
-import { isShort } from "../../control/peers/far-reading.ts";
+import { isShort } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";
 
 /** How often this host looks for new migrations. */

@@ -1,7 +1,7 @@
 /** Reports wrong clocks for `status`. A host refuses the records of another host whose clock is far ahead. */
 
 import type { Want } from "../../contract/api.ts";
-import { named, roughly } from "./status-words.ts";
+import { named, roughly } from "../words.ts";
 
 export type ClockFacts = {
   /** Whether this host's clock shows a time that is possible. */

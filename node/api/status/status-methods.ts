@@ -3,10 +3,11 @@
 import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
 import type { Api, ApiHandlers, ClusterEvent, DomainRow, Migration, Status } from "../../contract/api.ts";
+import { Acknowledgements } from "../acknowledgements.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
+import { placedState } from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainRows } from "../domains/domain-rows.ts";
-import { placedState } from "../domains/placed-rows.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
 import { Metrics } from "../metrics/metrics.ts";
@@ -15,7 +16,6 @@ import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migra
 import { rowCalled } from "../names.ts";
 import { laterStates } from "../replication/later-states.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
-import { Acknowledgements } from "./acknowledgements.ts";
 import type { ClockFacts } from "./clock-problems.ts";
 import { failureText, statusOf } from "./status.ts";
 

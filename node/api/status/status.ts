@@ -7,13 +7,13 @@ import type { DomainRow, MemberRow, Migration, Status, TriedCopy, Want } from ".
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { failoverWants } from "../failover/failover-notices.ts";
+import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
 import type { Failover } from "../failover/failovers.ts";
+import { lostAmong, lostHosts, NAMED_MAX } from "../failover/lost-hosts.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
+import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
-import { stuckRestarts, unreadyRestarts } from "./failover-problems.ts";
-import { lostAmong, lostHosts, NAMED_MAX } from "./lost-hosts.ts";
-import { named, roughly } from "./status-words.ts";
 
 /** Everything that `statusOf` looks at. */
 export type StatusFacts = {

@@ -8,9 +8,9 @@ import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import type { Api, ApiHandlers, BackupRecord, LastBackup, MetricFamily, Want } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
-import { gauge } from "../metrics/family.ts";
+import { gauge } from "../metric-family.ts";
 import { domainHere } from "../names.ts";
-import { roughly } from "../status/status-words.ts";
+import { roughly } from "../words.ts";
 import { BackupRecords, lastBackupOf } from "./backup-records.ts";
 
 type Reporting = Pick<ApiHandlers, "show" | "status" | "metrics">;

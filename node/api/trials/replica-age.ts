@@ -6,7 +6,7 @@ import type { Backup, Protection } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import { roughly } from "../status/status-words.ts";
+import { roughly } from "../words.ts";
 
 const ANSWER_MS = 5_000;
 /** A late replica is backed up with a warning until it is this old: that is better than no backup. Then it is refused. */

@@ -13,7 +13,7 @@ import { refuseNamesake } from "../domains/change-domain.ts";
 import { toldOff } from "../failover/failover-commands.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
-import { roughly } from "../status/status-words.ts";
+import { roughly } from "../words.ts";
 import { endingWith } from "./backup-methods.ts";
 
 type Params = Api["restore"]["params"];

@@ -2,7 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, TriedCopy, Want } from "../../contract/api.ts";
-import { isShort } from "../../control/peers/far-reading.ts";
+import { isShort } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";
 
 /** How long other hosts' answers about trials are cached. `status` is asked often, and must not wait long for them. */

@@ -5,7 +5,7 @@
 
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import { isPackaged } from "../../package/places.ts";
+import { isPackaged } from "../../config/package-places.ts";
 import type { UnitOptions } from "../setup/systemd.ts";
 import type { Finding } from "./finding.ts";
 

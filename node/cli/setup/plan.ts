@@ -2,9 +2,9 @@
 
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
+import { isPackaged, PACKAGED_DATA_FOLDER } from "../../config/package-places.ts";
 import { blockScriptEntry } from "../../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../../hypervisors/xen/vif-script.ts";
-import { isPackaged, PACKAGED_DATA_FOLDER } from "../../package/places.ts";
 import { type HostEntry, type PlannedStep, stepsToSetUp, stepsToUndo } from "./host-entries.ts";
 import { hookEntry } from "./libvirt.ts";
 import { isAsWritten } from "./released-files.ts";

@@ -7,7 +7,7 @@ import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
 import { type Identity, loadOrCreateIdentity } from "../../network/identity.ts";
 import { systemClock } from "../../system/clock.ts";
 import { NO_LOG } from "../../system/log.ts";
-import { AllowedHosts } from "../commands/allowed-hosts.ts";
+import { AllowedHosts } from "./allowed-hosts.ts";
 import { Cluster, type Described } from "./cluster.ts";
 import { requestMembership } from "./join.ts";
 import { reachable } from "./reachable.ts";

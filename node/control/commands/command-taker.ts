@@ -12,9 +12,9 @@ import { controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { NetworkError } from "../../network/errors.ts";
 import type { Channel, Network } from "../../network/network.ts";
+import type { AllowedHosts } from "../cluster/allowed-hosts.ts";
 import { Allowance } from "../peers/allowance.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
-import type { AllowedHosts } from "./allowed-hosts.ts";
 import { Asked, COMMANDS_PROTOCOL, type Do, type Said, type TravellingMethod } from "./frames.ts";
 
 export type CommandTakerDeps = {

@@ -22,11 +22,11 @@ import {
 } from "../../../protocol/guard/trust.ts";
 import type { Invitation } from "../../../storage/metadata/guard-repository.ts";
 import { Turns } from "../../../storage/turns.ts";
+import { type Ballot, isVote, signVote } from "../recovery/votes.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import type { FailoverLink } from "./failover-link.ts";
 import { type JournalFacts, readFacts } from "./journal-facts.ts";
 import type { OwnCopies } from "./own-copies.ts";
-import { type Ballot, isVote, signVote } from "./votes.ts";
 
 export type FailoverDomainDeps = FailoverDeps & {
   link: Pick<FailoverLink, "request" | "clocks">;

@@ -14,7 +14,7 @@ import { CustodyRecord } from "../../../storage/metadata/records.ts";
 import type { CustodyChain } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { custodyCrypto } from "../../network/certificates.ts";
-import { votersOf } from "../failover/votes.ts";
+import { votersOf } from "./votes.ts";
 
 /** Largest text, in characters, that is read as a chain. The longest chain that a host keeps is shorter. */
 export const CHAIN_TEXT_SIZE_MAX = 16 << 20;

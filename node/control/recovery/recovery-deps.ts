@@ -6,7 +6,6 @@ import { hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
 import type { Log } from "../../system/log.ts";
 import type { ClusterView } from "../cluster-view.ts";
-import type { Failover } from "../failover/failover.ts";
 import { FirstAnswers } from "../placement/first-answers.ts";
 import type { AdoptionDeps } from "./adoption-checks.ts";
 import { pointsAsker } from "./copies.ts";
@@ -22,8 +21,11 @@ export type RecoveryDeps = AdoptionDeps & {
   custody: CustodyKeeper;
   log: Log;
   data(): { recovery: RecoverySide; status: Pick<StatusSide, "reportAll"> };
-  /** The guards of domains that restart by themselves. Absent if no domain can do that here. */
-  guards?(): Pick<Failover, "beforeAdoption" | "adopting">;
+  /** Automatic failover, which has a say in an adoption: see `Failover`. Absent if no domain can fail over here. */
+  guards?(): {
+    beforeAdoption(id: string): Promise<number>;
+    adopting<T>(id: string, adopt: () => Promise<T>): Promise<T>;
+  };
   isMember(host: string): boolean;
   isTwice(host: string): boolean;
   /**

@@ -11,7 +11,7 @@ import { blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks } from "../../../storage/blocks/digests.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import type { FaultPoints } from "../../system/fault-points.ts";
+import type { FaultPoints } from "../../errors/fault-points.ts";
 import type { Disks } from "../snapshot/disks.ts";
 import {
   copySnapshot,

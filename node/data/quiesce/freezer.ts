@@ -11,7 +11,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { FaultPoints } from "../../system/fault-points.ts";
+import type { FaultPoints } from "../../errors/fault-points.ts";
 import type { Log } from "../../system/log.ts";
 import { AgentError, type GuestAgent } from "./agent-socket.ts";
 import { type AgentDeps, type AgentDomain, agentOf } from "./guest-agent.ts";

@@ -14,7 +14,7 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
 import type { UndoStore } from "../../../storage/logs/undo-store.ts";
-import type { FaultPoints } from "../../system/fault-points.ts";
+import type { FaultPoints } from "../../errors/fault-points.ts";
 import { BulkData } from "../attachment/bulk-data.ts";
 import { type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
 import { type OpenUndoLogs, type SharedLog, unlessDamaged } from "../domains/undo-files.ts";

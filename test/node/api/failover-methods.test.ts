@@ -2,7 +2,7 @@
 
 import { expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
-import { failoverHandlers } from "../../../node/api/failover/failover-methods.ts";
+import { failoverHandlers } from "../../../node/api/domains/failover-methods.ts";
 import { withRestart } from "../../../node/api/failover/failover-rows.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { formatRestarting } from "../../../node/cli/failover.ts";

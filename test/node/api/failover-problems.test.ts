@@ -2,9 +2,9 @@
 
 import { expect, it } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
+import { stuckRestarts, unreadyRestarts } from "../../../node/api/failover/failover-problems.ts";
 import type { Failover } from "../../../node/api/failover/failovers.ts";
 import { takeoverFamilies } from "../../../node/api/metrics/failover-metrics.ts";
-import { stuckRestarts, unreadyRestarts } from "../../../node/api/status/failover-problems.ts";
 import { TriedCopies } from "../../../node/api/trials/tried-copies.ts";
 import type { DomainRow, Restart } from "../../../node/contract/api.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";

@@ -1,7 +1,7 @@
 import { describe, expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
+import { lostDomains } from "../../../node/api/failover/lost-hosts.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
-import { lostDomains } from "../../../node/api/status/lost-hosts.ts";
 import { type StatusFacts, statusOf } from "../../../node/api/status/status.ts";
 import { triedHere } from "../../../node/api/trials/tried-copies.ts";
 import type { DomainRow, HostRow, MemberRow, Migration, WantCode } from "../../../node/contract/api.ts";

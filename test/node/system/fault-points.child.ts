@@ -3,7 +3,7 @@
  * Usage: fault-points.child.ts [id of a process to kill as well]
  */
 import { writeSync } from "node:fs";
-import { FaultPoints } from "../../../node/system/fault-points.ts";
+import { FaultPoints } from "../../../node/errors/fault-points.ts";
 
 const pids = process.argv.slice(2).map(Number);
 const faults = FaultPoints.fromEnvironment(process.env, { enabled: true, pidsToKill: () => pids });

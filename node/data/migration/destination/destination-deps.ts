@@ -20,8 +20,8 @@ import type {
   SyncChoice,
 } from "../../../../protocol/messages.ts";
 import type { Generation } from "../../../../protocol/units.ts";
+import type { FaultPoints } from "../../../errors/fault-points.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { FaultPoints } from "../../../system/fault-points.ts";
 import type { Log } from "../../../system/log.ts";
 import type { Copies } from "../../attachment/attachment.ts";
 import type { MachineDriver } from "../machine-driver.ts";

@@ -11,10 +11,10 @@ import type {
   SourceRecord,
   SourceState,
 } from "../../../../protocol/source.ts";
+import type { FaultPoints } from "../../../errors/fault-points.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { Network } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
-import type { FaultPoints } from "../../../system/fault-points.ts";
 import type { Log } from "../../../system/log.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
 import type { Attachment } from "../../attachment/attachment.ts";

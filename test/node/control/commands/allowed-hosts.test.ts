@@ -2,7 +2,7 @@ import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { AllowedHosts, allowMembersOnly } from "../../../../node/control/commands/allowed-hosts.ts";
+import { AllowedHosts, allowMembersOnly } from "../../../../node/control/cluster/allowed-hosts.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 
 let folder: string;

@@ -20,7 +20,7 @@ import type {
   FarMethod,
   HostCommand,
 } from "../../../../node/contract/api.ts";
-import { AllowedHosts } from "../../../../node/control/commands/allowed-hosts.ts";
+import { AllowedHosts } from "../../../../node/control/cluster/allowed-hosts.ts";
 import { CommandSender } from "../../../../node/control/commands/command-sender.ts";
 import { CommandTaker } from "../../../../node/control/commands/command-taker.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";

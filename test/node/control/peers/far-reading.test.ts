@@ -3,7 +3,7 @@
 import { expect, test } from "vitest";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
 import type { ApiHandlers, ReadableMethod } from "../../../../node/contract/api.ts";
-import { answerReading, FarReader, TellsNothing } from "../../../../node/control/peers/far-reading.ts";
+import { answerReading, FarReader, TellsNothing } from "../../../../node/control/commands/far-reading.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { handlersOf } from "../../api/test-daemon.ts";

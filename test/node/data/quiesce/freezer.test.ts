@@ -6,11 +6,11 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { Freezer, type FreezeTimes } from "../../../../node/data/quiesce/freezer.ts";
+import { FaultPoints } from "../../../../node/errors/fault-points.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { LibvirtError } from "../../../../node/hypervisors/libvirt/libvirt-error.ts";
 import { readDomainRef } from "../../../../node/hypervisors/libvirt/rpc-protocol.ts";
 import * as xdr from "../../../../node/hypervisors/libvirt/xdr.ts";
-import { FaultPoints } from "../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { StandInLibvirt } from "../../hypervisors/libvirt/stand-in-libvirt.ts";
 

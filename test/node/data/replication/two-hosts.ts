@@ -17,10 +17,10 @@ import { LackingCopies } from "../../../../node/data/replication/lacking-copies.
 import { OutgoingPoint } from "../../../../node/data/replication/outgoing-point.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
+import { type FaultPoint, FaultPoints } from "../../../../node/errors/fault-points.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
-import { type FaultPoint, FaultPoints } from "../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { SpareCores } from "../../../../node/system/spare-cores.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";

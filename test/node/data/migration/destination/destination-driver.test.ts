@@ -12,7 +12,7 @@ import { DestinationDriver } from "../../../../../node/data/migration/destinatio
 import { Session } from "../../../../../node/data/migration/session.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { PackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
-import { FaultPoints } from "../../../../../node/system/fault-points.ts";
+import { FaultPoints } from "../../../../../node/errors/fault-points.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import type { DestinationState } from "../../../../../protocol/destination.ts";
 import type { Reception } from "../../../../../protocol/destination-state.ts";

@@ -8,8 +8,8 @@ import type { SourceDeps, SourceOptions } from "../../../../../node/data/migrati
 import { SourceDriver } from "../../../../../node/data/migration/source/source-driver.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
+import { FaultPoints } from "../../../../../node/errors/fault-points.ts";
 import type { Channel } from "../../../../../node/network/network.ts";
-import { FaultPoints } from "../../../../../node/system/fault-points.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import { SpareCores } from "../../../../../node/system/spare-cores.ts";
 import { BlockBitmap } from "../../../../../protocol/block-bitmap.ts";

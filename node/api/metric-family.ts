@@ -1,6 +1,6 @@
 /** Makes metrics in the form that Prometheus expects: a name, a help text, and values with labels. */
 
-import type { MetricFamily } from "../../contract/api.ts";
+import type { MetricFamily } from "../contract/api.ts";
 
 type Labels = Record<string, string>;
 type Values = number | undefined | readonly (readonly [labels: Labels, value: number | undefined])[];

@@ -12,11 +12,11 @@ import { API_METHODS, methodOf } from "../../contract/methods.ts";
 import { ApiError, controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../network/network.ts";
-import { knownPart } from "../commands/command-sender.ts";
-import { ErrorBody } from "../commands/frames.ts";
-import { Allowance } from "./allowance.ts";
-import type { Links } from "./links.ts";
-import { answerOn, askHost } from "./request.ts";
+import { Allowance } from "../peers/allowance.ts";
+import type { Links } from "../peers/links.ts";
+import { answerOn, askHost } from "../peers/request.ts";
+import { knownPart } from "./command-sender.ts";
+import { ErrorBody } from "./frames.ts";
 
 export const READING_PROTOCOL = "/sojourn/reading/1.0.0";
 

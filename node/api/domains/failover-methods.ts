@@ -8,9 +8,9 @@ import { lackOfMemory } from "../../control/failover/own-copies.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
-import { reportsOf } from "../domains/domain-reports.ts";
-import { domainRow } from "../domains/domain-rows.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
+import { reportsOf } from "./domain-reports.ts";
+import { domainRow } from "./domain-rows.ts";
 
 const EVERY_MS = 60_000;
 /** At most this many members are asked whether they can vote or keep a copy. */

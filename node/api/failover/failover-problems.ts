@@ -3,7 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";
 import { formatSize } from "../../system/sizes.ts";
-import { named } from "./status-words.ts";
+import { named } from "../words.ts";
 
 type Facts = { domains: readonly DomainRow[] };
 

@@ -3,7 +3,7 @@
  * or contain a typing error.
  */
 
-import { mistakesBetween } from "../system/nearest-name.ts";
+import { mistakesBetween } from "./nearest-name.ts";
 
 /** Most letters that may be added, missing, wrong or swapped in a key for it to count as a typing error. */
 const SLIPS_MAX = 2;

@@ -3,7 +3,7 @@ import { once } from "node:events";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterEach, expect, test, vi } from "vitest";
-import { FAULT_EXIT_CODE, FAULT_POINTS, FaultPoints, parseFault } from "../../../node/system/fault-points.ts";
+import { FAULT_EXIT_CODE, FAULT_POINTS, FaultPoints, parseFault } from "../../../node/errors/fault-points.ts";
 
 const children: ChildProcess[] = [];
 afterEach(() => {

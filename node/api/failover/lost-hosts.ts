@@ -5,7 +5,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
-import { named, roughly } from "./status-words.ts";
+import { named, roughly } from "../words.ts";
 
 /**
  * A host that this daemon has never heard counts as silent only after this time: when a daemon starts, it has heard

@@ -5,7 +5,7 @@
  * Faults work only on a host with `faults: true` in its configuration. On other hosts, a point costs one check of a
  * boolean. An action happens once; then its point is disarmed.
  */
-import { NodeError } from "../errors/errors.ts";
+import { NodeError } from "./errors.ts";
 
 /**
  * The points at which a fault can happen, each with the state of the migration at that point. To add a point, add a

@@ -13,8 +13,8 @@ import { Turns } from "../../../storage/turns.ts";
 import type { HostCommand } from "../../contract/api.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import type { Cluster } from "../cluster/cluster.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
+import type { Cluster } from "./cluster.ts";
 
 const Allowed = z.object({
   host: z.string().min(1),

@@ -2,8 +2,8 @@
 
 import { KEEP_MAX, SCHEDULES_MAX } from "../limits.ts";
 import type { Point, Schedule } from "../messages.ts";
-import type { FieldReader, FieldWriter } from "../wire/fields.ts";
-import { GENERATION, ID_LENGTH_MAX } from "../wire/shared-fields.ts";
+import type { FieldReader, FieldWriter } from "./fields.ts";
+import { GENERATION, ID_LENGTH_MAX } from "./shared-fields.ts";
 
 const POSITIVE = { min: 1, max: Number.MAX_SAFE_INTEGER };
 const FLAG = { min: 0, max: 1 };

@@ -2,10 +2,10 @@
 
 import { readFile } from "node:fs/promises";
 import { z } from "zod";
-import { messageOf } from "../../../protocol/errors.ts";
-import { Turns } from "../../../storage/turns.ts";
-import type { Log } from "../../system/log.ts";
-import { replaceFile } from "../../system/replace-file.ts";
+import { messageOf } from "../../protocol/errors.ts";
+import { Turns } from "../../storage/turns.ts";
+import type { Log } from "../system/log.ts";
+import { replaceFile } from "../system/replace-file.ts";
 
 const FORMAT = "sojourn-acknowledged-v1";
 
