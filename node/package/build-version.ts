@@ -1,6 +1,6 @@
 /**
  * The version of a Debian package. apt installs a package only if its version is higher than the installed one's, so each
- * build has to have a version of its own: `0.1.0+20261222.130145.612` is the 612th commit, made at that time in UTC.
+ * build has to have a version of its own: `0.4.0+20261222.130145.612` is the 612th commit, made at that time in UTC.
  *
  * The time comes first because a shallow clone does not know the number of its commits.
  */

@@ -149,9 +149,9 @@ Recommends: kmod, udev
 Suggests: xen-utils, qemu-system-x86, qemu-utils
 Section: admin
 Priority: optional
-Description: moves running virtual machines with their disks between hosts
- Sojourn moves a running domain of Xen or QEMU, local disks and all, between
- hosts that share nothing, and moves it back by sending only what changed.
+Description: live migration, replication and failover for VMs with local disks
+ Sojourn migrates running QEMU, libvirt and Xen virtual machines with their
+ disks, without shared storage. Moving back sends only the changed blocks.
  Every host answers for the whole cluster; there is no controller.
 `;
   write(tree, "/DEBIAN/control", control, 0o644);
