@@ -26,7 +26,7 @@ type Work = (backup: Backup, signal: AbortSignal) => Promise<void>;
 export function addBackup(program: Command): void {
   addApiCommand(program, "backup", {
     summary:
-      "read all disks of a domain as of one instant while it runs, from this host's copy or from the domain itself",
+      "back up a snapshot of a VM's disks while it runs, from this host's replica or from the VM itself",
     example: "sojourn backup web --to /backup/web",
   })
     .argument("<domain>", "name or id")

@@ -24,7 +24,7 @@ const NOT_ENCRYPTED =
 
 export function addExportAndImport(program: Command): void {
   addApiCommand(program, "export", {
-    summary: "write a domain's disks to a file, which takes its first copy to a far host",
+    summary: "write a VM's disks to a file, to seed a far host offline",
     example: "sojourn export web /mnt/usb/web.sojourn",
   })
     .argument("<domain>", "name or id; it may run, and goes on running")
@@ -41,7 +41,7 @@ export function addExportAndImport(program: Command): void {
     )
     .action(exportDomain);
   addApiCommand(program, "import", {
-    summary: "make a file of `export` this host's copy of the domain",
+    summary: "read a file of `export` as this host's replica of the VM",
     example: "sojourn import /mnt/usb/web.sojourn",
   })
     .argument("<file>", "the file, or its first part; a passphrase is asked for, or read from standard input")

@@ -12,8 +12,11 @@ export type RestartOptions = { restart?: boolean; witness?: string[]; patience?:
 
 export function addRestartOptions(command: Command): Command {
   return command
-    .option("--restart", "boot the domain on another host when its own is lost; takes three hosts")
-    .option("--no-restart", "end that; the copies stay fresh")
+    .option(
+      "--restart",
+      "automatic failover: boot the VM on another host when its own is lost; takes three hosts",
+    )
+    .option("--no-restart", "end failover; the replication goes on")
     .option(
       "--witness <host>",
       "with --restart: a host that votes, and needs no copy; name two or three for five voters",

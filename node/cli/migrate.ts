@@ -30,8 +30,7 @@ type MigrateCliOptions = ApiOptions & {
 
 export function addMigrate(program: Command): void {
   addApiCommand(program, "migrate", {
-    summary:
-      "move a domain with its vbds to another host; it runs on meanwhile, and one that is off stays off",
+    summary: "live-migrate a VM with its disks to another host; a VM that is off moves too, and stays off",
     example: "sojourn migrate web beta",
   })
     .argument("<domain>", "name or id")

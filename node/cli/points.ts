@@ -64,7 +64,7 @@ function linesOf(copy: Protection): Line[] {
 
 export function addPoints(program: Command): void {
   addApiCommand(program, "points", {
-    summary: "list the points on all hosts to which a domain can go back (see `protect`)",
+    summary: "list the recovery points of a VM on all hosts (see `protect`)",
     example: "sojourn points web",
   })
     .argument("<domain>", "name or id")

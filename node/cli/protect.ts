@@ -30,19 +30,19 @@ const MINUTE_MS = 60_000;
 
 export function addProtect(program: Command): void {
   const command = addApiCommand(program, "protect", {
-    summary: "keep a fresh copy of a running domain on another host, in case its own host is lost",
+    summary: "replicate a VM's disks to another host, in case its own host is lost",
     example: "sojourn protect web --on beta --every 1m",
   })
     .argument("<domain>", "name or id")
-    .option("--on <host>", "the host that keeps the copy: name or id")
+    .option("--on <host>", "the host that keeps the replica: name or id")
     .option(
       "--every <duration>",
-      "how often the copy is brought up to date, from 10s (default: 1m)",
+      "how often the replica gets a recovery point, from 10s (default: 1m)",
       duration,
     )
     .option(
       "--keep <n>",
-      "how many points that host keeps, each ready to start (default: 1)",
+      "how many recovery points that host keeps, each ready to start (default: 1)",
       integer({ min: 1 }),
     )
     .option("--quiesce", "freeze the guest's file systems for each point; needs its guest agent")

@@ -21,7 +21,7 @@ const EXIT_UNDECIDED = 4;
 
 export function addRecover(program: Command): void {
   addApiCommand(program, "recover", {
-    summary: "ask both hosts of an interrupted migration, and finish or undo it",
+    summary: "bring back a VM whose host is dead, or finish or undo an interrupted migration",
     example: "sojourn recover web",
   })
     .argument("<domain>", "name or id")

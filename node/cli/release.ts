@@ -8,8 +8,7 @@ import { printable } from "./output.ts";
 
 export function addRelease(program: Command): void {
   addApiCommand(program, "release", {
-    summary:
-      "let this host run a domain without Sojourn, such as by xl, from the same disks; it has to be off",
+    summary: "stop managing a VM, and keep its disks; the VM must be off, unless libvirt manages it",
     example: "sojourn release web",
   })
     .argument("<domain>", "name or id")

@@ -44,7 +44,7 @@ const COLUMNS: readonly Column<TriedCopy>[] = [
 export function addTry(program: Command): void {
   addApiCommand(program, "try", {
     summary:
-      "boot a throw-away guest from a copy of a domain, without a network; the domain and the copy stay as they are",
+      "boot a throw-away guest from a replica, without a network; the VM and the replica stay as they are",
     example: 'sojourn try web --on beta --expect "login:"',
   })
     .argument("[domain]", "name or id; without it, lists when copies were last tried")

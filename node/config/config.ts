@@ -259,8 +259,8 @@ const Hooks = z.strictObject({
 const Restart = z.strictObject({
   watchdog: option(z.boolean().default(false), {
     description:
-      "reset this host if its fuse stands still for 5 s while a domain that restarts by itself runs here",
-    reason: "a reset ends all other domains of the host, too",
+      "reset this host if its fencing process stands still for 5 s while a VM with failover runs here",
+    reason: "a reset ends all other VMs of the host, too",
   }),
   watchdogDevice: option(z.exactOptional(Path), {
     description: "the watchdog for that; Xen's own in dom0 and `/dev/watchdog` elsewhere unless set",

@@ -16,18 +16,18 @@ const Interval = z.preprocess(
 
 export const Protect = z.strictObject({
   on: option(List.default([]), {
-    description:
-      "hosts that keep a fresh copy of each domain that is created here; this host's own name is skipped",
-    reason: "a copy takes disk space on another host, which its operator has to choose",
+    description: "hosts that keep a replica of each VM that is created here; this host's own name is skipped",
+    reason: "a replica takes disk space on another host, which its operator has to choose",
     placeholder: "hosts",
   }),
   everyMs: option(Interval.default(60_000), {
-    description: "how often these hosts get a point, milliseconds or a duration such as 5m",
-    reason: "as for `sojourn protect`: a minute of writes is lost at most",
+    description: "how often these hosts get a recovery point, milliseconds or a duration such as 5m",
+    reason:
+      "as for `sojourn protect`: about a minute of writes is lost with the host, more if replication lags",
     placeholder: "duration",
   }),
   keep: option(z.int().min(1).max(KEEP_MAX).default(1), {
-    description: "how many points they keep",
+    description: "how many recovery points they keep",
     reason:
       "older points take disk space, and a migration to such a host first copies its disks to keep them",
   }),

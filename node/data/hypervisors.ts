@@ -1,7 +1,7 @@
 /**
  * The hypervisors of this host. For each kind, an entry names two things: the code that controls the hypervisor (its
  * adapter), and the way in which its domains reach their vbds. Neither of the two uses the other.
- * `hypervisor/README.md` says how to add a hypervisor.
+ * See docs/internals/adding-a-hypervisor.md.
  */
 
 import { messageOf } from "../../protocol/errors.ts";

@@ -1,13 +1,22 @@
-/**
- * Checks that the generated pages of the documentation fit the present code, and that no page contains a broken link.
- */
+/** Checks the manual: its generated pages, links, line lengths, figures and version, and the tests of its promises. */
 
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { expect, test } from "vitest";
+import { GROUPS } from "../../node/cli/overview.ts";
 import { pages } from "../../node/package/docs/build.ts";
+import { COLUMNS_MAX, wrapped } from "../../node/package/docs/wrap.ts";
+import { VERSION } from "../../node/version.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
+
+const filesIn = (folder: string): string[] =>
+  readdirSync(join(ROOT, folder), { recursive: true, encoding: "utf8" }).map((name) => join(folder, name));
+const MANUAL = [...filesIn("docs"), ...filesIn("testnet")].filter((path) => path.endsWith(".md"));
+const PAGES = ["README.md", "test/README.md", ...MANUAL];
+
+/** The most characters that a reader sees in one cell of a table. More is a paragraph, and belongs outside. */
+const CELL_MAX = 110;
 
 test.each(Object.entries(await pages()))(
   "%s is as `npm run docs` writes it from the present code",
@@ -16,54 +25,119 @@ test.each(Object.entries(await pages()))(
   },
 );
 
-test("every link in the documentation leads to a file that exists", () => {
-  const found = ["README.md", "test/README.md", "testnet/README.md", "testnet/xen/README.md"];
-  const docs = readdirSync(join(ROOT, "docs"), { recursive: true, encoding: "utf8" }).filter((name) =>
-    name.endsWith(".md"),
-  );
-  const all = [...found, ...docs.map((name) => join("docs", name))];
-  expect(all.length).toBeGreaterThan(10);
-  const dead = all.flatMap((page) => {
-    const links = readFileSync(join(ROOT, page), "utf8").matchAll(/\]\(([^)#\s]+)(?:#[^)]*)?\)/g);
-    return [...links]
-      .map((match) => match[1]!)
-      .filter((link) => !link.includes("://") && !existsSync(join(ROOT, dirname(page), link)))
-      .map((link) => `${page} → ${link}`);
-  });
-  expect(dead).toEqual([]);
+test("commands.md has a section for every command, in the groups of `sojourn --help`", () => {
+  const headings = [...read("docs/reference/commands.md").matchAll(/^##+ (.*)$/gm)].map((match) => match[1]);
+  const grouped = GROUPS.flatMap(({ title, commands }) => [title, ...Object.keys(commands)]);
+  expect(headings).toEqual(grouped.filter((name) => name !== "help"));
 });
 
-test("README.md has the same figures as testnet/README.md, which says how they were measured", () => {
-  const [readme, measured] = ["README.md", "testnet/README.md"].map((page) =>
-    readFileSync(join(ROOT, page), "utf8"),
+test("generated prose breaks between words, keeps a code span whole, and begins no list by accident", () => {
+  const long = "x".repeat(90);
+  expect(wrapped(`${long} \`sojourn end drain\`, then`, "- ")).toBe(
+    `- ${long}\n  \`sojourn end drain\`, then`,
   );
-  const figures =
-    readme!
-      .split("## Figures")[1]!
-      .split("\n## ")[0]!
-      .match(/\d+\.\d+/g) ?? [];
-  expect(figures.length).toBeGreaterThan(2);
-  expect(figures.filter((figure) => !measured!.includes(figure))).toEqual([]);
+  expect(wrapped(`${long} 123456789 - for stdin`)).toBe(`${long} 123456789\n\\- for stdin`);
 });
 
-test("every promise in security.md has a test that exists, and the table of tests names only promises there", () => {
-  const text = readFileSync(join(ROOT, "docs/reference/security.md"), "utf8");
-  const [lists, table] = text.split("\n## Tests\n");
-  // Promises are numbered in each section, and the table calls them by both, such as "Local users 3".
-  const promises = lists!.split("\n## ").flatMap((section) => {
-    const title = section.split("\n")[0]!;
-    return [...section.matchAll(/^(\d+)\. /gm)].map(([, number]) => `${title} ${number}`);
-  });
+test("every link leads to a file that exists, and to a heading in it if it names one", () => {
+  expect(PAGES.length).toBeGreaterThan(20);
+  expect(deadLinks("README.md", "[a](#the-tour) [b](docs/support.md#versions) [c](LICENSE)")).toEqual([]);
+  expect(deadLinks("README.md", "[a](#no-tour) [b](docs/support.md#none) [c](docs/none.md)")).toHaveLength(3);
+  expect(PAGES.flatMap((page) => deadLinks(page, read(page)))).toEqual([]);
+});
+
+test("README.md links to every page in docs/", () => {
+  const readme = read("README.md");
+  expect(MANUAL.filter((page) => page.startsWith("docs/") && !readme.includes(`](${page})`))).toEqual([]);
+});
+
+test(`prose has at most ${COLUMNS_MAX} columns, and no cell of a table is a paragraph`, () => {
+  const long = "word ".repeat(25);
+  expect(overlong(`${long}\n| a | ${long} |\n\`\`\`\n${long}\n\`\`\`\n`)).toHaveLength(2);
+  // The titles of tests cannot be shortened here.
+  const written = PAGES.filter((page) => page !== "docs/internals/security-tests.md");
+  expect(written.flatMap((page) => overlong(read(page)).map((text) => `${page}: ${text}`))).toEqual([]);
+});
+
+test("every figure in README.md is in performance.md, which says how it was measured", () => {
+  const section = read("README.md").split("\n## Performance\n")[1]!.split("\n## ")[0]!;
+  const figuresOf = (text: string): string[] => text.match(/\d+(?:\.\d+)?(?: (?:ms|s|[MG]iB)\b)?/g) ?? [];
+  const measured = figuresOf(read("docs/performance.md"));
+  expect(figuresOf(section).length).toBeGreaterThan(5);
+  expect(figuresOf(section).filter((figure) => !measured.includes(figure))).toEqual([]);
+});
+
+test("README.md, the table of versions and the lock file name the version that the program prints", () => {
+  expect(read("README.md")).toContain(`**Status: ${VERSION}.**`);
+  expect(read("docs/support.md")).toContain(`\n| ${VERSION} |`);
+  expect(JSON.parse(read("package-lock.json")).version).toBe(VERSION);
+});
+
+test("every promise in security.md has a test that exists, and security-tests.md names only promises there", () => {
+  // Promises are numbered in each section, such as "Local users 3".
+  const promises = sectionsOf("docs/reference/security.md").flatMap(({ title, text }) =>
+    [...text.matchAll(/^(\d+)\. /gm)].map(([, number]) => `${title} ${number}`),
+  );
   expect(promises.length).toBeGreaterThan(90);
   expect(new Set(promises).size).toBe(promises.length);
-  const rows = table!.match(/^\| (?!promise |---).*$/gm) ?? [];
-  const tests = rows.map((row) => {
-    const [, promise, title, path] = /^\| (.+ \d+) \| ("[^"]+") \| `(test\/[^`]+)` \|$/.exec(row) ?? [];
-    return { row, promise, exists: path !== undefined && hasTest(path, title!) };
-  });
+  const tests = sectionsOf("docs/internals/security-tests.md").flatMap(({ title, text }) =>
+    (text.match(/^\| (?!promise |---).*$/gm) ?? []).map((row) => {
+      const [, number, name, path] = /^\| (\d+) \| ("[^"]+") \| `([^`]+)` \|$/.exec(row) ?? [];
+      return {
+        row,
+        promise: `${title} ${number}`,
+        exists: path !== undefined && hasTest(`test/${path}`, name!),
+      };
+    }),
+  );
   expect(tests.filter(({ exists }) => !exists)).toEqual([]);
   expect([...new Set(tests.map(({ promise }) => promise))]).toEqual(promises);
 });
+
+function read(path: string): string {
+  return readFileSync(join(ROOT, path), "utf8");
+}
+
+function sectionsOf(page: string): { title: string; text: string }[] {
+  return read(page)
+    .split("\n## ")
+    .map((text) => ({ title: text.split("\n")[0]!, text }));
+}
+
+function withoutCode(text: string): string {
+  return text.replaceAll(/^```.*?^```$/gms, "");
+}
+
+/** Returns the anchors that GitHub makes of a page's headings. */
+function anchorsOf(page: string): string[] {
+  return [...withoutCode(read(page)).matchAll(/^#+ (.*)$/gm)].map(([, heading]) =>
+    heading!
+      .toLowerCase()
+      .replaceAll(/[^\p{L}\p{N}_ -]/gu, "")
+      .replaceAll(" ", "-"),
+  );
+}
+
+function deadLinks(page: string, text: string): string[] {
+  return [...text.matchAll(/\]\(([^)#\s]*)(?:#([^)]*))?\)/g)].flatMap(([link, file, anchor]) => {
+    if (file!.includes("://")) return [];
+    const target = file === "" ? page : join(dirname(page), file!);
+    const isThere =
+      existsSync(join(ROOT, target)) && (anchor === undefined || anchorsOf(target).includes(anchor));
+    return isThere ? [] : [`${page} → ${link}`];
+  });
+}
+
+/** Returns the lines of prose and the cells of tables that are too long. */
+function overlong(text: string): string[] {
+  return withoutCode(text)
+    .split("\n")
+    .flatMap((line) => {
+      if (!line.startsWith("|")) return line.length > COLUMNS_MAX ? [line] : [];
+      const seen = line.replaceAll(/\]\([^)]*\)|[[`*]/g, "");
+      return seen.split(" | ").filter((cell) => cell.length > CELL_MAX);
+    });
+}
 
 /** Whether a test file contains a test with this title. `title` is in quotes, as in the source. */
 function hasTest(path: string, title: string): boolean {

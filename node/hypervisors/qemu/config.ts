@@ -71,7 +71,7 @@ export const QemuConfig = z.strictObject({
     .boolean()
     .optional()
     .describe(
-      "a channel to the QEMU guest agent, for `--quiesce`. Hosts of earlier versions refuse a domain with this setting",
+      "a channel to the QEMU guest agent, for `--quiesce`. Hosts before version 0.3.0 refuse a VM with this setting",
     ),
   arguments: z
     .array(z.string().max(TEXT_MAX))

@@ -8,6 +8,7 @@ import { fileURLToPath } from "node:url";
 import type { Command, Option } from "commander";
 import { z } from "zod";
 import { buildProgram } from "../../cli/main.ts";
+import { GROUPS } from "../../cli/overview.ts";
 import { NodeConfigSchema } from "../../config/config.ts";
 import { type ConfigOption, optionsOf } from "../../config/config-flags.ts";
 import { defaultDataDir } from "../../config/socket-path.ts";
@@ -15,6 +16,7 @@ import { QemuConfig } from "../../hypervisors/qemu/config.ts";
 import { GuestConfig } from "../../hypervisors/wasm/config.ts";
 import { XenConfig } from "../../hypervisors/xen/config.ts";
 import { explainedArguments, manualPage } from "./manual-page.ts";
+import { wrapped } from "./wrap.ts";
 
 const HEAD = "<!-- Written by `npm run docs`. -->";
 
@@ -28,35 +30,45 @@ export async function pages(): Promise<Record<"commands.md" | "configuration.md"
 }
 
 function commandsPage({ commands }: Command): string {
-  return `${HEAD}
-
-# Commands
-
-\`sojourn COMMAND --help\` prints the same, with an example. A domain or a host is given by its name or id. Commands that ask a daemon also take
-\`--address SOCKET\` (instead of \`SOJOURN_ADDR\`, or the data folder's own socket) and \`--json\`. \`up\` takes every setting of
-[configuration.md](configuration.md) as an option: \`migration.iterationsMax\` is \`--migration-iterations-max\`.
-
-| command | for |
-| --- | --- |
-${commands.map((command) => `| [${command.name()}](#${command.name()}) | ${cell(command.description())} |`).join("\n")}
-
-${commands.map(sectionOf).join("\n\n")}
-`;
+  const overview = GROUPS.map(({ title, commands: lines }) => {
+    const rows = Object.entries(lines).map(([name, text]) => {
+      const hasSection = commands.some((command) => command.name() === name);
+      return `| ${hasSection ? `[${name}](#${name})` : name} | ${text} |`;
+    });
+    return [`| ${title} | |`, "| --- | --- |", ...rows].join("\n");
+  });
+  const groups = GROUPS.flatMap(({ title, commands: lines }) => [
+    `## ${title}`,
+    ...Object.keys(lines).flatMap((name) =>
+      commands.filter((command) => command.name() === name).map(sectionOf),
+    ),
+  ]);
+  return page("Commands", [
+    wrapped(
+      "`sojourn COMMAND --help` prints the same, with an example. A *domain* is a VM, and a *vbd* is one of its " +
+        "disks: see the [glossary](../concepts.md#glossary). Name a VM or a host by its name or id.",
+    ),
+    wrapped(
+      "Commands that ask a daemon also take `--json`, and `--address SOCKET` instead of `SOJOURN_ADDR` or the " +
+        "data folder's own socket. `up` takes every [setting](configuration.md) as an option: " +
+        "`migration.iterationsMax` is `--migration-iterations-max`.",
+    ),
+    ...overview,
+    ...groups,
+  ]);
 }
 
 function sectionOf(command: Command): string {
   const options = command.options.filter(({ long }) => long !== "--address" && long !== "--json");
-  const names = explainedArguments(command);
-  const rows = [
-    ...names.map(([name, text]) => `| \`${name}\` | ${cell(text)} |`),
-    ...options.map((option) => `| \`${cell(option.flags)}\` | ${cell(textOf(option))} |`),
+  const items = [
+    ...explainedArguments(command).map(([name, text]) => item(name, text)),
+    ...options.map((option) => item(option.flags, textOf(option))),
   ];
-  const head = names.length === 0 ? "| option | |" : "| argument, option | |";
   return [
-    `## ${command.name()}`,
+    `### ${command.name()}`,
     `\`${`sojourn ${command.name()} ${command.usage()}`.trim()}\``,
-    `${capitalised(command.description())}.`,
-    ...(rows.length === 0 ? [] : [[head, "| --- | --- |", ...rows].join("\n")]),
+    wrapped(`${capitalised(command.description())}.`),
+    ...(items.length === 0 ? [] : [items.join("\n")]),
   ].join("\n\n");
 }
 
@@ -70,56 +82,59 @@ function textOf({ description, defaultValue }: Option): string {
 }
 
 function configurationPage(): string {
-  const options = optionsOf(NodeConfigSchema);
-  const rows = options.map(
-    (option) => `| \`${option.path.join(".")}\` | ${cell(option.description)} | ${cell(defaultOf(option))} |`,
+  const sections = Map.groupBy(optionsOf(NodeConfigSchema), ({ path }) =>
+    path.length > 1 ? path[0]! : "General",
   );
-  return `${HEAD}
-
-# Configuration
-
-\`sojourn init\` writes \`config.json\` in the data folder, with these explanations in it. A dot leads into a section:
-\`{ "migration": { "iterationsMax": 30 } }\`. Sizes are written as 65536, 512k, 64MiB or 4GiB, and paths count from the data folder. Changes take effect at the daemon's
-next start; \`sojourn status\` names settings that most likely do not say what you mean.
-
-| setting | meaning | default, and why |
-| --- | --- | --- |
-${rows.join("\n")}
-
-## Settings of a domain
-
-\`sojourn create --config\` takes them as JSON, or from a file. They move with the domain, so each host checks them.
-
-${Object.entries(DOMAIN_SETTINGS).map(domainSettings).join("\n\n")}
-`;
+  return page("Configuration", [
+    wrapped(
+      "`sojourn init` writes `config.json` in the data folder, with these explanations in it. A dot leads into a " +
+        'section: `{ "migration": { "iterationsMax": 30 } }`. Write sizes as 65536, 512k, 64MiB or 4GiB. Paths are ' +
+        "relative to the data folder. The [glossary](../concepts.md#glossary) explains *domain* and *vbd*.",
+    ),
+    wrapped(
+      "Changes take effect at the daemon's next start. `sojourn status` names settings that are probably mistakes.",
+    ),
+    "## Settings of a host",
+    ...[...sections].flatMap(([name, options]) => [
+      name === "General" ? "### General" : `### Section \`${name}\``,
+      options.map((option) => item(option.path.join("."), option.description, defaultOf(option))).join("\n"),
+    ]),
+    "## Settings of a VM",
+    wrapped(
+      "`sojourn create --config` takes them as JSON, or from a file. They move with the VM, so each host checks them.",
+    ),
+    ...Object.entries(DOMAIN_SETTINGS).map(domainSettings),
+  ]);
 }
 
 /** The schemas of the settings in \`--config\`, for each kind of hypervisor. */
 export const DOMAIN_SETTINGS = { qemu: QemuConfig, xen: XenConfig, wasm: GuestConfig } as const;
 
 function domainSettings([kind, { shape }]: [string, z.ZodObject]): string {
-  const rows = Object.entries(shape).map(([name, schema]) => {
+  const items = Object.entries(shape).map(([name, schema]) => {
     const { description = "", default: value } = z.toJSONSchema(schema as z.ZodType, { io: "input" });
-    const shown = value === undefined ? "" : `\`${JSON.stringify(value)}\``;
-    return `| \`${name}\` | ${cell(description)} | ${cell(shown)} |`;
+    return item(name, description, value === undefined ? undefined : `\`${JSON.stringify(value)}\``);
   });
-  return [`### ${kind}`, ["| setting | meaning | default |", "| --- | --- | --- |", ...rows].join("\n")].join(
-    "\n\n",
-  );
+  return `### ${kind}\n\n${items.join("\n")}`;
 }
 
 /**
  * Returns the text about a setting's default. The defaults of some settings depend on the machine and its user, so
  * for these the text has only the reason.
  */
-function defaultOf({ path, defaultValue, reason = "" }: ConfigOption): string {
-  if (defaultValue === undefined) return "";
+function defaultOf({ path, defaultValue, reason = "" }: ConfigOption): string | undefined {
+  if (defaultValue === undefined) return undefined;
   const isOfThisMachine = path.length === 1 && ["name", "dataDir"].includes(path[0]!);
-  return isOfThisMachine ? reason : `\`${JSON.stringify(defaultValue)}\`: ${reason}`;
+  return isOfThisMachine ? reason : `\`${JSON.stringify(defaultValue)}\` (${reason})`;
 }
 
-function cell(text: string): string {
-  return text.replaceAll("|", "\\|");
+function page(title: string, blocks: readonly string[]): string {
+  return `${[HEAD, `# ${title}`, ...blocks].join("\n\n")}\n`;
+}
+
+/** Returns the list item of an option or a setting. */
+function item(name: string, meaning: string, byDefault?: string): string {
+  return wrapped(`\`${name}\`: ${meaning}${byDefault === undefined ? "" : `. Default: ${byDefault}`}`, "- ");
 }
 
 function capitalised(text: string): string {

@@ -35,7 +35,7 @@ function textsOf(folder: string): [path: string, text: string][] {
 }
 
 const texts = [
-  ...["node", "storage", "protocol", "testnet"].flatMap(textsOf),
+  ...["node", "storage", "protocol", "testnet", "docs"].flatMap(textsOf),
   ["README.md", readFileSync(join(ROOT, "README.md"), "utf8")] as const,
 ];
 const advice = texts.flatMap(([path, text]) => adviceIn(path, text));

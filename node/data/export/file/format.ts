@@ -1,4 +1,4 @@
-/** The contents and layout of a courier's file. docs/guides/seeding.md describes the format for other programs. */
+/** The contents and layout of a courier's file. docs/reference/export-format.md describes it for other programs. */
 
 import { z } from "zod";
 import {
