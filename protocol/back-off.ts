@@ -1,4 +1,4 @@
-/** The delay between the attempts of anything that is retried. */
+/** Computes the exponential back-off between the attempts of anything that is retried. */
 
 /** Returns `firstMs` for `failures` = 0, and twice as much for each further failure, up to `maxMs`. */
 export function backOffMs(failures: number, { firstMs, maxMs }: { firstMs: number; maxMs: number }): number {

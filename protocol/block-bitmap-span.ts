@@ -1,7 +1,7 @@
 /**
- * A block-bitmap (a set of blocks of one virtual disk, or vbd) is divided into chunks of 128 MiB. A span is 64
- * adjacent chunks, and covers 8 GiB of the vbd. A vbd of many TiB has thousands of spans; most are empty or full, and
- * those take no memory of their own.
+ * A block bitmap (a set of blocks of one virtual disk) is divided into chunks of 128 MiB. A span is 64 adjacent chunks,
+ * and covers 8 GiB of the disk. A disk of many TiB has thousands of spans; most are empty or full, and those take no
+ * memory of their own.
  */
 
 import { CHUNK_BLOCKS, type Chunk } from "./block-bitmap-wire.ts";
@@ -25,8 +25,8 @@ export class Span {
   }
 
   /**
-   * One object that stands for every span whose blocks are all in the set, so that full spans take no memory. Not
-   * used for a vbd's last span if that is shorter than the others.
+   * One object that stands for every span whose blocks are all in the set, so that full spans take no memory. Not used
+   * for a disk's last span if that is shorter than the others.
    */
   static readonly FULL = Span.#full();
 

@@ -1,5 +1,5 @@
 /**
- * The form in which a block-bitmap (a set of blocks of one vbd) is sent and stored. Every set has exactly one
+ * The form in which a block bitmap (a set of blocks of one disk) is sent and stored. Every set has exactly one
  * encoding; the decoder refuses any other.
  *
  * The set is divided into chunks of 32,768 blocks. The encoding is a list of segments in ascending order, which
@@ -10,7 +10,7 @@
  *    kind 1     one chunk as runs of blocks: a varint, the number of runs less one; then two varints for each run, the
  *               number of blocks between the last run and this one (less one, except for the first run), and the length
  *               of this run less one
- *    kind 2     one chunk as it is, one bit per block, lowest block in the lowest bit of the first octet; used only if
+ *    kind 2     one chunk as it is, one bit per block, lowest block in the lowest bit of the first byte; used only if
  *               that is shorter than the runs
  */
 
@@ -18,12 +18,12 @@ import { countBits, nextSetBit } from "./bit-words.ts";
 import { ByteReader, ByteWriter, badField } from "./bytes.ts";
 import { ChunkBits } from "./chunk-bits.ts";
 
-/** Blocks in one chunk of a bitmap. A chunk covers 128 MiB of a vbd, and its bits take 4 KiB. */
+/** Blocks in one chunk of a bitmap. A chunk covers 128 MiB of a disk, and its bits take 4 KiB. */
 export const CHUNK_BLOCKS = 32_768;
 
 /**
  * The contents of one chunk that is not empty: `"full"`, or its bits if only some of its blocks are in the set. Bits
- * beyond the vbd's last block are never set.
+ * beyond the disk's last block are never set.
  */
 export type Chunk = "full" | ChunkBits;
 
@@ -38,7 +38,7 @@ export function chunkCountOf(blockCount: number): number {
   return Math.ceil(blockCount / CHUNK_BLOCKS);
 }
 
-/** Returns how many blocks chunk `index` has. The vbd's last chunk may be shorter than the others. */
+/** Returns how many blocks chunk `index` has. The disk's last chunk may be shorter than the others. */
 export function chunkSizeOf(index: number, blockCount: number): number {
   return Math.min(CHUNK_BLOCKS, blockCount - index * CHUNK_BLOCKS);
 }
@@ -78,8 +78,8 @@ export function encodeChunks(chunks: Iterable<PlacedChunks>, blockCount: number)
 }
 
 /**
- * Reads the wire form of a bitmap, and yields the chunks that are not empty, in ascending order. Allocates memory for
- * a chunk only after reading the octets that describe it, so a short message cannot claim much memory.
+ * Reads the wire form of a bitmap, and yields the chunks that are not empty, in ascending order. Allocates memory for a
+ * chunk only after reading the bytes that describe it, so a short message cannot claim much memory.
  */
 export function* decodeChunks(bytes: Uint8Array, blockCount: number): Generator<PlacedChunks> {
   const chunkCount = chunkCountOf(blockCount);
@@ -113,14 +113,13 @@ function rawSizeOf(sizeBlocks: number): number {
 }
 
 /**
- * Writes the chunk as a list of runs. Returns false if its plain bits would take fewer octets; the caller must then
+ * Writes the chunk as a list of runs. Returns false if its plain bits would take fewer bytes; the caller must then
  * remove what was written.
  */
 function encodeRuns(writer: ByteWriter, bits: ChunkBits, sizeBlocks: number): boolean {
   const sizeMax = writer.size + rawSizeOf(sizeBlocks);
   const count = bits.countRuns();
-  // Each run takes at least two octets. If the plain bits are certainly shorter, do not even begin to encode the
-  // runs.
+  // Each run takes at least two bytes. If the plain bits are certainly shorter, do not even begin to encode the runs.
   if (count * 2 + 1 > rawSizeOf(sizeBlocks)) return false;
   writer.varint(count - 1);
   let before = -1;

@@ -1,16 +1,16 @@
 /**
- * A set of blocks of one vbd (paper §1.5, the layered bitmap). It has three layers:
+ * A set of blocks of one disk (paper §1.5, the layered bitmap). It has three layers:
  *
  *    spans    | empty | full | ■ |        8 GiB each
  *    chunks   | empty | ■ | full | …      128 MiB each
  *    bits     1001…                       see `chunk-bits.ts`
  *
- * Empty and full parts have no layer below them, so a set costs memory for its contents, not for the size of the vbd.
+ * Empty and full parts have no layer below them, so a set costs memory for its contents, not for the size of the disk.
  * Spans, chunks and the bitmap each keep a count of their blocks, so no bits are read to count them. A clone shares
- * spans and chunks until either bitmap changes them. This makes copies fast, because a frozen domain may be waiting
- * for them.
+ * spans and chunks until either bitmap changes them. This makes copies fast, because a frozen VM may be waiting for
+ * them.
  *
- * `pack` reduces a set that is kept for long to its wire form, a few octets per run of blocks, to save memory.
+ * `pack` reduces a set that is kept for long to its wire form, a few bytes per run of blocks, to save memory.
  *
  * The set is mutable, because copying it at every state transition would cost more than the migration. It may change
  * between two steps of an iteration; the iteration then continues from its current position.
@@ -67,7 +67,7 @@ export class BlockBitmap {
     return bitmap;
   }
 
-  /** How many blocks the vbd has, whether they are in the set or not. */
+  /** How many blocks the disk has, whether they are in the set or not. */
   get blockCount(): number {
     return this.#blockCount;
   }
@@ -141,13 +141,13 @@ export class BlockBitmap {
     for (let block = this.next(); block !== undefined; block = this.next(block + 1)) yield block;
   }
 
-  /** Adapts the set to a vbd that has grown. `isSet` says whether the new blocks are in the set. */
+  /** Adapts the set to a disk that has grown. `isSet` says whether the new blocks are in the set. */
   grow(blockCount: number, { isSet }: { isSet: boolean }): void {
     const before = this.#blockCount;
     assert(Number.isSafeInteger(blockCount) && blockCount >= before && blockCount <= BLOCK_COUNT_MAX);
     if (blockCount === before) return;
     if (this.#isPacked) this.#unpack();
-    // The last chunk may be short and marked as full. In a larger vbd, that mark would include new blocks. So remove
+    // The last chunk may be short and marked as full. In a larger disk, that mark would include new blocks. So remove
     // the chunk's blocks, and add them again below.
     const lastStart = Math.floor(Math.max(0, before - 1) / CHUNK_BLOCKS) * CHUNK_BLOCKS;
     const wasFull = before > lastStart && this.#find(lastStart, before, false) === before;
@@ -159,7 +159,7 @@ export class BlockBitmap {
     if (isSet) this.addRange(before, blockCount - before);
   }
 
-  /** Adds all blocks of `other` to this set. `other` may have been made when the vbd was smaller. */
+  /** Adds all blocks of `other` to this set. `other` may have been made when the disk was smaller. */
   union(other: BlockBitmap): void {
     if (other.blockCount < this.#blockCount) {
       const grown = other.clone();
@@ -263,8 +263,8 @@ export class BlockBitmap {
   }
 
   /**
-   * Reads a set from its wire form. Throws ProtocolError if `bytes` do not encode a set for `blockCount` blocks, or
-   * if the set would take more than `allocatedBytesMax` in memory: a few octets can describe a very large set.
+   * Reads a set from its wire form. Throws ProtocolError if `bytes` do not encode a set for `blockCount` blocks, or if
+   * the set would take more than `allocatedBytesMax` in memory: a few bytes can describe a very large set.
    */
   static decode(bytes: Uint8Array, blockCount: number, allocatedBytesMax = Infinity): BlockBitmap {
     const referencesBytes = spanCountOf(blockCount) * REFERENCE_BYTES;

@@ -1,10 +1,10 @@
 /**
- * The source's record of which blocks it still has to send, and which are on their way. A block's bit is cleared when
- * the block is handed out for sending, before its contents are read, so a later guest write marks it again
- * (architecture.md rule 1).
+ * The source's record of which blocks it still has to send, and which are in flight. A block's bit is cleared when the
+ * block is handed out for sending, before its contents are read, so a later guest write marks it again (architecture.md
+ * rule 1).
  *
- * Blocks are sent in shipments. The destination acknowledges each shipment by its number, the ticket. If the link is
- * lost, the blocks of all unacknowledged shipments have to be sent again.
+ * Blocks are sent in batches, called shipments. The destination acknowledges each shipment by its number, the ticket.
+ * If the link is lost, the blocks of all unacknowledged shipments have to be sent again.
  */
 
 import { BlockBitmap } from "./block-bitmap.ts";
@@ -17,7 +17,7 @@ export type Shipment = { ticket: number; vbd: VbdIndex; runs: readonly BlockRun[
 
 export class BlockSender {
   readonly blockCounts: readonly number[];
-  /** The blocks that still have to be sent, per vbd. */
+  /** The blocks that still have to be sent, per disk. */
   readonly toSend: readonly BlockBitmap[];
   /** The part of `toSend` that a guest at the destination waits for. */
   readonly #urgent: readonly BlockBitmap[];
@@ -25,8 +25,8 @@ export class BlockSender {
   readonly #sentTimes: readonly (readonly BlockBitmap[])[];
   readonly #inFlight = new Map<number, Shipment>();
   /**
-   * The blocks of the shipments in `#inFlight`, per vbd. If the guest rewrites such a block, it is sent again only
-   * after the acknowledgement; otherwise the old copy could arrive after the new one.
+   * The blocks of the batches in `#inFlight`, per disk. If the guest rewrites such a block, it is sent again only after
+   * the acknowledgement; otherwise the old copy could arrive after the new one.
    */
   readonly #onTheWay: readonly BlockBitmap[];
   /** Blocks that were sent, and that the guest is not known to have written since. */
@@ -110,7 +110,7 @@ export class BlockSender {
     return this.#sentTimes[0]!.reduce((sum, bitmap) => sum + bitmap.population, 0);
   }
 
-  /** How many blocks are up to date at the destination, counting those that are on their way. */
+  /** How many blocks are up to date at the destination, counting those that are in flight. */
   get upToDateBlocks(): number {
     return this.#upToDate.reduce((sum, bitmap) => sum + bitmap.population, 0);
   }
@@ -155,8 +155,8 @@ export class BlockSender {
   }
 
   /**
-   * Takes blocks out of a shipment, because the guest has written them again before they were read. The caller learns
-   * of them again with the guest's other writes. Returns false if no shipment with this ticket was on its way.
+   * Takes blocks out of a batch, because the guest has written them again before they were read. The caller learns of
+   * them again with the guest's other writes. Returns false if no batch with this ticket was in flight.
    */
   withhold(ticket: number, runs: readonly BlockRun[]): boolean {
     const shipment = this.#inFlight.get(ticket);
@@ -205,7 +205,7 @@ export class BlockSender {
 
   /**
    * Marks `runs` to be sent first, because the guest at the destination waits for them. Skips blocks that were sent
-   * already: they are on their way, or will be reported as missing if the link is lost.
+   * already: they are in flight, or will be reported as missing if the link is lost.
    */
   hurry(vbd: VbdIndex, runs: readonly BlockRun[]): void {
     for (const run of runs) {
@@ -219,9 +219,9 @@ export class BlockSender {
   }
 
   /**
-   * Returns shipments to send now, until `inFlightBlocksMax` blocks are unacknowledged. Blocks that a guest waits for
-   * go first and may use twice that limit, so that they need not wait for acknowledgements of other blocks. A shipment
-   * has at most `messageBlocksMax` blocks.
+   * Returns batches of blocks to send now, until `inFlightBlocksMax` blocks are unacknowledged. Blocks that a guest
+   * waits for go first and may use twice that limit, so that they need not wait for acknowledgements of other blocks. A
+   * batch has at most `messageBlocksMax` blocks.
    *
    * The other blocks wait until there is room for a whole message, or for a quarter of the limit. Otherwise each small
    * acknowledgement would release a small message, and soon all messages would be small.
@@ -243,7 +243,7 @@ export class BlockSender {
     return shipments;
   }
 
-  /** Returns shipments for the blocks that are both in `blocks` and in `toSend`. No shipment may be on its way. */
+  /** Returns batches of the blocks that are both in `blocks` and in `toSend`. No other batch may be in flight. */
   takeAmong(blocks: readonly BlockBitmap[]): Shipment[] {
     const shipments: Shipment[] = [];
     for (const [vbd, among] of blocks.entries()) {
@@ -257,9 +257,7 @@ export class BlockSender {
     return shipments;
   }
 
-  /**
-   * Notes that the destination has stored a shipment. Returns false if no shipment with this ticket was on its way.
-   */
+  /** Notes that the destination has stored a batch. Returns false if no batch with this ticket was in flight. */
   acknowledge(ticket: number): boolean {
     const shipment = this.#inFlight.get(ticket);
     if (shipment === undefined) return false;
@@ -298,8 +296,8 @@ export class BlockSender {
   }
 
   /**
-   * Returns the next shipment of blocks that no guest waits for. It begins where the last one ended, and goes through
-   * all vbds.
+   * Returns the next batch of blocks that no guest waits for. It begins where the last one ended, and goes through all
+   * disks.
    */
   #takeNext(allowance: number): Shipment | undefined {
     for (let turn = 0; turn <= this.toSend.length; turn++) {

@@ -1,8 +1,8 @@
 /**
- * Reads and writes octets: big-endian fixed fields, and varints (LEB128: seven bits per octet, lowest first, bit 7
- * set in all but the last octet; only the shortest form is allowed).
+ * Reads and writes bytes: big-endian fixed fields, and varints (LEB128: seven bits per byte, lowest first, bit 7 set in
+ * all but the last byte; only the shortest form is allowed).
  *
- * The reader trusts nothing: any error in the octets is a `ProtocolError` that names the field.
+ * The reader trusts nothing: any error in the bytes is a `ProtocolError` that names the field.
  */
 
 import { assert, ProtocolError } from "./errors.ts";
@@ -56,19 +56,19 @@ export class ByteWriter {
     this.#size += bytes.length;
   }
 
-  /** Reserves `length` octets, all zero, and returns them for the caller to fill before it writes anything else. */
+  /** Reserves `length` bytes, all zero, and returns them for the caller to fill before it writes anything else. */
   space(length: number): Uint8Array {
     this.#reserve(length);
     this.#size += length;
     return this.#bytes.subarray(this.#size - length, this.#size).fill(0);
   }
 
-  /** Drops everything after the first `size` octets. */
+  /** Drops everything after the first `size` bytes. */
   cut(size: number): void {
     this.#size = size;
   }
 
-  /** Returns the written octets. They are a view, so the writer must not be used afterwards. */
+  /** Returns the written bytes. They are a view, so the writer must not be used afterwards. */
   finish(): Uint8Array {
     return this.#bytes.subarray(0, this.#size);
   }
@@ -121,14 +121,14 @@ export class ByteReader {
     }
   }
 
-  /** Returns the next `length` octets, as a view and not as a copy. */
+  /** Returns the next `length` bytes, as a view and not as a copy. */
   octets(length: number): Uint8Array {
     this.#need(length);
     this.#offset += length;
     return this.#bytes.subarray(this.#offset - length, this.#offset);
   }
 
-  /** Call this after the last field. Throws if octets are left over. */
+  /** Call this after the last field. Throws if bytes are left over. */
   end(field: string): void {
     if (this.remaining > 0) throw badField(field, `${this.remaining} octets too many`);
   }

@@ -1,7 +1,7 @@
 /**
- * The bits of one chunk of a block-bitmap, in groups of 1024 bits. A group takes memory (32 words of 32 bits) only
- * once a bit in it was set. Otherwise each scattered guest write on a large disk would cost a page of memory, and it
- * would take longer to copy and decode such sets, while a guest is frozen.
+ * The bits of one chunk of a block bitmap, in groups of 1024 bits. A group takes memory (32 words of 32 bits) only once
+ * a bit in it was set. Otherwise each scattered guest write on a large disk would cost a page of memory, and it would
+ * take longer to copy and decode such sets, while a guest is frozen.
  *
  *    groups  0b…0010_0100     words  | 32 of group 2 | 32 of group 5 | room for more |
  *

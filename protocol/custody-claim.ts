@@ -1,7 +1,7 @@
 /**
- * Decides whether another host's chain of custody (the signed record of all handovers of a domain) proves that the
- * domain went to that host (OWNERSHIP.md §15.4). This host ends its own guest, or lets a migration write to its copy
- * of the domain, only with such a proof. Reports from other hosts are merely a reason to ask for the chain.
+ * Decides whether another host's ownership history (a chain of signed certificates, one for each handover of a VM)
+ * proves that the VM went to that host (OWNERSHIP.md §15.4). This host ends its own guest, or lets a migration write to
+ * its copy of the VM, only with such a proof. Reports from other hosts are merely a reason to ask for the chain.
  */
 
 import { type CustodyCrypto, certificateId, type SignedCertificate, verifyChain } from "./custody.ts";
@@ -11,30 +11,25 @@ import type { Generation } from "./units.ts";
 
 export type ClaimFacts = {
   readonly domain: DomainId;
-  /**
-   * The host that claims the domain, under a higher generation (number of the domain's stay on one host) than `held`.
-   */
+  /** The host that claims the VM, under a higher generation (the VM's time on one host) than `held`. */
   readonly claim: { readonly owner: HostId; readonly generation: Generation };
   readonly self: HostId;
-  /**
-   * The domain's generation according to this host's records: a number that each handover of the domain raises by
-   * one.
-   */
+  /** The VM's generation according to this host's records: a number that each handover of the VM raises by one. */
   readonly held: Generation;
-  /** The domain's owner as recorded on this host. If not given, this host (`self`) owns it. */
+  /** The VM's owner as recorded on this host. If not given, this host (`self`) owns it. */
   readonly holder?: HostId;
-  /** The domain's chain of custody as this host has stored it. */
+  /** The VM's ownership history as this host has stored it. */
   readonly known: readonly SignedCertificate[];
-  /** Hosts that, according to this host's records, had the domain or a copy of it. */
+  /** Hosts that, according to this host's records, had the VM or a copy of it. */
   readonly hadIt: readonly HostId[];
 };
 
 /**
- * Checks whether `shown`, the chain of custody that another host sent, proves that the domain went to that host.
- * Returns undefined if it does, else the reason why not. The chain has a certificate for each handover. It must be
- * valid, end with the claim, and continue from what this host knows. After that point, each certificate must come
- * from the host that received the domain in the certificate before. The exception is an adoption (an operator made a
- * host the owner), by a host that once had the domain.
+ * Checks whether `shown`, the ownership history that another host sent, proves that the VM went to that host. Returns
+ * undefined if it does, else the reason why not. The chain has a certificate for each handover. It must be valid, end
+ * with the claim, and continue from what this host knows. After that point, each certificate must come from the host
+ * that received the VM in the certificate before. The exception is an adoption (an operator made a host the owner), by
+ * a host that once had the VM.
  */
 export function doubtOf(
   shown: readonly SignedCertificate[],
@@ -73,12 +68,12 @@ export function doubtOf(
       if (from !== holder)
         return `generation ${generation} was given by ${from}, but only ${holder} could give it`;
       if (kind === "taken back" && given?.from !== to) return `generation ${generation} was never ${to}'s`;
-      // According to this certificate, the domain was handed over to this host, and its source then took it back.
-      // This host has no record of such a handover, so refuse.
+      // According to this certificate, the VM was handed over to this host, and its source then took it back. This host
+      // has no record of such a handover, so refuse.
       if (kind === "taken back" && from === self) return `generation ${generation} was never given back here`;
-      // This host knows another certificate (`rival`) for the same handover, which gave the domain to another host.
-      // No host may give a domain away twice, so refuse. An adoption is an exception: an operator ordered it, and the
-      // host that had the domain did not sign it.
+      // This host knows another certificate (`rival`) for the same handover, which gave the VM to another host. No host
+      // may give a VM away twice, so refuse. An adoption is an exception: an operator ordered it, and the host that had
+      // the VM did not sign it.
       const isSecond = certificate === after[0] && rival !== undefined;
       if (isSecond && rival.certificate.kind !== "adopted") {
         return `generation ${rival.certificate.generation} was given to ${rival.certificate.to} already`;
@@ -92,24 +87,19 @@ export function doubtOf(
 }
 
 export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known"> & {
-  /**
-   * Hosts that keep a copy of the domain (`sojourn protect`), according to its owner. They may have adopted the domain.
-   */
+  /** Hosts that keep a replica of the VM (`sojourn protect`), according to its owner. They may have adopted the VM. */
   readonly keepers?: readonly HostId[];
-  /** The source of a migration to this host, and the domain's generation (number of its stay) there. */
+  /** The source of a migration to this host, and the VM's generation there. */
   readonly source: ClaimFacts["claim"];
-  /**
-   * The domain's owner and generation (number of its stay on one host) as recorded on this host; undefined if this
-   * host has no record of the domain.
-   */
+  /** The VM's owner and generation as recorded on this host; undefined if this host has no record of the VM. */
   readonly recorded: ClaimFacts["claim"] | undefined;
 };
 
 /**
- * Returns why the source of a migration may not overwrite this host's copy of the domain; undefined if it may. If the
- * source is the last owner that this host knows, it needs no proof. Any other source has to show a chain of custody
- * (a signed certificate for each handover) that leads from that owner to the source. If this host has no record of
- * the domain, or its journal was repaired, the chain has to continue from a certificate that this host signed itself.
+ * Returns why the source of a migration may not overwrite this host's copy of the VM; undefined if it may. If the
+ * source is the last owner that this host knows, it needs no proof. Any other source has to show an ownership history
+ * (a signed certificate for each handover) that leads from that owner to the source. If this host has no record of the
+ * VM, or its journal was repaired, the chain has to continue from a certificate that this host signed itself.
  */
 export function arrivalDoubtOf(
   shown: readonly SignedCertificate[],

@@ -1,17 +1,18 @@
 /**
- * The chain of custody of a domain: one certificate for each generation after the first, that is, for each time that
- * the domain got a new owner. A certificate says which host gave the domain to which, contains the hash of the
- * previous certificate, and is signed by both hosts. Anyone who has the chain can check it (OWNERSHIP.md §15.5).
+ * The signed ownership history of a VM ("custody" in names): a chain with one certificate for each generation after the
+ * first, that is, for each time that the VM got a new owner. A certificate says which host gave the VM to which,
+ * contains the hash of the previous certificate, and is signed by both hosts. Anyone who has the chain can check it
+ * (OWNERSHIP.md §15.5).
  *
  *    certificate body = name LABEL, u8 kind, name domain, varint generation, name from, name to,
  *                       name previous, name digest, varint timeMs, text word
  *
  * There are three kinds of certificate:
  *
- * - `handover`: a migration gave the domain to another host. The source signs before it sends the message `handover`;
+ * - `handover`: a migration gave the VM to another host. The source signs before it sends the message `handover`;
  *   the destination signs when it can.
- * - `taken back`: the source took back a domain that the destination never ran. The certificate is written as if the
- *   destination had handed the domain over.
+ * - `taken back`: the source took back a VM that the destination never ran. The certificate is written as if the
+ *   destination had handed the VM over.
  * - `adopted`: an operator made a host the owner without the previous owner. Only the new owner signs.
  *
  * The hash of a certificate covers only its body, which has exactly one encoding. So a signature can be added later.
@@ -29,7 +30,7 @@ export type CertificateKind = "handover" | "taken back" | "adopted";
 export type Certificate = {
   readonly kind: CertificateKind;
   readonly domain: DomainId;
-  /** The generation (the domain's stay on one host) that begins with this certificate. */
+  /** The generation (the VM's time on one host) that begins with this certificate. */
   readonly generation: Generation;
   readonly from: HostId;
   readonly to: HostId;
@@ -49,8 +50,8 @@ export type Certificate = {
 };
 
 /**
- * A certificate, which proves one handover of a domain, with the signatures of both hosts in hexadecimal digits. A
- * missing signature may be added later.
+ * A certificate, which proves one handover of a VM, with the signatures of both hosts in hexadecimal digits. A missing
+ * signature may be added later.
  */
 export type SignedCertificate = {
   readonly certificate: Certificate;
@@ -71,20 +72,20 @@ export type ChainFindings = {
   /** The generations whose certificate still lacks the signature of one of its two hosts. */
   readonly incomplete: readonly Generation[];
   /**
-   * Generations (stays of the domain on one host) whose certificate does not name the previous certificate. So
-   * nothing proves that they follow the generation before.
+   * Generations whose certificate does not name the previous certificate. So nothing proves that they follow the
+   * generation before.
    */
   readonly gaps: readonly Generation[];
   /**
-   * Generations (stays of the domain on one host) that no longer count, because an adoption (an operator made a host
-   * the owner) continued the domain from an earlier generation.
+   * Generations that no longer count, because an adoption (an operator made a host the owner) continued the VM from an
+   * earlier generation.
    */
   readonly cutOff: readonly Generation[];
 };
 
 /**
- * At most this many certificates are kept per domain; older ones are dropped. The hashes in the newer ones can still
- * verify a dropped certificate that another host shows.
+ * At most this many certificates are kept per VM; older ones are dropped. The hashes in the newer ones can still verify
+ * a dropped certificate that another host shows.
  */
 export const CERTIFICATES_MAX = 1024;
 
@@ -94,7 +95,7 @@ const KIND = { handover: 1, "taken back": 2, adopted: 3 } as const satisfies Rec
 const SIGNATURE_DIGITS = 128;
 const HEX_BYTES = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
 
-/** Encodes a certificate, which proves one handover of a domain, as the octets that the hosts sign. */
+/** Encodes a certificate, which proves one handover of a VM, as the bytes that the hosts sign. */
 export function encodeCertificate(certificate: Certificate): Uint8Array {
   const { kind, domain, generation, from, to, previous, digest, timeMs, word } = certificate;
   const writer = new FieldWriter();
@@ -112,8 +113,8 @@ export function encodeCertificate(certificate: Certificate): Uint8Array {
 }
 
 /**
- * Returns the id of a certificate, which proves one handover of a domain. The id is the SHA-256 hash of the
- * certificate without its signatures, in 64 hexadecimal digits.
+ * Returns the id of a certificate, which proves one handover of a VM. The id is the SHA-256 hash of the certificate
+ * without its signatures, in 64 hexadecimal digits.
  */
 export function certificateId(certificate: Certificate, crypto: Pick<CustodyCrypto, "hash">): string {
   return idOf(encodeCertificate(certificate), crypto);
@@ -124,8 +125,8 @@ function idOf(bytes: Uint8Array, { hash }: Pick<CustodyCrypto, "hash">): string 
 }
 
 /**
- * Returns a digest of which blocks were written in one generation (the domain's stay on one host). `written` has one
- * set of blocks for each vbd, in order.
+ * Returns a digest of which blocks were written in one generation. `written` has one set of blocks for each disk, in
+ * order.
  */
 export function bitmapsDigest(
   written: readonly BlockBitmap[],
@@ -169,7 +170,7 @@ type Earlier = {
 };
 
 /**
- * Checks a domain's chain of custody: its certificates, one for each handover, the oldest first. No list of keys is
+ * Checks a VM's ownership history: its certificates, one for each handover, the oldest first. No list of keys is
  * needed, because a host's id is its public key.
  */
 export function verifyChain(chain: readonly SignedCertificate[], crypto: CustodyCrypto): ChainFindings {
@@ -198,8 +199,8 @@ export function verifyChain(chain: readonly SignedCertificate[], crypto: Custody
 }
 
 /**
- * Checks the signatures of a certificate. For a handover, at least the host that gave the domain away must have
- * signed. If a host took the domain back or adopted it, that host must have signed.
+ * Checks the signatures of a certificate. For a handover, at least the host that gave the VM away must have signed. If
+ * a host took the VM back or adopted it, that host must have signed.
  */
 function signatureProblems(
   { certificate, fromSignature, toSignature }: SignedCertificate,
@@ -258,9 +259,8 @@ function linkOf(
 }
 
 /**
- * Joins this host's copy of a domain's chain of custody with another host's copy. The result has all certificates of
- * both copies, with all signatures. If `problems` is not empty, the other copy is wrong, and nothing of it may be
- * used.
+ * Merges this host's copy of a VM's ownership history with another host's copy. The result has all certificates of both
+ * copies, with all signatures. If `problems` is not empty, the other copy is wrong, and nothing of it may be used.
  */
 export function merged(
   known: readonly SignedCertificate[],
@@ -283,8 +283,8 @@ export function merged(
 }
 
 /**
- * Whether the signature of `host` is still missing from the certificate. If a domain was handed over or taken back,
- * both hosts sign. If an operator made a host the owner (an adoption), only that host signs.
+ * Whether the signature of `host` is still missing from the certificate. If a VM was handed over or taken back, both
+ * hosts sign. If an operator made a host the owner (an adoption), only that host signs.
  */
 export function isUnsignedBy(
   { certificate, fromSignature, toSignature }: SignedCertificate,
@@ -300,7 +300,7 @@ function isSignature(text: string): boolean {
 }
 
 /**
- * Converts octets to hexadecimal digits. Uses a table, because a chain has thousands of hashes and signatures to
+ * Converts bytes to hexadecimal digits. Uses a table, because a chain has thousands of hashes and signatures to
  * convert.
  */
 export function hex(bytes: Uint8Array): string {

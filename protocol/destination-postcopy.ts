@@ -1,6 +1,6 @@
 /**
  * The destination's part of a migration from the phase `prepared` on. In `prepared` the destination does not know yet
- * whether it gets the domain. After that it owns the domain, and receives the blocks that are still missing.
+ * whether it gets the VM. After that it owns the VM, and receives the blocks that are still missing.
  */
 
 import {
@@ -26,8 +26,8 @@ export function prepared(
   if (event.type === "peer-lost" && reception !== undefined) {
     return [{ ...state, reception: { ...reception, link: "lost" } }, []];
   }
-  // This host could not store its promise to run the domain, or has lost the domain's memory. End the session without
-  // an answer, so that the source resumes the guest.
+  // This host could not store its promise to run the VM, or has lost the VM's memory. End the session without an
+  // answer, so that the source resumes the guest.
   if (event.type === "failed") return [state, [{ type: "drop-link", reason: event.reason }]];
   if (event.type !== "received") return [state, []];
   const { message } = event;
@@ -64,16 +64,16 @@ export function prepared(
 
 function resume(begun: Begun, { source }: DestinationContext): DestinationEffect[] {
   return [
-    // Record first that this host owns the domain, then run it. Without the record, this host would not know after a
-    // crash that the domain is its own, and no host would run the domain.
+    // Record first that this host owns the VM, then run it. Without the record, this host would not know after a crash
+    // that the VM is its own, and no host would run the VM.
     { type: "persist", record: { phase: "owner", source, ...begun } },
     { type: "resume-domain", generation: begun.generation + 1 },
   ];
 }
 
 /**
- * Goes back to receiving blocks. The source lost the link before it handed the domain over, so it continues to copy
- * and prepares again later.
+ * Goes back to receiving blocks. The source lost the link before it handed the VM over, so it continues to copy and
+ * prepares again later.
  */
 function rolledBack(
   state: Phase<"prepared">,
@@ -84,7 +84,7 @@ function rolledBack(
   if (message.migration !== begun.migration) return unexpected(state, message);
   if (reception === undefined) {
     // This host's daemon was restarted after it had sent `prepared`. The received blocks are on disk, but the list of
-    // them was only in memory and is lost. So examine again what the copies contain.
+    // them was only in memory and is lost. So check again what the copies contain.
     const { migration, domain, generation } = begun;
     const reason = "the destination was restarted while it was prepared";
     return [
@@ -110,8 +110,8 @@ export function attach(reception: Reception, context: DestinationContext): Desti
   }
   const next: Reception = { ...reception, link: "up", isPromised: false };
   const record = { phase: "receiving", source: context.source, ...reception.begun } as const;
-  // First withdraw the record that this host has a complete copy. Otherwise an operator could start the domain from
-  // that copy while new blocks overwrite it.
+  // First withdraw the record that this host has a complete copy. Otherwise an operator could start the VM from that
+  // copy while new blocks overwrite it.
   const takeBack: DestinationEffect[] = reception.isPromised ? [{ type: "persist", record }] : [];
   return [{ phase: "receiving", reception: next }, [...takeBack, accept(next, context)]];
 }
@@ -150,13 +150,13 @@ export function resuming(
       ];
     }
     case "nothing-missing":
-      // Remember that no block is missing. The migration cannot end yet, because the hypervisor has yet to report
-      // that the domain runs.
+      // Remember that no block is missing. The migration cannot end yet, because the hypervisor has yet to report that
+      // the VM runs.
       return [{ ...state, isNothingMissing: true }, []];
     case "failed":
-      // This host could not resume the domain. A handover cannot be undone, so the domain stays suspended here with
-      // all its data, and users see the reason. Each new session of the source makes this host try again, and the
-      // source waits longer before each new session.
+      // This host could not resume the VM. A handover cannot be undone, so the VM stays suspended here with all its
+      // data, and users see the reason. Each new session of the source makes this host try again, and the source waits
+      // longer before each new session.
       return [{ ...state, problem: event.reason }, heldUp(event.reason)];
     case "peer-lost":
       return [{ ...state, isAttached: false }, []];
@@ -165,7 +165,7 @@ export function resuming(
         return unexpected(state, event.message);
       }
       if (state.problem === undefined) return [{ ...state, isAttached: true }, []];
-      // Try to resume the domain again, because what prevented it in the last session may be gone.
+      // Try to resume the VM again, because what prevented it in the last session may be gone.
       return [{ ...state, isAttached: true, problem: undefined }, resume(begun, context)];
     }
     default:
@@ -183,7 +183,7 @@ export function postCopy(
     case "need-blocks": {
       const { vbd, runs } = event;
       // Send `resumed` before any `pull` (a request for missing blocks). Otherwise the source would get a request
-      // before it knows that the domain runs here.
+      // before it knows that the VM runs here.
       if (link === "reporting") return [{ ...state, pulls: [...state.pulls, { vbd, runs }] }, []];
       return [state, link === "up" ? [send({ type: "pull", vbd, runs })] : []];
     }

@@ -35,17 +35,17 @@ export type DestinationEvent =
   | { type: "peer-lost" }
   | { type: "received"; message: SourceMessage }
   /**
-   * Answers the effect `examine`: this host may take the domain, and `copies` describes which data of the domain it
-   * holds already.
+   * Answers the effect `examine`: this host may take the VM, and `copies` describes which data of the VM it holds
+   * already.
    */
   | { type: "examined"; copies: readonly CopyAtDestination[] }
-  /** Answers the effect `examine`: this host may not take the domain. Nothing was changed. */
+  /** Answers the effect `examine`: this host may not take the VM. Nothing was changed. */
   | { type: "refused"; code: string; reason: string }
   /** Answers the effect `digest` with the digests of this host's blocks. */
   | { type: "digests"; vbd: VbdIndex; level: HashLevel; start: number; digests: Uint8Array }
   /** Answers the effect `store-blocks`: the blocks were written, or dropped because they came too late. */
   | { type: "blocks-stored"; ticket: number }
-  /** Answers the effect `begin-memory`: the hypervisor is ready to receive the domain's memory. */
+  /** Answers the effect `begin-memory`: the hypervisor is ready to receive the VM's memory. */
   | { type: "memory-ready"; attempt: number }
   /** The hypervisor has read the memory stream up to `offset`. */
   | { type: "memory-taken"; attempt: number; offset: number }
@@ -53,7 +53,7 @@ export type DestinationEvent =
   | { type: "loaded"; attempt: number }
   /** Answers the effect `make-durable`: everything received so far is on disk. */
   | { type: "durable"; attempt: number }
-  /** Answers the effect `resume-domain`: the domain runs. */
+  /** Answers the effect `resume-domain`: the VM runs. */
   | { type: "domain-resumed" }
   /** Operations of the guest wait for these missing blocks: reads, or writes to only a part of a block. */
   | { type: "need-blocks"; vbd: VbdIndex; runs: readonly BlockRun[] }
@@ -71,7 +71,7 @@ export type DestinationEvent =
 
 export type DestinationRecord =
   /**
-   * From this record on, the migration writes to the vbds' files. If earlier records call these files a replica (a
+   * From this record on, the migration writes to the disks' files. If earlier records call these files a replica (a
    * complete copy of an earlier generation), that is no longer true.
    */
   | {
@@ -82,9 +82,9 @@ export type DestinationRecord =
       generation: Generation;
     }
   /**
-   * This host promises to run the domain if the source hands it over. It has all of the source's data up to now,
-   * except for the missing blocks, whose list is on disk too. The message `prepared` is sent once the memory has
-   * arrived as well. After that, only the source knows whether it handed the domain over.
+   * This host promises to run the VM if the source hands it over. It has all of the source's data up to now, except for
+   * the missing blocks, whose list is on disk too. The message `prepared` is sent once the memory has arrived as well.
+   * After that, only the source knows whether it handed the VM over.
    */
   | {
       phase: "prepared";
@@ -94,8 +94,8 @@ export type DestinationRecord =
       generation: Generation;
     }
   /**
-   * The source has handed the domain over, so the domain belongs to this host. `generation` is the domain's
-   * generation at the source (its stay there); the next one begins here.
+   * The source has handed the VM over, so the VM belongs to this host. `generation` is the VM's generation at the
+   * source; the next one begins here.
    */
   | {
       phase: "owner";
@@ -120,9 +120,9 @@ export type Begun = { migration: MigrationId; generation: Generation; domain: Do
 export type IncomingStream = { attempt: number; taken: number; isReady: boolean };
 
 /**
- * Whether the source may send messages before it hands the domain over. `up`: it may. `lost`: it first has to begin a
- * new session. `draining`: it has begun a new session, but this host first finishes its work for the earlier one,
- * which could otherwise overwrite newer blocks.
+ * Whether the source may send messages before it hands the VM over. `up`: it may. `lost`: it first has to begin a new
+ * session. `draining`: it has begun a new session, but this host first finishes its work for the earlier one, which
+ * could otherwise overwrite newer blocks.
  */
 export type ReceptionLink = "lost" | "draining" | "up";
 
@@ -134,8 +134,8 @@ export type Reception = {
   readonly answersOpen: number;
   readonly copies: readonly CopyAtDestination[];
   /**
-   * True once the message `ladder` has arrived. From then on the files of the copies are open, and the journal records
-   * that they are being written.
+   * True once the message `ladder` (each disk's sync method) has arrived. From then on the files of the copies are
+   * open, and the journal records that they are being written.
    */
   readonly isOpen: boolean;
   readonly memory: IncomingStream | undefined;
@@ -153,8 +153,8 @@ export type DestinationState =
   | { phase: "examining"; begun: Begun; isAttached: boolean }
   | { phase: "receiving"; reception: Reception }
   /**
-   * The source has sent `prepare`. This host waits until the memory is loaded and the vbds are on disk; both happen
-   * at the same time.
+   * The source has sent `prepare`. This host waits until the memory is loaded and the disks' data is durable; both
+   * happen at the same time.
    */
   | {
       phase: "loading";
@@ -164,14 +164,13 @@ export type DestinationState =
       isDurable: boolean;
     }
   /**
-   * This host does not know whether it gets the domain: only the source knows whether it handed the domain over. The
-   * domain stays suspended here, however long that takes. `reception` is undefined after a restart.
+   * This host does not know whether it gets the VM: only the source knows whether it handed the VM over. The VM stays
+   * suspended here, however long that takes. `reception` is undefined after a restart.
    */
   | { phase: "prepared"; begun: Begun; reception: Reception | undefined }
   /**
-   * The source has handed the domain over, so this host owns it, and tries to resume it. `problem`: why the domain
-   * does not run yet. `isAttached` is false between a lost link and the source's next `handover`; meanwhile this host
-   * sends nothing.
+   * The source has handed the VM over, so this host owns it, and tries to resume it. `problem`: why the VM does not run
+   * yet. `isAttached` is false between a lost link and the source's next `handover`; meanwhile this host sends nothing.
    */
   | {
       phase: "resuming";
@@ -185,8 +184,8 @@ export type DestinationState =
   | { phase: "aborted"; migration: MigrationId; reason: string };
 
 /**
- * The link to the source after it handed the domain over. `reporting`: this host has yet to send `resumed`, and
- * requests for blocks (`pulls`) wait until it has.
+ * The link to the source after it handed the VM over. `reporting`: this host has yet to send `resumed`, and requests
+ * for blocks (`pulls`) wait until it has.
  */
 export type PostCopyLink = "lost" | "reporting" | "up";
 export type Pull = { readonly vbd: VbdIndex; readonly runs: readonly BlockRun[] };
@@ -197,7 +196,7 @@ export type Order<Type extends SourceMessage["type"]> = Extract<SourceMessage, {
 
 export type DestinationEffect =
   | { type: "send"; message: DestinationMessage }
-  /** Ask whether this host may take the domain, and which of the domain's data it holds already. Changes nothing. */
+  /** Ask whether this host may take the VM, and which of the VM's data it holds already. Changes nothing. */
   | { type: "examine"; domain: DomainDescription; generation: Generation }
   /**
    * Reserve space, create missing files, and mark the copies as being written. Comes after the record `receiving`.
@@ -215,7 +214,7 @@ export type DestinationEffect =
   /** Wait until the hypervisor has taken `memoryBytes` of the stream and holds the whole state. */
   | { type: "load"; attempt: number; memoryBytes: number }
   /**
-   * Flush the vbds, including the blocks that are still being stored. Then write three things to disk: the `missing`
+   * Flush the disks, including the blocks that are still being stored. Then write three things to disk: the `missing`
    * blocks, the blocks `written` in `generation`, and the `log` of the blocks written in earlier generations.
    */
   | {
@@ -229,8 +228,8 @@ export type DestinationEffect =
     }
   | { type: "persist"; record: DestinationRecord }
   /**
-   * Export the vbds to the domain, track its writes from the first one on, and run it. `generation` is the number of
-   * the domain's stay on this host.
+   * Export the disks to the VM, track its writes from the first one on, and run it. `generation` is the VM's new
+   * generation on this host.
    */
   | { type: "resume-domain"; generation: Generation }
   /**

@@ -11,9 +11,9 @@
  *                                          completed ◀─flushed─ (flushing) ◀─nothing── post-copy
  *                                                                            missing
  *
- * The way of a block:
+ * What happens to a block in each phase:
  *
- * | phase     | the block                                  | the death of this daemon costs     | it goes on in           |
+ * | phase     | the block                                  | a crash of this daemon costs       | handled in              |
  * | --------- | ------------------------------------------ | ---------------------------------- | ----------------------- |
  * | examining | may be here already, in a replica          | nothing                            | this file               |
  * | receiving | is written, and not yet durable            | a comparison of the copies         | this file               |
@@ -23,9 +23,9 @@
  * | post-copy | is written only if it is still missing     | blocks not yet marked as present   | destination-postcopy.ts |
  * | completed | is durable; the source is no longer needed | nothing                            | destination-postcopy.ts |
  *
- * Only the source decides. A destination in `prepared` is in doubt: it neither runs the domain nor forgets it, across
- * lost links and restarts, until the source says `handover` or `abort`. From `owner` on, only this host runs the
- * domain, and a block that the guest writes is newest here.
+ * Only the source decides. A destination in `prepared` is in doubt: it neither runs the VM nor forgets it, across lost
+ * links and restarts, until the source says `handover` or `abort`. From `owner` on, only this host runs the VM, and a
+ * block that the guest writes is newest here.
  *
  * After a lost link the destination keeps its phase and waits: the source opens every session.
  */
@@ -53,8 +53,8 @@ export type * from "./destination-state.ts";
 export const initial: DestinationState = { phase: "idle" };
 
 /**
- * Returns the state and effects with which a destination resumes from its journal after a restart. `isMemoryLost`
- * says that the hypervisor no longer has the incoming domain, for example because the host lost power.
+ * Returns the state and effects with which a destination resumes from its journal after a restart. `isMemoryLost` says
+ * that the hypervisor no longer has the incoming VM, for example because the host lost power.
  */
 export function restore(
   record: DestinationRecord,
@@ -66,9 +66,9 @@ export function restore(
       // next migration compares by hashes. If the source is still there, it sees the new session id and begins again.
       return [{ phase: "idle" }, FORGOTTEN];
     case "prepared":
-      // This host promised to run the domain, but has lost the domain's memory, so it forgets the migration. If the
-      // source later sends `handover`, this host answers that it does not know the migration. The domain then stays
-      // frozen at the source until `sojourn recover` resumes it there.
+      // This host promised to run the VM, but has lost the VM's memory, so it forgets the migration. If the source
+      // later sends `handover`, this host answers that it does not know the migration. The VM then stays frozen at the
+      // source until `sojourn recover` resumes it there.
       if (isMemoryLost) return [{ phase: "idle" }, FORGOTTEN];
       return [{ phase: "prepared", begun: begunOf(record), reception: undefined }, []];
     case "owner":
@@ -277,8 +277,8 @@ function order(
   switch (message.type) {
     case "ladder": {
       if (message.choices.length !== begun.domain.vbds.length) return unexpected(state, message);
-      // The source repeats `ladder` after a lost link. If the files of the copies are open already, there is nothing to
-      // do.
+      // The source repeats `ladder` (the sync methods) after a lost link. If the files of the copies are open already,
+      // there is nothing to do.
       if (isOpen) return [state, []];
       const { source } = context;
       return [
@@ -388,7 +388,7 @@ function loading(
     case "failed":
       return failed(reception, event);
     case "peer-lost":
-      // Without our `prepared` the source cannot hand over, so it resumes the domain and continues to copy.
+      // Without our `prepared` the source cannot hand over, so it resumes the VM and continues to copy.
       return [{ phase: "receiving", reception: { ...reception, link: "lost" } }, []];
     case "received": {
       const { message } = event;
@@ -410,8 +410,8 @@ function load(state: Phase<"loading">, message: Order<"memory-ended">): Destinat
 }
 
 /**
- * Writes to the journal that this host will run the domain if the source says so. This happens while the memory is
- * still loading, so that the frozen guest does not wait for one after the other.
+ * Writes to the journal that this host will run the VM if the source says so. This happens while the memory is still
+ * loading, so that the frozen guest does not wait for one after the other.
  */
 function promise(state: Phase<"loading">, { source }: DestinationContext): DestinationStep {
   const { reception } = state;
@@ -422,8 +422,8 @@ function promise(state: Phase<"loading">, { source }: DestinationContext): Desti
 }
 
 /**
- * Sends `prepared` once the memory is loaded and the promise to run the domain is on disk. On this message the source
- * hands the domain over, which cannot be undone.
+ * Sends `prepared` once the memory is loaded and the promise to run the VM is on disk. On this message the source hands
+ * the VM over, which cannot be undone.
  */
 function vote(state: Phase<"loading">): DestinationStep {
   const { reception } = state;
@@ -432,7 +432,7 @@ function vote(state: Phase<"loading">): DestinationStep {
 }
 
 /**
- * Gives up the migration, because this host cannot continue. Nothing was handed over, so the domain continues at the
+ * Gives up the migration, because this host cannot continue. Nothing was handed over, so the VM continues at the
  * source.
  */
 function failed(

@@ -1,7 +1,7 @@
 /**
- * Records which blocks were written in which generations; a generation is the time between two handovers of a domain.
- * With this log, a migration to any host that kept a replica (a complete older copy) sends only the changes. The log
- * travels with the domain (PROTOCOL.md §8).
+ * Records which blocks were written in which generations; a generation is the time between two handovers of a VM. With
+ * this log, a migration to any host that kept a replica (a complete older copy) sends only the changes. The log travels
+ * with the VM (PROTOCOL.md §8).
  *
  *    entries of generations   | 1 | 2   3 | 4 | 5 |
  *    replicas made after        1       3
@@ -14,10 +14,7 @@ import { BlockBitmap } from "./block-bitmap.ts";
 import { assert } from "./errors.ts";
 import type { Generation } from "./units.ts";
 
-/**
- * The blocks written in generations (stays of the domain on one host) `first` to `last`, with one bitmap per vbd of
- * the domain, in order.
- */
+/** The blocks written in generations `first` to `last`, with one bitmap per disk of the VM, in order. */
 export type GenerationLogEntry = {
   readonly first: Generation;
   readonly last: Generation;
@@ -25,17 +22,16 @@ export type GenerationLogEntry = {
 };
 
 /**
- * A log of generations (stays of a domain on one host) that have ended, in order and without gaps. Immutable: every
- * operation returns a new log. Logs share their bitmaps, so a bitmap in a log must never be changed; `since` returns
- * copies.
+ * A log of generations that have ended, in order and without gaps. Immutable: every operation returns a new log. Logs
+ * share their bitmaps, so a bitmap in a log must never be changed; `since` returns copies.
  */
 export class GenerationLog {
-  /** Number of blocks of each vbd, in the order of the domain's vbds. */
+  /** Number of blocks of each disk, in the order of the VM's disks. */
   readonly blockCounts: readonly number[];
   readonly entries: readonly GenerationLogEntry[];
   /**
-   * The last generation (stay of the domain on one host) that has ended; undefined if none is known. The log may have
-   * no entry for it, because entries that no replica needs are dropped.
+   * The last generation that has ended; undefined if none is known. The log may have no entry for it, because entries
+   * that no replica needs are dropped.
    */
   readonly latest: Generation | undefined;
 
@@ -61,8 +57,8 @@ export class GenerationLog {
   }
 
   /**
-   * Returns a log without entries, for a domain whose generations (stays on one host) up to `latest` have ended.
-   * Without `latest`, the first entry that is added later may begin with any generation.
+   * Returns a log without entries, for a VM whose generations up to `latest` have ended. Without `latest`, the first
+   * entry that is added later may begin with any generation.
    */
   static empty(blockCounts: readonly number[], latest?: Generation): GenerationLog {
     return new GenerationLog(blockCounts, [], latest);
@@ -89,15 +85,15 @@ export class GenerationLog {
   }
 
   /**
-   * Returns the log with one more entry, for generations (stays of the domain on one host) that have just ended. The
-   * entry must begin with the generation after `latest`. The caller must not change the entry's bitmaps afterwards.
+   * Returns the log with one more entry, for generations that have just ended. The entry must begin with the generation
+   * after `latest`. The caller must not change the entry's bitmaps afterwards.
    */
   append(entry: GenerationLogEntry): GenerationLog {
     assert(this.latest === undefined || entry.first === this.latest + 1, "a generation that does not follow");
     return new GenerationLog(this.blockCounts, [...this.entries, entry], entry.last);
   }
 
-  /** Adapts the log to vbds that have grown. No entry counts the new blocks as written. */
+  /** Adapts the log to disks that have grown. No entry counts the new blocks as written. */
   grow(blockCounts: readonly number[]): GenerationLog {
     const entries = this.entries.map((entry) => {
       const written = entry.written.map((bitmap, vbd) => {
@@ -112,9 +108,8 @@ export class GenerationLog {
   }
 
   /**
-   * Returns the blocks of each vbd that were written after generation `g` (a stay of the domain on one host) had
-   * ended; the caller may change these bitmaps. Returns undefined if no entry of the log begins right after `g`,
-   * because the log then cannot tell.
+   * Returns the blocks of each disk that were written after generation `g` had ended; the caller may change these
+   * bitmaps. Returns undefined if no entry of the log begins right after `g`, because the log then cannot tell.
    */
   since(g: Generation): readonly BlockBitmap[] | undefined {
     if (g === this.latest) return unionOf([], this.blockCounts);

@@ -1,8 +1,7 @@
 /**
- * Finds the blocks in which the source's and the destination's copies of a vbd differ. Both hosts compute digests of
- * 4 MiB regions of their copies, then digests of the blocks in regions that differ. This is a Merkle tree of two
- * levels: 1 TiB has 262,144 region digests (4 MiB on the wire), and each changed region costs 16 KiB more.
- * PROTOCOL.md §8.7.
+ * Finds the blocks in which the source's and the destination's copies of a disk differ. Both hosts compute digests of 4
+ * MiB regions of their copies, then digests of the blocks in regions that differ. This is a Merkle tree of two levels:
+ * 1 TiB has 262,144 region digests (4 MiB on the wire), and each changed region costs 16 KiB more. PROTOCOL.md §8.7.
  *
  * The source's copy may change meanwhile. Writes to it are tracked from before the first digest on, so a block that
  * is written after it was compared is sent again.
@@ -18,7 +17,7 @@ export class HashDescent {
   /** Blocks found to differ so far. */
   readonly differing: BlockBitmap;
   readonly #questions: HashRequest[] = [];
-  /** Questions about digests that were sent and not answered yet, by `level:start`. */
+  /** Requests for digests that were sent and not answered yet, by `level:start`. */
   readonly #open = new Map<string, HashRequest>();
 
   /** With `only`, the caller knows that all other blocks are equal, so only the blocks in `only` need comparing. */
@@ -59,14 +58,14 @@ export class HashDescent {
     return this.#questions.length === 0 && this.#open.size === 0;
   }
 
-  /** Returns the next questions to send to the destination, so that at most `openMax` are unanswered. */
+  /** Returns the next digest requests to send to the destination, so that at most `openMax` are unanswered. */
   ask(openMax: number): HashRequest[] {
     const asked = this.#questions.splice(0, Math.max(0, openMax - this.#open.size));
     for (const question of asked) this.#open.set(keyOf(question), question);
     return asked;
   }
 
-  /** Returns the unanswered question about digests to which an answer belongs; undefined if there is none. */
+  /** Returns the unanswered digest request to which an answer belongs; undefined if there is none. */
   openQuestion(level: HashLevel, start: number): HashRequest | undefined {
     return this.#open.get(keyOf({ level, start }));
   }

@@ -1,10 +1,10 @@
 /**
- * Decides how the source finds the blocks of a vbd that have to be sent, so that it sends as little as possible
+ * Decides how the source finds the blocks of a disk that have to be sent, so that it sends as little as possible
  * (PROTOCOL.md §8.6). This depends on the copy that the destination has, and on what is known of later writes. There
- * are four ways, called the rungs of a ladder; the first one sends least:
+ * are four sync methods; the first one sends least:
  *
  *    bitmaps      The destination has a replica (a complete older copy), and all later writes are recorded in
- *                 block-bitmaps. Send the blocks in these bitmaps.
+ *                 block bitmaps. Send the blocks in these bitmaps.
  *    hashes       The destination has a copy, but its age or the later writes are unknown. Compare digests, and send
  *                 the blocks that differ.
  *    allocated    The destination has no copy. Send what is allocated and not zero.
@@ -20,7 +20,7 @@ import type { Generation } from "./units.ts";
 
 export type LadderFacts = {
   readonly copy: CopyAtDestination;
-  /** The domain's present generation: the number of its stay on the source. */
+  /** The VM's present generation, at the source. */
   readonly generation: Generation;
   /**
    * All blocks written since the destination's replica (a complete older copy) was made, up to now; undefined if the
@@ -28,19 +28,19 @@ export type LadderFacts = {
    */
   readonly since: BlockBitmap | undefined;
   /**
-   * Why the record of the blocks written since the source got the domain cannot be trusted, for example after a
-   * crash; undefined if the record can be trusted.
+   * Why the record of the blocks written since the source got the VM cannot be trusted, for example after a crash;
+   * undefined if the record can be trusted.
    */
   readonly untrusted: string | undefined;
   /**
-   * Set if the destination's copy equals a point (a snapshot of the running domain, POINTS.md §22.4). Has the point's
-   * name, and all blocks written since the point was taken.
+   * Set if the destination's copy equals a recovery point (a snapshot of the running VM, POINTS.md §22.4). Has the
+   * point's name, and all blocks written since the point was taken.
    */
   readonly point?: { readonly name: string; readonly since: BlockBitmap } | undefined;
 };
 
 /**
- * Decides how to find the blocks of one vbd that have to be sent. The command `sojourn plan` uses the same function.
+ * Decides how to find the blocks of one disk that have to be sent. The command `sojourn plan` uses the same function.
  * Never returns `everything`, which is chosen later, if the source turns out not to know which blocks are allocated.
  */
 export function chooseSyncMethod({ copy, generation, since, untrusted, point }: LadderFacts): SyncChoice {
@@ -76,11 +76,11 @@ export function chooseSyncMethod({ copy, generation, since, untrusted, point }: 
  * copies by digests costs less than sending everything.
  */
 function isSuspicious(since: BlockBitmap): boolean {
-  // Do not compare a vbd that is smaller than one region of the comparison (4 MiB): sending it takes no longer.
+  // Do not compare a disk that is smaller than one region of the comparison (4 MiB): sending it takes no longer.
   return since.blockCount >= HASH_REGION_BLOCKS && since.population === since.blockCount;
 }
 
-/** The choice to send every block of a vbd. `reason` says why the source cannot tell which blocks are allocated. */
+/** The choice to send every block of a disk. `reason` says why the source cannot tell which blocks are allocated. */
 export function everythingBecause(reason: string): SyncChoice {
   return { rung: "everything", reason: `no copy at the destination, and ${reason}` };
 }

@@ -11,7 +11,7 @@ import { BLOCK_SIZE_BYTES } from "./units.ts";
  */
 export const PROTOCOL_VERSION = 1;
 
-/** The libp2p protocol id of a migration's main stream, which carries its messages and the vbds' blocks. */
+/** The libp2p protocol id of a migration's main stream, which carries its messages and the disks' blocks. */
 export const MIGRATION_PROTOCOL = "/sojourn/migrate/1.0.0";
 
 /** The libp2p protocol id of a migration's memory stream, on a connection of its own. */
@@ -20,7 +20,7 @@ export const MEMORY_PROTOCOL = "/sojourn/memory/1.0.0";
 /** The libp2p protocol id on which a host measures how fast it can send to another. */
 export const MEASURE_PROTOCOL = "/sojourn/measure/1.0.0";
 
-/** The libp2p protocol id on which a domain's host sends points to the hosts that keep a fresh copy of it. */
+/** The libp2p protocol id on which a VM's host sends recovery points to the hosts that keep a replica of it. */
 export const POINTS_PROTOCOL = "/sojourn/points/1.0.0";
 
 /** The libp2p protocol id on which a VM's host reads a recovery point of another host, to restore the VM. */
@@ -29,7 +29,7 @@ export const RESTORE_PROTOCOL = "/sojourn/restore/1.0.0";
 /** The libp2p protocol id of the requests that hosts send each other on their control connection. */
 export const HOSTS_PROTOCOL = "/sojourn/hosts/1.0.0";
 
-/** The libp2p protocol id for the leases and votes of domains that restart by themselves. Uses the control network. */
+/** The libp2p protocol id for the leases and votes of automatic failover. Uses the control network. */
 export const FAILOVER_PROTOCOL = "/sojourn/guard/1.0.0";
 
 /**
@@ -55,20 +55,20 @@ export const NAME_LENGTH_MAX = 128;
 
 export const BLOCK_COUNT_MAX = 2 ** 32;
 
-/** Largest size of a vbd: 16 TiB. */
+/** Largest size of a disk: 16 TiB. */
 export const VBD_SIZE_BYTES_MAX = BLOCK_COUNT_MAX * BLOCK_SIZE_BYTES;
 
-/** Blocks in one region when two copies of a vbd are compared by hashes: 4 MiB. */
+/** Blocks in one region when two copies of a disk are compared by hashes: 4 MiB. */
 export const HASH_REGION_BLOCKS = 1024;
 
-/** Octets of the digest of a block or region: SHA-256, cut to 128 bits. */
+/** Bytes of the digest of a block or region: SHA-256, cut to 128 bits. */
 export const DIGEST_SIZE_BYTES = 16;
 
 /** One `hashes` message has at most this many digests. */
 export const DIGESTS_PER_MESSAGE_MAX = 4096;
 
-/** A host's copy of a domain keeps at most this many points (snapshots that the copy can go back to). */
+/** A replica keeps at most this many recovery points (snapshots that it can roll back to). */
 export const KEEP_MAX = 1000;
 
-/** At most this many hosts get regular snapshots (points) of one domain. */
+/** A VM is replicated to at most this many hosts. */
 export const SCHEDULES_MAX = 64;

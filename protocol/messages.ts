@@ -1,6 +1,6 @@
 /**
  * Every message of a migration, as decoded values. PROTOCOL.md §3 says which host sends which message, and when;
- * `wire.ts` defines the octets. Bitmaps travel run-length coded and arrive here decoded and range-checked.
+ * `wire.ts` defines the bytes. Bitmaps travel run-length coded and arrive here decoded and range-checked.
  *
  * A session has one main stream and, from the memory stage on, one memory stream on its own connection. Messages keep
  * their order within a stream, but not between the two, so `memory-ended` contains the memory stream's length.
@@ -14,12 +14,12 @@ export type MigrationId = string;
 export type DomainId = string;
 export type HostId = string;
 
-/** Says which vbd (virtual disk) of the domain is meant: its index in the list that `begin` has sent. */
+/** Says which virtual disk of the VM is meant: its index in the list that `begin` has sent. */
 export type VbdIndex = number;
 
 export type VbdDescription = { name: string; sizeBytes: number };
 
-/** Describes the domain so that the destination can create it; `config` is the hypervisor adapter's own JSON. */
+/** Describes the VM so that the destination can create it; `config` is the hypervisor adapter's own JSON. */
 export type DomainDescription = {
   id: DomainId;
   name: string;
@@ -29,11 +29,11 @@ export type DomainDescription = {
   vbds: readonly VbdDescription[];
 };
 
-/** The destination's copy of one vbd before a migration. */
+/** The destination's copy of one disk before a migration. */
 export type CopyAtDestination =
   /**
-   * A complete copy of the vbd, as it was at the end of `generation` (a stay of the domain on one host). The
-   * destination has checked that the copy was not changed since.
+   * A complete copy of the disk, as it was at the end of `generation` (the VM's time on one host). The destination has
+   * checked that the copy was not changed since.
    */
   | { kind: "replica"; generation: Generation }
   /**
@@ -46,17 +46,16 @@ export type CopyAtDestination =
 export type SyncMethod = "bitmaps" | "hashes" | "allocated" | "everything";
 
 /**
- * How the source finds the blocks of one vbd that have to be sent (`ladder.ts` lists the ways), and the reason for
- * this choice.
+ * The sync method of one disk (`rung`), that is, how the source finds the blocks to send, and the reason for this
+ * choice. `ladder.ts` lists the methods.
  */
 export type SyncChoice = { rung: SyncMethod; reason: string };
 
 export type HashLevel = "region" | "block";
 
 /**
- * Says that another host has a replica (a complete older copy) of the domain's vbds. The replica has everything
- * written up to the end of `generation` (a stay of the domain on one host). The host that runs the domain keeps a
- * list of these notes, which travels with the domain.
+ * Says that another host has a replica (a complete older copy) of the VM's disks. The replica has everything written up
+ * to the end of `generation`. The host that runs the VM keeps a list of these notes, which travels with the VM.
  */
 export type ReplicaNote = { host: HostId; generation: Generation };
 
@@ -69,14 +68,14 @@ export type BlocksPurpose = "precopy" | "push" | "pull";
 export type PostCopyCounts = { pushed: number; pulled: number; superseded: number; late: number };
 
 /**
- * A point is the state of a domain's vbds at one instant. Point 412 of generation 7 is shown as `7.412`. `atMs`: when
- * it was taken, by the clock of the domain's host.
+ * A recovery point: a crash-consistent snapshot of a VM's disks. Point 412 of generation 7 is shown as `7.412`. `atMs`:
+ * when it was taken, by the clock of the VM's host.
  */
 export type Point = { generation: Generation; number: number; atMs: number };
 
 /**
- * How often `host` gets a point (a snapshot) of the domain. Without `everyMs`, it gets no more. `point` is the newest
- * point that `host` has.
+ * How often `host` gets a recovery point of the VM. Without `everyMs`, it gets no more. `point` is the newest point
+ * that `host` has.
  */
 export type Schedule = {
   host: HostId;
@@ -89,13 +88,13 @@ export type Schedule = {
 
 export type SourceMessage =
   /**
-   * Allows the destination to delete the older points (snapshots) that it keeps of the domain. Sent before `begin`. No
-   * state machine gets this message.
+   * Allows the destination to delete the older recovery points that it keeps of the VM. Sent before `begin`. No state
+   * machine gets this message.
    */
   | { type: "drop-points" }
   /**
-   * Tells the destination which hosts get regular points (snapshots) of the domain, so that it can go on sending them.
-   * No state machine gets this message, and an older host skips it.
+   * Tells the destination which hosts get regular recovery points of the VM, so that it can go on sending them. No
+   * state machine gets this message, and an older host skips it.
    */
   | { type: "schedules"; domain: DomainId; generation: Generation; schedules: readonly Schedule[] }
   /**
@@ -108,18 +107,18 @@ export type SourceMessage =
       migration: MigrationId;
       generation: Generation;
       domain: DomainDescription;
-      /** Space that the vbds occupy at the source: a destination without copies needs as much. */
+      /** Space that the disks occupy at the source: a destination without copies needs as much. */
       dataBytes: number;
     }
   /**
-   * Says for each vbd how the source finds the blocks that have to be sent. The destination then opens the files of
-   * its copies. It sends no answer.
+   * Gives each disk's sync method: how the source finds the blocks that have to be sent. The destination then opens the
+   * files of its copies. It sends no answer.
    */
   | { type: "ladder"; choices: readonly SyncChoice[] }
   /** Asks for digests of the destination's copy: `count` regions or blocks from `start`. */
   | { type: "ask-hashes"; vbd: VbdIndex; level: HashLevel; start: number; count: number }
   /**
-   * Blocks of a vbd. `data` has the contents of `runs`, back to back (the last block of a vbd may be short). `zeroes`
+   * Blocks of a disk. `data` has the contents of `runs`, back to back (the last block of a disk may be short). `zeroes`
    * are blocks that are all zero, sent without data.
    */
   | {
@@ -143,14 +142,14 @@ export type SourceMessage =
   /** A part of the guest's memory, in the hypervisor's own format. Sent on the memory stream. */
   | { type: "memory"; offset: number; data: Uint8Array }
   /**
-   * Which blocks were written in which earlier generations (stays of the domain on one host). Sent before the freeze,
-   * so that sending this log does not add to the downtime.
+   * Which blocks were written in which earlier generations. Sent before the freeze, so that sending this log does not
+   * add to the downtime.
    */
   | { type: "log"; entries: readonly GenerationLogEntry[]; replicas: readonly ReplicaNote[] }
   /**
-   * The domain is frozen. This message has all that the destination needs to run it, except the missing blocks and
-   * the end of the memory stream. `written`: blocks that the guest has written since the source got the domain;
-   * `missing`: blocks that the destination has not received.
+   * The VM is frozen. This message has all that the destination needs to run it, except the missing blocks and the end
+   * of the memory stream. `written`: blocks that the guest has written since the source got the VM; `missing`: blocks
+   * that the destination has not received.
    */
   | {
       type: "prepare";
@@ -161,11 +160,11 @@ export type SourceMessage =
   /** After `prepare`: the memory stream of `attempt` is complete, with `memoryBytes` in total. */
   | { type: "memory-ended"; attempt: number; memoryBytes: number }
   /**
-   * The destination must now run the domain, under `generation` (the number of the domain's stay there). The source
-   * has recorded this on disk, and cannot undo it.
+   * The destination must now run the VM, under the new `generation`. The source has recorded this on disk, and cannot
+   * undo it.
    */
   | { type: "handover"; migration: MigrationId; generation: Generation }
-  /** The migration is over and the domain stays at the source. Sent only before the handover. */
+  /** The migration is over and the VM stays at the source. Sent only before the handover. */
   | { type: "abort"; migration: MigrationId; reason: string }
   /** The source acknowledges `synchronised`: the destination may forget the migration. */
   | { type: "finished"; migration: MigrationId }
@@ -197,8 +196,8 @@ export type SourceMessage =
       digests: Uint8Array;
     }
   /**
-   * Asks which pages the destination has kept of the domain's memory, from the domain's last stay there. Sent only to
-   * a destination with the ability `known-pages`, before `memory-begin`.
+   * Asks which pages the destination has kept of the VM's memory, from when the VM last ran there. Sent only to a
+   * destination with the ability `known-pages`, before `memory-begin`.
    */
   | { type: "ask-pages" }
   /**
@@ -244,8 +243,8 @@ export type DestinationMessage =
    */
   | { type: "abilities"; names: readonly string[] }
   /**
-   * Says that the destination's copy equals this point (a snapshot of the domain). Sent before `accept`. No state
-   * machine gets this message.
+   * Says that the destination's copy equals this recovery point. Sent before `accept`. No state machine gets this
+   * message.
    */
   | ({ type: "copy-point" } & Point)
   /** The destination refuses and has changed nothing. `code` is one of the CLI's documented refusals. */
@@ -275,23 +274,23 @@ export type DestinationMessage =
    */
   | { type: "lacking-pages"; attempt: number; offset: number }
   /**
-   * The destination is ready to run the domain: everything that `prepare` contained is on disk, the memory is loaded,
-   * and the domain waits suspended.
+   * The destination is ready to run the VM: everything that `prepare` contained is on disk, the memory is loaded, and
+   * the VM waits suspended.
    */
   | { type: "prepared" }
-  /** The domain runs at the destination. Answers every `handover`; `missing` are the blocks still missing then. */
+  /** The VM runs at the destination. Answers every `handover`; `missing` are the blocks still missing then. */
   | { type: "resumed"; missing: readonly BlockBitmap[] }
   /** The guest at the destination waits for these blocks: the source sends them first. */
   | { type: "pull"; vbd: VbdIndex; runs: readonly BlockRun[] }
   /** No block is missing and everything is durable: the source is no longer needed. */
   | { type: "synchronised"; counts: PostCopyCounts }
   /**
-   * The destination cannot go on, for example because its disk is full. Sent only before the handover, so the domain
-   * stays at the source.
+   * The destination cannot go on, for example because its disk is full. Sent only before the handover, so the VM stays
+   * at the source.
    */
   | { type: "failed"; code: string; reason: string }
   /**
-   * The destination owns the domain but cannot continue for now, and will try again (disk full, hypervisor refuses).
+   * The destination owns the VM but cannot continue for now, and will try again (disk full, hypervisor refuses).
    * Information for users: it changes no state, and an older source skips it.
    */
   | { type: "held-up"; reason: string }

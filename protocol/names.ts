@@ -11,12 +11,12 @@ export const PLAIN_NAME = /^[A-Za-z0-9][A-Za-z0-9._-]*$/;
 /** libp2p writes the ids of all hosts with this beginning. */
 const ID_BEGINS = "12D3KooW";
 
-/** Whether a domain, a vbd or a token may have this name. */
+/** Whether a VM, a disk or a token may have this name. */
 export function isPlainName(name: string): boolean {
   return name.length <= NAME_LENGTH_MAX && PLAIN_NAME.test(name);
 }
 
-/** Returns the domain's name, or its id if the name breaks the rules of `isPlainName`. */
+/** Returns the VM's name, or its id if the name breaks the rules of `isPlainName`. */
 export function domainNameOrId(id: string, name: string): string {
   return isPlainName(name) ? name : id;
 }

@@ -1,7 +1,7 @@
 /**
- * How placement records get from host to host. A placement record says which host has a domain. Each host gossips its
- * own new records in `records` messages. Some may be lost, so two hosts also compare digests of all their records, on
- * a channel that stays open. Two hosts have one such channel in each direction. A message is a type and its contents:
+ * How placement records get from host to host. A placement record says which host has a VM. Each host gossips its own
+ * new records in `records` messages. Some may be lost, so two hosts also compare digests of all their records, on a
+ * channel that stays open. Two hosts have one such channel in each direction. A message is a type and its contents:
  *
  *    records   varint size, signed record …     new records, and answers to a digest
  *    summary   u32 u32                          not answered if both hosts have the same records
@@ -20,13 +20,11 @@ export const PLACEMENT_PROTOCOL = "/sojourn/placement/1.0.0";
 /** The gossip topic for new records. */
 export const PLACEMENT_TOPIC = "/sojourn/placement/1.0.0";
 
-/** The largest message in octets. A receiver accepts no larger one. This is room for the digest of 4096 hosts. */
+/** The largest message in bytes. A receiver accepts no larger one. This is room for the digest of 4096 hosts. */
 const PLACEMENT_MESSAGE_SIZE_MAX = 640 << 10;
 /** Answers to a digest are sent in messages of about this size. */
 const RECORDS_SIZE = 128 << 10;
-/**
- * The largest gossiped message in octets. The limit is low, because each message may pass every link more than once.
- */
+/** The largest gossiped message in bytes. The limit is low, because each message may pass every link more than once. */
 export const NEWS_SIZE_MAX = 32 << 10;
 const HOST_SIZE_MAX = 128;
 const RECORD_HEAD_SIZE_MAX = 3;

@@ -1,9 +1,9 @@
 /**
- * Decides which of the received placement records count. A placement record says which host has a domain, and under
- * which generation (each handover of the domain raises this number by one). The table keeps:
+ * Decides which of the received placement records count. A placement record says which host has a VM, and under which
+ * generation (each handover of the VM raises this number by one). The table keeps:
  *
- *    per host and domain       the record with the highest generation, and within it the one with the highest seq
- *    per domain                the records with the highest generation. If two hosts claim one generation, or a host
+ *    per host and VM           the record with the highest generation, and within it the one with the highest seq
+ *    per VM                    the records with the highest generation. If two hosts claim one generation, or a host
  *                              disputes the newest claim, both records stay: this shows a conflict, and does not
  *                              settle it
  *
@@ -23,33 +23,31 @@ import {
   signedPart,
 } from "./placement.ts";
 
-/**
- * A table keeps records of at most this many domains from one host. Domains that no longer exist (`gone`) count too.
- */
+/** A table keeps records of at most this many VMs from one host. VMs that no longer exist (`gone`) count too. */
 export const DOMAINS_PER_HOST_MAX = 4096;
 const BYTES_PER_HOST_MAX = 4 << 20;
 /**
- * At most this many hosts' claims to the same generation of a domain are kept. Only one can be right, and two are
- * enough to show the conflict.
+ * At most this many hosts' claims to the same generation of a VM are kept. Only one can be right, and two are enough to
+ * show the conflict.
  */
 export const CLAIMANTS_MAX = 4;
 /**
- * How much the generation in a new claim may exceed the highest known generation of the domain. Each handover raises
- * the generation by one, so even a domain that is handed over every minute gets this far only in two years. A larger
- * jump is an attempt to make a claim that no other host can exceed.
+ * How much the generation in a new claim may exceed the highest known generation of the VM. Each handover raises the
+ * generation by one, so even a VM that is handed over every minute gets this far only in two years. A larger jump is an
+ * attempt to make a claim that no other host can exceed.
  */
 export const GENERATION_JUMP_MAX = 1_000_000;
 /** The time in a record may be this far ahead of our clock, because clocks of hosts differ. */
 export const FUTURE_MAX_MS = 10 * 60_000;
 /**
- * How long records of removed domains are passed on. If a host was away for longer, it still has the old record, and
- * may make the removed domain appear again for a while.
+ * How long records of removed VMs are passed on. If a host was away for longer, it still has the old record, and may
+ * make the removed VM appear again for a while.
  */
 export const GONE_KEPT_MS = 24 * 60 * 60_000;
 
 /**
- * How long a record's `disputes` (its host contests another host's claim to the domain) counts. A host repeats the
- * record as long as it contests the claim; if it stops, it has given in.
+ * How long a record's `disputes` (its host contests another host's claim to the VM) counts. A host repeats the record
+ * as long as it contests the claim; if it stops, it has given in.
  */
 export const DISPUTE_KEPT_MS = 30 * 60_000;
 
@@ -73,8 +71,8 @@ export type OffenceKind =
   | "flood";
 
 /**
- * Offences that are visible in the record alone. An honest host checks a record before it relays it, so the host that
- * relayed it is at fault too.
+ * Protocol violations that are visible in the record alone. An honest host checks a record before it relays it, so the
+ * host that relayed it is at fault too.
  */
 export const PROVABLE: ReadonlySet<OffenceKind> = new Set(["malformed", "forged", "contradiction", "replay"]);
 
@@ -124,8 +122,8 @@ export class PlacementTable {
   }
 
   /**
-   * Returns the records of all hosts that claim the domain, the one with the highest generation (number of the
-   * domain's stay on one host) first. More than one claim is a conflict.
+   * Returns the records of all hosts that claim the VM, the one with the highest generation (the VM's time on one host)
+   * first. More than one claim is a conflict.
    */
   claims(domain: string): readonly Placement[] {
     const claims = [...(this.#domains.get(domain)?.values() ?? [])].map(({ placement }) => placement);
@@ -140,7 +138,7 @@ export class PlacementTable {
     return this.#domains.get(domain)?.get(host)?.placement;
   }
 
-  /** Judges a record that `from` brought, and takes it in if the verdict is `news`. Otherwise nothing changes. */
+  /** Validates a record that `from` sent, and stores it if the verdict is `news`. Otherwise nothing changes. */
   offer(bytes: Uint8Array, { from, nowMs }: { from: HostId; nowMs: number }): Verdict {
     let signed: SignedPlacement;
     try {
@@ -172,7 +170,7 @@ export class PlacementTable {
     return isTwoWords ? { ...news, offence: twoWords(host, signed).offence } : news;
   }
 
-  /** Drops all records of a host that is no longer a member. Returns the domains that they were about. */
+  /** Drops all records of a host that is no longer a member. Returns the VMs that they were about. */
   forget(host: HostId): readonly string[] {
     const domains = [...(this.#hosts.get(host)?.claims.keys() ?? [])];
     for (const domain of domains) this.#remove(domain, host);
@@ -180,15 +178,15 @@ export class PlacementTable {
   }
 
   /**
-   * Drops three kinds of records: those of domains that were removed long ago, disputes that were not repeated, and
-   * records dated in the future, which this host accepted while its clock was ahead. Returns the dropped records.
+   * Drops three kinds of records: those of VMs that were removed long ago, disputes that were not repeated, and records
+   * dated in the future, which this host accepted while its clock was ahead. Returns the dropped records.
    */
   sweep(nowMs: number): readonly Placement[] {
     const old = [...this.all()].filter(({ placement: { state, timeMs, seq } }) => {
       return (state === "gone" && nowMs - timeMs > GONE_KEPT_MS) || seq > nowMs + FUTURE_MAX_MS;
     });
     for (const { placement } of old) this.#remove(placement.domain, placement.host);
-    // `#prune` never drops a domain's only claim, so look only at domains with several claims.
+    // `#prune` never drops a VM's only claim, so look only at VMs with several claims.
     const claimed = [...this.#domains].filter(([, claims]) => claims.size > 1);
     const settled = claimed.flatMap(([domain]) => this.#prune(domain, nowMs));
     return [...old.map(({ placement }) => placement), ...settled];
@@ -199,7 +197,7 @@ export class PlacementTable {
       let [seq, high, low] = [0, 0, 0];
       for (const { placement, octets } of claims.values()) {
         seq = Math.max(seq, placement.seq);
-        // Use the last octets of the record. They belong to its signature, which is as good as random, and differs
+        // Use the last bytes of the record. They belong to its signature, which is as good as random, and differs
         // whenever the contents differ.
         high ^= word(octets, octets.length - 8);
         low ^= word(octets, octets.length - 4);
@@ -303,8 +301,8 @@ export class PlacementTable {
   }
 
   /**
-   * Keeps the claims to a domain with the highest generation (the number of its latest stay on one host), and the
-   * records that dispute one of these claims. Drops all other records about the domain, and returns them.
+   * Keeps the claims to a VM with the highest generation, and the records that dispute one of these claims. Drops all
+   * other records about the VM, and returns them.
    */
   #prune(domain: string, nowMs: number): Placement[] {
     const claims = this.claims(domain);
@@ -331,8 +329,8 @@ function refused(by: HostId, kind: OffenceKind, reason: string): Extract<Verdict
 }
 
 /**
- * Reports that a host has signed two different records with the same number. Every host keeps the same one of the
- * two: the one that is greater when their octets are compared.
+ * Reports that a host has signed two different records with the same number. Every host keeps the same one of the two:
+ * the one that is greater when their bytes are compared.
  */
 function twoWords(host: HostId, { placement }: SignedPlacement): Extract<Verdict, { kind: "refused" }> {
   return refused(

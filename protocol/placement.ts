@@ -1,7 +1,7 @@
 /**
- * A placement record: where a domain is, signed by that host. This file has the record, its octets, and the checks
- * that need no other record. `placement-table.ts` decides which of many records counts; `placement-messages.ts` says
- * how they travel.
+ * A placement record: where a VM is, signed by that host. This file has the record, its bytes, and the checks that need
+ * no other record. `placement-table.ts` decides which of many records counts; `placement-messages.ts` says how they
+ * travel.
  *
  *   signed record = record · signature[64]
  *   record        = name LABEL, name domain, name name, name host, name host_name, varint generation, u8 state,
@@ -9,8 +9,8 @@
  *                   varint count, (name host, varint generation, varint at_ms, varint dirty_blocks + 1 or 0) …,
  *                   u8 disputes (name host, varint generation)?, varint seq, varint time_ms
  *
- * The host that a record is about signs it, so any host may relay it. Records are only information: the right to run
- * a domain comes from the journal and the handover, never from here.
+ * The host that a record is about signs it, so any host may relay it. Records are only information: the right to run a
+ * VM comes from the journal and the handover, never from here.
  */
 
 import { badField } from "./bytes.ts";
@@ -22,19 +22,17 @@ import type { Generation } from "./units.ts";
 import { FieldReader, FieldWriter } from "./wire/fields.ts";
 
 /**
- * `gone`: the domain was destroyed and nothing is left of it. Such a record is still sent for a while, so that no old
- * record brings the domain back.
+ * `gone`: the VM was destroyed and nothing is left of it. Such a record is still sent for a while, so that no old
+ * record brings the VM back.
  */
 export type PlacementState = "running" | "suspended" | "stopped" | "crashed" | "gone";
 
-/** A copy of the domain's vbds on another host, as the domain's host knows it. */
+/** A copy of the VM's disks on another host, as the VM's host knows it. */
 export type PlacedReplica = {
   readonly host: HostId;
-  /**
-   * The replica has everything that was written up to the end of this generation (a stay of the domain on one host).
-   */
+  /** The replica has everything that was written up to the end of this generation (the VM's time on one host). */
   readonly generation: Generation;
-  /** When the domain's host last updated its record of this replica, by its own clock. */
+  /** When the VM's host last updated its record of this replica, by its own clock. */
   readonly atMs: number;
   /** How many blocks the replica lacked when this record was made. */
   readonly dirtyBlocks?: number;
@@ -43,10 +41,7 @@ export type PlacedReplica = {
 export type Placement = {
   readonly domain: string;
   readonly name: string;
-  /**
-   * The host that has the domain, under `generation` (the number of the domain's stay there). This host signs the
-   * record.
-   */
+  /** The host that has the VM, under `generation`. This host signs the record. */
   readonly host: HostId;
   readonly hostName: string;
   readonly generation: Generation;
@@ -55,8 +50,8 @@ export type Placement = {
   readonly vbds: readonly { readonly name: string; readonly sizeBytes: number }[];
   readonly replicas: readonly PlacedReplica[];
   /**
-   * Names another host's claim to the domain, which this record's host contests because its own journal says that it is
-   * the owner. A record with this field is kept despite its lower generation, so that every host sees the conflict.
+   * Names another host's claim to the VM, which this record's host contests because its own journal says that it is the
+   * owner. A record with this field is kept despite its lower generation, so that every host sees the conflict.
    */
   readonly disputes?: { readonly host: HostId; readonly generation: Generation };
   /**
@@ -74,7 +69,7 @@ export type SignedPlacement = {
   readonly octets: Uint8Array;
 };
 
-/** The largest signed record in octets: room for 64 vbds and 32 replicas. */
+/** The largest signed record in bytes: room for 64 disks and 32 replicas. */
 export const PLACEMENT_SIZE_MAX = 16 << 10;
 export const REPLICAS_MAX = 32;
 const PLACEMENT_SIGNATURE_SIZE = 64;
@@ -91,7 +86,7 @@ const STATE = { running: 1, suspended: 2, stopped: 3, crashed: 4, gone: 5 } as c
 
 const NO_VBDS = { vbds: undefined, bitmapBytesMax: 0 } as const;
 
-/** Encodes a record as the octets that its host signs. */
+/** Encodes a record as the bytes that its host signs. */
 export function placementBytes(placement: Placement): Uint8Array {
   const { vbds, replicas, disputes } = placement;
   const to = new FieldWriter();
@@ -203,8 +198,8 @@ function read(octets: Uint8Array): Placement {
   const from = new FieldReader("placement", octets, NO_VBDS);
   if (from.name("label", LABEL.length) !== LABEL) throw badField("placement.label", "not a placement");
   const domain = from.name("domain", ID_LENGTH_MAX);
-  // Replace an invalid name by the id, instead of refusing the record. A refusal would hide the domain, and would blame
-  // the hosts of earlier versions that relay such records.
+  // Replace an invalid name by the id, instead of refusing the record. A refusal would hide the VM, and would blame the
+  // hosts of earlier versions that relay such records.
   const name = domainNameOrId(domain, from.name("name", NAME_LENGTH_MAX));
   const host = from.name("host", ID_LENGTH_MAX);
   const hostName = hostNameOrId(host, from.name("host_name", NAME_LENGTH_MAX));

@@ -8,14 +8,15 @@
 import { assert } from "./errors.ts";
 
 /**
- * How many blocks a throttled domain may write for each block that is sent. With 0.5, each iteration has half as many
+ * How many blocks a throttled VM may write for each block that is sent. With 0.5, each iteration has half as many
  * blocks to send as the one before.
  */
 const DIRTIED_TO_SENT_GOAL = 0.5;
 
 /**
- * `isOutrun` compares the blocks sent in vain with all blocks sent, but with no fewer than this fraction of the blocks
- * to send. The first blocks alone are a poor sample: the guest may be writing just where copying began.
+ * `isOutrun` compares the blocks that were rewritten after sending with all blocks sent, but with no fewer than this
+ * fraction of the blocks to send. The first blocks alone are a poor sample: the guest may be writing just where copying
+ * began.
  */
 const SENT_SHARE_TO_JUDGE = 0.5;
 
@@ -23,30 +24,30 @@ export type IterationStatistics = {
   /** Number of the iteration that has just ended, from 1. */
   readonly iteration: number;
   /**
-   * Blocks that the domain wrote during the iteration, and blocks sent during it. Blocks skipped because the domain had
-   * just rewritten them count as sent. Otherwise a short burst of writes would look like a domain that always writes
-   * faster than we send.
+   * Blocks that the VM wrote during the iteration, and blocks sent during it. Blocks skipped because the VM had just
+   * rewritten them count as sent. Otherwise a short burst of writes would look like a VM that always writes faster than
+   * we send.
    */
   readonly dirtiedBlocks: number;
   readonly sentBlocks: number;
   readonly elapsedMs: number;
   /** Blocks that still have to be sent. Another iteration would send them. */
   readonly remainingBlocks: number;
-  /** Blocks sent since the migration began, and the size of all its vbds. */
+  /** Blocks sent since the migration began, and the size of all its disks. */
   readonly totalSentBlocks: number;
   readonly diskBlocks: number;
-  /** Fraction of its normal write rate that the domain may use; 1 when not throttled. */
+  /** Fraction of its normal write rate that the VM may use; 1 when not throttled. */
   readonly writeShare: number;
 };
 
 export type PrecopyLimits = {
   readonly remainingBlocksToFreeze: number;
   readonly iterationsMax: number;
-  /** At most this many blocks are sent in total, as a multiple of the vbds' size. */
+  /** At most this many blocks are sent in total, as a multiple of the disks' size. */
   readonly totalSentFactorMax: number;
   /**
-   * How much of its write rate, from 0 to 1, a domain may lose so that pre-copy comes to an end. Undefined or 0:
-   * never throttle.
+   * How much of its write rate, from 0 to 1, a VM may lose so that pre-copy comes to an end. Undefined or 0: never
+   * throttle.
    */
   readonly writeSlowdownMax?: number;
   /**
@@ -97,7 +98,7 @@ export function isOutrun(
 export type StopReason =
   /** So few blocks are left that another round would gain nothing. */
   | "little-remains"
-  /** The domain writes at least as fast as we send, so another iteration would leave as much. */
+  /** The VM writes at least as fast as we send, so another iteration would leave as much. */
   | "dirty-rate-too-high"
   | "iteration-cap"
   | "total-sent-cap";
@@ -108,7 +109,7 @@ export type StopReason =
  */
 export type PrecopyVerdict = (
   | { readonly decision: "iterate"; readonly reason: "converging" }
-  /** Iterate, with the domain's writes limited to `share` of their normal rate. */
+  /** Iterate, with the VM's writes limited to `share` of their normal rate. */
   | { readonly decision: "throttle"; readonly reason: "dirty-rate-too-high"; readonly share: number }
   | { readonly decision: "stop-copying"; readonly reason: StopReason }
 ) & { readonly dirtyBlocksPerSecond: number | undefined; readonly sentBlocksPerSecond: number | undefined };
@@ -130,8 +131,8 @@ function reasonToStop(
   { remainingBlocksToFreeze, iterationsMax, totalSentFactorMax }: PrecopyLimits,
 ): StopReason | undefined {
   if (remainingBlocks <= remainingBlocksToFreeze) return "little-remains";
-  // The domain wrote at least as many blocks as were sent in the same time, so another iteration would leave as many.
-  // An iteration that sent nothing does not show how fast we can send.
+  // The VM wrote at least as many blocks as were sent in the same time, so another iteration would leave as many. An
+  // iteration that sent nothing does not show how fast we can send.
   if (sentBlocks > 0 && dirtiedBlocks >= sentBlocks) return "dirty-rate-too-high";
   if (iteration >= iterationsMax) return "iteration-cap";
   if (totalSentBlocks >= totalSentFactorMax * diskBlocks) return "total-sent-cap";
@@ -139,10 +140,10 @@ function reasonToStop(
 }
 
 /**
- * Returns to which fraction of its normal write rate the domain should be throttled, so that the next iteration
- * leaves half as many blocks as it sends. Undefined if the domain need not or may not be throttled further. One step
- * may not be enough, because a domain that writes the same blocks repeatedly dirties fewer blocks than it writes. It
- * is then throttled further after the next iteration.
+ * Returns to which fraction of its normal write rate the VM should be throttled, so that the next iteration leaves half
+ * as many blocks as it sends. Undefined if the VM need not or may not be throttled further. One step may not be enough,
+ * because a VM that writes the same blocks repeatedly dirties fewer blocks than it writes. It is then throttled further
+ * after the next iteration.
  */
 function shareToKeep(
   { dirtiedBlocks, sentBlocks, writeShare }: IterationStatistics,

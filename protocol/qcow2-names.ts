@@ -1,11 +1,11 @@
 /**
- * Says which virtual disks (vbds) of a domain are qcow2 images.
+ * Says which disks of a VM are qcow2 images.
  *
- * A domain's settings name them, in `qcow2`. A file's contents never decide it, because a guest may write anything to
- * a raw disk. Earlier versions of Sojourn do not know this setting, so they neither start nor take such a domain.
+ * A VM's settings name them, in `qcow2`. A file's contents never decide it, because a guest may write anything to a raw
+ * disk. Earlier versions of Sojourn do not know this setting, so they neither start nor take such a VM.
  */
 
-/** The names of the domain's vbds that are qcow2 images. The hypervisor's adapter checks the setting. */
+/** The names of the VM's disks that are qcow2 images. The hypervisor's adapter checks the setting. */
 export function qcow2Names({ config }: { config: string }): readonly string[] {
   if (config.trim() === "") return [];
   try {

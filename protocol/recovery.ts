@@ -1,7 +1,7 @@
 /**
- * Decides what `recover` does with a domain, from what the journals of both hosts of a handover say (OWNERSHIP.md
- * §15). A generation is the number of a domain's stay on one host. In the table, c is the generation at the source;
- * the handover gives c+1 to the destination.
+ * Decides what `recover` does with a VM, from what the journals of both hosts of a handover say (OWNERSHIP.md §15). A
+ * generation numbers a VM's time on one host. In the table, c is the generation at the source; the handover gives c+1
+ * to the destination.
  *
  *    source's journal    destination's journal                 answer
  *    ----------------    ---------------------                 ------
@@ -27,18 +27,18 @@
  *    (no answer)         owner, or source before the handover  as if it were alone: its own journal is enough
  *    (no answer)         any other                             wait, stay frozen, explain; what `--adopt` would do
  *
- * - To renounce: the destination gives the domain back without having run it. From then on it ignores a late
+ * - To renounce: the destination gives the VM back without having run it. From then on it ignores a late
  *   `handover`.
- * - To take back: after that, the source owns the domain again. No other answer changes the owner.
- * - To fence: a host stops its guest, because another host owns the domain.
+ * - To take back: after that, the source owns the VM again. No other answer changes the owner.
+ * - To fence: a host stops its guest, because another host owns the VM.
  * - To adopt (`--adopt`): an operator makes a host the owner, because the journals cannot settle it.
  *
  * The reports of both hosts (`Testimony`) may be outdated when the decision is carried out. So each decision relies
  * only on facts that are final (an aborted attempt stays aborted, a generation only rises), and the host that carries
- * it out checks its own journal again, under the domain's lock.
+ * it out checks its own journal again, under the VM's lock.
  *
- * The destination first renounces c+1 durably; only then does the source own c+2. If this is interrupted in between,
- * no host owns the domain, it stays frozen at the source, and `recover` continues from there.
+ * The destination first renounces c+1 durably; only then does the source own c+2. If this is interrupted in between, no
+ * host owns the VM, it stays frozen at the source, and `recover` continues from there.
  *
  * A host's report counts for a migration only if it was requested after that migration was known: see `isAbout`.
  */
@@ -50,19 +50,19 @@ import type { SourceRecord } from "./source-state.ts";
 import type { Generation } from "./units.ts";
 
 /**
- * Stands in place of the owner when a journal was repaired and no longer tells which host owns the domain. No real
- * host has this id.
+ * Stands in place of the owner when a journal was repaired and no longer tells which host owns the VM. No real host has
+ * this id.
  */
 export const NOBODY: HostId = "nobody";
 
 export type GuestState = "running" | "suspended" | "incoming" | "none";
 
-/** What a host reports about a domain, from its journal and its hypervisor. */
+/** What a host reports about a VM, from its journal and its hypervisor. */
 export type Testimony = {
   readonly host: HostId;
   /**
-   * The domain's owner, and the highest generation (number of the domain's stay on one host) that this host knows,
-   * both according to its journal.
+   * The VM's owner, and the highest generation (the VM's time on one host) that this host knows, both according to its
+   * journal.
    */
   readonly claim: { readonly owner: HostId; readonly generation: Generation } | undefined;
   readonly guest: GuestState;
@@ -72,7 +72,7 @@ export type Testimony = {
     | {
         readonly migration: MigrationId;
         readonly peer: HostId;
-        /** The number of the domain's stay on the source (its generation), which ends with the handover. */
+        /** The VM's generation at the source, which ends with the handover. */
         readonly generation: Generation;
         readonly phase: SourceRecord["phase"];
       }
@@ -87,10 +87,7 @@ export type Testimony = {
         readonly missingBlocks: number | undefined;
       }
     | undefined;
-  /**
-   * The last generation (stay of the domain on one host) that is complete in this host's replica; undefined if this
-   * host has no complete replica.
-   */
+  /** The last generation that is complete in this host's replica; undefined if this host has no complete replica. */
   readonly replica: Generation | undefined;
   /**
    * Set if a certificate that this host signed shows that it had a later generation than its journal says. The journal
@@ -99,7 +96,7 @@ export type Testimony = {
   readonly had?: Generation;
 };
 
-/** The state from which `--adopt` would start the domain on this host, or why it would refuse. */
+/** The state from which `--adopt` would start the VM on this host, or why it would refuse. */
 export type Adoption =
   | { readonly from: "running guest" | "frozen guest" | "disk"; readonly generation: Generation }
   | { readonly from: "replica"; readonly generation: Generation; readonly replica: Generation }
@@ -116,8 +113,8 @@ export type Decision =
   /** The destination discards what it has received in a migration that the source gave up. */
   | { readonly do: "roll-back"; readonly at: HostId; readonly migration: MigrationId }
   /**
-   * The destination durably gives the domain back to the source, under `generation`. It has never run the domain, and
-   * from now on ignores a late `handover`.
+   * The destination durably gives the VM back to the source, under `generation`. It has never run the VM, and from now
+   * on ignores a late `handover`.
    */
   | {
       readonly do: "renounce";
@@ -127,8 +124,8 @@ export type Decision =
       readonly generation: Generation;
     }
   /**
-   * The destination gave the domain back, so the source records itself as owner and resumes the domain. `generation`
-   * is the number of this new stay on the source.
+   * The destination gave the VM back, so the source records itself as owner and resumes the VM. `generation` is the
+   * VM's new generation there.
    */
   | {
       readonly do: "take-back";
@@ -137,8 +134,8 @@ export type Decision =
       readonly generation: Generation;
     }
   /**
-   * The domain went on to run on another host, under a later generation. The source forgets its handover and ends
-   * what is left of the guest.
+   * The VM went on to run on another host, under a later generation. The source forgets its handover and ends what is
+   * left of the guest.
    */
   | { readonly do: "let-go"; readonly at: HostId; readonly migration: MigrationId; readonly because: string }
   | { readonly do: "resume" | "boot"; readonly at: HostId; readonly because: string }
@@ -149,8 +146,8 @@ export type Decision =
       readonly generation: Generation;
     }
   /**
-   * Both hosts claim the domain under the same generation (number of its stay on one host). Only one of them can be
-   * right, so an operator has to choose. `adoption` says what happens if the operator chooses this host.
+   * Both hosts claim the VM under the same generation. Only one of them can be right, so an operator has to choose.
+   * `adoption` says what happens if the operator chooses this host.
    */
   | {
       readonly do: "conflict";
@@ -162,14 +159,13 @@ export type Decision =
       readonly do: "wait";
       readonly because: string;
       readonly adoption: Adoption;
-      /** The domain's host has an older state than it had before, and an operator has to choose a copy. */
+      /** The VM's host has an older state than it had before, and an operator has to choose a copy. */
       readonly isOlder?: true;
     };
 
 /**
- * Decides what `recover` does with a domain. `mine` is this host's own report, `theirs` the other host's. `heard` is
- * the highest generation that any other host is said to have. An adoption here gets a higher one, to outrank that
- * claim.
+ * Decides what `recover` does with a VM. `mine` is this host's own report, `theirs` the other host's. `heard` is the
+ * highest generation that any other host is said to have. An adoption here gets a higher one, to outrank that claim.
  */
 export function decide({
   mine,
@@ -196,7 +192,7 @@ export function decide({
   if (owner !== undefined) return atOwner(owner);
   const doubt = doubtful(mine, theirs, heard);
   if (doubt !== undefined) return doubt;
-  // True if neither this host nor the other one knows who owns the domain. A third host may be the owner.
+  // True if neither this host nor the other one knows who owns the VM. A third host may be the owner.
   const isNobodys = highest(mine, theirs)?.owner === NOBODY || doubtful(theirs, mine, heard) !== undefined;
   if (mine.claim?.owner === NOBODY && isNobodys) {
     return nobodys(mine, Math.max(generationAbove(mine, theirs), heard + 1));
@@ -214,9 +210,9 @@ export function decide({
 }
 
 /**
- * Returns what `recover --adopt` would do with the domain on this host, and why an operator has to decide. Undefined
- * if the journals are enough to decide. If this host owns the domain by its own journal and another host claims it
- * too, `--adopt` confirms this host as the owner.
+ * Returns what `recover --adopt` would do with the VM on this host, and why an operator has to decide. Undefined if the
+ * journals are enough to decide. If this host owns the VM by its own journal and another host claims it too, `--adopt`
+ * confirms this host as the owner.
  */
 export function adoptionOf({
   mine,
@@ -236,13 +232,13 @@ export function adoptionOf({
 
 /**
  * Returns the generation with which `--adopt` would outrank another host's claim to generation `said`, and the reason.
- * This host must own the domain by its own journal. Undefined if `said` is lower than this host's generation, because
- * the other claim is then outdated.
+ * This host must own the VM by its own journal. Undefined if `said` is lower than this host's generation, because the
+ * other claim is then outdated.
  */
 function outdoing(mine: Testimony, said: Generation): { adoption: Adoption; because: string } | undefined {
   const { generation } = mine.claim!;
   if (said < generation) return undefined;
-  // No domain is handed over often enough to reach such a generation, so the claim is false. Ignore it: if `--adopt`
+  // No VM is handed over often enough to reach such a generation, so the claim is false. Ignore it: if `--adopt`
   // exceeded it, no higher numbers would soon be left.
   const outdone = said > generation + GENERATION_JUMP_MAX ? generation : said;
   return {
@@ -264,8 +260,8 @@ export function isAbout(then: Testimony, now: Testimony): boolean {
 }
 
 /**
- * Returns a generation (number of the domain's stay on one host) that is higher than all that these hosts know,
- * including those that they have promised to other hosts.
+ * Returns a generation that is higher than all that these hosts know, including those that they have promised to other
+ * hosts.
  */
 export function generationAbove(...testimonies: readonly Testimony[]): Generation {
   const known = testimonies.flatMap(({ claim, outgoing, incoming }) => [
@@ -281,8 +277,8 @@ function isOwner({ host, claim }: Testimony): boolean {
 }
 
 /**
- * Returns the claim with the higher generation (number of the domain's stay on one host), which is the later claim.
- * If both are equal, returns the claim that names an owner.
+ * Returns the claim with the higher generation, which is the later claim. If both are equal, returns the claim that
+ * names an owner.
  */
 export function highest(a: Testimony, b: Testimony | undefined): Testimony["claim"] {
   const claims = [a.claim, b?.claim].filter((claim) => claim !== undefined);
@@ -290,7 +286,7 @@ export function highest(a: Testimony, b: Testimony | undefined): Testimony["clai
   return claims.toSorted((x, y) => y.generation - x.generation || rank(y) - rank(x))[0];
 }
 
-/** Handles a journal restored from a backup: this host owns the domain, but once had a later generation of it (`had`). */
+/** Handles a journal restored from a backup: this host owns the VM, but once had a later generation of it (`had`). */
 function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): Decision | undefined {
   const { claim, had = 0 } = mine;
   if (!isOwner(mine) || had <= claim!.generation || heard > had) return undefined;
@@ -303,8 +299,8 @@ function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): D
 }
 
 /**
- * Handles the case that the other host owns the domain, but reports an older generation than this host has recorded for
- * it. The other host was probably restored from a backup, so this host's copy may be newer.
+ * Handles the case that the other host owns the VM, but reports an older generation than this host has recorded for it.
+ * The other host was probably restored from a backup, so this host's copy may be newer.
  */
 function theirOlderState(mine: Testimony, theirs: Testimony, heard: Generation): Decision | undefined {
   if (!isOwner(theirs) || mine.claim?.owner !== theirs.host) return undefined;
@@ -315,7 +311,7 @@ function theirOlderState(mine: Testimony, theirs: Testimony, heard: Generation):
   return { ...left, because, isOlder: true };
 }
 
-/** Handles two hosts that both claim the domain, or a host that runs it although another host owns it. */
+/** Handles two hosts that both claim the VM, or a host that runs it although another host owns it. */
 function rivalry(a: Testimony, b: Testimony, heard: Generation): Decision | undefined {
   if (isOwner(a) && isOwner(b)) {
     const { generation } = a.claim!;
@@ -334,20 +330,19 @@ function rivalry(a: Testimony, b: Testimony, heard: Generation): Decision | unde
   return { do: "fence", at: stray.host, ...claim };
 }
 
-/** Decides what to do if the source's journal says that it handed the domain over to this destination. */
+/** Decides what to do if the source's journal says that it handed the VM over to this destination. */
 function handover(source: Testimony, destination: Testimony): Decision | undefined {
   const { outgoing } = source;
   if (outgoing?.phase !== "handed-over" || outgoing.peer !== destination.host) return undefined;
   const { migration, generation } = outgoing;
   const { claim, incoming } = destination;
-  // The destination's journal was repaired, and no longer says who owns the domain. The destination may have run the
-  // domain before, so only an operator can decide.
+  // The destination's journal was repaired, and no longer says who owns the VM. The destination may have run the VM
+  // before, so only an operator can decide.
   if (claim?.owner === NOBODY) return undefined;
   if (claim !== undefined && claim.generation > generation) {
     if (claim.owner === source.host) {
-      // When the destination gives the domain back (`renounce`), the source gets exactly this generation (number of
-      // its next stay). If the destination names another one, that is a mistake, or a lie meant to use up the
-      // numbers.
+      // When the destination gives the VM back (`renounce`), the source gets exactly this generation. If the
+      // destination names another one, that is a mistake, or a lie meant to use up the numbers.
       if (claim.generation !== generation + 2) return undefined;
       return { do: "take-back", at: source.host, migration, generation: claim.generation };
     }
@@ -367,8 +362,8 @@ function handover(source: Testimony, destination: Testimony): Decision | undefin
 }
 
 /**
- * Handles a destination whose report leaves open which host has the domain. The guest stays frozen at the source
- * until an operator decides.
+ * Handles a destination whose report leaves open which host has the VM. The guest stays frozen at the source until an
+ * operator decides.
  */
 function doubtful(
   source: Testimony,
@@ -379,7 +374,7 @@ function doubtful(
   if (outgoing?.phase !== "handed-over" || outgoing.peer !== host || claim === undefined) return undefined;
   const from = source.guest === "suspended" ? "frozen guest" : "disk";
   if (claim.owner === source.host) {
-    // The destination says that it gave the domain back, but under a generation that cannot be true. Ignore that
+    // The destination says that it gave the VM back, but under a generation that cannot be true. Ignore that
     // generation, and use one above those that the source knows.
     const because = `${host} says that it gave back generation ${claim.generation}, which it never can have had`;
     return {
@@ -408,7 +403,7 @@ function undone(source: Testimony, destination: Testimony): Decision | undefined
   return { do: "roll-back", at: destination.host, migration };
 }
 
-/** Decides what to do on the host that owns the domain by its journal. No other host needs to be asked. */
+/** Decides what to do on the host that owns the VM by its journal. No other host needs to be asked. */
 function atOwner({ host, guest, outgoing, isStopped }: Testimony): Decision {
   switch (guest) {
     case "running":
@@ -429,9 +424,7 @@ function atOwner({ host, guest, outgoing, isStopped }: Testimony): Decision {
   }
 }
 
-/**
- * Returns from which state an owner can continue the domain: its running guest, its frozen guest, or only its disks.
- */
+/** Returns from which state an owner can continue the VM: its running guest, its frozen guest, or only its disks. */
 function livingOf({ guest }: Pick<Testimony, "guest">): "running guest" | "frozen guest" | "disk" {
   if (guest === "running") return "running guest";
   return guest === "suspended" ? "frozen guest" : "disk";
@@ -440,12 +433,12 @@ function livingOf({ guest }: Pick<Testimony, "guest">): "running guest" | "froze
 function alone(mine: Testimony, heard: Generation): Decision {
   if (isOwner(mine)) {
     const claimed = outdoing(mine, heard);
-    // Another host is said to have the domain and cannot be asked, so only an operator may start it here. A guest
-    // that runs already continues.
+    // Another host is said to have the VM and cannot be asked, so only an operator may start it here. A guest that runs
+    // already continues.
     return claimed === undefined || mine.guest === "running" ? atOwner(mine) : { do: "wait", ...claimed };
   }
   const { outgoing, incoming, guest, replica, claim } = mine;
-  // This host may not run a domain that its own journal gives to another host, whether that host answers or not.
+  // This host may not run a VM that its own journal gives to another host, whether that host answers or not.
   if (guest === "running" && claim !== undefined && claim.owner !== NOBODY) {
     return { do: "fence", at: mine.host, ...claim };
   }

@@ -27,8 +27,8 @@ export function freezing(state: Phase<"freezing">, event: SourceEvent): SourceSt
   switch (event.type) {
     case "domain-frozen":
       if (event.attempt !== attempt) return [state, []];
-      // The domain is frozen now, so the vbds may refuse further writes (`fence`). If they did so earlier, the domain
-      // would wait for its writes, and could not be frozen while it waits.
+      // The VM is frozen now, so the disks may refuse further writes (`fence`). If they did so earlier, the VM would
+      // wait for its writes, and could not be frozen while it waits.
       trip.roundsOpen += 1;
       return [state, [{ type: "fence", attempt }]];
     case "memory-ended":
@@ -61,7 +61,7 @@ export function freezing(state: Phase<"freezing">, event: SourceEvent): SourceSt
 }
 
 /**
- * Continues once the vbds refuse writes. First sends the blocks that the destination's hypervisor reads before the
+ * Continues once the disks refuse writes. First sends the blocks that the destination's hypervisor reads before the
  * guest runs (`needed`). If the destination has them all, sends `prepare` at once.
  */
 function fenced(state: Phase<"freezing">, event: Extract<SourceEvent, { type: "fenced" }>): SourceStep {
@@ -74,8 +74,8 @@ function fenced(state: Phase<"freezing">, event: Extract<SourceEvent, { type: "f
 }
 
 /**
- * Sends the destination everything that it needs to run the domain, except the missing blocks (paper §1.6, phase 2).
- * The end of the memory may still be on its way; meanwhile the destination writes the vbds to disk.
+ * Sends the destination everything that it needs to run the VM, except the missing blocks (paper §1.6, phase 2). The
+ * end of the memory may still be on its way; meanwhile the destination makes its copies durable.
  */
 function prepare(state: Phase<"freezing">, written: readonly BlockBitmap[]): SourceStep {
   const { attempt, trip, memory, memoryBytes } = state;
@@ -118,7 +118,7 @@ export function preparing(state: Phase<"preparing">, event: SourceEvent, context
 }
 
 /**
- * Resumes the guest, because the link broke while it was frozen. Nothing was handed over, so the domain is still this
+ * Resumes the guest, because the link broke while it was frozen. Nothing was handed over, so the VM is still this
  * host's.
  */
 function thaw({ attempt, trip, memory }: Phase<"freezing"> | Phase<"preparing">): SourceStep {
@@ -137,7 +137,7 @@ function thaw({ attempt, trip, memory }: Phase<"freezing"> | Phase<"preparing">)
 
 /**
  * First record the handover, then send it. Otherwise a source that crashes in between would not know of the handover,
- * and would run the domain a second time.
+ * and would run the VM a second time.
  */
 function persistAndHandOver(context: SourceContext): SourceEffect[] {
   const { migration, destination, generation } = context;
@@ -174,8 +174,8 @@ export function handingOver(
       // with the link.
       if (message.type === "synchronised")
         return synchronised(message, context, [{ type: "destroy-remains" }]);
-      // The destination no longer knows that it promised to run the domain. The domain stays frozen here until an
-      // operator decides.
+      // The destination no longer knows that it promised to run the VM. The VM stays frozen here until an operator
+      // decides.
       if (message.type === "aborted") return [{ ...state, isDenied: true }, []];
       if (message.type === "memory-taken") return [state, []];
       return unexpected(state, message);
@@ -265,7 +265,7 @@ export function finishing(state: Phase<"finishing">, event: SourceEvent, context
   switch (event.type) {
     case "connected":
       // Repeat only the record and `finished`. Do not record again that this host's disks are a replica (a complete
-      // older copy): the domain may already be on its way back here, and its migration may be writing to these disks.
+      // older copy): the VM may already be on its way back here, and its migration may be writing to these disks.
       return [{ ...state, link: "up" }, finished(state.counts, context)];
     case "peer-lost":
       return [{ ...state, link: "down" }, []];
@@ -279,7 +279,7 @@ export function finishing(state: Phase<"finishing">, event: SourceEvent, context
   }
 }
 
-/** Gives up the migration before the handover. The domain runs here again before anything else is done. */
+/** Gives up the migration before the handover. The VM runs here again before anything else is done. */
 export function abort(state: SourceState, reason: string, context: SourceContext): SourceStep {
   switch (state.phase) {
     case "negotiating":
@@ -289,8 +289,7 @@ export function abort(state: SourceState, reason: string, context: SourceContext
     case "pre-copy":
       return abortWith([{ type: "stop-tracking" }], state.link, context, reason);
     case "memory-copy":
-      // Resume the domain too. It usually runs in this phase, but it may still be frozen, for example if thawing it
-      // failed.
+      // Resume the VM too. It usually runs in this phase, but it may still be frozen, for example if thawing it failed.
       return abortWith(
         [{ type: "unfreeze-domain" }, { type: "cancel-memory" }, { type: "stop-tracking" }],
         state.link,
@@ -306,8 +305,8 @@ export function abort(state: SourceState, reason: string, context: SourceContext
 }
 
 /**
- * Gives up the migration while the domain is frozen, and resumes the domain here. This is safe, because the journal
- * has not given the domain to another host.
+ * Gives up the migration while the VM is frozen, and resumes the VM here. This is safe, because the journal has not
+ * given the VM to another host.
  */
 function takeBack(link: Link, context: SourceContext, reason: string): SourceStep {
   const effects = ["unfence", "unfreeze-domain", "cancel-memory", "stop-tracking"] as const;

@@ -1,6 +1,6 @@
 /**
  * The source's part of a migration before it sends the first block. It learns which copies the destination has, and
- * chooses for each vbd how to find the blocks that have to be sent.
+ * chooses for each disk how to find the blocks that have to be sent.
  */
 
 import { BlockBitmap } from "./block-bitmap.ts";
@@ -24,8 +24,8 @@ import {
 import type { Generation } from "./units.ts";
 
 /**
- * For each vbd, the source has at most this many unanswered questions about digests. This is enough that it need not
- * wait for each answer, and few enough to bound the destination's work.
+ * For each disk, the source has at most this many unanswered digest requests. This is enough that it need not wait for
+ * each answer, and few enough to bound the destination's work.
  */
 const HASH_REQUESTS_OPEN_MAX = 4;
 
@@ -75,15 +75,17 @@ export function reconciling(
       return [state, [compare(state, message)]];
     }
     case "peer-lost":
-      // The link was lost, so begin the negotiation again. This costs little, because comparing a second time is
-      // quick. No write is forgotten when tracking stops, because the vbds also keep a log of all writes.
+      // The link was lost, so begin the negotiation again. This costs little, because comparing a second time is quick.
+      // No write is forgotten when tracking stops, because the disks also keep a log of all writes.
       return [{ phase: "negotiating", link: "down", attempt: attempt + 1 }, [{ type: "stop-tracking" }]];
     default:
       return [state, []];
   }
 }
 
-/** Chooses for each vbd how to find the blocks that have to be sent, and requests what is needed for that. */
+/**
+ * Chooses each disk's sync method (how to find the blocks that have to be sent), and requests what that method needs.
+ */
 function climb(
   state: Phase<"reconciling">,
   event: Extract<SourceEvent, { type: "tracking" }>,
@@ -132,8 +134,8 @@ function climb(
 
 /**
  * Returns a function that finds the blocks written since a replica (a complete older copy) was made, except those
- * written since this host got the domain. `generation` is the last one that the replica contains. The function
- * returns undefined if the log does not reach back that far. It remembers its results.
+ * written since this host got the VM. `generation` is the last one that the replica contains. The function returns
+ * undefined if the log does not reach back that far. It remembers its results.
  */
 function sinceReplicas(
   context: SourceContext,

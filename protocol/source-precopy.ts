@@ -7,10 +7,10 @@
  * guest has written meanwhile. It decides whether to copy them in another round, or to go on to the next stage. While
  * the memory is copied, each pass over the memory starts a round.
  *
- * During a long round the source also checks from time to time which blocks the guest has written (a "look"), and
- * leaves them for the next round. If the guest has rewritten too many blocks that were already sent, copying is wasted.
- * The source then copies only the memory, and leaves the rest of the disk for post-copy. It does so only if that rest
- * is small, because the guest depends on the source until the rest has arrived.
+ * During a long round the source also checks from time to time which blocks the guest has written, and leaves them for
+ * the next round. If the guest has rewritten too many blocks that were already sent, copying is wasted. The source then
+ * copies only the memory, and leaves the rest of the disk for post-copy. It does so only if that rest is small, because
+ * the guest depends on the source until the rest has arrived.
  */
 
 import type { BlockBitmap } from "./block-bitmap.ts";
@@ -45,9 +45,9 @@ const CHECKS_PER_ROUND = 64;
 const SENT_IN_VAIN_TO_MOVE = 0.1;
 
 /**
- * A round of pre-copy ends while its last blocks are still on their way, so that the link is not idle while the
- * destination starts its hypervisor. Up to `count` blocks may be on their way, or as many as the link carries in `ms`
- * if that is more; but never more than `share` of all blocks sent.
+ * A round of pre-copy ends while its last blocks are still in flight, so that the link is not idle while the
+ * destination starts its hypervisor. Up to `count` blocks may be in flight, or as many as the link carries in `ms` if
+ * that is more; but never more than `share` of all blocks sent.
  */
 const LAST_BLOCKS = { share: 1 / 16, count: 1024, ms: 250 } as const;
 
@@ -78,7 +78,7 @@ function beginMemory({ attempt, trip, link }: Phase<"pre-copy">, context: Source
  */
 function askForMemory(attempt: number, { log, replicas }: SourceContext): SourceEffect[] {
   return [
-    // Send the log of which blocks were written in earlier stays of the domain now, so that it does not add to the
+    // Send the log of which blocks were written in earlier generations of the VM now, so that it does not add to the
     // downtime.
     { type: "send", message: { type: "log", entries: log.entries, replicas } },
     { type: "send", message: { type: "memory-begin", attempt } },
@@ -120,10 +120,7 @@ export function memoryCopy(
   return copying(state, event, context);
 }
 
-/**
- * Freezes the domain. The blocks that were not sent yet are missing at the destination, and follow after the
- * handover.
- */
+/** Freezes the VM. The blocks that were not sent yet are missing at the destination, and follow after the handover. */
 function freeze({ attempt, trip, memory }: Phase<"memory-copy">): SourceStep {
   return [
     { phase: "freezing", attempt, trip, memory, memoryBytes: undefined },
@@ -180,7 +177,7 @@ function acceptedAgain(state: Copying, accept: Answer<"accept">, context: Source
   return [
     up,
     [
-      // Repeat `ladder`, because the first one may have been lost with the link.
+      // Repeat `ladder` (the sync methods), because the first one may have been lost with the link.
       { type: "send", message: { type: "ladder", choices: up.trip.choices } },
       ...(up.phase === "memory-copy" ? memoryAgain(up, accept, context) : []),
       ...goOn(up, context),
@@ -236,7 +233,7 @@ function isRoundOver({ sender }: Trip): boolean {
   return !sender.hasInFlight && sender.remainingBlocks === 0;
 }
 
-/** Whether a round of pre-copy ends now, although its last blocks are still on their way. */
+/** Whether a round of pre-copy ends now, although its last blocks are still in flight. */
 function isAlmostOver({ phase, link, trip }: Copying): boolean {
   const { inFlightBlocks, remainingBlocks, sentBlocks } = trip.sender;
   const blocksInTime = LAST_BLOCKS.ms / (trip.pace?.msPerBlock ?? Number.POSITIVE_INFINITY);
@@ -245,9 +242,7 @@ function isAlmostOver({ phase, link, trip }: Copying): boolean {
   return phase === "pre-copy" && link === "up" && trip.roundsOpen === 0 && isAlmostSent;
 }
 
-/**
- * Whether no block is on its way and no question about new writes is unanswered. Only then may the domain be frozen.
- */
+/** Whether no block is in flight and no query for new writes is unanswered. Only then may the VM be frozen. */
 function isQuiet({ link, trip }: Copying): boolean {
   return link === "up" && !trip.sender.hasInFlight && trip.roundsOpen === 0;
 }

@@ -30,11 +30,13 @@ export type SourceContext = {
   readonly migration: MigrationId;
   readonly destination: HostId;
   readonly domain: DomainDescription;
-  /** Disk space that the vbds occupy here. A destination without copies needs as much. */
+  /** Space that the VM's disks occupy here. A destination without copies needs as much. */
   readonly dataBytes: number;
-  /** The domain's generation at this host. It ends with the handover, which creates `generation + 1`. */
+  /** The VM's generation at this host. It ends with the handover, which creates `generation + 1`. */
   readonly generation: Generation;
-  /** Per vbd: blocks that are sent before all others, because the destination's hypervisor cannot start without them. */
+  /**
+   * Per disk: blocks that are sent before all others, because the destination's hypervisor cannot start without them.
+   */
   readonly firstBlocks?: readonly BlockBitmap[];
   readonly log: GenerationLog;
   readonly replicas: readonly ReplicaNote[];
@@ -49,13 +51,13 @@ export type SourceContext = {
    */
   readonly messageBlocksMax?: number;
   readonly iterationsMax: number;
-  /** Freeze the guest once this many times the size of its vbds was sent (Xen: 3). */
+  /** Freeze the guest once this many times the size of its disks was sent (Xen: 3). */
   readonly totalSentFactorMax: number;
   /** Freeze the guest once no more blocks than this are left. They are sent after the handover. */
   readonly remainingBlocksToFreeze: number;
   /** A block that was sent this often, and is then written again, is not sent again before the handover. */
   readonly hotSendsMax: number;
-  /** How much of its write rate the domain may lose, so that copying comes to an end: see `PrecopyLimits`. */
+  /** How much of its write rate the VM may lose, so that copying comes to an end: see `PrecopyLimits`. */
   readonly writeSlowdownMax?: number;
   /** The time in which the migration should end. The driver adapts the sending rate and `writeSlowdownMax` to meet it. */
   readonly withinSeconds?: number;
@@ -70,7 +72,7 @@ export type SourceEvent =
   | { type: "peer-lost" }
   | { type: "received"; message: DestinationMessage }
   /**
-   * Answers `start-tracking`. `written` has the blocks of a vbd that were written after this host got the domain and
+   * Answers `start-tracking`. `written` has the blocks of a disk that were written after this host got the VM and
    * before the tracking started. If it is not certain which blocks these are, for example after a crash, `untrusted`
    * says why, and `written` has every block.
    */
@@ -112,15 +114,15 @@ export type SourceEvent =
    * acknowledgement will come.
    */
   | { type: "withheld"; ticket: number; runs: readonly BlockRun[] }
-  /** The hypervisor has gone through all memory once. `converged`: the rest is small enough to freeze the domain. */
+  /** The hypervisor has gone through all memory once. `converged`: the rest is small enough to freeze the VM. */
   | { type: "memory-pass"; attempt: number; converged: boolean }
   | { type: "domain-frozen"; attempt: number }
-  /** The domain is frozen, and all of its memory was sent. `memoryBytes` is the length of the whole stream. */
+  /** The VM is frozen, and all of its memory was sent. `memoryBytes` is the length of the whole stream. */
   | { type: "memory-ended"; attempt: number; memoryBytes: number }
   /**
    * Answers `fence`: no further write can arrive, and everything is on disk. `dirty`: blocks written since the last
-   * round; `written`: all blocks written since this host got the domain. `needed`: blocks that the destination's
-   * hypervisor reads before it lets the guest run. It cannot wait for post-copy, so they are sent before `prepare`.
+   * round; `written`: all blocks written since this host got the VM. `needed`: blocks that the destination's hypervisor
+   * reads before it lets the guest run. It cannot wait for post-copy, so they are sent before `prepare`.
    */
   | {
       type: "fenced";
@@ -132,8 +134,8 @@ export type SourceEvent =
   /** The operator cancelled the migration. */
   | { type: "cancel"; reason: string }
   /**
-   * The journal could not store the record `handed-over`, so the domain was not handed over. The driver sends this
-   * event before any other event that follows the effect `persist`.
+   * The journal could not store the record `handed-over`, so the VM was not handed over. The driver sends this event
+   * before any other event that follows the effect `persist`.
    */
   | { type: "not-handed-over"; reason: string }
   /** An effect failed on this host (a read error, the hypervisor refused). */
@@ -143,13 +145,12 @@ export type SourceEvent =
  * What the journal of a migration's source says about the migration.
  *
  * The effects and events in this file have a number, `attempt`. Each new try to choose the blocks, to send the memory
- * or to freeze the domain gets a new number. By this number, the source recognises a late answer to an earlier try.
- * Each effect that asks for an answer gets exactly one, even if the effect was undone meanwhile; the answer may be
- * `failed`.
+ * or to freeze the VM gets a new number. By this number, the source recognises a late answer to an earlier try. Each
+ * effect that asks for an answer gets exactly one, even if the effect was undone meanwhile; the answer may be `failed`.
  */
 export type SourceRecord =
   | { phase: "begun"; migration: MigrationId; destination: HostId; generation: Generation }
-  /** The point of no return: from here on, the destination may be running the domain. */
+  /** The point of no return: from here on, the destination may be running the VM. */
   | { phase: "handed-over"; migration: MigrationId; destination: HostId; generation: Generation }
   | {
       phase: "completed";
@@ -167,13 +168,13 @@ export type SourceEffect =
    * they will be sent again.
    */
   | { type: "send-blocks"; ticket: number; purpose: BlocksPurpose; vbd: VbdIndex; runs: readonly BlockRun[] }
-  /** Begin to record which blocks the guest writes, on every vbd. This comes before the first block is read. */
+  /** Begin to record which blocks the guest writes, on every disk. This comes before the first block is read. */
   | { type: "start-tracking"; attempt: number }
   /** Stop recording which blocks the guest writes, and stop slowing its writes down. */
   | { type: "stop-tracking" }
   /**
-   * Slow the domain's writes down to `share` of their rate at `start-tracking`. This ends with `stop-tracking`, and
-   * when the domain is frozen.
+   * Slow the VM's writes down to `share` of their rate at `start-tracking`. This ends with `stop-tracking`, and when
+   * the VM is frozen.
    */
   | { type: "throttle-writes"; share: number }
   | { type: "collect-dirty"; attempt: number }
@@ -188,29 +189,29 @@ export type SourceEffect =
       count: number;
       digests: Uint8Array;
     }
-  /** Begin to copy the running domain's memory with the hypervisor, and send the result on the memory stream. */
+  /** Begin to copy the running VM's memory with the hypervisor, and send the result on the memory stream. */
   | { type: "begin-memory"; attempt: number }
   /** Send the memory stream again from `offset`, after the link was lost. */
   | { type: "resume-memory"; attempt: number; offset: number }
-  /** Stop copying the memory. A running domain keeps running, and a frozen one stays frozen. */
+  /** Stop copying the memory. A running VM keeps running, and a frozen one stays frozen. */
   | { type: "cancel-memory" }
   | { type: "forget-memory"; offset: number }
   | { type: "freeze-domain"; attempt: number }
-  /** Resume the frozen domain here, but continue to copy its memory, including what it changes meanwhile. */
+  /** Resume the frozen VM here, but continue to copy its memory, including what it changes meanwhile. */
   | { type: "thaw-domain" }
-  /** Resume the frozen domain here and stop copying its memory, because the migration has ended. */
+  /** Resume the frozen VM here and stop copying its memory, because the migration has ended. */
   | { type: "unfreeze-domain" }
-  /** Refuse further writes to the vbds, wait for those in flight, and flush. The domain is frozen already. */
+  /** Refuse further writes to the disks, wait for those in flight, and flush. The VM is frozen already. */
   | { type: "fence"; attempt: number }
   | { type: "unfence" }
   | { type: "persist"; record: SourceRecord }
   /** Delete the journal's record of this migration. The destination will not ask about it again. */
   | { type: "forget" }
-  /** The domain runs at the destination: end the frozen guest that is left here. */
+  /** The VM runs at the destination: end the frozen guest that is left here. */
   | { type: "destroy-remains" }
   /**
-   * Keep this host's vbds as a replica: a complete copy that has everything written up to the end of `generation`
-   * (the domain's stay on this host).
+   * Keep this host's disks as a replica: a complete copy that has everything written up to the end of `generation` (the
+   * VM's time on one host).
    */
   | { type: "keep-replica"; generation: Generation }
   /** End this session with the destination. The next session continues the migration. */
@@ -255,7 +256,7 @@ export type Trip = {
   doneBeforeRound: number;
   /** The value of `sender.sentBlocks` when the source last checked which blocks the guest has written. */
   sentAtCheck: number;
-  /** Fraction of its normal write rate that the domain may use; below 1 it is throttled. */
+  /** Fraction of its normal write rate that the VM may use; below 1 it is throttled. */
   writeShare: number;
 };
 
@@ -264,7 +265,7 @@ export type MemoryStream = { attempt: number; ready: boolean; converged: boolean
 export type SourceState =
   | { phase: "idle" }
   | { phase: "negotiating"; link: Link; attempt: number }
-  /** The source finds out what to send. `scans` are the vbds whose allocated blocks are still being looked up. */
+  /** The source finds out what to send. `scans` are the disks whose allocated blocks are still being looked up. */
   | {
       phase: "reconciling";
       attempt: number;
@@ -277,8 +278,8 @@ export type SourceState =
   | { phase: "pre-copy"; link: Link; attempt: number; trip: Trip }
   | { phase: "memory-copy"; link: Link; attempt: number; trip: Trip; memory: MemoryStream }
   /**
-   * The domain is being frozen. First the hypervisor stops it, then the vbds refuse further writes (`fence`). The
-   * answer to `fence` says which blocks were written last; the message `prepare` has to contain them.
+   * The VM is being frozen. First the hypervisor stops it, then the disks refuse further writes (`fence`). The answer
+   * to `fence` says which blocks were written last; the message `prepare` has to contain them.
    */
   | {
       phase: "freezing";
@@ -292,9 +293,9 @@ export type SourceState =
     }
   | { phase: "preparing"; attempt: number; trip: Trip; memory: MemoryStream; isMemoryEnded: boolean }
   /**
-   * The domain was handed over, and no process writes to the source's vbds any more. `isDenied`: the destination no
-   * longer knows its promise to run the domain, so an operator has to decide. `problem`: why the destination cannot
-   * continue for now.
+   * The VM was handed over, and no process writes to the source's disks any more. `isDenied`: the destination no longer
+   * knows its promise to run the VM, so an operator has to decide. `problem`: why the destination cannot continue for
+   * now.
    */
   | { phase: "handing-over"; link: Link; isDenied?: true; problem?: string }
   | { phase: "post-copy"; link: Link; sender: BlockSender; problem?: string }
@@ -304,9 +305,7 @@ export type SourceState =
    */
   | { phase: "finishing"; link: Link; counts: PostCopyCounts }
   | { phase: "completed"; counts: PostCopyCounts }
-  /**
-   * The migration was given up and the domain runs here. The source repeats `abort` until the destination answers.
-   */
+  /** The migration was given up and the VM runs here. The source repeats `abort` until the destination answers. */
   | { phase: "aborting"; link: Link; reason: string }
   | { phase: "aborted"; reason: string };
 

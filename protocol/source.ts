@@ -13,12 +13,12 @@
  *                      ▼
  *                  completed
  *
- * The way of a block:
+ * What happens to a block in each phase:
  *
- * | phase        | the block                          | a lost link or daemon costs      | it goes on in         |
+ * | phase        | the block                          | a lost link or daemon costs      | handled in            |
  * | ------------ | ---------------------------------- | -------------------------------- | --------------------- |
  * | negotiating  | waits                              | nothing                          | source-negotiation.ts |
- * | reconciling  | is chosen by the ladder            | the comparison                   | source-negotiation.ts |
+ * | reconciling  | is chosen by the sync method       | the comparison                   | source-negotiation.ts |
  * | pre-copy     | is sent; again if the guest writes | blocks not yet acknowledged      | source-precopy.ts     |
  * | memory-copy  | the same, after each memory pass   | the same                         | source-precopy.ts     |
  * | freezing     | is listed as missing, if not sent  | the freeze: the guest runs on    | source-handover.ts    |
@@ -27,15 +27,15 @@
  * | post-copy    | is pushed, or pulled by a read     | time: reads of it wait           | source-handover.ts    |
  * | finishing    | stays here as part of a replica    | nothing                          | source-handover.ts    |
  *
- * The death of this host's daemon before `handing-over` costs the whole attempt. `precopy-policy.ts` ends pre-copy.
+ * A crash of this host's daemon before `handing-over` costs the whole attempt. `precopy-policy.ts` ends pre-copy.
  *
- * The double arrow is the point of no return: `persist handed-over` precedes `send handover`. Before it the
- * source owns the domain and may always take it back; after it the destination may be running the domain,
- * so the source never runs it again, whatever happens to the link or to either daemon. If the journal refuses the
- * record (`not-handed-over`), the source stays before that point.
+ * The double arrow is the point of no return: `persist handed-over` precedes `send handover`. Before it the source owns
+ * the VM and may always take it back; after it the destination may be running the VM, so the source never runs it
+ * again, whatever happens to the link or to either daemon. If the journal refuses the record (`not-handed-over`), the
+ * source stays before that point.
  *
- * If the link is lost before the handover, nothing that arrived is lost: pre-copy and the memory stream continue
- * where they were if the destination names the same session. A frozen domain is resumed at once meanwhile.
+ * If the link is lost before the handover, nothing that arrived is lost: pre-copy and the memory stream continue where
+ * they were if the destination names the same session. A frozen VM is resumed at once meanwhile.
  *
  * `step` does no I/O and reads no clock. It owns its bitmaps and mutates them in place; phases are replaced. The
  * driver performs the effects in order, and a `persist` is durable before the next effect begins. Messages arrive
@@ -63,13 +63,12 @@ export const initial: SourceState = { phase: "idle" };
 
 /**
  * Returns the state and effects with which a source resumes from its journal after a restart. `isOwner` is false if,
- * according to the journal, the domain has gone to another host since the migration began.
+ * according to the journal, the VM has gone to another host since the migration began.
  */
 export function restore(record: SourceRecord, { isOwner = true }: { isOwner?: boolean } = {}): SourceStep {
   switch (record.phase) {
     case "begun":
-      // Another host took the domain over while this daemon was off. The guest that is frozen here must never run
-      // again.
+      // Another host took the VM over while this daemon was off. The guest that is frozen here must never run again.
       if (!isOwner) return abortWith([], "down", record, "the domain is another host's");
       // The guest may have been frozen when the daemon died. Nothing was handed over, so it continues here.
       return abortWith(
@@ -142,7 +141,7 @@ export function step(state: SourceState, event: SourceEvent, context: SourceCont
   }
 }
 
-/** Whether the source may still take the domain back, because it has not passed its point of no return. */
+/** Whether the source may still take the VM back, because it has not passed its point of no return. */
 export function isBeforeHandover(state: SourceState): boolean {
   switch (state.phase) {
     case "idle":

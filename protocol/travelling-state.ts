@@ -1,28 +1,28 @@
 /**
- * A domain that its operator has paused, or that is off, is sent with its config wrapped in an object that names its
- * state, such as `{"paused": …}`. Without this, a host of an earlier version would let the domain run. Such a host does
- * not know this setting, and so refuses the domain before anything is sent.
+ * A VM that its operator has paused, or that is off, is sent with its config wrapped in an object that names its state,
+ * such as `{"paused": …}`. Without this, a host of an earlier version would let the VM run. Such a host does not know
+ * this setting, and so refuses the VM before anything is sent.
  */
 
 import type { DomainDescription } from "./messages.ts";
 
 const SETTINGS = { suspended: "paused", stopped: "stopped", crashed: "crashed" } as const;
 
-/** The state that the domain keeps at its destination. `stopped` and `crashed`: it has no guest. */
+/** The state that the VM keeps at its destination. `stopped` and `crashed`: it has no guest. */
 export type TravellingState = "running" | keyof typeof SETTINGS;
 
-/** True if a domain in this state has no guest. */
+/** True if a VM in this state has no guest. */
 export function isOffState(state: string): state is "stopped" | "crashed" {
   return state === "stopped" || state === "crashed";
 }
 
-/** Returns the config to send for a domain in `state`: wrapped if the domain is paused or off, else unchanged. */
+/** Returns the config to send for a VM in `state`: wrapped if the VM is paused or off, else unchanged. */
 export function travellingConfig(state: string, config: string): string {
   const setting = Object.hasOwn(SETTINGS, state) ? SETTINGS[state as keyof typeof SETTINGS] : undefined;
   return setting === undefined ? config : JSON.stringify({ [setting]: config });
 }
 
-/** Unwraps the config of an arriving domain. Returns the domain, and the state that it had at the source. */
+/** Unwraps the config of an arriving VM. Returns the VM, and the state that it had at the source. */
 export function unpacked(domain: DomainDescription): { domain: DomainDescription; state: TravellingState } {
   for (const [state, setting] of Object.entries(SETTINGS)) {
     const config = settingIn(domain.config, setting);

@@ -1,11 +1,11 @@
 /** The units used throughout Sojourn. A name ends with its unit: `sizeBytes`, `dirtyBlocksMax`. */
 
-/** Index of one block of a vbd, from 0. */
+/** Index of one block of a disk, from 0. */
 export type BlockIndex = number;
 
 /**
- * Counts how often a domain has changed hosts, from 1: each handover adds one. If two hosts claim a domain, the one
- * with the higher number is right.
+ * Counts how often a VM has changed hosts, from 1: each handover adds one. If two hosts claim a VM, the one with the
+ * higher number is right.
  */
 export type Generation = number;
 
@@ -18,13 +18,13 @@ export type BlockRun = { readonly start: BlockIndex; readonly count: number };
  */
 export const BLOCK_SIZE_BYTES = 4096;
 
-/** Returns how many blocks a vbd of this size has. The last block may be short. */
+/** Returns how many blocks a disk of this size has. The last block may be short. */
 export function blockCountOf(sizeBytes: number): number {
   return Math.ceil(sizeBytes / BLOCK_SIZE_BYTES);
 }
 
 /**
- * Returns which bytes of a vbd the blocks of `run` are. `sizeBytes` is the size of the vbd, whose last block may be
+ * Returns which bytes of a disk the blocks of `run` are. `sizeBytes` is the size of the disk, whose last block may be
  * short.
  */
 export function byteRangeOf(run: BlockRun, sizeBytes: number): { offset: number; length: number } {

@@ -2,11 +2,11 @@
  * Frames on the wire (PROTOCOL.md §2.3). A channel carries whole frames (`node/network/network.ts`), so frames have
  * no length field. All fixed fields are big-endian.
  *
- *    0       2       4               8 octets
+ *    0       2       4               8 bytes
  *   +-------+-------+---------------+
  *   | type  | flags | checksum      |
  *   +-------+-------+---------------+
- *   | body (0 to FRAME_BODY_SIZE_MAX octets) ...
+ *   | body (0 to FRAME_BODY_SIZE_MAX bytes) ...
  *
  *   type       the message, see the tables of `wire/`. A receiver refuses an unknown type, unless the type has
  *              OPTIONAL set: then it skips the frame.
@@ -15,8 +15,8 @@
  *              SPARSE: the checksum covers only a part of the body.
  *   checksum   CRC-32 of type, flags and body; with SPARSE, of what `wire/sparse-sum.ts` takes of them
  *
- * Decoded messages are within the protocol's limits and refer only to blocks that the domain has. The state machines
- * check whether a message is allowed at this moment.
+ * Decoded messages are within the protocol's limits and refer only to blocks that the VM has. The state machines check
+ * whether a message is allowed at this moment.
  */
 
 import { badField } from "./bytes.ts";
@@ -41,8 +41,7 @@ export const CONTINUED = 0x0001;
 export const SPARSE = 0x0002;
 
 /**
- * Returns the CRC-32 of `bytes`, as zlib does. `seed` is the checksum of the octets before them, or 0 if there are
- * none.
+ * Returns the CRC-32 of `bytes`, as zlib does. `seed` is the checksum of the bytes before them, or 0 if there are none.
  */
 export type Crc32 = (bytes: Uint8Array, seed: number) => number;
 
@@ -158,8 +157,7 @@ export class Decoder<M extends TypedMessage> {
   readonly #crc32: Crc32;
   #vbds: readonly VbdShape[] | undefined;
   /**
-   * A set of bitmaps (one per vbd) may have at most this many octets. The limit is the same in memory and on the
-   * wire.
+   * A set of bitmaps (one per disk) may have at most this many bytes. The limit is the same in memory and on the wire.
    */
   #bitmapsSizeMax = 0;
   /** The frames that have arrived of a message that is not complete yet. */
@@ -173,16 +171,16 @@ export class Decoder<M extends TypedMessage> {
   }
 
   /**
-   * Sets the sizes of the domain's vbds. Call this once `begin` was accepted or sent. Before that, messages about
-   * blocks are refused; afterwards, a `begin` with other sizes is refused.
+   * Sets the sizes of the VM's disks. Call this once `begin` was accepted or sent. Before that, messages about blocks
+   * are refused; afterwards, a `begin` with other sizes is refused.
    */
   setVbds(sizesBytes: readonly number[]): void {
     const known =
       this.#vbds ?? sizesBytes.map((sizeBytes) => ({ sizeBytes, blockCount: blockCountOf(sizeBytes) }));
     assert(haveSizes(known, sizesBytes), "the vbds of a session are fixed");
     this.#vbds = known;
-    // For each vbd, a bitmap needs at most one bit per block, and some room for its tables. The limit is the sum for
-    // all vbds.
+    // For each disk, a bitmap needs at most one bit per block, and some room for its tables. The limit is the sum for
+    // all disks.
     this.#bitmapsSizeMax = known.reduce(
       (sum, { blockCount }) => sum + Math.ceil(blockCount / 8 + blockCount / 1024) + 4096,
       0,
@@ -263,7 +261,7 @@ export class Decoder<M extends TypedMessage> {
   }
 
   /**
-   * Largest size of a message on the wire, and of its bitmaps in memory. Grows with the vbds, because `prepare` and
+   * Largest size of a message on the wire, and of its bitmaps in memory. Grows with the disks, because `prepare` and
    * `resumed` must be able to describe any set of their blocks.
    */
   #sizeMax({ bitmapSets = 0 }: MessageBody<M>): number {

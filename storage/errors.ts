@@ -27,11 +27,11 @@ export type StorageErrorDetail =
   | { code: "STORAGE_READ_ONLY"; operation: string }
   /** The store was closed before this operation. */
   | { code: "STORAGE_CLOSED"; operation: string }
-  /** The vbd is frozen: writes are refused until it is thawed, and for ever after a handover. */
+  /** The virtual disk is frozen: writes are refused until it is thawed, and for ever after a handover. */
   | { code: "STORAGE_FENCED"; operation: string }
   /** A read or write waited for blocks from the source, and the store was closed before they arrived. */
   | { code: "STORAGE_PULL_FAILED"; operation: string; reason: string }
-  /** Received blocks do not fit the vbd, or do not match the data that came with them. Nothing was stored. */
+  /** Received blocks do not fit the disk, or do not match the data that came with them. Nothing was stored. */
   | { code: "STORAGE_BAD_ARRIVAL"; reason: string }
   /** A snapshot (`Cut`) had to save more overwritten blocks than its file may hold. It cannot be read any more. */
   | { code: "STORAGE_CUT_FULL"; maxBytes: number }
@@ -43,7 +43,7 @@ export type StorageErrorDetail =
   | { code: "STORAGE_EXISTS"; path: string }
   /** Another process writes to the file, or may at any time. */
   | { code: "STORAGE_BUSY"; path: string; holder: string }
-  /** The file's size differs from the vbd's: it is not the vbd's copy, or it was resized. */
+  /** The file's size differs from the disk's: it is not the disk's copy, or it was resized. */
   | { code: "STORAGE_SIZE_MISMATCH"; path: string; sizeBytes: number; expectedBytes: number }
   /** A durable record is damaged, foreign, or of another version. */
   | { code: "STORAGE_CORRUPT"; what: string; reason: string };

@@ -37,7 +37,7 @@ export class KeyedLock {
   }
 }
 
-/** Runs pieces of work side by side, at most `atOnce` of them at a time, in the order of the calls. */
+/** Runs pieces of work concurrently, at most `atOnce` of them at a time, in the order of the calls. */
 export class Lanes {
   readonly #waiting: (() => void)[] = [];
   #free: number;

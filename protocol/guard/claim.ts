@@ -1,42 +1,47 @@
-/** Claims and lease times of a guarded domain: one that restarts on another host if its own host is lost (GUARD.md). */
+/**
+ * Claims and lease times of a VM with automatic failover: it restarts on another host if its own is lost (GUARD.md).
+ */
 
 import type { HostId } from "../messages.ts";
 import type { Generation } from "../units.ts";
 
 /**
- * The settings under which a domain restarts by itself. They never change: to get other settings, the owner ends this
- * guard and begins a new one.
+ * A failover group: the voters and timing of one VM's automatic failover. They never change: to get other settings, the
+ * owner ends this group and begins a new one.
  */
 export type Guard = {
-  /** The domain's generation when the guard began. */
+  /** The VM's generation when the failover group began. */
   readonly born: Generation;
-  /** The sequence number of this guard among the domain's guards. Several may begin in one generation. */
+  /** The sequence number of this group among the VM's failover groups. Several may begin in one generation. */
   readonly number: number;
   /** The three or five hosts that grant leases and elect a new owner. The owner need not be one of them. */
   readonly voters: readonly HostId[];
-  /** The factor by which all durations in `TIMES` are multiplied for this domain. */
+  /** The factor by which all durations in `TIMES` are multiplied for this VM. */
   readonly patience: number;
 };
 
-/** An owner's statement about its domain. Every host keeps the newest one that it has seen. */
+/** An owner's statement of who owns the VM and who may take over. Every host keeps the newest one that it has seen. */
 export type Claim = {
   readonly guard: Guard;
-  /** Rises with each election. Within a term, only a handover gives the domain another owner. */
+  /** Rises with each election. Within a term, only a handover gives the VM another owner. */
   readonly term: number;
   readonly generation: Generation;
   /** Rises whenever the owner changes the claim without an election, so that hosts can tell which claim is newer. */
   readonly serial: number;
   readonly owner: HostId;
-  /** The destination of a migration that is about to hand the domain over. It gets a lease, too. */
+  /** The destination of a migration that is about to hand the VM over. It gets a lease, too. */
   readonly heir?: HostId;
-  /** The hosts that keep a fresh copy of the domain, in the order in which they take over if the owner is lost. */
+  /** The hosts that keep a replica of the VM, in the order in which they take over if the owner is lost. */
   readonly copies: readonly HostId[];
   /**
-   * A host may take over only with a copy of this generation or a later one. It is the generation that the last
-   * election began, or else the one in which the guard began.
+   * A host may take over only with a replica of this generation or a later one. It is the generation that the last
+   * election began, or else the one in which the failover group began.
    */
   readonly since: Generation;
-  /** `off`: no host takes over, because the domain was shut down or its failover is paused. `ended`: the guard is over. */
+  /**
+   * The failover mode that the owner requests. `off`: no host takes over, because the VM was shut down or its failover
+   * is paused. `ended`: the failover group is dissolved.
+   */
   readonly wish: "on" | "off" | "ended";
 };
 
@@ -46,11 +51,11 @@ export type Times = {
   readonly renewMs: number;
   /** The guest is suspended this long after the owner sent its last lease request that a majority granted. */
   readonly suspendMs: number;
-  /** The fuse (a separate process) kills a guest that still runs this long after the last granted lease request. */
+  /** The fencing process kills a guest that still runs this long after the last granted lease request. */
   readonly endMs: number;
   /** After a voter has granted a lease, or has started, it refuses for this long to vote for a new owner. */
   readonly promiseMs: number;
-  /** Each host with a copy asks for votes this much later than the one before it in `copies`. */
+  /** Each host with a replica asks for votes this much later than the one before it in `copies`. */
   readonly turnMs: number;
   /** A host asks for votes only after it has reached the voters for this long, so that the owner can reconnect first. */
   readonly graceMs: number;
@@ -81,7 +86,7 @@ export function timesOf({ patience }: Pick<Guard, "patience">, times: Times = TI
 
 type GuardName = Pick<Guard, "born" | "number">;
 
-/** Orders two guards by age: positive if `a` began later than `b`, 0 if they are the same guard. */
+/** Orders two failover groups by age: positive if `a` began later than `b`, 0 if they are the same group. */
 export function compareGuards(a: GuardName, b: GuardName): number {
   return a.born - b.born || a.number - b.number;
 }
@@ -101,7 +106,10 @@ export function isMajority(guard: Pick<Guard, "voters">, hosts: readonly HostId[
   return guard.voters.filter((voter) => hosts.includes(voter)).length >= majorityOf(guard);
 }
 
-/** The hosts that may take over, best first. During a handover, the owner and the heir have the newest state. */
+/**
+ * The hosts that may take over, best first. During a handover, the owner and the migration's destination (`heir`) have
+ * the newest state.
+ */
 export function successorsOf({ owner, heir, copies }: Claim): HostId[] {
   return [...new Set([...(heir === undefined ? [] : [owner, heir]), ...copies])];
 }

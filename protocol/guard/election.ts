@@ -1,7 +1,7 @@
 /**
- * Elections: a host finds out that the owner's lease is over, and asks for votes in a later term. Before that it polls
- * the voters, which binds them to nothing. A voter that has voted refuses the owner's older term, so votes for a host
- * that cannot win would only disturb the owner.
+ * Elections: a host finds out that the owner's lease has expired, and asks for votes in a later term. Before that it
+ * polls the voters (a pre-vote), which binds them to nothing. A voter that has voted refuses the owner's older term, so
+ * votes for a host that cannot win would only disturb the owner.
  */
 
 import type { HostId } from "../messages.ts";
@@ -21,7 +21,7 @@ import {
   withClaim,
 } from "./state.ts";
 
-/** Whether this host may restart the domain once the lease is over. */
+/** Whether this host may restart the VM once the lease has expired. */
 export function mayTakeOver({ self, record: { claim } }: Guarded, { copy }: Pick<Facts, "copy">): boolean {
   return (
     claim.wish === "on" && successorsOf(claim).includes(self) && copy !== undefined && copy >= claim.since
@@ -44,7 +44,7 @@ export function watch(state: Guarded, { nowMs, chance, facts }: Moment): Step {
   const { renewMs, promiseMs } = timesIn(state);
   if (!isOwnerSilent(state, nowMs)) return idle(state);
   const isEager = record.isBlank || mayTakeOver(state, facts);
-  // The long pause of a host that could not take over ends as soon as it can, for example when it has checked its copy.
+  // A host that cannot take over polls seldom. End that wait as soon as it can, e.g. once it has checked its replica.
   const isPauseOver = nowMs >= quietUntilMs || (isEager && quietUntilMs - nowMs > 2 * renewMs);
   if (!isPauseOver) return idle(state);
   const isAnswered = round !== undefined && isMajority(claim.guard, round.heard);
@@ -119,7 +119,7 @@ export function counted(
 
 /**
  * Lets a voter that may have forgotten its votes (`isBlank`) vote again. Its poll must have been answered by at least
- * one member of every possible majority; it then takes over the highest term that they have promised.
+ * one member of every possible majority; it then adopts the highest term that they have promised.
  */
 function remembering(state: Guarded, { request, heard, promised }: Round): Guarded {
   const { record, startedAtMs } = state;

@@ -1,10 +1,10 @@
 /**
- * The state machine of one host for one guarded domain: a domain that restarts on another host when its own is lost, and
- * never runs on two (GUARD.md). The driver feeds it events, one at a time. After each step it
+ * The state machine of one host for one VM with automatic failover. Such a VM restarts on another host when its own is
+ * lost, and never runs on two (GUARD.md). The driver feeds it events, one at a time. After each step it
  *
  * 1. syncs `state.record` if that is another object than before, and drops the whole step if it cannot;
  * 2. sends the answer and the requests;
- * 3. tells the fuse `leaseOf(state)`, and adopts the domain if `electionDue` says so.
+ * 3. passes `leaseOf(state)` to the fencing process, and adopts the VM if `electionDue` says so.
  */
 
 import type { HostId } from "../messages.ts";
@@ -46,10 +46,10 @@ export type GuardEvent =
   | { readonly type: "tick" }
   | { readonly type: "asked"; readonly from: HostId; readonly request: Request }
   | { readonly type: "answered"; readonly from: HostId; readonly request: Request; readonly answer: Answer }
-  /** The owner begins a guard, or replaces the present one. All voters of the new guard have durably agreed to vote. */
+  /** The owner begins a failover group, or replaces the present one. All its voters have durably agreed to vote. */
   | { readonly type: "begin"; readonly guard: Guard }
   | { readonly type: "end" }
-  /** The guard ends without the voters: an operator has adopted the domain on `owner`. */
+  /** The failover group ends without the voters: an operator has adopted the VM on `owner`. */
   | { readonly type: "overrule"; readonly owner: HostId; readonly generation: Generation };
 
 export type Lease = { readonly suspendAtMs: number; readonly endAtMs: number };
@@ -165,15 +165,15 @@ export function isGuarded(state: GuardState): state is Guarded {
 }
 
 /**
- * Whether this host still has work to do for the guard, as owner, voter or successor. If not, it needs no `tick`
- * events.
+ * Whether this host still has work to do for the failover group, as owner, voter or successor. If not, it needs no
+ * `tick` events.
  */
 export function isActive({ self, record: { claim, isReleased } }: Guarded): boolean {
   if (claim.wish === "ended") return claim.owner === self && isReleased !== true;
   return partiesOf(claim).includes(self);
 }
 
-/** Whether the guard has ended and this host owns the domain, so that the domain may run without a lease. */
+/** Whether the failover group has ended and this host owns the VM, so that the VM may run without a lease. */
 export function isOver(
   { self, record: { claim, isReleased } }: Guarded,
   { journal }: Pick<Facts, "journal">,
@@ -182,14 +182,14 @@ export function isOver(
   return claim.owner === self ? isReleased === true : claim.generation < journal.generation;
 }
 
-/** Whether this host may end or replace the guard now. */
+/** Whether this host may end or replace the failover group now. */
 export function mayChange(state: Guarded, facts: Pick<Facts, "journal" | "movingTo">): boolean {
   const { claim } = state.record;
   const isSettled = claim.heir === undefined && facts.movingTo === undefined;
   return isHolder(state, facts) && isSettled && facts.journal?.generation === claim.generation;
 }
 
-/** Returns the id (`born` and `number`) for the domain's next guard, if that guard begins in generation `born`. */
+/** Returns the id (`born` and `number`) for the VM's next failover group, if that group begins in generation `born`. */
 export function nextGuardOf({ record }: GuardState, born: Generation): Pick<Guard, "born" | "number"> {
   return { born, number: Math.max(record?.claim.guard.number ?? 0, record?.next?.number ?? 0) + 1 };
 }
@@ -202,7 +202,7 @@ export function leaseOf(state: GuardState): Lease | undefined {
   return { suspendAtMs: fromMs + suspendMs, endAtMs: fromMs + endMs };
 }
 
-/** Returns the election that this host has won, if it has its lease and has yet to adopt the domain; else undefined. */
+/** Returns the election that this host has won, if it has its lease and has yet to adopt the VM; else undefined. */
 export function electionDue(state: Guarded, facts: Pick<Facts, "journal">): Election | undefined {
   const { claim, election } = state.record;
   const isAhead = claim.generation > (facts.journal?.generation ?? 0);

@@ -1,4 +1,4 @@
-/** How a domain's owner updates its claim and renews its lease. The heir (a migration's destination) does the same. */
+/** How a VM's owner updates its claim and renews its lease. The heir (a migration's destination) does the same. */
 
 import type { HostId } from "../messages.ts";
 import { type Claim, compareClaims, type Guard, isMajority, majorityOf, partiesOf } from "./claim.ts";
@@ -55,8 +55,8 @@ function wishOf({ isStopped, wantsPause }: Facts): Claim["wish"] {
 }
 
 /**
- * Whether the wish may change from `off` to `on`. The voters must be bound for longer than the last lease that this host
- * gave itself, also if an earlier process of the daemon gave it.
+ * Whether failover (`wish`) may change from `off` to `on`. The voters' promise not to elect another host must outlast
+ * the last lease that this host gave itself, even if an earlier daemon process gave it.
  */
 function mayArm({ leaseFromMs, pausedAtMs = -Infinity }: Guarded): boolean {
   return leaseFromMs !== undefined && leaseFromMs >= pausedAtMs;
@@ -67,7 +67,7 @@ export function pausing(state: Guarded, { nowMs, facts }: Moment): Guarded {
   return facts.wantsPause && state.isDisarmed ? { ...state, pausedAtMs: nowMs } : state;
 }
 
-/** Asks for a lease once per `renewMs`. All domains ask at the same instants, so that their requests share a message. */
+/** Asks for a lease once per `renewMs`. All VMs ask at the same times, so that their requests share a message. */
 export function renew(state: Guarded, nowMs: number): Step {
   const { renewMs } = timesIn(state);
   const { askedAtMs } = state;
@@ -111,8 +111,8 @@ export function isConfirmed({ record, grants }: Guarded): boolean {
 }
 
 /**
- * Begins a guard. The owner takes its first lease without asking. That is safe, because a voter that hears of a new
- * guard elects no other host for `promiseMs`.
+ * Begins a failover group. The owner takes its first lease without asking. That is safe, because a voter that hears of
+ * a new group elects no other host for `promiseMs`.
  */
 export function begun(
   state: GuardState,
@@ -124,7 +124,7 @@ export function begun(
   return { ...withClaim(state, { claim, promised: 1, isBlank: false }), leaseFromMs: nowMs };
 }
 
-/** Proposes the end of the guard. The domain needs its lease until a majority has granted that. */
+/** Proposes the end of the failover group. The VM needs its lease until a majority has granted that. */
 export function ending(state: Guarded, next: Guard | undefined): Guarded {
   const { next: _next, ...record } = state.record;
   const claim: Claim = { ...record.claim, serial: record.claim.serial + 1, wish: "ended" };

@@ -1,4 +1,4 @@
-/** What one host knows about one guarded domain, and what it sends and receives. */
+/** What one host knows about one VM with automatic failover, and what it sends and receives. */
 
 import type { HostId } from "../messages.ts";
 import type { Generation } from "../units.ts";
@@ -6,7 +6,7 @@ import { type Claim, compareClaims, compareGuards, type Guard, type Times, times
 
 /** `sentAtMs` is the sender's own time. It is not transmitted: the driver pairs each answer with its request. */
 export type Request = { readonly claim: Claim; readonly sentAtMs: number } & (
-  | /** The owner or its heir asks for a lease. */ { readonly type: "ask" }
+  | /** The owner or its migration's destination asks for a lease. */ { readonly type: "ask" }
   | /** Asks whether the voter would elect a new owner now. Not binding. */ { readonly type: "poll" }
   /** Asks for a vote in `term`. With the claim's own `generation`, the sender is the owner, and only needs a later term. */
   | { readonly type: "stand"; readonly term: number; readonly generation: Generation }
@@ -26,7 +26,7 @@ export type Answer = {
 
 export type Vote = { readonly host: HostId; readonly signature: string };
 
-/** An election that this host has won. It gives this host the right to adopt the domain. */
+/** An election that this host has won. It gives this host the right to adopt the VM. */
 export type Election = {
   readonly term: number;
   readonly generation: Generation;
@@ -41,9 +41,9 @@ export type GuardRecord = {
   readonly promised: number;
   readonly isBlank: boolean;
   readonly election?: Election;
-  /** This host has ended the guard, and no election is possible any more. */
+  /** This host has ended the failover group, and no election is possible any more. */
   readonly isReleased?: true;
-  /** The guard that begins when this host has ended the present one. */
+  /** The failover group that begins when this host has ended the present one. */
   readonly next?: Guard;
 };
 
@@ -65,8 +65,8 @@ export type GuardState = {
   /** The start of this host's lease: when it sent the last lease request that a majority has granted. */
   readonly leaseFromMs: number | undefined;
   /**
-   * A majority has granted a claim of this host with the wish `off`, and this host has made no other wish since. So no
-   * host can be elected.
+   * A majority has granted a claim of this host with failover `off`, and this host has not requested another mode
+   * since. So no host can be elected.
    */
   readonly isDisarmed: boolean;
   /** When this host last renewed its lease by itself, during a pause of the failover (GUARD.md §23.11). */
@@ -84,29 +84,34 @@ export type GuardState = {
   readonly quietUntilMs: number;
 };
 
-/** The state of a host that knows a guard for the domain, and so has a `record`. */
+/** The state of a host that knows a failover group for the VM, and so has a `record`. */
 export type Guarded = GuardState & { readonly record: GuardRecord };
 
 /** What the host's journal and hypervisor say at the time of a step. */
 export type Facts = {
-  /** The domain's owner and generation by the journal. */
+  /** The VM's owner and generation according to the journal. */
   readonly journal: { readonly owner: HostId; readonly generation: Generation } | undefined;
-  /** The domain was shut down on purpose. */
+  /** The VM was shut down on purpose. */
   readonly isStopped: boolean;
-  /** So many voters are shutting down that no majority is left. The guest is to run on, and no host is to take over. */
+  /**
+   * So many voters are shutting down that no majority is left. The guest should keep running, and no host should take
+   * over.
+   */
   readonly wantsPause: boolean;
-  /** The hosts on which this host keeps a fresh copy of the domain, in the order in which they should take over. */
+  /** The hosts on which this host keeps a replica of the VM, in the order in which they should take over. */
   readonly copies: readonly HostId[];
   /** The destination of a migration from here, from just before the guest is frozen until the migration is over. */
   readonly movingTo: HostId | undefined;
   /**
-   * False if this host cannot run the domain under a lease, for example because leases do not reach its fuse. It then
-   * asks for no lease, so that another host takes over.
+   * False if this host cannot run the VM under a lease, for example because leases do not reach its fencing process. It
+   * then asks for no lease, so that another host takes over.
    */
   readonly isFit: boolean;
-  /** The generation of a whole copy that this host could start now. It is only needed while `isOwnerSilent`. */
+  /** The generation of a complete replica that this host could start now. It is only needed while `isOwnerSilent`. */
   readonly copy: Generation | undefined;
-  /** The guard in which this host has agreed to be a voter. It stored that agreement before the guard began. */
+  /**
+   * The failover group in which this host has agreed to be a voter. It stored that agreement before the group began.
+   */
   readonly invited: Pick<Guard, "born" | "number"> | undefined;
 };
 
@@ -148,12 +153,13 @@ export function learn(state: GuardState, claim: Claim, { nowMs, facts: { invited
       promised: Math.max(record.promised, claim.term),
       isBlank: record.isBlank,
     });
-  // Every voter stored an invitation before the guard began. A voter without one has lost its journal, and perhaps votes.
+  // Every voter stored an invitation before the failover group began. A voter without one has lost its journal, and
+  // perhaps votes.
   const isInvited = invited !== undefined && compareGuards(invited, claim.guard) === 0;
   const isBlank = claim.guard.voters.includes(self) && !isInvited;
   return {
     ...withClaim(state, { claim, promised: claim.term, isBlank }),
-    // The owner of a new guard takes its first lease without a grant, so wait as if this host had granted it.
+    // The owner of a new failover group takes its first lease without a grant, so wait as if this host had granted it.
     boundUntilMs: nowMs + timesOf(claim.guard, times).promiseMs,
     leaseFromMs: undefined,
     pausedAtMs: undefined,

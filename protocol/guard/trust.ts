@@ -1,6 +1,7 @@
 /**
- * Whose word about a guard a host takes (GUARD.md §23.10). The state machine believes every claim that it is given. So
- * the driver drops the requests and invitations that these rules refuse, as if the network had lost them.
+ * Decides which hosts may send claims and invitations for a failover group (GUARD.md §23.10). The state machine trusts
+ * every claim that it is given. So the driver drops the requests and invitations that these rules refuse, as if the
+ * network had lost them.
  */
 
 import type { HostId } from "../messages.ts";
@@ -8,11 +9,11 @@ import { type Claim, compareClaims, compareGuards, type Guard, isMajority, parti
 import { isGuarded, isOver } from "./guard.ts";
 import type { Facts, GuardState } from "./state.ts";
 
-/** The domain's host, as that host has published it to the cluster. */
+/** The VM's host, as that host has published it to the cluster. */
 export type Published = {
   readonly host: HostId;
   readonly replicas: readonly HostId[];
-  /** No other host claims the domain, and its former host has had time to object. */
+  /** No other host claims the VM, and its former host has had time to object. */
   readonly isUndisputed: boolean;
 };
 
@@ -22,7 +23,7 @@ export type Knowledge = Pick<Facts, "journal" | "copies"> & {
   readonly invitation: { readonly guard: Pick<Guard, "born" | "number">; readonly by: HostId } | undefined;
 };
 
-/** Whether this host answers a request of `from` that carries `claim`, and takes up that claim if it is newer. */
+/** Whether this host answers a request of `from` that carries `claim`, and accepts that claim if it is newer. */
 export function mayTell(
   state: GuardState,
   { from, claim }: { from: HostId; claim: Claim },
@@ -30,10 +31,11 @@ export function mayTell(
 ): boolean {
   if (from === state.self) return true;
   const known = state.record?.claim;
-  // Any host may learn that a guard has ended. A claim that is not newer changes nothing here.
+  // Any host may learn that a failover group has ended. A claim that is not newer changes nothing here.
   if (known?.wish === "ended" && compareClaims(claim, known) <= 0) return true;
   if (isUnguardedOwner(state, knows)) return false;
-  // An election may overtake an end that no majority has granted, so the parties of an ended guard still speak for it.
+  // An election can still happen if no majority has granted the group's end, so keep trusting the parties of an ended
+  // group.
   if (known !== undefined && compareGuards(claim.guard, known.guard) === 0 && partiesOf(known).includes(from))
     return true;
   const { invitation, published } = knows;
@@ -43,7 +45,7 @@ export function mayTell(
   return mayBeginGuard(state, from, knows);
 }
 
-/** Whether `from` may invite this host to a guard, or tell it of a guard that it does not know yet. */
+/** Whether `from` may invite this host to a failover group, or tell it of a group that it does not know yet. */
 export function mayBeginGuard(state: GuardState, from: HostId, knows: Knowledge): boolean {
   const { journal, published, nowMs } = knows;
   const known = state.record?.claim;
@@ -51,7 +53,7 @@ export function mayBeginGuard(state: GuardState, from: HostId, knows: Knowledge)
   if (from === journal?.owner || from === known?.owner) return true;
   if (known !== undefined && known.wish !== "ended") {
     if (partiesOf(known).includes(from)) return true;
-    // While the owner asks for leases, no host outside the guard can have the domain.
+    // While the owner asks for leases, no host outside the failover group can have the VM.
     if (journal?.owner === state.self || nowMs < state.boundUntilMs) return false;
   }
   if (published === undefined) return journal === undefined && known === undefined;
@@ -59,9 +61,9 @@ export function mayBeginGuard(state: GuardState, from: HostId, knows: Knowledge)
 }
 
 /**
- * Whether an owner without a guard takes up `claim` nevertheless, because `hosts` have all sent it. That is how an owner
- * whose data folder is from before the guard gets back under its lease. The senders must be a majority of the voters, and
- * one of them must keep a replica by this host's own journal.
+ * Whether an owner that knows no failover group accepts `claim` nevertheless, because `hosts` have all sent it. This
+ * puts an owner back under its lease if its data folder was restored from before failover was enabled. The senders must
+ * be a majority of the voters, and one of them must keep a replica according to this host's own journal.
  */
 export function isVouchedFor(
   state: GuardState,
@@ -74,7 +76,7 @@ export function isVouchedFor(
   return isMajority(claim.guard, hosts) && hosts.some((host) => knows.copies.includes(host));
 }
 
-/** Whether this host owns the domain and runs it without a lease. Only this host itself can begin a guard then. */
+/** Whether this host owns the VM and runs it without a lease. Only this host itself can then begin a failover group. */
 export function isUnguardedOwner(state: GuardState, facts: Pick<Facts, "journal">): boolean {
   return facts.journal?.owner === state.self && (!isGuarded(state) || isOver(state, facts));
 }

@@ -1,7 +1,7 @@
 /**
- * Makes two hosts have the same set of items. A channel is for one kind of item: statements about members, the
- * cluster's secrets, or placements (which host has which domain). Each item can be checked by itself, and its id (16
- * octets) is derived from its contents.
+ * Synchronises a set of items between two hosts (anti-entropy). A channel is for one kind of item: statements about
+ * members, the cluster's secrets, or placements (which host has which VM). Each item can be checked by itself, and its
+ * id (16 bytes) is derived from its contents.
  *
  *    asker                                   answerer
  *      │ summary: hash of all ids               │
@@ -15,8 +15,8 @@
  * New items are also sent at once, without such an exchange. New statements travel by gossip, in an `items` frame.
  * New secrets are sent directly to each host, in an `items` frame on a channel that ends afterwards.
  *
- * While both sets are equal, an exchange costs one round trip. Ids are sent in full: a cluster of a thousand hosts
- * has a few thousand, 16 octets each.
+ * While both sets are equal, an exchange costs one round trip. Ids are sent in full: a cluster of a thousand hosts has
+ * a few thousand, 16 bytes each.
  */
 
 import { ByteReader, ByteWriter, badField } from "../bytes.ts";
@@ -27,7 +27,7 @@ const SUMMARY_SIZE = 32;
 const ITEM_SIZE_MAX = 64 << 10;
 /** One frame has at most this many ids. No set of items has more. */
 export const IDS_MAX = 32_768;
-/** Items are sent in frames of about this many octets. */
+/** Items are sent in frames of about this many bytes. */
 const ITEMS_FRAME_SIZE = 256 << 10;
 
 export type ExchangeFrame =
@@ -111,7 +111,7 @@ export function compareIds(
   };
 }
 
-/** Returns the octets over which the hash in `summary` is computed: all ids in ascending order. */
+/** Returns the bytes over which the hash in `summary` is computed: all ids in ascending order. */
 export function encodeSummaryFields(ids: readonly string[]): Uint8Array {
   const to = new ByteWriter(ids.length * ITEM_ID_SIZE);
   for (const id of [...ids].sort()) to.octets(octetsOf(id));

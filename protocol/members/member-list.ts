@@ -38,7 +38,7 @@ import {
 
 export const LIMITS = {
   knownHosts: 4096,
-  /** Limits for the statements of one author: how many are kept, and how many octets they may take together. */
+  /** Limits for the statements of one author: how many are kept, and how many bytes they may take together. */
   authorStatements: 2048,
   authorBytes: 1 << 20,
   statements: 16_384,
@@ -200,7 +200,7 @@ export class MemberList {
     return [...this.membersWithout().values()].filter(({ host }) => !known.some((each) => each.has(host)));
   }
 
-  /** Returns the members that `host` admitted. Whoever revokes `host` has to decide which of them may stay. */
+  /** Returns the members that `host` admitted. The user who revokes `host` has to decide which of them may stay. */
   admittedBy(host: HostId): HostId[] {
     const { members } = this.#derive();
     const hosts = new Set<HostId>();

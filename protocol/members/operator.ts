@@ -1,7 +1,7 @@
 /**
  * An operator can decide who is a member of a cluster, by statements signed with a key of the operator's own. No host
- * stores this key, so whoever steals a host cannot admit or revoke others. If a host is set to follow such a key,
- * only statements signed with it decide who is a member:
+ * stores this key, so a stolen host cannot admit or revoke others. If a host is set to follow such a key, only
+ * statements signed with it decide who is a member:
  *
  *   allow    these hosts may be members; each is one as soon as a member has admitted it
  *   revoke   these hosts are shut out for ever
@@ -127,7 +127,7 @@ export class OperatorList {
     if (key !== this.key) throw badField("operator-statement.key", `of another operator's key, ${key}`);
     if (this.#statements.size >= STATEMENTS_MAX) throw badField("operator-statement", "too many");
     for (const host of hosts) (kind === "allow" ? this.#allowed : this.#revoked).add(host);
-    // Copy the octets: `bytes` may be a view of a received frame.
+    // Copy the bytes: `bytes` may be a view of a received frame.
     this.#statements.set(id, new Uint8Array(bytes));
     return true;
   }

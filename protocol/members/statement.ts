@@ -1,7 +1,7 @@
 /**
  * Signed statements by members about who is a member. Each is signed, so a host can check it whoever sent it.
  *
- *   genesis   the founder makes the cluster; the cluster's id is the hash of these octets
+ *   genesis   the founder makes the cluster; the cluster's id is the hash of these bytes
  *   admit     a member lets a host in
  *   revoke    a member shuts a host out for ever. `keeps` names the hosts that stay although the revoked host
  *             admitted them; its other admissions are void
@@ -11,7 +11,7 @@
  *   body             = name LABEL, u8 kind, fields in the order of the types below; a list is a varint count
  *                      and its items; hosts of `keeps` in ascending order, none twice
  *
- * A body has exactly one encoding, so a statement's id (the first octets of its body's hash) does not depend on the
+ * A body has exactly one encoding, so a statement's id (the first bytes of its body's hash) does not depend on the
  * signature. The label keeps a signature from being reused for another purpose. No statement contains a time, so no
  * host's clock matters.
  */
@@ -96,7 +96,7 @@ const HEX = /^[0-9a-f]+$/;
 /** A transport address: printable ASCII without blanks. Only the transport interprets it. */
 const ADDRESS = /^\/[\x21-\x7e]+$/;
 
-/** Encodes a statement as the octets that its author signs. */
+/** Encodes a statement as the bytes that its author signs. */
 export function encodeBody(statement: Statement): Uint8Array {
   const to = new FieldWriter();
   to.name(LABEL, LABEL.length);
@@ -126,7 +126,7 @@ export function encodeBody(statement: Statement): Uint8Array {
   return to.finish();
 }
 
-/** Decodes a statement. Throws ProtocolError for octets that `encodeBody` cannot have produced. */
+/** Decodes a statement. Throws ProtocolError for bytes that `encodeBody` cannot have produced. */
 export function decodeBody(body: Uint8Array): Statement {
   const from = new FieldReader("member-statement", body, NO_VBDS);
   if (from.name("label", LABEL.length) !== LABEL) throw from.wrong("label", "another purpose");
@@ -171,7 +171,7 @@ export function openSigned(bytes: Uint8Array, { hash, verify }: StatementCrypto)
   if (!verify(statement.by, body, bytes.subarray(body.length))) {
     throw badField("member-statement.signature", `not by ${statement.by}`);
   }
-  // Copy the octets: `bytes` may be a view of a received frame.
+  // Copy the bytes: `bytes` may be a view of a received frame.
   return { statement, id: statementId(body, hash), bytes: bytes.slice() };
 }
 

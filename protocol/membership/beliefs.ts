@@ -1,5 +1,5 @@
 /**
- * Decides how news about a member (an `Update`) changes what this host believes about that member.
+ * Decides how an `Update` about a member changes what this host believes about that member.
  *
  *             ┌──────────── record with a higher incarnation ◀── only its owner can sign one
  *             ▼                                   │
@@ -9,11 +9,11 @@
  *          └──own farewell──▶ left
  *
  * An incarnation is the version number of a host's record of itself. While the incarnation stays the same, a belief
- * only moves to the right in this diagram. Old news has no effect and costs no signature check. Updates that change a
- * belief are passed on.
+ * only moves to the right in this diagram. An old update has no effect and costs no signature check. Updates that
+ * change a belief are passed on.
  *
- * If another host says by gossip that a member is dead, this host believes it. If it says so in an exchange of
- * complete states, the news may be old. The member is then only suspected, so that it can still refute this.
+ * If another host says by gossip that a member is dead, this host believes it. If it says so in an exchange of complete
+ * states, the update may be old. The member is then only suspected, so that it can still refute this.
  */
 
 import { accusationBy, changed, hastenExchange, proven, raise, refute, tellOn, verified } from "./claims.ts";
@@ -24,7 +24,7 @@ import { hostCount, setTimer, type Turn } from "./state.ts";
 import { confirm, newSuspicion } from "./suspicion.ts";
 import { areTwins, bornAs, heardOf } from "./twins.ts";
 
-/** How an update (news about a member) reached this host. */
+/** How an update about a member reached this host. */
 export type Source = {
   readonly peer: HostId;
   /**

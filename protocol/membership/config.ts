@@ -66,7 +66,7 @@ export type MembershipConfig = {
   /** Dead members still get gossip for this long, so that one that is alive after all can refute its death. */
   readonly gossipToTheDeadMs: number;
   /**
-   * One message has at most this many octets of updates. memberlist's limit is lower, because its messages must fit a
+   * One message has at most this many bytes of updates. memberlist's limit is lower, because its messages must fit a
    * datagram; ours travel on a stream.
    */
   readonly updatesSizeMax: number;
@@ -96,8 +96,8 @@ export type MembershipConfig = {
   /** How long dead and left members stay in the list. Until then, hosts also try to reach the dead ones. */
   readonly forgetAfterMs: number;
   /**
-   * After a dead or left member was removed from the list, the proof of its end is kept for this long. Until then,
-   * old news cannot make the member appear alive again.
+   * After a dead or left member was removed from the list, the proof of its end is kept for this long. Until then, old
+   * updates cannot make the member appear alive again.
    */
   readonly tombstoneMs: number;
 

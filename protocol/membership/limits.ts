@@ -5,12 +5,10 @@
 /** The libp2p protocol id of the long-lived stream that carries membership. */
 export const MEMBERSHIP_PROTOCOL = "/sojourn/membership/2.0.0";
 
-/**
- * The largest message in octets. A receiver never allocates more for one message. Larger states are sent in parts.
- */
+/** The largest message in bytes. A receiver never allocates more for one message. Larger states are sent in parts. */
 export const MEMBERSHIP_MESSAGE_SIZE_MAX = 256 << 10;
 
-/** One part of a state has at most this many octets of updates. This is well under the limit for a message. */
+/** One part of a state has at most this many bytes of updates. This is well under the limit for a message. */
 export const STATE_PART_SIZE_MAX = 128 << 10;
 
 /**
@@ -31,7 +29,7 @@ export const LIFE_LENGTH_MAX = 32;
 export const ADDRESSES_MAX = 8;
 export const ADDRESS_LENGTH_MAX = 200;
 
-/** Octets of an Ed25519 signature. */
+/** Bytes of an Ed25519 signature. */
 export const SIGNATURE_SIZE = 64;
 
 /** One update has at most this many accusations. No suspicion needs more hosts to confirm it. */

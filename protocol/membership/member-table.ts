@@ -1,9 +1,9 @@
 /**
- * The members as this host believes them, arranged so that common questions need no search: which member to probe
- * next, which to send gossip to, which died long ago. This host itself is not in the table.
+ * The members as this host believes them, arranged so that common lookups need no search: which member to probe next,
+ * which to send gossip to, which died long ago. This host itself is not in the table.
  *
  * `active` holds alive and suspect members, `gone` dead and left ones. After a member is forgotten, a tombstone keeps
- * the proof of its end, so that old news cannot revive it.
+ * the proof of its end, so that old updates cannot revive it.
  */
 
 import type { Accusation, Digest, HostId, MemberStatus, Update } from "./messages.ts";
@@ -227,7 +227,7 @@ export class MemberTable {
 }
 
 /**
- * Returns what one member's record adds to the digest of a host's state: the first octets of the record's signature,
+ * Returns what one member's record adds to the digest of a host's state: the first bytes of the record's signature,
  * which change whenever the record changes. Different states do not get the same digest by accident, but an attacker
  * could achieve that.
  */

@@ -1,7 +1,7 @@
 /**
- * The messages by which hosts agree on who is a member and alive. `wire.ts` defines their octets.
+ * The messages by which hosts agree on who is a member and alive. `wire.ts` defines their bytes.
  *
- * All news about a member travels as an `Update`: the newest record that the member signed about itself, and the
+ * All information about a member travels as an `Update`: the newest record that the member signed about itself, and the
  * accusations that other hosts signed against the member. The signatures prove an update, so any host may pass it on,
  * and no host can invent a record of another. Since the record is always included, even an accusation introduces a
  * member that the receiver did not know.
@@ -13,7 +13,7 @@ export type { HostId };
 
 /**
  * What a host believes about a member. `left`: the member has left the cluster on purpose. The status never changes
- * which host owns a domain: the domains of a dead member stay its own, and it only gets no migrations any more.
+ * which host owns a VM: the VMs of a dead member stay its own, and it only gets no migrations any more.
  */
 export type MemberStatus = "alive" | "suspect" | "dead" | "left";
 

@@ -25,11 +25,11 @@ export type MembershipContext = {
    * effects.
    */
   readonly random: Random;
-  /** Signs with this host's key, SIGNATURE_SIZE octets. Ed25519 is deterministic, so `step` stays a pure function. */
+  /** Signs with this host's key, SIGNATURE_SIZE bytes. Ed25519 is deterministic, so `step` stays a pure function. */
   readonly sign: (bytes: Uint8Array) => Uint8Array;
   /**
-   * Whether `host` is on the member list, is not revoked, and signed `bytes`. Called only for news that would change
-   * a belief. The driver prefixes the octets with the cluster's id, here and in `sign`, so that no record of another
+   * Whether `host` is on the member list, is not revoked, and signed `bytes`. Called only for updates that would change
+   * a belief. The driver prefixes the bytes with the cluster's id, here and in `sign`, so that no record of another
    * cluster passes.
    */
   readonly verify: (host: HostId, bytes: Uint8Array, signature: Uint8Array) => boolean;
@@ -83,7 +83,7 @@ export type MembershipEvent =
    * other hosts without waiting for its answer.
    */
   | { type: "unreachable"; host: HostId }
-  /** This host's name, addresses, free space or number of domains has changed. */
+  /** This host's name, addresses, free space or number of VMs has changed. */
   | { type: "announce"; description: HostDescription }
   | { type: "leave" }
   /** The host was revoked: forget it at once. From now on `verify` must refuse it. */
@@ -115,7 +115,7 @@ export type MembershipEffect =
   | { type: "refuted"; incarnation: number; by: readonly HostId[] }
   /** `peer` did something that no honest host does. Log its name; drop its connection if it continues. */
   | { type: "offence"; peer: HostId; offence: Offence }
-  /** Another live daemon uses this host's key. Both run the same domains, so one has to stop. */
+  /** Another live daemon uses this host's key. Both run the same VMs, so one has to stop. */
   | { type: "twin" }
   /** The other members were told that this host leaves the cluster, so its connections may be closed. */
   | { type: "left" };

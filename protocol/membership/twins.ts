@@ -1,6 +1,6 @@
 /**
  * Detects two daemons that use the key of the same host, because its data folder was copied. That is dangerous: by
- * their journals, both own the same domains.
+ * their journals, both own the same VMs.
  *
  * Each start of a daemon gets a random name, its `life`, which is in every record that the daemon signs. A daemon
  * that has stopped signs nothing new. So if a new record with an earlier name arrives after records with a later

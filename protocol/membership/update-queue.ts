@@ -1,7 +1,7 @@
 /**
- * The updates (news about members) that wait to be gossiped. Updates that were sent least often go first. Each update
- * is sent `limit` times, as part of any message that has room for it. Only the newest update about each host is kept,
- * so the queue is never larger than the table of members.
+ * The updates about members that wait to be gossiped. Updates that were sent least often go first. Each update is sent
+ * `limit` times, as part of any message that has room for it. Only the newest update about each host is kept, so the
+ * queue is never larger than the table of members.
  */
 
 import type { HostId, Update } from "./messages.ts";
@@ -42,8 +42,8 @@ export class UpdateQueue {
   }
 
   /**
-   * Returns updates that fit into `sizeMax` octets, and counts each as sent once more. An update that was sent
-   * `limit` times is removed.
+   * Returns updates that fit into `sizeMax` bytes, and counts each as sent once more. An update that was sent `limit`
+   * times is removed.
    */
   take({ sizeMax, limit }: { sizeMax: number; limit: number }): Update[] {
     if (this.#entries.size === 0) return [];

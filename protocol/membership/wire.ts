@@ -1,10 +1,10 @@
 /**
  * Membership messages on the wire. A channel carries whole frames, so messages have no length field; the transport
- * authenticates the octets, so they have no checksum. Fixed fields are big-endian, the others as in `wire/fields.ts`.
+ * authenticates the bytes, so they have no checksum. Fixed fields are big-endian, the others as in `wire/fields.ts`.
  *
- *    0       2 octets
+ *    0       2 bytes
  *   +-------+------
- *   | type  | body (0 to MEMBERSHIP_MESSAGE_SIZE_MAX - 2 octets) ...
+ *   | type  | body (0 to MEMBERSHIP_MESSAGE_SIZE_MAX - 2 bytes) ...
  *   +-------+------
  *
  *   update       varint record_size, record, signature[64], u8 status, accusations by status: for suspect
@@ -138,7 +138,7 @@ export function decodeMessage(octets: Uint8Array): MembershipMessage | undefined
 /** The encoded form of each record, kept because a record never changes, is verified once and sent many times. */
 const OCTETS = new WeakMap<object, Uint8Array>();
 
-/** Encodes a host's record of itself, without the signature. The host signs these octets. */
+/** Encodes a host's record of itself, without the signature. The host signs these bytes. */
 export function recordBytes(record: Omit<MemberRecord, "signature">): Uint8Array {
   const known = OCTETS.get(record);
   if (known !== undefined) return known;
@@ -160,8 +160,8 @@ export function recordBytes(record: Omit<MemberRecord, "signature">): Uint8Array
 }
 
 /**
- * Encodes an accusation; the accuser signs these octets. They begin with 0, which the octets of a record never do, so
- * the signature of an accusation cannot be passed off as that of a record, nor the reverse.
+ * Encodes an accusation; the accuser signs these bytes. They begin with 0, which the bytes of a record never do, so the
+ * signature of an accusation cannot be passed off as that of a record, nor the reverse.
  */
 export function encodeAccusation(accused: MemberRecord, by: Omit<Accusation, "signature">): Uint8Array {
   const to = new FieldWriter();
@@ -219,8 +219,8 @@ function ended(from: ByteReader, message: MembershipMessage): MembershipMessage 
 }
 
 /**
- * Reads all updates up to the end of the message. Needs no limit of its own: each update takes over 130 octets, and
- * the message size is limited.
+ * Reads all updates up to the end of the message. Needs no limit of its own: each update takes over 130 bytes, and the
+ * message size is limited.
  */
 function updatesOf(from: ByteReader): Update[] {
   const updates: Update[] = [];

@@ -1,18 +1,19 @@
-/** Decides which states of a copy are kept, and what they are called (POINTS.md §22.5). */
+/** Decides which recovery points of a replica are kept, and what they are called (POINTS.md §22.5). */
 
 import type { Point } from "../messages.ts";
 import type { Generation } from "../units.ts";
 import { nameOfPoint } from "./messages.ts";
 
 /**
- * A version of a copy's disks: a point (a snapshot of the running domain), or without `point`, the end of `generation`.
+ * A version of a replica's disks: a recovery point (a snapshot of the running VM), or without `point`, the end of
+ * `generation`.
  *
- * `ownEndUntilMs` says until when to keep a version that no other host may have: this host's last one as the domain's
+ * `ownEndUntilMs` says until when to keep a version that no other host may have: this host's last one as the VM's
  * owner, or one that the owner has lost.
  */
 export type State = { generation: Generation; point?: Point; ownEndUntilMs?: number };
 
-/** How long a former owner keeps its last state of the disks after another host has adopted the domain. */
+/** How long a former owner keeps its last state of the disks after another host has adopted the VM. */
 export const OWN_END_KEPT_MS = 7 * 24 * 3_600_000;
 
 /** Returns the name that users see: `7.412` for point 412 of generation 7, and `7.end` for the end of generation 7. */
@@ -21,8 +22,8 @@ export function nameOfState({ generation, point }: State): string {
 }
 
 /**
- * Whether both are the same point. Compares their times too, because a host restored from a backup reuses point
- * numbers.
+ * Whether both are the same recovery point. Compares their times too, because a host restored from a backup reuses
+ * point numbers.
  */
 export function isSamePoint(one: Point | undefined, other: Point | undefined): boolean {
   if (one === undefined || other === undefined) return false;
@@ -43,8 +44,8 @@ export function isSameState(one: State, other: State): boolean {
 }
 
 /**
- * Returns which of the `older` states (the newest first) to keep: `keep` - 1 of them, because the copy's present state
- * counts too. A state with `ownEndUntilMs` is not counted, and is kept until that time.
+ * Returns which of the `older` states (the newest first) to keep: `keep` - 1 of them, because the replica's present
+ * state counts too. A state with `ownEndUntilMs` is not counted, and is kept until that time.
  */
 export function wantedOf<S extends State>(
   older: readonly S[],
@@ -56,7 +57,7 @@ export function wantedOf<S extends State>(
   );
 }
 
-/** Returns the states that would be lost for good if a guest ran on the copy, the newest first. */
+/** Returns the states that would be lost for good if a guest ran on the replica, the newest first. */
 export function preciousOf<S extends State>(
   { keep, newest, older }: { keep: number; newest: S; older: readonly S[] },
   nowMs: number,

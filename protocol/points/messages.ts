@@ -1,6 +1,7 @@
 /**
- * The messages by which a domain's host brings another host's copy to a new point (POINTS.md §22). A point is the state
- * of all vbds of a running domain at one instant. Most messages are those of a migration, with the same octets.
+ * The replication messages, by which a VM's host brings a replica to a new recovery point (POINTS.md §22). A recovery
+ * point is a crash-consistent snapshot of all disks of a running VM. Most messages are those of a migration, with the
+ * same bytes.
  */
 
 import type { BlockBitmap } from "../block-bitmap.ts";
@@ -17,23 +18,23 @@ export type PointSenderMessage =
   | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" }>
   /** These blocks are all zero. Like `blocks`, but for a long run; only for a host with the ability `holes`. */
   | { type: "hole"; ticket: number; vbd: VbdIndex; run: BlockRun }
-  /** Says that the guest's file systems were frozen when the point was taken. Sent before the message `point`. */
+  /** Says that the guest's file systems were frozen when the snapshot was taken. Sent before the message `point`. */
   | { type: "frozen" }
-  /** All blocks of the point were sent, and are acknowledged. The copy becomes this point. */
+  /** All blocks of the recovery point were sent and acknowledged. The replica is now at this point. */
   | ({ type: "point" } & Point);
 
 export type PointKeeperMessage =
   /**
-   * Messages shared with migrations. In `accept`, the field `session` names the copy's state (§22.2), so that the
-   * sender notices if another host or program has changed the copy.
+   * Messages shared with migrations. In `accept`, the field `session` names the replica's state (§22.2), so that the
+   * sender notices if another host or program has changed the replica.
    */
   | Extract<DestinationMessage, { type: "accept" | "abilities" | "refuse" | "hashes" | "stored" | "failed" }>
   /**
-   * A former owner sends this before `accept`: its copy equals the point `since`, except perhaps in `blocks`. `isTight`
-   * is true if `blocks` has only blocks that were written after that point.
+   * A former owner sends this before `accept`: its copy equals the recovery point `since`, except perhaps in `blocks`.
+   * `isTight` is true if `blocks` has only blocks that were written after that point.
    */
   | { type: "own-blocks"; since: Point; isTight: boolean; blocks: readonly BlockBitmap[] }
-  /** The point is durable, and the copy can be started from it. */
+  /** The recovery point is durable, and the VM can be started from it. */
   | { type: "whole" };
 
 export function nameOfPoint({ generation, number }: Pick<Point, "generation" | "number">): string {
@@ -41,8 +42,8 @@ export function nameOfPoint({ generation, number }: Pick<Point, "generation" | "
 }
 
 /**
- * Returns the name of the copy's state after `point` has arrived completely. Both hosts compute this name. If the
- * domain's host was restored from a backup, the names differ, and it compares the copy by hashes.
+ * Returns the name of the replica's state after `point` has arrived completely. Both hosts compute this name. If the
+ * VM's host was restored from a backup, the names differ, and it compares the replica by hashes.
  */
 export function stateAt(state: string, point: Pick<Point, "generation" | "number">): string {
   return `${state.split("@")[0]}@${nameOfPoint(point)}`;

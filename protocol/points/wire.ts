@@ -1,4 +1,4 @@
-/** How the messages about points are written and read: see `messages.ts`. */
+/** Encodes and decodes the replication messages of `messages.ts`. */
 
 import { DESTINATION_BODIES } from "../wire/destination-bodies.ts";
 import type { MessageBodies } from "../wire/message-body.ts";
@@ -63,9 +63,9 @@ const KEEPER_BODIES: MessageBodies<PointKeeperMessage> = {
 
 export type PointCodec = {
   encode(message: PointSenderMessage | PointKeeperMessage): readonly Frame[];
-  /** Returns a decoder for a channel on which the domain's host sends. */
+  /** Returns a decoder for a channel on which the VM's host sends. */
   decodeSender(): Decoder<PointSenderMessage>;
-  /** Returns a decoder for a channel on which the copy's host sends. */
+  /** Returns a decoder for a channel on which the replica's host sends. */
   decodeKeeper(): Decoder<PointKeeperMessage>;
 };
 

@@ -26,7 +26,7 @@ const PULL_LIMITS = { runsMax: 131_072, blocksMax: 131_072 } as const;
 
 /**
  * In the message `lacking`, blocks are named by their places in an `offer`, from 0 to this number. These places are
- * written and read like the blocks of a small vbd.
+ * written and read like the blocks of a small disk.
  */
 const PLACES = { sizeBytes: 0, blockCount: BLOCKS_PER_MESSAGE_MAX };
 const PLACES_LIMITS = { runsMax: BLOCKS_PER_MESSAGE_MAX, blocksMax: BLOCKS_PER_MESSAGE_MAX };

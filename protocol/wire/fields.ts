@@ -5,8 +5,8 @@
  *   name      varint length, UTF-8. Not empty, no control characters: an id, a name, a code
  *   text      varint length, UTF-8. For people; the sender cuts a text that is too long
  *   runs      varint count; per run two varints, the blocks skipped since the last run and its length less one
- *   bitmaps   per vbd of the domain: varint length, then the form of `block-bitmap-wire.ts`
- *   rest      octets to the end of the message, not copied
+ *   bitmaps   per disk of the VM: varint length, then the form of `block-bitmap-wire.ts`
+ *   rest      bytes to the end of the message, not copied
  */
 
 import { BlockBitmap } from "../block-bitmap.ts";
@@ -16,7 +16,7 @@ import { BLOCK_COUNT_MAX } from "../limits.ts";
 import type { VbdIndex } from "../messages.ts";
 import type { BlockRun } from "../units.ts";
 
-/** The longest text field in octets. A longer text is cut. */
+/** The longest text field in bytes. A longer text is cut. */
 export const TEXT_SIZE_MAX = 4096;
 
 export type VbdShape = { readonly sizeBytes: number; readonly blockCount: number };
@@ -52,7 +52,7 @@ export class FieldWriter {
     this.#string(target.subarray(0, UTF8_ENCODER.encodeInto(value, target).written));
   }
 
-  /** Writes a string that may have any characters and is never cut, such as the configuration of a domain. */
+  /** Writes a string that may have any characters and is never cut, such as the configuration of a VM. */
   document(value: string, sizeMax: number): void {
     const octets = UTF8_ENCODER.encode(value);
     assert(octets.length <= sizeMax && value.isWellFormed(), "a document over its limit");
@@ -89,7 +89,7 @@ export class FieldWriter {
 }
 
 export type ReaderContext = {
-  /** The domain's vbds; undefined until a `begin` was accepted. */
+  /** The VM's disks; undefined until a `begin` was accepted. */
   readonly vbds: readonly VbdShape[] | undefined;
   /** All bitmaps in the message together may take at most this much memory. */
   readonly bitmapBytesMax: number;
@@ -111,7 +111,7 @@ export class FieldReader {
     this.#bitmapBytesLeft = bitmapBytesMax;
   }
 
-  /** The sizes of the domain's vbds. Throws if no `begin` was accepted yet. */
+  /** The sizes of the VM's disks. Throws if no `begin` was accepted yet. */
   get vbds(): readonly VbdShape[] {
     if (this.#vbds !== undefined) return this.#vbds;
     throw new ProtocolError({
@@ -122,8 +122,7 @@ export class FieldReader {
   }
 
   /**
-   * The sizes of the domain's vbds; undefined if no `begin` was accepted yet. A repeated `begin` must have the same
-   * sizes.
+   * The sizes of the VM's disks; undefined if no `begin` was accepted yet. A repeated `begin` must have the same sizes.
    */
   get knownVbds(): readonly VbdShape[] | undefined {
     return this.#vbds;
@@ -219,7 +218,7 @@ export class FieldReader {
   }
 }
 
-/** Whether the vbds have these sizes, in this order. */
+/** Whether the disks have these sizes, in this order. */
 export function haveSizes(vbds: readonly VbdShape[], sizesBytes: readonly number[]): boolean {
   return (
     vbds.length === sizesBytes.length && vbds.every(({ sizeBytes }, index) => sizeBytes === sizesBytes[index])

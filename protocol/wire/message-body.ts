@@ -12,13 +12,13 @@ export type MessageBody<M extends TypedMessage> = {
    */
   readonly number: number;
   /**
-   * How many complete sets of bitmaps, one bitmap per vbd, the message may carry. A message with bitmaps may be split
+   * How many complete sets of bitmaps, one bitmap per disk, the message may carry. A message with bitmaps may be split
    * over several frames; any other message must fit one frame.
    */
   readonly bitmapSets?: number;
   /** The message carries blocks or memory. Its checksum may then be a sparse one (`sparse-sum.ts`). */
   readonly isBulk?: true;
-  /** Writes the fields of a message. If it returns octets, they are sent after the fields, without a copy. */
+  /** Writes the fields of a message. If it returns bytes, they are sent after the fields, without a copy. */
   write(message: M, to: FieldWriter): Uint8Array | undefined;
   read(from: FieldReader): M;
 };

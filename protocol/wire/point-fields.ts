@@ -1,4 +1,6 @@
-/** Writes and reads points and schedules. The messages of migrations and those about points both use these fields. */
+/**
+ * Writes and reads recovery points and replication schedules. Migration and replication messages both use these fields.
+ */
 
 import { KEEP_MAX, SCHEDULES_MAX } from "../limits.ts";
 import type { Point, Schedule } from "../messages.ts";

@@ -5,13 +5,13 @@ import { HASH_REGION_BLOCKS, PROTOCOL_VERSION } from "../limits.ts";
 import type { HashLevel } from "../messages.ts";
 import type { FieldReader, FieldWriter, Range, VbdShape } from "./fields.ts";
 
-/** The longest id of a migration, a domain, a host or a session, in characters. */
+/** The longest id of a migration, a VM, a host or a session, in characters. */
 export const ID_LENGTH_MAX = 256;
 
 /** The longest code that names a refusal or a failure, in characters. */
 export const CODE_LENGTH_MAX = 64;
 
-/** The values that a generation (number of a domain's stay on one host) may have. The first one is 1. */
+/** The values that a generation (the VM's time on one host) may have. The first one is 1. */
 export const GENERATION: Range = { min: 1, max: Number.MAX_SAFE_INTEGER - 1 };
 
 export const HASH_LEVEL = { region: 1, block: 2 } as const satisfies Record<HashLevel, number>;
@@ -26,7 +26,7 @@ export function readVersion(from: FieldReader): number {
   throw new ProtocolError({ code: "PROTOCOL_VERSION_MISMATCH", ours: PROTOCOL_VERSION, theirs });
 }
 
-/** Writes a list with one item for each vbd of the domain, in their order. */
+/** Writes a list with one item for each disk of the VM, in their order. */
 export function writePerVbd<T>(to: FieldWriter, items: readonly T[], write: (item: T) => void): void {
   to.integer(items.length);
   for (const item of items) write(item);
@@ -38,7 +38,7 @@ export function readPerVbd<T>(from: FieldReader, field: string, read: () => T): 
   return Array.from({ length: count }, read);
 }
 
-/** Returns how many digests a vbd has: one for each block, or one for each region. */
+/** Returns how many digests a disk has: one for each block, or one for each region. */
 export function digestCountOf({ blockCount }: VbdShape, level: HashLevel): number {
   return level === "block" ? blockCount : Math.ceil(blockCount / HASH_REGION_BLOCKS);
 }

@@ -34,19 +34,19 @@ import {
   writePerVbd,
 } from "./shared-fields.ts";
 
-/** The largest configuration of a domain in octets. The hypervisor adapter writes and reads it. */
+/** The largest configuration of a VM in bytes. The hypervisor adapter writes and reads it. */
 const CONFIG_SIZE_MAX = 1 << 20;
 
 /** The longest name of a hypervisor adapter, in characters. */
 const HYPERVISOR_LENGTH_MAX = 64;
 
 /**
- * The log of which blocks were written in which generation (stay of the domain on one host) has at most this many
- * entries. It has about one entry per replica, because other entries are merged.
+ * The log of which blocks were written in which generation (the VM's time on one host) has at most this many entries.
+ * It has about one entry per replica, because other entries are merged.
  */
 const LOG_ENTRIES_MAX = 1024;
 
-/** At most this many hosts may keep a replica (a complete older copy) of one domain. */
+/** At most this many hosts may keep a replica (a complete older copy) of one VM. */
 export const REPLICAS_MAX = 1024;
 
 const BLOCKS_PURPOSE = { precopy: 1, push: 2, pull: 3 } as const satisfies Record<BlocksPurpose, number>;
@@ -282,7 +282,7 @@ function readMemoryShort(from: FieldReader): Extract<SourceMessage, { type: "mem
   return { type: "memory-short", offset, places, digests: rest.subarray(0, digestsLength), data };
 }
 
-/** The largest size that `sizeBytes` octets can have after zstd compression, including the end of a block. */
+/** The largest size that `sizeBytes` bytes can have after zstd compression, including the end of a block. */
 export function packedSizeMax(sizeBytes: number): number {
   return sizeBytes + (sizeBytes >>> 7) + 64;
 }
@@ -317,7 +317,7 @@ function readDomain(from: FieldReader): DomainDescription {
     if (vbds.some((vbd) => vbd.name === vbdName)) throw from.wrong("domain.vbds.name", "given twice");
     vbds.push({ name: vbdName, sizeBytes });
   }
-  // A repeated `begin` must have vbds of the same sizes as the first one, because the session's bitmaps were made for
+  // A repeated `begin` must have disks of the same sizes as the first one, because the session's bitmaps were made for
   // these sizes.
   const known = from.knownVbds;
   const sizesBytes = vbds.map(({ sizeBytes }) => sizeBytes);

@@ -1,12 +1,12 @@
 /**
- * A checksum for long frames that reads only a small part of them. TLS protects the octets on the wire. This sum finds
+ * A checksum for long frames that reads only a small part of them. TLS protects the bytes on the wire. This sum finds
  * faults of our own hosts, such as a buffer that was written again before it was sent.
  */
 
 import { FRAME_BODY_SIZE_MAX } from "../limits.ts";
 
 /**
- * The checksum covers this many octets at the start of a body in full. The fields before the blocks or memory fit in
+ * The checksum covers this many bytes at the start of a body in full. The fields before the blocks or memory fit in
  * them.
  */
 const WHOLE_BYTES = 4096;
@@ -14,19 +14,19 @@ const WORD_BYTES = 4;
 
 /**
  * Distance between the sampled words. It is a prime, so that each block is sampled at different offsets: many blocks
- * differ from others only in a few octets.
+ * differ from others only in a few bytes.
  */
 export const STEP_BYTES = 353;
 
 const HEAD_BYTES = 4;
 const WORDS_MAX = Math.ceil(FRAME_BODY_SIZE_MAX / STEP_BYTES);
 
-/** Holds the octets that are summed. All frames share this buffer, because allocating one takes as long as the sum. */
+/** Holds the bytes that are summed. All frames share this buffer, because allocating one takes as long as the sum. */
 const summed = new Uint8Array(HEAD_BYTES + WORD_BYTES + WHOLE_BYTES + WORDS_MAX * WORD_BYTES);
 const summedWords = new DataView(summed.buffer);
 
 /**
- * Returns the octets of a frame that its sparse checksum covers: type and flags (`head`), the body's length, and the
+ * Returns the bytes of a frame that its sparse checksum covers: type and flags (`head`), the body's length, and the
  * body's first `WHOLE_BYTES`. A longer body also gives one word every `STEP_BYTES`, aligned so that its last word is
  * included.
  *

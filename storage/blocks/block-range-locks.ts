@@ -1,6 +1,6 @@
 /**
  * Locks on runs of blocks, held by operations in flight. Kept as a list, because there are only as many locks as
- * requests in flight, and one run may cover a whole vbd.
+ * requests in flight, and one run may cover a whole disk.
  */
 
 import type { BlockIndex, BlockRun } from "../../protocol/units.ts";

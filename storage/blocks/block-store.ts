@@ -1,5 +1,5 @@
 /**
- * The bytes of one vbd. Every implementation passes `test/contract/block-store.contract.ts`.
+ * The bytes of one virtual disk. Every implementation passes `test/contract/block-store.contract.ts`.
  *
  * An operation may complete at once (page cache, memory) or later: it returns nothing or a promise. `await` works
  * with both; the NBD server's hot path checks first and avoids the promise. A failed operation throws or rejects with
@@ -79,7 +79,7 @@ export function blocksTouched(offset: number, length: number): BlockRun {
   return { start, count: Math.floor((offset + length - 1) / BLOCK_SIZE_BYTES) - start + 1 };
 }
 
-/** Returns the blocks that the byte range covers completely. The last block of the vbd ends at `sizeBytes`. */
+/** Returns the blocks that the byte range covers completely. The last block of the disk ends at `sizeBytes`. */
 export function blocksCovered(offset: number, length: number, sizeBytes: number): BlockRun {
   const start = Math.ceil(offset / BLOCK_SIZE_BYTES);
   const end =

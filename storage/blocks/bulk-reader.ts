@@ -30,7 +30,8 @@ export const LONG_BYTES = 256 << 10;
 const WINDOW_BYTES = 8 << 20;
 /**
  * For how many windows (8 MiB of the file each) the reader remembers which pages were cached. This is enough for all
- * concurrent reads of a vbd: four for digests, and those for one message. Each read needs its own window and the next.
+ * concurrent reads of a virtual disk: four for digests, and those for one message. Each read needs its own window and
+ * the next.
  */
 const WINDOWS_KEPT = 16;
 /** After this time without a long read, the pages that bulk reads have loaded are removed from the cache. */

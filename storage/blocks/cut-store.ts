@@ -1,11 +1,12 @@
 /**
- * A store that can show its contents as they were at one instant, while a guest writes on. Such a view is called a cut.
+ * A store with copy-on-write snapshots (`Cut`): they show its contents at one moment, while a guest keeps writing.
  *
- *    guest's write ──▶ does the cut still need the block? ──yes──▶ copy it to the aside file ──▶ the store below
+ *    guest's write ──▶ does the snapshot need the block?  ──yes──▶ copy it to the aside file ──▶ the store below
  *                                                         ──no───────────────────────────────▶ the store below
  *
- * A guest's write never fails because of a cut. If the aside file cannot take a block, the cut breaks and the write goes
- * on. Each of several cuts has its own aside file. Without a cut, all operations go straight to the store below.
+ * Each snapshot has its own aside file, which holds the old contents of overwritten blocks. A guest's write never fails
+ * because of a snapshot: if the aside file cannot take a block, the snapshot breaks and the write continues. Without a
+ * snapshot, all operations go straight to the store below.
  */
 
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -17,7 +18,7 @@ export class CutStore implements BlockStore {
   readonly #store: BlockStore;
   readonly #cuts = new Set<Cut>();
   /**
-   * Guest writes that wait until the cut has saved the old contents of their blocks, or has freed its file on a full
+   * Guest writes that wait until a snapshot has saved the old contents of their blocks, or has freed its file on a full
    * disk.
    */
   readonly #waiting = new Set<Promise<void>>();
@@ -32,8 +33,8 @@ export class CutStore implements BlockStore {
   }
 
   /**
-   * Takes a snapshot (a cut) of `blocks`. No write may be in flight. No block may be
-   * missing in post-copy either, because saving its old contents would have to wait for the migration's source.
+   * Takes a snapshot of `blocks`. No write may be in flight. No block may be missing in post-copy either, because
+   * saving its old contents would have to wait for the migration's source.
    */
   cut(blocks: BlockBitmap, aside: Aside): Cut {
     const cut: Cut = new Cut({ store: this.#store, blocks, aside, onEnd: () => this.#cuts.delete(cut) });
@@ -73,7 +74,7 @@ export class CutStore implements BlockStore {
     return this.#store.extents(offset, length);
   }
 
-  /** Grows the store below. An existing cut (snapshot) keeps the size that the store had when the cut was taken. */
+  /** Grows the store below. An existing snapshot keeps the size that the store had when the snapshot was taken. */
   grow(sizeBytes: number): Completion {
     return this.#store.grow?.(sizeBytes);
   }
@@ -96,7 +97,10 @@ export class CutStore implements BlockStore {
     return this.#issue(issue);
   }
 
-  /** Performs a write with `issue`. While the disk is full, frees an aside file, the largest first, and tries again. */
+  /**
+   * Performs a write with `issue`. While the disk is full, frees a snapshot's aside file, the largest first, and tries
+   * again.
+   */
   #issue(issue: () => Completion): Completion {
     const tryAgain = async (error: unknown): Promise<void> => {
       if (!isDiskFull(error)) throw error;

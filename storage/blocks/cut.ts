@@ -1,5 +1,6 @@
 /**
- * The contents of a vbd's blocks at one instant. A block is either still in the store as it was, or in the aside file:
+ * A copy-on-write snapshot of one disk. Each block is either still unchanged in the store, or its old contents were
+ * copied to a temporary file, the aside file:
  *
  *              first write of the guest: copied
  *    in place ──────────────────────────────────▶ aside ──▶ dropped
@@ -26,8 +27,8 @@ import { knownZeroes, zeroParts } from "./zero-parts.ts";
 const PIECE_BLOCKS = 256;
 
 /**
- * Where a cut saves old contents of blocks. `file` is overwritten; several cuts may name the same one. `mayAdd` is asked
- * before the file takes more space.
+ * Where a snapshot saves old contents of blocks. `file` is overwritten; several snapshots may name the same one.
+ * `mayAdd` is asked before the file takes more space.
  */
 export type Aside = { file: string; mayAdd(bytes: number): boolean };
 
@@ -36,9 +37,9 @@ export class Cut {
   readonly #sizeBytes: number;
   readonly #aside: Aside;
   readonly #onEnd: () => void;
-  /** Blocks that the cut still needs, and that the guest has not overwritten since the cut was taken. */
+  /** Blocks that the snapshot still needs, and that the guest has not overwritten since it was taken. */
   readonly #inPlace: BlockBitmap;
-  /** Blocks that the guest has overwritten since the cut was taken. Their old contents are in the aside file. */
+  /** Blocks that the guest has overwritten since the snapshot was taken. Their old contents are in the aside file. */
   readonly #copied: BlockBitmap;
   /** The blocks of `#copied` that take space in the aside file. Blocks that were all zero take none. */
   readonly #taking: BlockBitmap;
@@ -59,7 +60,7 @@ export class Cut {
     this.#taking = new BlockBitmap(parts.blocks.blockCount);
   }
 
-  /** Why the cut can no longer be read: the aside file is full or failed, or a block could not be copied. */
+  /** Why the snapshot can no longer be read: the aside file is full or failed, or a block could not be copied. */
   get broken(): Error | undefined {
     return this.#broken;
   }
@@ -70,8 +71,8 @@ export class Cut {
   }
 
   /**
-   * Reads the range as it was when the cut was taken. All its blocks must be in the cut, and not dropped. Throws the
-   * error in `broken`, if there is one.
+   * Reads the range as it was when the snapshot was taken. All its blocks must be in the snapshot, and not dropped.
+   * Throws the error in `broken`, if there is one.
    */
   read(offset: number, target: Uint8Array): Completion {
     this.#checkReadable();
@@ -86,8 +87,8 @@ export class Cut {
   }
 
   /**
-   * Returns which parts of the range may have had data when the cut was taken. The answer only holds for blocks that
-   * are in the cut, and not dropped.
+   * Returns which parts of the range may have had data when the snapshot was taken. The answer only holds for blocks
+   * that are in the snapshot, and not dropped.
    */
   async extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
     const extents = await this.#store.extents(offset, length);
@@ -95,7 +96,7 @@ export class Cut {
     return extents && withData(extents, [this.#copied]);
   }
 
-  /** Removes blocks from the cut and frees their saved contents. Later guest writes to them need no copy. */
+  /** Removes blocks from the snapshot and frees their saved contents. Later guest writes to them need no copy. */
   drop({ start, count }: BlockRun): void {
     this.#inPlace.deleteRange(start, count);
     this.#copied.deleteRange(start, count);
@@ -106,15 +107,15 @@ export class Cut {
     }
   }
 
-  /** Ends the cut and frees the aside file. Idempotent. */
+  /** Ends the snapshot and frees the aside file. Idempotent. */
   end(): Promise<void> {
     this.#ending ??= this.#end();
     return this.#ending;
   }
 
   /**
-   * Call this when a guest's write finds the disk full. Frees the space of the aside file, after which the cut cannot
-   * be read any more. Returns false if there is no aside file to free.
+   * Call this when a guest's write finds the disk full. Frees the space of the aside file, after which the snapshot
+   * cannot be read any more. Returns false if there is no aside file to free.
    */
   async makeRoom(error: unknown): Promise<boolean> {
     if (this.#file === undefined) return false;
@@ -124,8 +125,9 @@ export class Cut {
   }
 
   /**
-   * Call this before a guest's write. Saves the old contents of its blocks in the aside file, if the cut needs them.
-   * Completes within the call if the store reads at once. Never fails: after an error, the cut is `broken` instead.
+   * Call this before a guest's write. Saves the old contents of its blocks in the aside file, if the snapshot needs
+   * them. Completes within the call if the store reads at once. Never fails: after an error, the snapshot is `broken`
+   * instead.
    */
   copyAside({ start, count }: BlockRun): Completion {
     const run = { start, count: Math.min(start + count, this.#inPlace.blockCount) - start };
@@ -152,7 +154,9 @@ export class Cut {
     }
   }
 
-  /** Returns the first blocks of the run that have to be copied, 1 MiB at most. None if the cut is broken or over. */
+  /**
+   * Returns the first blocks of the run that have to be copied, 1 MiB at most. None if the snapshot is broken or ended.
+   */
   #firstInPlace({ start, count }: BlockRun): BlockRun | undefined {
     if (count <= 0 || this.#broken !== undefined || this.#ending !== undefined) return undefined;
     const run = this.#inPlace.nextRun(start, Math.min(count, PIECE_BLOCKS), start + count);
@@ -218,7 +222,10 @@ export class Cut {
     this.#taking.addRange(start, count);
   }
 
-  /** Puts the saved old contents into `target`, for each block that the guest has overwritten since the cut was taken. */
+  /**
+   * Puts the saved old contents into `target`, for each block that the guest has overwritten since the snapshot was
+   * taken.
+   */
   #readAside(run: BlockRun, offset: number, target: Uint8Array): void {
     this.#checkReadable();
     for (const part of runsIn(this.#copied, run)) {

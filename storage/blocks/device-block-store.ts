@@ -1,5 +1,5 @@
 /**
- * A vbd on a block device (a logical volume, a disk, a loop device).
+ * A virtual disk on a block device (a logical volume, a physical disk, a loop device).
  *
  * A trim punches a hole with `fallocate`. Either this frees the space, which then reads as zero, or it is refused and
  * changes nothing. The discard `ioctl` frees space on more devices, but some of these read as arbitrary data

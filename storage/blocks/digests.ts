@@ -1,5 +1,5 @@
 /**
- * Computes digests of a vbd's contents, by which two hosts compare their copies. Also finds the blocks that are not
+ * Computes digests of a disk's contents, by which two hosts compare their copies. Also finds the blocks that are not
  * zero.
  *
  * Uses memory for one region (4 MiB) at most, and yields to the event loop between pieces. Ranges that the store
@@ -17,13 +17,13 @@ import type { BlockStore } from "./block-store.ts";
 
 const PIECE_BYTES = 1 << 20;
 /**
- * How much of a vbd the store is asked about at a time, when looking for holes. A complete list could be very long
- * for a fragmented vbd.
+ * How much of a disk the store is asked about at a time, when looking for holes. A complete list could be very long for
+ * a fragmented disk.
  */
 const WINDOW_BYTES = 64 << 20;
 /**
- * While it finds only holes, the store is asked about ever larger parts of the vbd, up to this size. This saves time,
- * because a large vbd is mostly empty.
+ * While it finds only holes, the store is asked about ever larger parts of the disk, up to this size. This saves time,
+ * because a large disk is mostly empty.
  */
 const EMPTY_WINDOW_BYTES_MAX = 4 * 2 ** 30;
 const ZEROES = Buffer.alloc(PIECE_BYTES);
@@ -31,14 +31,14 @@ const ZEROES = Buffer.alloc(PIECE_BYTES);
 /** Which digests are meant: those of `count` blocks or regions (4 MiB each), beginning with number `start`. */
 export type DigestRange = { level: HashLevel; start: number; count: number };
 
-/** Returns how many blocks or regions (4 MiB each) a vbd has, depending on `level`. */
+/** Returns how many blocks or regions (4 MiB each) a disk has, depending on `level`. */
 export function digestCountOf(sizeBytes: number, level: HashLevel): number {
   return Math.ceil(sizeBytes / unitBytesOf(level));
 }
 
 /**
  * Returns a digest for each region or block in `range`, back to back: SHA-256, cut to 128 bits. The last region or
- * block of a vbd may be short.
+ * block of a disk may be short.
  */
 export async function digestsOf(store: BlockStore, range: DigestRange): Promise<Uint8Array> {
   const { level, start, count } = range;
@@ -101,7 +101,7 @@ export async function allocatedNonZeroBlocks(
         await setImmediate();
       }
     }
-    // Yield after holes too, because a large empty vbd takes many passes of this loop.
+    // Yield after holes too, because a large empty disk takes many passes of this loop.
     await setImmediate();
   }
   return blocks;

@@ -2,9 +2,9 @@
  * The common base of files and block devices: a file descriptor, used through the page cache.
  *
  * Reads and writes are synchronous, on the event loop. With cached data that takes 1–2 µs; the asynchronous calls need
- * two thread hops, which take ten times as long and cost most of the throughput. A guest's read that misses the cache
- * blocks the event loop for one disk access, which is why bulk work has its own process. A migration's reads wait for
- * the disk on a thread instead, where the system allows it (bulk-reader.ts). `fdatasync` takes milliseconds and is
+ * two thread migrations, which take ten times as long and cost most of the throughput. A guest's read that misses the
+ * cache blocks the event loop for one disk access, which is why bulk work has its own process. A migration's reads wait
+ * for the disk on a thread instead, where the system allows it (bulk-reader.ts). `fdatasync` takes milliseconds and is
  * asynchronous.
  */
 

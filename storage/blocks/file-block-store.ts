@@ -1,4 +1,4 @@
-/** A vbd in a sparse file, with holes where nothing was written or where data was trimmed. */
+/** A virtual disk in a sparse file, with holes where nothing was written or where data was trimmed. */
 
 import { closeSync, fstatSync, fsyncSync, ftruncateSync, unlinkSync } from "node:fs";
 import { StorageError, storageErrorOf } from "../errors.ts";

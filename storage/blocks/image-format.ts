@@ -24,7 +24,7 @@ export type ImageFormat = { name: string } & (
 type Sample = {
   path: string;
   sizeBytes: number;
-  /** The file's first and last octets, filled up with zeroes if the file is shorter. */
+  /** The file's first and last bytes, filled up with zeroes if the file is shorter. */
   head: Buffer;
   tail: Buffer;
   /** The volume descriptor of an ISO 9660 file system. */
@@ -38,8 +38,8 @@ const VOLUME_BYTES = 2048;
 /** Largest VMDK descriptor: it is a text of a few lines, and a disk is larger. */
 const DESCRIPTOR_BYTES_MAX = 1 << 20;
 /**
- * An ISO image may have at most this many octets after its file system. Hybrid images have padding there, a copy of
- * the partition table, and some a small partition.
+ * An ISO image may have at most this many bytes after its file system. Hybrid images have padding there, a copy of the
+ * partition table, and some a small partition.
  */
 const AFTER_VOLUME_BYTES_MAX = 64 << 20;
 
@@ -87,7 +87,7 @@ export function imageFormatOf(path: string): ImageFormat | undefined {
   }
 }
 
-/** Describes a kind of packed file. A raw disk may begin with the same octets, so the file name must match too. */
+/** Describes a kind of packed file. A raw disk may begin with the same bytes, so the file name must match too. */
 function packed(
   name: string,
   { extension, command, magic }: { extension: string; command: string; magic: string },

@@ -1,4 +1,4 @@
-/** Tells where a vbd has data and where it has holes, while some of its blocks are still at the source. */
+/** Tells where a disk has data and where it has holes, while some of its blocks are still at the source. */
 
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../protocol/units.ts";
 import { type Extent, pushExtent } from "./block-store.ts";

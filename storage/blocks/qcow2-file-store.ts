@@ -1,6 +1,6 @@
 /**
- * A vbd that is the file of a qcow2 image. The vbd's size is the most that the file may grow to. The file is usually
- * shorter: the rest reads as zeroes, and a write there makes the file longer.
+ * A store over the file of a qcow2 image, tables included. The store's size is the most that the file may grow to. The
+ * file is usually shorter: the rest reads as zeroes, and a write there makes the file longer.
  *
  * A write is refused if it would put a backing file or a data file into the image's header. Blocks come from other
  * hosts, and QEMU and libvirt would open any file of this host that the header names.

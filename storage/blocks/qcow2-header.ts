@@ -32,7 +32,7 @@ export type Qcow2Image = {
 
 /**
  * Reads the header; undefined if the file does not begin like a qcow2 image. A header alone does not prove that the
- * file is such an image, because a guest may write anything to a raw vbd. Throws as `sizeOfPath` does for a path that
+ * file is such an image, because a guest may write anything to a raw disk. Throws as `sizeOfPath` does for a path that
  * is neither a file nor a device.
  */
 export function readQcow2Header(path: string): Qcow2Image | undefined {

@@ -105,8 +105,8 @@ export function openingRanges(layout: Qcow2Layout): ByteRange[] {
 /**
  * Returns the size that a qcow2 file can reach if its guest overwrites the whole disk and no snapshot is taken;
  * undefined if the file is not qcow2. Every cluster may need new space, because the old cluster may be compressed or
- * belong to a snapshot. The result is at least `sizeBytes`, the vbd's present size, and is rounded up so that it seldom
- * changes.
+ * belong to a snapshot. The result is at least `sizeBytes`, the present size of the store over the file, and is rounded
+ * up so that it seldom changes.
  */
 export function roomOf(path: string, sizeBytes = 0): number | undefined {
   return withFile(path, "r", (fd) => {
@@ -122,7 +122,7 @@ export function roomOf(path: string, sizeBytes = 0): number | undefined {
 }
 
 /**
- * Truncates an image that was padded to its vbd's size. Only a hole after the last cluster is cut off, so the vbd's
+ * Truncates an image that was padded to its store's size. Only a hole after the last cluster is cut off, so the store's
  * contents stay the same. The caller must make sure that no other process writes to the file meanwhile.
  */
 export function shorten(path: string, sizeBytes: number): void {

@@ -1,5 +1,5 @@
 /**
- * Lets a guest write to a vbd that must not change. The writes go to a file without a name, so nothing is left of them when
+ * Lets a guest write to a disk that must not change. The writes go to an unlinked file, so nothing is left of them when
  * the store is closed or the process is killed.
  */
 

@@ -175,7 +175,7 @@ function isBehind({ offset, length }: Work, earlier: Waiting): boolean {
   return offset < earlier.offset + earlier.length && earlier.offset < offset + length;
 }
 
-/** Whether a retry may succeed later: once the disk has space, or once the vbd accepts writes again. */
+/** Whether a retry may succeed later: once the host's disk has space, or once the virtual disk accepts writes again. */
 function mayGoOn(error: unknown): boolean {
   return isDiskFull(error) || (error instanceof StorageError && error.code === "STORAGE_FENCED");
 }

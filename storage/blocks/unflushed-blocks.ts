@@ -1,6 +1,6 @@
 /**
- * The blocks of a vbd whose contents may be lost if the host loses power. Before the first flush these are all
- * blocks: an earlier process may have written to the vbd and been killed, so that correct data is only in the page
+ * The blocks of a virtual disk whose contents may be lost if the host loses power. Before the first flush these are all
+ * blocks: an earlier process may have written to the disk and been killed, so that correct data is only in the page
  * cache.
  */
 

@@ -1,4 +1,4 @@
-/** Finds out which parts of a vbd are zero, so that their contents need not be copied. */
+/** Finds out which parts of a disk are zero, so that their contents need not be copied. */
 
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../protocol/units.ts";
 import { type BlockStore, blocksCovered } from "./block-store.ts";

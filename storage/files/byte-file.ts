@@ -25,7 +25,7 @@ import { SharedSync } from "./shared-sync.ts";
 export interface ByteFile {
   /** The file's current length. A write beyond it extends the file and fills the gap with zeroes. */
   size(): number;
-  /** Fills `target` with the octets from `offset`. Fails with `STORAGE_CORRUPT` if the file is too short. */
+  /** Fills `target` with the bytes from `offset`. Fails with `STORAGE_CORRUPT` if the file is too short. */
   pread(offset: number, target: Uint8Array): void;
   /**
    * Writes `data` at `offset`. It then survives a `kill -9` of the daemon, but a loss of power only after an

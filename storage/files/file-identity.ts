@@ -1,5 +1,5 @@
 /**
- * Recognises whether a vbd's file or device was changed since this host last used it.
+ * Recognises whether a virtual disk's file or device was changed since this host last used it.
  *
  * Only reading a copy completely could prove that it is unchanged. A file's times change with every write through the
  * file system. A device has no such times, but the kernel counts the sectors written since boot. Times can be set

@@ -1,7 +1,7 @@
 /**
- * The one rule for free disk space. A file system with a VM's disks or the journal keeps a reserve, because guests and
- * the daemon stop when it is full. Migrations, recovery points, snapshots, exports and backups only use what is free
- * beyond that reserve: the spare space.
+ * Decides how much free disk space may be used. A file system with a VM's disks or the journal keeps a reserve, because
+ * guests and the daemon stop when it is full. Migrations, recovery points, snapshots, exports and backups only use what
+ * is free beyond that reserve: the spare space.
  */
 
 import { type StatsFs, statfsSync, statSync } from "node:fs";
@@ -11,7 +11,10 @@ import { dirname } from "node:path";
 /** Without `migration.freeBytesMin`, the reserve is this much, but at most a twentieth of the file system. */
 const RESERVE_BYTES_MAX = 1 << 30;
 const RESERVE_SHARE = 1 / 20;
-/** A `SpaceMeter` measures again after this much, or after this share of the spare space: others write there too. */
+/**
+ * A `SpaceMeter` measures again after this much, or after this share of the spare space: other processes write there
+ * too.
+ */
 const UNMEASURED_BYTES_MAX = 64 << 20;
 const UNMEASURED_SHARE = 1 / 8;
 
@@ -45,7 +48,7 @@ export async function reservesOf(
 
 /**
  * Returns how much may be written at `path`, which need not exist yet. `reserveBytes` is 0 on a file system that is not
- * among `reserves`. `spareBytes` is negative if the reserve is broken into.
+ * among `reserves`. `spareBytes` is negative if less than the reserve is free.
  */
 export function spaceAt(
   path: string,
@@ -67,7 +70,7 @@ export class SpaceMeter {
     this.#spareBytes = spareBytes;
   }
 
-  /** Whether `take` would measure. A writer with writes in flight lets them land first, so that they count. */
+  /** Whether `take` would measure. A writer with writes in flight waits for them first, so that they count. */
   wouldMeasure(bytes: number): boolean {
     return bytes > this.#unmeasuredBytes;
   }

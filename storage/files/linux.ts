@@ -64,12 +64,12 @@ export interface LinuxCalls {
    */
   dropCachedLater(fd: number, options: { offset: number; length: number }): Promise<void>;
   /**
-   * Fills `target` as far as the page cache has the data, and returns the number of octets. Never waits for the disk, but
-   * the kernel may begin to load the rest of the range. Undefined if the file system has no such call.
+   * Fills `target` as far as the page cache has the data, and returns the number of bytes. Never waits for the disk,
+   * but the kernel may begin to load the rest of the range. Undefined if the file system has no such call.
    */
   readCached(fd: number, offset: number, target: Uint8Array): number | undefined;
   /**
-   * Returns an octet for each page of the range: 1 if the page is in the page cache, else 0. `offset` must be
+   * Returns a byte for each page of the range: 1 if the page is in the page cache, else 0. `offset` must be
    * page-aligned. Undefined if the kernel refuses the query. For a file that this process may not write to, the kernel
    * reports every page as cached.
    */

@@ -1,4 +1,4 @@
-/** The size of a vbd's file or device, and the disk space that it occupies. */
+/** The size of a virtual disk's file or device, and the disk space that it occupies. */
 
 import { closeSync, fstatSync, openSync, readFileSync, statSync } from "node:fs";
 import { errnoOf, StorageError } from "../errors.ts";

@@ -1,13 +1,12 @@
-/**
- * Finds file systems with too little space: for the journal, or for files of vbds that do not have all their space
- * yet (thin vbds).
- */
+/** Finds file systems with too little space: for the journal, or for thinly provisioned virtual disks. */
 import { stat, statfs } from "node:fs/promises";
 import { spaceOfFile } from "./path-size.ts";
 
 /** Least free space for the journal. With less, it may soon be unable to write. */
 const JOURNAL_BYTES_MIN = 64 << 20;
-/** Least free space for files of vbds. With less, a guest that writes to new blocks soon fills the disk. */
+/**
+ * Least free space for files of virtual disks. With less, a guest that writes to new blocks soon fills the file system.
+ */
 const VBDS_BYTES_MIN = 1 << 30;
 
 export type Shortage = {
@@ -15,14 +14,14 @@ export type Shortage = {
   path: string;
   freeBytes: number;
   /**
-   * Space that thin vbds on this file system may still need. Undefined if it is the journal that is short of space.
+   * Space that thin disks on this file system may still need. Undefined if it is the journal that is short of space.
    */
   growthBytes?: number;
 };
 
 /**
- * Returns the file systems that have too little space. `vbds` are files of vbds; devices are left out, because their
- * space is allocated. Paths that cannot be read are skipped.
+ * Returns the file systems that have too little space. `vbds` are files of virtual disks; devices are left out, because
+ * their space is allocated. Paths that cannot be read are skipped.
  */
 export async function shortagesOf({
   journal,

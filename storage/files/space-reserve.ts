@@ -91,9 +91,7 @@ export class SpaceReserve implements Reserve {
   }
 }
 
-/**
- * Whether `folder` has room for this many octets. Tries it by writing them, because free-block counts ignore quotas.
- */
+/** Whether `folder` has room for this many bytes. Tries it by writing them, because free-block counts ignore quotas. */
 export async function hasSpace(folder: string, bytes: number): Promise<boolean> {
   const path = join(folder, "space.probe");
   try {
@@ -110,7 +108,7 @@ async function fill(path: string, bytes: number): Promise<void> {
   const file = await open(path, "w", 0o600);
   try {
     if (linuxCalls()?.fallocate(file.fd, { mode: 0, offset: 0, length: bytes }) === 0) return;
-    // Random octets cannot be compressed, so they really take the space.
+    // Random bytes cannot be compressed, so they really take the space.
     const chunk = randomFillSync(Buffer.allocUnsafe(Math.min(bytes, CHUNK_BYTES)));
     for (let at = 0; at < bytes; at += chunk.length) {
       await file.writeFile(chunk.subarray(0, Math.min(chunk.length, bytes - at)));

@@ -1,8 +1,8 @@
 /**
- * Keeps track of the active regions of a vbd. A region (4 MiB) is active while a guest writes new blocks in it,
- * because the marks of these blocks in the dirty log (the record of which blocks a guest has written) may not be on
- * disk yet. After a loss of power, all blocks of the active regions count as written. So a region must be in the
- * log's list of active regions on disk before a guest writes new blocks in it.
+ * Keeps track of the active regions of a virtual disk. A region (4 MiB) is active while a guest writes new blocks in
+ * it, because the marks of these blocks in the dirty log (the record of which blocks a guest has written) may not be on
+ * disk yet. After a loss of power, all blocks of the active regions count as written. So a region must be in the log's
+ * list of active regions on disk before a guest writes new blocks in it.
  */
 
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -86,7 +86,7 @@ export class ActiveRegions {
 
   async #makeRoomFor(count: number, syncBits: (upTo: number) => Completion): Promise<void> {
     if (this.#freeSlots.length >= count) return;
-    // Free a quarter of the list of active regions at once. If a guest writes all over the vbd, one disk flush then
+    // Free a quarter of the list of active regions at once. If a guest writes all over the disk, one disk flush then
     // makes room for many regions.
     const victims = Math.min(
       this.#regions.size,

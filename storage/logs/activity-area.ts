@@ -38,8 +38,8 @@ export class ActivityArea {
   }
 
   /**
-   * Reads the list of active regions (parts of 4 MiB in which a guest was writing) from the file. Returns undefined
-   * if a sector is damaged, or was written in another generation (stay of the domain on one host).
+   * Reads the list of active regions (parts of 4 MiB in which a guest was writing) from the file. Returns undefined if
+   * a sector is damaged, or was written in another generation (the VM's time on one host).
    */
   load(generation: number): Set<number> | undefined {
     const regions = new Set<number>();

@@ -1,10 +1,10 @@
-/** A block-bitmap in a file, one bit per block from the lowest bit of the first octet. */
+/** A block bitmap in a file, one bit per block from the lowest bit of the first byte. */
 
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import type { BlockIndex, BlockRun } from "../../protocol/units.ts";
 import type { ByteFile } from "../files/byte-file.ts";
 
-/** At most this many octets of the bitmap are read or written at a time. */
+/** At most this many bytes of the bitmap are read or written at a time. */
 const PIECE_BYTES = 64 << 10;
 /** The kernel writes the page cache to disk in pages of this size. */
 const PAGE_BYTES = 4 << 10;
@@ -45,7 +45,7 @@ export class BitArea {
     return bitmap;
   }
 
-  /** Makes the file equal to `bitmap`. Skips octets that are equal already, so holes stay holes. */
+  /** Makes the file equal to `bitmap`. Skips bytes that are equal already, so holes stay holes. */
   storeAll(bitmap: BlockBitmap, candidates = EVERYWHERE): void {
     const before = new Uint8Array(PIECE_BYTES);
     const either: Candidates = (from) => {
@@ -70,7 +70,7 @@ export class BitArea {
 
   /**
    * Yields the parts of the bitmap in which bits may be set: whole pages, at most `PIECE_BYTES` at a time. The caller
-   * reads or fills their octets.
+   * reads or fills their bytes.
    */
   *#pieces(candidates: Candidates): Generator<{ at: number; bytes: Uint8Array<ArrayBuffer> }> {
     const piece = new Uint8Array(PIECE_BYTES);
@@ -105,8 +105,8 @@ export class BitArea {
   }
 
   /**
-   * Sets the bits of `run` to `value` in the file, and ignores blocks beyond the last one. Only whole octets can be
-   * written, so `has` has to say whether the neighbouring blocks in the first and the last octet are in the set.
+   * Sets the bits of `run` to `value` in the file, and ignores blocks beyond the last one. Only whole bytes can be
+   * written, so `has` has to say whether the neighbouring blocks in the first and the last byte are in the set.
    */
   storeRun(run: BlockRun, value: boolean, has: (block: BlockIndex) => boolean): void {
     const first = Math.floor(run.start / 8);
@@ -138,7 +138,7 @@ function addRuns(bitmap: BlockBitmap, base: BlockIndex, bytes: Uint8Array): bool
     if (start >= 0) bitmap.addRange(start, end - start);
     start = -1;
   };
-  // Skip words without bits quickly: a guest waits while the bitmap of a large vbd is read.
+  // Skip words without bits quickly: a guest waits while the bitmap of a large disk is read.
   const words = new Uint32Array(bytes.buffer, bytes.byteOffset, bytes.length >>> 2);
   for (let index = 0; index < bytes.length; index++) {
     if ((index & 3) === 0 && words[index >>> 2] === 0) {

@@ -1,6 +1,6 @@
 /**
- * The durable record of which blocks of a vbd were written in the current generation, that is, since this host got
- * the domain. After any crash, it may have blocks that were not written, but it never lacks one that was.
+ * The durable record of which blocks of a virtual disk were written in the current generation, that is, since this host
+ * got the VM. After any crash, it may have blocks that were not written, but it never lacks one that was.
  *
  *     0        512       4096         8192
  *    | header | index   | activity   | fine map: one bit per block, 1 for written ...
@@ -22,9 +22,9 @@
  * The invariant: **if a block is marked in memory, its mark is on disk in the fine map, or its region is active on
  * disk.** So writing a marked block again costs nothing, and a region whose marks are synced may stop being active.
  *
- * A vbd may grow. Its new blocks count as written until the next generation. The header records their number
- * (`tailBlocks`), and the map keeps its size. A vbd with every block written has only such a tail and no map. A log
- * for more blocks than the vbd has is not trusted.
+ * A virtual disk may grow. Its new blocks count as written until the next generation. The header records their number
+ * (`tailBlocks`), and the map keeps its size. A disk with every block written has only such a tail and no map. A log
+ * for more blocks than the disk has is not trusted.
  */
 
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -54,8 +54,8 @@ export type DirtyLogOptions = {
    */
   owners?: readonly string[] | "any";
   /**
-   * Opens the log so that no write has to wait for it, as after `coverAll`: all regions of the vbd are marked as
-   * active from the start. This needs no extra disk flush.
+   * Opens the log so that no write has to wait for it, as after `coverAll`: all regions of the virtual disk are marked
+   * as active from the start. This needs no extra disk flush.
    */
   coversAll?: boolean;
   regionBlocks?: number;
@@ -151,7 +151,7 @@ export class DirtyLog {
     return log;
   }
 
-  /** Reads the log after a restart. If the vbd has grown since, its new blocks count as written. */
+  /** Reads the log after a restart. If the disk has grown since, its new blocks count as written. */
   static async open(file: ByteFile, options: DirtyLogOptions): Promise<DirtyLogOpening> {
     const log = new DirtyLog(file, options, new BlockBitmap(options.blockCount));
     const reason = await log.#load();
@@ -183,7 +183,7 @@ export class DirtyLog {
     await this.#syncHeader();
   }
 
-  /** All blocks written since this host got the domain, also by writes in flight. Callers must not change it. */
+  /** All blocks written since this host got the VM, also by writes in flight. Callers must not change it. */
   get written(): BlockBitmap {
     return this.#written;
   }
@@ -240,8 +240,8 @@ export class DirtyLog {
   }
 
   /**
-   * Adapts the log to a vbd that has grown. The new blocks count as written, and so does the old last block, which
-   * may have been short. Durable when this completes; do not call it again before that.
+   * Adapts the log to a disk that has grown. The new blocks count as written, and so does the old last block, which may
+   * have been short. Durable when this completes; do not call it again before that.
    */
   async grow(blockCount: number): Promise<void> {
     this.#checkOpen("grow");

@@ -1,7 +1,7 @@
 /**
- * The map in a dirty log. It has a bit for each block of a vbd, which is 1 if a guest has written the block. An index
- * says which parts of the map have any bits. This saves time when the log of a vbd of many TiB is opened while a
- * guest waits, because most of the map was never written.
+ * The map in a dirty log. It has a bit for each block of a disk, which is 1 if a guest has written the block. An index
+ * says which parts of the map have any bits. This saves time when the log of a disk of many TiB is opened while a guest
+ * waits, because most of the map was never written.
  *
  * The index is written before the map, and both are synced together. A crash may lose a part of either. That does no
  * harm, because the log then counts all blocks around the lost marks as written (see `DirtyLog`).
@@ -112,8 +112,8 @@ export class DirtyMap {
   }
 
   /**
-   * Marks the blocks of `run` as written. Only whole octets can be written, and an octet has the bits of eight
-   * blocks, so `has` must say whether the neighbours of `run` are marked too.
+   * Marks the blocks of `run` as written. Only whole bytes can be written, and a byte has the bits of eight blocks, so
+   * `has` must say whether the neighbours of `run` are marked too.
    */
   add(run: BlockRun, has: (block: BlockIndex) => boolean): void {
     const end = Math.min(run.start + run.count, this.#blockCount);

@@ -1,11 +1,11 @@
 /**
- * The first sector of a vbd's durable logs. All integers are little-endian.
+ * The first sector of a disk's durable logs. All integers are little-endian.
  *
  *     0          8         12        16           24           32      36      40
  *    +----------+---------+---------+------------+------------+-------+-------+
  *    | magic    | version | crc32   | blockCount | generation | state | scale |
  *    +----------+---------+---------+------------+------------+-------+-------+
- *    | 1 + 63 octets boot id | 1 + 127 octets owner | 4 annexBytes | 4 annexCrc32 | 8 tailBlocks | 4 hasIndex | zeroes
+ *    | 1 + 63 bytes boot id | 1 + 127 bytes owner | 4 annexBytes | 4 annexCrc32 | 8 tailBlocks | 4 hasIndex | zeroes
  *
  * The checksum covers the whole sector, with the checksum itself as zero. A disk writes a sector wholly or not at
  * all, so a header that does not match is foreign or damaged.
@@ -43,7 +43,7 @@ export type LogHeader = {
   owner: string;
   /** Further data that was written with this header elsewhere in the file; complete if the checksum matches. */
   annex?: { sizeBytes: number; crc32: number };
-  /** Number of blocks at the vbd's end that have no bits in the log's map; they count as set. */
+  /** Number of blocks at the disk's end that have no bits in the log's map; they count as set. */
   tailBlocks?: number;
   /**
    * Whether the map in a dirty log has an index. Older releases do not know the index, and would leave it outdated.
@@ -78,9 +78,7 @@ export function encodeLogHeader(header: LogHeader): Uint8Array {
   return bytes;
 }
 
-/**
- * Decodes the header of a log. If the octets are no valid header of this kind of log, returns the reason as a text.
- */
+/** Decodes the header of a log. If the bytes are no valid header of this kind of log, returns the reason as a text. */
 export function decodeLogHeader(sector: Uint8Array, magic: string): LogHeader | string {
   const bytes = Buffer.from(sector);
   if (bytes.toString("latin1", 0, 8) !== magic) return "it is not such a log";
@@ -120,7 +118,7 @@ export function readLogHeader(file: ByteFile, expected: ExpectedHeader): LogHead
 }
 
 /**
- * Describes the first field that is not as expected; undefined if there is none. If the vbd has grown, its log may
+ * Describes the first field that is not as expected; undefined if there is none. If the disk has grown, its log may
  * have fewer blocks.
  */
 function headerMismatch(header: LogHeader, expected: ExpectedHeader): string | undefined {

@@ -1,11 +1,11 @@
 /**
- * The map of a dirty log (one bit for each block of a vbd, set if a guest has written the block), and what the log's
- * header says about the map.
+ * The map of a dirty log (one bit for each block of a virtual disk, set if a guest has written the block), and what the
+ * log's header says about the map.
  *
- * Blocks at the end of the vbd may have no bits in the map; they count as written. This is so for the new blocks of a
- * vbd that has grown. If no block has a bit, there is no map: either every block was written, or a full disk had no
- * space for a map. In the second case, the file says that every block was written, but the log still knows in memory
- * which blocks really were.
+ * Blocks at the end of the disk may have no bits in the map; they count as written. This is so for the new blocks of a
+ * disk that has grown. If no block has a bit, there is no map: either every block was written, or the host's full disk
+ * had no space for a map. In the second case, the file says that every block was written, but the log still knows in
+ * memory which blocks really were.
  */
 
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -16,8 +16,8 @@ import { DirtyMap, type DirtyMapPlace } from "./dirty-map.ts";
 import type { LogHeader } from "./log-header.ts";
 
 /**
- * A map up to this size gets its disk space when it is made, because the disk may be full later. The map of a vbd
- * above 128 GiB is larger and stays sparse.
+ * A map up to this size gets its disk space when it is made, because the host's disk may be full later. The map of a
+ * virtual disk above 128 GiB is larger and stays sparse.
  */
 const ALLOCATED_BYTES_MAX = 4 << 20;
 
@@ -28,7 +28,7 @@ export class LogMap {
   readonly #place: DirtyMapPlace;
   #map: DirtyMap;
   #blockCount: number;
-  /** How many blocks at the end of the vbd have no bits in the map. They count as written. */
+  /** How many blocks at the end of the disk have no bits in the map. They count as written. */
   #tailBlocks = 0;
   /**
    * False once the log has given up its map, because the disk was full or every block was written. The map's old bits
@@ -89,7 +89,7 @@ export class LogMap {
   }
 
   /**
-   * Adds new blocks at the end of the vbd, which count as written. Changes memory only, until the header is written.
+   * Adds new blocks at the end of the disk, which count as written. Changes memory only, until the header is written.
    */
   append(addedBlocks: number): void {
     this.#blockCount += addedBlocks;

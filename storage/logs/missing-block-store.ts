@@ -1,5 +1,5 @@
 /**
- * A vbd at the destination of a migration in post-copy, while some of its blocks are still at the source.
+ * A disk at the destination of a migration in post-copy, while some of its blocks are still at the source.
  *
  *                 read / write of a part: pull, wait
  *      missing ─────────────────────────────────────────▶ present
@@ -93,7 +93,7 @@ export class MissingBlockStore implements BlockStore {
   }
 
   /**
-   * Adapts the store to a vbd that has grown. Do not call this while blocks are missing: the old last block may be
+   * Adapts the store to a disk that has grown. Do not call this while blocks are missing: the old last block may be
    * short, and would arrive from the source in its old length.
    */
   async grow(sizeBytes: number): Promise<void> {
@@ -127,9 +127,9 @@ export class MissingBlockStore implements BlockStore {
   }
 
   /**
-   * Stores blocks that come from the source, if they are still missing. `data` holds the blocks of `runs` back to
-   * back (the last block of the vbd may be short); those of `zeroes` are all zero. The caller may reuse `data` once
-   * this completed. If it fails, blocks not stored are still missing.
+   * Stores blocks that come from the source, if they are still missing. `data` holds the blocks of `runs` back to back
+   * (the last block of the disk may be short); those of `zeroes` are all zero. The caller may reuse `data` once this
+   * completed. If it fails, blocks not stored are still missing.
    */
   arrive(runs: readonly BlockRun[], zeroes: readonly BlockRun[], data: Uint8Array): Completion {
     this.#checkOpen("arrive");

@@ -1,7 +1,7 @@
 /**
- * Reads a vbd of a copy as it was at one whole point, while newer points overwrite the copy.
+ * Reads a disk of a replica as it was at one complete recovery point, while newer points overwrite the replica.
  *
- *    read the copy ──▶ replace each block that is in an undo log by now; the oldest log wins
+ *    read the replica ──▶ replace each block that is in an undo log by now; the oldest log wins
  *
  * A block is in an undo log before it is overwritten. So whatever changed during the read is among the replaced blocks.
  */
@@ -14,13 +14,13 @@ import { runsIn, withData } from "../blocks/replaced-blocks.ts";
 import type { UndoSegment } from "./undo-log.ts";
 
 /**
- * Gives the old contents of the blocks overwritten since a point. What its methods return may change during any
- * `await`.
+ * Gives the old contents of the blocks overwritten since a recovery point. What its methods return may change during
+ * any `await`.
  */
 export type WayBack = {
-  /** The undo logs from the point until now, oldest first. */
+  /** The undo logs from the recovery point until now, oldest first. */
   segments(): readonly UndoSegment[];
-  /** Rises whenever a rollback has restored blocks to the copy and removed them from an undo log. */
+  /** Rises whenever a rollback has restored blocks to the replica and removed them from an undo log. */
   rollBacks(): number;
 };
 
@@ -28,7 +28,7 @@ export class PointView extends ReadOnlyStore {
   readonly #copy: BlockStore;
   readonly #way: WayBack;
 
-  /** `copy` must have the size that the vbd had at the point. Closing this view closes `copy` too. */
+  /** `copy` must have the size that the disk had at the recovery point. Closing this view closes `copy` too. */
   constructor(copy: BlockStore, way: WayBack) {
     super(copy.sizeBytes);
     this.#copy = copy;
@@ -58,7 +58,7 @@ export class PointView extends ReadOnlyStore {
   }
 
   /**
-   * Reads the copy with `ask`, then applies the undo logs with `correct`. Repeats the read if a rollback happened
+   * Reads the replica with `ask`, then applies the undo logs with `correct`. Repeats the read if a rollback happened
    * meanwhile.
    */
   async #steadily<Answer, Result>(
@@ -73,12 +73,12 @@ export class PointView extends ReadOnlyStore {
   }
 }
 
-/** Returns the blocks of a vbd of this size that are in any of the undo logs. */
+/** Returns the blocks of a disk of this size that are in any of the undo logs. */
 export function changedBlocks(segments: readonly UndoSegment[], sizeBytes: number): BlockBitmap {
   return unionOf(blocksOf(segments), sizeBytes);
 }
 
-/** Returns the union of the sets, for a vbd of `sizeBytes`. The sets may be longer or shorter than that. */
+/** Returns the union of the sets, for a disk of `sizeBytes`. The sets may be longer or shorter than that. */
 export function unionOf(sets: readonly BlockBitmap[], sizeBytes: number): BlockBitmap {
   const all = new BlockBitmap(blockCountOf(sizeBytes));
   for (const set of sets) {

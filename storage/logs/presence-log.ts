@@ -1,5 +1,5 @@
 /**
- * The durable record of the blocks that a vbd still lacks in post-copy: the domain already runs at the migration's
+ * The durable record of the blocks that a virtual disk still lacks in post-copy: the VM already runs at the migration's
  * destination, while its last blocks are still at the source.
  *
  *     0          4096           +-------------------+-- next page -----+-- next page ---+
@@ -25,8 +25,8 @@
  *    begun ──first block arrives──▶ marked ──first flush──▶ open
  *    no map counts yet              the volatile map does   both maps do
  *
- * A vbd may grow meanwhile. Its new blocks are present from the start, so the file keeps describing only the old
- * ones.
+ * A virtual disk may grow meanwhile. Its new blocks are present from the start, so the file keeps describing only the
+ * old ones.
  */
 
 import { crc32 } from "node:zlib";
@@ -102,7 +102,7 @@ export class PresenceLog {
   }
 
   /**
-   * Reads the log after a restart. The vbd may have more blocks than when the log was created. Throws
+   * Reads the log after a restart. The disk may have more blocks than when the log was created. Throws
    * `STORAGE_CORRUPT` if the log is damaged or belongs to another migration: then only the source's record, or
    * comparing digests, can tell which blocks are missing.
    */
@@ -150,7 +150,7 @@ export class PresenceLog {
     return { header: next, missing: durable, unflushed: new BlockBitmap(header.blockCount) };
   }
 
-  /** Adds blocks after the vbd grew. None of the new blocks is missing, so the file needs no change. */
+  /** Adds blocks after the disk grew. None of the new blocks is missing, so the file needs no change. */
   grow(blockCount: number): void {
     this.#missing.grow(blockCount, { isSet: false });
     this.#unflushed.grow(blockCount, { isSet: false });
@@ -193,8 +193,8 @@ export class PresenceLog {
       if (flushed.population === 0) return;
       if (this.#header.state !== "open") return await this.#makeDurableMap();
       for (const run of flushed.runs()) {
-        // Only whole octets can be written, and an octet has the bits of eight blocks. So the neighbours of the run
-        // are written too, and those that belong to this flush already count as present.
+        // Only whole bytes can be written, and a byte has the bits of eight blocks. So the neighbours of the run are
+        // written too, and those that belong to this flush already count as present.
         this.#durable.storeRun(run, false, (block) => this.#missing.has(block) || this.#unflushed.has(block));
       }
       await this.#file.fdatasync();

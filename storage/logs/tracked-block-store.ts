@@ -1,6 +1,6 @@
 /**
- * A store that records twice which blocks a guest writes: durably in the log of the current generation (the time
- * since this host got the domain), and in memory for a migration, which copies the vbd in rounds.
+ * A store that records twice which blocks a guest writes: durably in the log of the current generation (the time since
+ * this host got the VM), and in memory for a migration, which copies the disk in rounds.
  *
  *    write ──▶ log.cover ──▶ store.write ──▶ mark in the round ──▶ answered
  *              durable intent   lands           (also if it failed)
@@ -31,7 +31,7 @@ export class TrackedBlockStore implements BlockStore {
   readonly #store: BlockStore;
   readonly #log: IntentLog;
   readonly #landedAt: ((start: number, count: number) => void) | undefined;
-  /** Blocks written since the current round began (see `takeRound`); undefined while no migration copies the vbd. */
+  /** Blocks written since the current round began (see `takeRound`); undefined while no migration copies the disk. */
   #round: BlockBitmap | undefined;
   #fenced = false;
   /** While `hold` is in force, new writes wait for this promise. */
@@ -84,15 +84,13 @@ export class TrackedBlockStore implements BlockStore {
     if (sizeBytes > before) this.#round?.add(firstNew);
   }
 
-  /**
-   * Every block written since this host got the domain, including writes in flight. Callers must not change this set.
-   */
+  /** Every block written since this host got the VM, including writes in flight. Callers must not change this set. */
   get written(): BlockBitmap {
     return this.#log.written;
   }
 
   /**
-   * Begins to collect which blocks are written, for a migration that copies the vbd in rounds. A write in flight
+   * Begins to collect which blocks are written, for a migration that copies the disk in rounds. A write in flight
    * belongs to the round in which it ends.
    */
   startRound(): void {
@@ -201,8 +199,8 @@ export class TrackedBlockStore implements BlockStore {
   }
 
   /**
-   * Like `flush`, but does nothing if no write has ended since the last flush. This saves time while a guest is
-   * frozen, because its hypervisor then flushes every vbd several times.
+   * Like `flush`, but does nothing if no write has ended since the last flush. This saves time while a guest is frozen,
+   * because its hypervisor then flushes every disk several times.
    */
   flushWritten(): Completion {
     this.#checkOpen("flush");

@@ -1,6 +1,6 @@
 /**
- * Keeps the old contents of the blocks that were overwritten in a copy since its last whole point. With this log, the
- * copy can go back to that point, even after a loss of power in the middle of the next one.
+ * Keeps the old contents of the blocks that were overwritten in a replica since its last complete recovery point. With
+ * this log, the replica can roll back to that point, even after a loss of power in the middle of the next one.
  *
  *    for up to 16 MiB of blocks:   read old contents ─▶ append a record ─▶ fdatasync ─▶ write new contents
  *
@@ -51,9 +51,12 @@ type OldSource = Pick<BlockStore, "sizeBytes" | "read">;
 /** Blocks that the next record will have. */
 type Batch = { runs: KnownRun[]; dataBlocks: number; saved: Promise<void> };
 
-/** The old contents of some blocks, for readers of an earlier state of a copy. */
+/** The old contents of some blocks, for readers of an older recovery point of a replica. */
 export interface UndoSegment {
-  /** The blocks whose old contents are here. The set grows, and callers must not change it. It may be shorter than the vbd. */
+  /**
+   * The blocks whose old contents are here. The set grows, and callers must not change it. It may be shorter than the
+   * disk.
+   */
   readonly blocks: BlockBitmap;
   /** Reads blocks that are all in `blocks`. */
   read(run: BlockRun, target: Uint8Array): void;
@@ -82,7 +85,7 @@ export class UndoLog implements OldContents, UndoSegment {
 
   /**
    * Opens the log in `path`, or creates it. A log left by a killed daemon is continued. Throws `STORAGE_CORRUPT` if a
-   * record before the last one is damaged; the copy then has to be compared block by block.
+   * record before the last one is damaged; the replica then has to be compared block by block.
    */
   static async open(path: string, { sizeBytes }: { sizeBytes: number }): Promise<UndoLog> {
     const file = openOrCreate(path);
@@ -153,7 +156,7 @@ export class UndoLog implements OldContents, UndoSegment {
     await Promise.all(saved);
   }
 
-  /** Returns a store in front of the copy. It saves the old contents of each block before the first write to it. */
+  /** Returns a store in front of the replica. It saves the old contents of each block before the first write to it. */
   over(store: BlockStore): UndoStore {
     const undoStore = new UndoStore(store, this);
     this.#stores.push(undoStore);
@@ -177,15 +180,15 @@ export class UndoLog implements OldContents, UndoSegment {
     await Promise.all(saved);
   }
 
-  /** Notes that the copy has grown. The new blocks are saved before they are overwritten, like all others. */
+  /** Notes that the replica has grown. The new blocks are saved before they are overwritten, like all others. */
   grow(blockCount: number): void {
     if (blockCount > this.#saved.blockCount) this.#saved.grow(blockCount, { isSet: false });
   }
 
   /**
-   * Undoes everything that was written to the copy since its last whole point, durably, and empties the log. If this is
-   * interrupted, the copy is a mix of old and new blocks, so call it again. `store` is the copy itself. `onForget` is
-   * called each time that restored blocks are removed from the log.
+   * Undoes everything that was written to the replica since its last complete recovery point, durably, and empties the
+   * log. If this is interrupted, the replica is a mix of old and new blocks, so call it again. `store` is the replica
+   * itself. `onForget` is called each time that restored blocks are removed from the log.
    */
   async rollBack(store: BlockStore, onForget?: () => void): Promise<void> {
     this.#checkNoWrites();
@@ -213,8 +216,8 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   /**
-   * Empties the log, once the next point has arrived completely. Call this only after the copy was flushed and the
-   * journal has the new point.
+   * Empties the log, once the next recovery point has arrived completely. Call this only after the replica was flushed
+   * and the journal has the new point.
    */
   async clear(): Promise<void> {
     this.#checkNoWrites();
@@ -413,7 +416,7 @@ async function isWhole(file: ByteFile, record: PlacedRecord): Promise<boolean> {
   return sum === record.contentsCrc32;
 }
 
-/** Writes the old contents of a record's blocks to the copy. Blocks that were zero become holes, if they can. */
+/** Writes the old contents of a record's blocks to the replica. Blocks that were zero become holes, if they can. */
 async function restore(file: ByteFile, record: PlacedRecord, store: BlockStore): Promise<void> {
   const punch = async (run: BlockRun): Promise<void> => {
     const { offset, length } = byteRangeOf(run, store.sizeBytes);

@@ -24,7 +24,7 @@ const SETS_AT = 64;
 export const RECORD_UNIT_BYTES = 4096;
 
 export type UndoRecord = {
-  /** Random octets, as a text of `LOG_ID_BYTES` hexadecimal pairs. */
+  /** Random bytes, as a text of `LOG_ID_BYTES` hexadecimal pairs. */
   log: string;
   sequence: number;
   /** Blocks whose contents follow the header. */
@@ -63,7 +63,7 @@ export function encodeUndoHeader(record: UndoRecord): Uint8Array {
   return bytes;
 }
 
-/** Reads the header of the record that begins at `start`. Undefined if there is no whole one. */
+/** Reads the header of the record that begins at `start`. Undefined if there is no complete one. */
 export function readUndoHeader(file: ByteFile, start: number): PlacedRecord | undefined {
   const fileBytes = file.size();
   const first = Buffer.alloc(RECORD_UNIT_BYTES);

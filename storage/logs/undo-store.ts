@@ -1,5 +1,5 @@
 /**
- * A store in front of a replica's copy. Before a block is first overwritten, its old contents are durably in the undo
+ * A store in front of a replica's disk. Before a block is first overwritten, its old contents are durably in the undo
  * log.
  *
  *    write ──▶ undo log saves the old contents ──▶ the copy ──▶ answered

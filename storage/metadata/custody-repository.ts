@@ -1,5 +1,5 @@
 /**
- * Stores the chain of custody of each domain: one signed certificate for each time that the domain went to another
+ * Stores the signed ownership history of each VM: one signed certificate for each time that the VM went to another
  * host, oldest first. `protocol/custody.ts` defines the certificates.
  */
 import { CERTIFICATES_MAX } from "../../protocol/custody.ts";
@@ -10,15 +10,14 @@ import { CustodyRecord } from "./records.ts";
 
 export interface Custody {
   /**
-   * Stores certificates, each of which proves one handover of a domain. Each replaces an older certificate for the
-   * same generation (stay of the domain on one host). If a domain has more than CERTIFICATES_MAX, the oldest are
-   * dropped.
+   * Stores certificates, each of which proves one handover of a VM. Each replaces an older certificate for the same
+   * generation (the VM's time on one host). If a VM has more than CERTIFICATES_MAX, the oldest are dropped.
    */
   put(records: readonly CustodyRecord[], durability: Durability): Promise<void>;
   get(domain: string, generation: number): Promise<CustodyRecord | undefined>;
   /**
-   * Returns the chain of custody of a domain: the certificates of its handovers, the oldest first. Without a domain,
-   * returns all chains, one after the other.
+   * Returns the ownership history of a VM: the certificates of its handovers, the oldest first. Without a VM, returns
+   * all chains, one after the other.
    */
   list(domain?: string): Promise<CustodyRecord[]>;
 }

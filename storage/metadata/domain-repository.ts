@@ -1,4 +1,4 @@
-/** Records of the domains that live on this host, lived here, or are about to. */
+/** Records of the VMs that live on this host, lived here, or are about to. */
 import { NOBODY } from "../../protocol/recovery.ts";
 import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { keyOf, prefixOf } from "./keyspaces.ts";
@@ -8,19 +8,18 @@ import { DomainRecord } from "./records.ts";
 
 export interface Domains {
   /**
-   * Stores a domain's record. A domain's generation (the number of its stay on one host) may only rise; otherwise
-   * this throws METADATA_GENERATION_LOWERED. Each generation has only one owner; otherwise this throws
-   * METADATA_OWNER_CHANGED.
+   * Stores a VM's record. A VM's generation (the VM's time on one host) may only rise; otherwise this throws
+   * METADATA_GENERATION_LOWERED. Each generation has only one owner; otherwise this throws METADATA_OWNER_CHANGED.
    */
   put(record: DomainRecord, durability: Durability): Promise<void>;
   get(id: string): Promise<DomainRecord | undefined>;
   /**
-   * Finds a domain by id, by name, or by the beginning of an id, in this order. Undefined if none fits; throws
-   * METADATA_DOMAIN_AMBIGUOUS if several do. The name of a domain that has gone may be reused.
+   * Finds a VM by id, by name, or by the beginning of an id, in this order. Undefined if none fits; throws
+   * METADATA_DOMAIN_AMBIGUOUS if several do. The name of a VM that has gone may be reused.
    */
   find(query: string): Promise<DomainRecord | undefined>;
   list(): Promise<DomainRecord[]>;
-  /** Deletes all records of a domain except its placement and history, in one batch. Its vbds' files stay. */
+  /** Deletes all records of a VM except its placement and history, in one batch. Its disks' files stay. */
   remove(id: string, durability: Durability): Promise<void>;
 }
 
@@ -28,7 +27,7 @@ export class DomainRepository implements Domains {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<DomainRecord>;
   /**
-   * An index for `find`: for each domain id, the names that its record may have. A name is added before its record is
+   * An index for `find`: for each VM id, the names that its record may have. A name is added before its record is
    * written, so the index may have extra names, but lacks none. Kept in memory only: earlier versions of Sojourn would
    * not update a stored index.
    */
@@ -62,8 +61,8 @@ export class DomainRepository implements Domains {
         offered: record.generation,
       });
     }
-    // After a repair, this host may not know the domain's owner. If another host turns out to be the owner, store
-    // that, although the generation stays the same.
+    // After a repair, this host may not know the VM's owner. If another host turns out to be the owner, store that,
+    // although the generation stays the same.
     const isOwned = stored !== undefined && stored.owner !== NOBODY;
     if (isOwned && stored.generation === record.generation && stored.owner !== record.owner) {
       throw new MetadataError({
@@ -132,7 +131,7 @@ export class DomainRepository implements Domains {
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
       const indexed = this.#indexed;
       await this.#store.write([this.#records.remove(id), ...rest], durability);
-      // Keep the names if any were added during the write: a commit that the journal prepared then may store the domain
+      // Keep the names if any were added during the write: a commit that the journal prepared then may store the VM
       // again.
       if (this.#indexed === indexed) this.#names.delete(id);
     });

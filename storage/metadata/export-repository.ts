@@ -1,6 +1,6 @@
 /**
- * Lists the domains that this host has exported to a file. This host never learns who imports the file, so any member may
- * have a copy, and may adopt the domain (OWNERSHIP.md §15.7).
+ * Lists the VMs that this host has exported to a file. This host never learns who imports the file, so any member may
+ * have a copy, and may adopt the VM (OWNERSHIP.md §15.7).
  */
 import { z } from "zod";
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
@@ -9,14 +9,14 @@ import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 export const ExportRecord = z.strictObject({
   domain: z.string().min(1).max(256),
   generation: z.int().min(1),
-  /** The number of the point (snapshot) that this host exported last in this generation. */
+  /** The number of the recovery point that this host exported last in this generation. */
   number: z.int().min(1),
 });
 export type ExportRecord = z.infer<typeof ExportRecord>;
 
 export interface Exports {
   put(record: ExportRecord, durability: Durability): Promise<void>;
-  /** Returns the records of one domain, or of all. */
+  /** Returns the records of one VM, or of all. */
   list(domain?: string): Promise<ExportRecord[]>;
 }
 

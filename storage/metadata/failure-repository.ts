@@ -1,21 +1,21 @@
-/** Migrations away from this host that failed, to show to users. Keeps the newest ones of each domain. */
+/** Migrations away from this host that failed, to show to users. Keeps the newest ones of each VM. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { FailureRecord } from "./records.ts";
 
 /**
- * At most this many records are kept per domain, because a migration that is tried again every minute must not fill
- * the disk.
+ * At most this many records are kept per VM, because a migration that is tried again every minute must not fill the
+ * disk.
  */
 export const FAILURES_PER_DOMAIN_MAX = 32;
 
 export interface FailedMigrations {
   /**
-   * Stores why a migration has failed. If the migration has a record already, that one stays, because the first
-   * reason is the true one. Drops the oldest record if the domain has more than FAILURES_PER_DOMAIN_MAX.
+   * Stores why a migration has failed. If the migration has a record already, that one stays, because the first reason
+   * is the true one. Drops the oldest record if the VM has more than FAILURES_PER_DOMAIN_MAX.
    */
   add(record: FailureRecord, durability: Durability): Promise<void>;
-  /** Returns the failed migrations of a domain, or of all, newest first. */
+  /** Returns the failed migrations of a VM, or of all, newest first. */
   list(domain?: string): Promise<FailureRecord[]>;
 }
 

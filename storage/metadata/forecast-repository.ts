@@ -35,21 +35,19 @@ export const MoveOutcome = z.object({
   totalMs: Amount,
   downtimeMs: Amount,
   /**
-   * How much of the vbds was read before the first block was sent, to compare copies or to leave out zeroes, and how
-   * long that took.
+   * How much of the VM's disks was read before the first block was sent, to compare copies or to leave out zeroes, and
+   * how long that took.
    */
   read: Transfer,
   isCompared: z.boolean(),
-  /**
-   * The size of all vbds, and how much of it the destination lacked when the first block was sent (`lackedBytes`).
-   */
+  /** The size of all disks, and how much of it the destination lacked when the first block was sent (`lackedBytes`). */
   vbdsBytes: Amount,
   lackedBytes: Amount,
-  /** How much of the vbds was sent before the guest was frozen, and how long that took. */
+  /** How much of the disks was sent before the guest was frozen, and how long that took. */
   disk: Transfer,
   /** The rate limit of this migration. A forecast for a higher limit does not use this migration's rates. */
   bytesPerMsMax: z.exactOptional(Amount),
-  /** For each pass over the disk, how much the guest wrote to its vbds during the pass. */
+  /** For each pass over the disk, how much the guest wrote to its disks during the pass. */
   diskWrites: z.array(Transfer).max(PASSES_MAX),
   memorySizeBytes: Amount,
   /**
@@ -76,7 +74,7 @@ export const MoveRecord = z.object({
 });
 export type MoveRecord = z.infer<typeof MoveRecord>;
 
-/** The record of an ended migration, as its source sends it to the host that has the domain now. */
+/** The record of an ended migration, as its source sends it to the host that has the VM now. */
 export const ToldMove = z.object({ ...MoveRecord.omit({ forecast: true }).shape, outcome: MoveOutcome });
 export type ToldMove = z.infer<typeof ToldMove>;
 

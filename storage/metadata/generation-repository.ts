@@ -1,6 +1,6 @@
 /**
- * Stores, for each domain, the log of which blocks were written in which generations (stays of the domain on one
- * host). Each entry has a header, and its encoded block-bitmaps in chunks. This file does not look into the bitmaps;
+ * Stores, for each VM, the log of which blocks were written in which generations (the VM's time on one host). Each
+ * entry has a header, and its encoded block bitmaps in chunks. This file does not look into the bitmaps;
  * `BlockBitmap.encode()` makes them and `decode` checks them.
  *
  * A log is replaced as a whole in one batch, but only differences are written: an unchanged entry has the same
@@ -21,19 +21,19 @@ export const BITMAP_CHUNK_SIZE = 256 << 10;
 
 export interface Generations {
   /**
-   * Replaces the domain's log of which blocks were written in which generations (stays on one host), all or nothing.
-   * `entries` must be ordered by their first generations (`first`), and must not overlap.
+   * Replaces the VM's log of which blocks were written in which generations, all or nothing. `entries` must be ordered
+   * by their first generations (`first`), and must not overlap.
    */
   replaceLog(domain: string, entries: readonly StoredLogEntry[], durability: Durability): Promise<void>;
   /**
-   * Adds one entry to the domain's log, or replaces the one with the same first generation (`first`). Does not read
-   * the bitmaps of other entries, so it is quick enough for a handover, while the guest is frozen. Throws
+   * Adds one entry to the VM's log, or replaces the one with the same first generation (`first`). Does not read the
+   * bitmaps of other entries, so it is quick enough for a handover, while the guest is frozen. Throws
    * METADATA_RECORD_INVALID if it overlaps another entry.
    */
   putEntry(domain: string, entry: StoredLogEntry, durability: Durability): Promise<void>;
   /**
-   * Returns the domain's log of which blocks were written in which generations (stays on one host), ordered by their
-   * first generations; empty if the domain has none. Throws METADATA_RECORD_INVALID if an entry is damaged.
+   * Returns the VM's log of which blocks were written in which generations, ordered by their first generations; empty
+   * if the VM has none. Throws METADATA_RECORD_INVALID if an entry is damaged.
    */
   readLog(domain: string): Promise<StoredLogEntry[]>;
 }

@@ -1,7 +1,4 @@
-/**
- * Stores this host's votes and claims for guarded domains: those that restart on another host by themselves (GUARD.md
- * §23).
- */
+/** Stores this host's votes and claims for VMs with automatic failover (GUARD.md §23). */
 import { z } from "zod";
 import { PATIENCE_MAX, VOTERS_MAX } from "../../protocol/guard/claim.ts";
 import type { GuardRecord } from "../../protocol/guard/state.ts";
@@ -16,7 +13,7 @@ export const Ordinal = z
   .int()
   .min(1)
   .max(2 ** 48);
-/** A claim names at most this many hosts with a copy. */
+/** A claim names at most this many hosts with a replica. */
 export const COPIES_MAX = 16;
 
 export const GuardName = z.strictObject({ born: Ordinal, number: Ordinal });
@@ -64,22 +61,28 @@ const StoredGuard: z.ZodType<StoredGuard> = z.strictObject({
   next: z.exactOptional(Guard),
 });
 
-/** Records that this host has agreed to be a voter in `guard`. `by` is the owner that asked, before it began the guard. */
+/**
+ * Records that this host has agreed to be a voter in a failover group (`guard`). `by` is the owner that asked, before
+ * it began the group.
+ */
 const Invitation = z.strictObject({ domain: Id, guard: GuardName, by: Id });
 export type Invitation = z.infer<typeof Invitation>;
 
-/** The stored guard records and invitations. Every write is on disk when it completes. */
+/** The stored failover records and invitations. Every write is on disk when it completes. */
 export interface Failover {
   list(): Promise<StoredGuard[]>;
   put(record: StoredGuard): Promise<void>;
   invitations(): Promise<Invitation[]>;
   invite(invitation: Invitation): Promise<void>;
   /**
-   * Call this after a repair of the journal. Replaces each guard record by the result of `doubted`. Deletes all
+   * Call this after a repair of the journal. Replaces each failover record by the result of `doubted`. Deletes all
    * invitations, and the records that cannot be read.
    */
   doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void>;
-  /** Whether the records have come from a backup or a copy, and were not doubted since. Ask before the first write. */
+  /**
+   * Whether the records have come from a backup or a copy, and `doubt` was not called since. Ask before the first
+   * write.
+   */
   areRestored(): Promise<boolean>;
 }
 

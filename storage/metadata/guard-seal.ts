@@ -1,10 +1,10 @@
 /**
- * Notices that the guard's records have come from a backup, so that a voter does not vote against a promise that it has
- * forgotten (GUARD.md §23.8).
+ * Detects that the failover records were restored from a backup, so that a voter does not vote against a promise that
+ * it has forgotten (GUARD.md §23.8).
  *
- * Each write makes a new empty file beside the journal, stores its name and birth time with the records, and then removes the
- * file before. So after a crash the journal names a file that exists. A restored journal names a file that is gone, or one that
- * the restore has made anew: no program can set a birth time.
+ * Each write makes a new empty file (the seal) beside the journal, stores its name and birth time with the records, and
+ * then removes the previous file. So after a crash the journal names a file that exists. A restored journal names a
+ * file that is gone, or one that the restore has made anew: no program can set a birth time.
  */
 
 import { createHash, randomUUID } from "node:crypto";
@@ -17,7 +17,7 @@ import { prefixOf } from "./keyspaces.ts";
 import { invalidRecordOf, RecordSpace } from "./record-space.ts";
 
 /**
- * `sum` combines the checksums of all guard records and invitations. It detects a backup that was unpacked over the
+ * `sum` combines the checksums of all failover records and invitations. It detects a backup that was unpacked over the
  * journal: LevelDB then replays its newest log on top of the old records, so the seal is up to date although writes are
  * missing.
  */
@@ -44,7 +44,9 @@ export class GuardSeal {
     this.#prefix = `${basename(journalFolder)}.seal-`;
   }
 
-  /** Whether the guard's records may have come from a backup. If they have no seal yet, writes one and returns false. */
+  /**
+   * Whether the failover records may have come from a backup. If they have no seal yet, writes one and returns false.
+   */
   async isBroken(): Promise<boolean> {
     const entries = await guardEntries(this.#store);
     if (entries.length === 0) return false;
@@ -56,7 +58,8 @@ export class GuardSeal {
   }
 
   /**
-   * Writes and syncs changes of the guard's records, with a new seal. Changes that wait at the same time share one write.
+   * Writes and syncs changes of the failover records, with a new seal. Changes that wait at the same time share one
+   * write.
    */
   write(changes: readonly WriteOperation[]): Promise<void> {
     if (this.#waiting === undefined) {

@@ -2,7 +2,7 @@
  * The prefixes of all keys in the metadata database, and what is stored under each.
  *
  * Numbers are never reused, so that records of an old folder cannot be mistaken for something else. A key is
- * `<number>/<part>/<part>…` on disk and `<name>/<part>/…` in messages. Parts are escaped, so a vbd may be called
+ * `<number>/<part>/<part>…` on disk and `<name>/<part>/…` in messages. Parts are escaped, so a disk may be called
  * `a/b`. Numbers are padded, so that keys sort numerically.
  */
 
@@ -12,62 +12,63 @@ export const KEYSPACES = {
    * UserRecord, `place` a PlaceRecord, and `seal` a SealRecord.
    */
   meta: "00",
-  /** One DomainRecord for each domain. The key has the domain's id. */
+  /** One DomainRecord for each VM. The key has the VM's id. */
   domain: "01",
-  /** One VbdRecord for each vbd. The key has the domain's id and the vbd's name. */
+  /** One VbdRecord for each disk. The key has the VM's id and the disk's name. */
   vbd: "02",
   /**
-   * One GenerationHeader for each entry in a domain's log of which blocks were written in which generations (stays on
-   * one host). The key has the domain's id and the entry's first generation.
+   * One GenerationHeader for each entry in a VM's log of which blocks were written in which generations (the VM's time
+   * The key has the VM's id and the entry's first generation.
    */
   generation: "03",
   /**
-   * The bitmaps of a domain's log of written blocks, encoded and cut into chunks. The key has the domain's id, the
-   * vbd's index, the log entry's first generation, and the number of the chunk.
+   * The bitmaps of a VM's log of written blocks, encoded and cut into chunks. The key has the VM's id, the disk's
+   * index, the log entry's first generation, and the number of the chunk.
    */
   bitmap: "04",
-  /**
-   * One ReplicaRecord for each copy of a domain. The key has the domain's id and the id of the host with the copy.
-   */
+  /** One ReplicaRecord for each copy of a VM. The key has the VM's id and the id of the host with the copy. */
   replica: "05",
-  /** One PlacementRecord for each host that claims a domain. The key has the domain's id and the host's id. */
+  /** One PlacementRecord for each host that claims a VM. The key has the VM's id and the host's id. */
   placement: "06",
-  /** One HistoryRecord for each finished migration. The key has the domain's id and a sequence number. */
+  /** One HistoryRecord for each finished migration. The key has the VM's id and a sequence number. */
   history: "07",
   /** One JournalEntry for each migration that is not over yet. The key has the migration's id. */
   journal: "08",
   /**
-   * One CustodyRecord for each certificate in a chain of custody. The key has the domain's id, and the generation
-   * (stay on one host) that began with the certificate.
+   * One CustodyRecord for each certificate in an ownership history. The key has the VM's id, and the generation that
+   * began with the certificate.
    */
   custody: "09",
-  /** One WaitingRecord for each migration that waits for its turn. The key has the domain's id. */
+  /** One WaitingRecord for each migration that waits for its turn. The key has the VM's id. */
   waiting: "10",
   /** One ForecastRecord for each migration that forecasts learn from. The key has its time and its id. */
   forecast: "11",
-  /** One FailureRecord for each migration that failed. The key has the domain's id and the migration's id. */
+  /** One FailureRecord for each migration that failed. The key has the VM's id and the migration's id. */
   failure: "12",
-  /** One ExportRecord for each generation that this host has exported. The key has the domain's id and the generation. */
+  /** One ExportRecord for each generation that this host has exported. The key has the VM's id and the generation. */
   exported: "17",
   /**
-   * One ProtectionRecord for each host that gets points of a running domain of this host. The key has the domain's id
+   * One ReplicationRecord for each host that gets recovery points of a running VM of this host. The key has the VM's id
    * and the id of that host.
    */
   protection: "13",
-  /** One PointRecord for each copy on this host that gets points of a domain. The key has the domain's id. */
+  /** One PointRecord for each replica on this host that gets recovery points of a VM. The key has the VM's id. */
   point: "14",
-  /** One KeptPointsRecord for each copy that gets points: the older points that it keeps. The key has the domain's id. */
+  /**
+   * One KeptPointsRecord for each replica that gets recovery points: the older points that it keeps. The key has the
+   * VM's id.
+   */
   keptPoints: "15",
-  /** One TrialRecord for each copy on this host that was booted as a trial, or will be. The key has the domain's id. */
+  /** One TrialRecord for each replica on this host that had a test boot, or will have one. The key has the VM's id. */
   trial: "16",
-  /** One TermsRecord for each protected domain that this host has, or has a copy of. The key has the domain's id. */
+  /** One TermsRecord for each replicated VM that this host owns or has a replica of. The key has the VM's id. */
   terms: "21",
   /**
-   * One StoredGuard for each self-restarting domain that this host owned, voted on or copied. The key has the domain's
-   * id.
+   * One StoredGuard for each VM with automatic failover that this host owned, voted on or had a replica of. The key has
+   * the VM's id.
    */
   guard: "18",
-  /** One Invitation for each domain on which this host has agreed to vote. The key has the domain's id. */
+  /** One Invitation for each VM on which this host has agreed to vote. The key has the VM's id. */
   invitation: "19",
 } as const;
 
@@ -83,7 +84,7 @@ export function keyOf(keyspace: Keyspace, ...parts: readonly KeyPart[]): string 
 }
 
 /**
- * Returns the prefix of all keys that begin with `parts`. Only whole parts match, so the keys of a domain whose id is
+ * Returns the prefix of all keys that begin with `parts`. Only whole parts match, so the keys of a VM whose id is
  * merely longer do not.
  */
 export function prefixOf(keyspace: Keyspace, ...parts: readonly KeyPart[]): string {

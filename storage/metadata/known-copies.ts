@@ -1,16 +1,19 @@
-/** Lists a domain's copies from two kinds of records: replicas that migrations left behind, and copies that get points. */
+/**
+ * Lists a VM's copies from two kinds of records: replicas that migrations left behind, and replicas that get recovery
+ * points.
+ */
 
 import type { ReplicaRecord, ReplicationRecord } from "./records.ts";
 
 export type KnownCopy = Pick<ReplicaRecord, "host" | "generation" | "updatedAt"> & {
   /**
-   * The copy is a snapshot (point) from the middle of `generation`, so the generation log cannot tell which blocks it
+   * The copy is a recovery point from the middle of `generation`, so the generation log cannot tell which blocks it
    * lacks.
    */
   isPoint?: true;
 };
 
-/** Returns one entry for each host with a complete copy, the newest copy first. All records must be of one domain. */
+/** Returns one entry for each host with a complete copy, the newest copy first. All records must be of one VM. */
 export function copiesOf(
   replicas: readonly ReplicaRecord[],
   protections: readonly ReplicationRecord[],

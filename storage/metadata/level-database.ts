@@ -2,9 +2,9 @@
  * Opens LevelDB under Node, and translates its errors.
  *
  * LevelDB has an option to refuse damaged records (`paranoid_checks`), but its Node binding does not set it. LevelDB
- * then drops all records of a damaged log block, even synced ones, notes that only in its text file `LOG`, and opens
- * as if nothing were missing: in a test, one flipped bit lost 14 of 20 synced records. A lost record may be the
- * handover of a domain, so `LOG` is read after every open.
+ * then drops all records of a damaged log block, even synced ones, notes that only in its text file `LOG`, and opens as
+ * if nothing were missing: in a test, one flipped bit lost 14 of 20 synced records. A lost record may be the handover
+ * of a VM, so `LOG` is read after every open.
  */
 
 import { mkdir, readFile, stat } from "node:fs/promises";
@@ -45,7 +45,7 @@ export async function openDatabase(folder: string): Promise<Database> {
   }
 }
 
-/** Returns how many octets of records LevelDB dropped when it was last opened. */
+/** Returns how many bytes of records LevelDB dropped when it was last opened. */
 export async function bytesDroppedAtOpen(folder: string): Promise<number> {
   // LevelDB starts a new LOG file at every open, so all lines are about the last one.
   const text = await readFile(join(folder, "LOG"), "utf8").catch((error) => {

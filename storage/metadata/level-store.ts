@@ -214,9 +214,9 @@ export class LevelStore implements KeyValueStore {
   }
 
   /**
-   * Undoes a failed write, and tries again until that has succeeded. Only then does the caller learn that its write
-   * has failed. For example, a source resumes its domain if the record of the handover could not be written, so this
-   * record must not come back after a restart.
+   * Undoes a failed write, and tries again until that has succeeded. Only then does the caller learn that its write has
+   * failed. For example, a source resumes its VM if the record of the handover could not be written, so this record
+   * must not come back after a restart.
    */
   async #takeBack(ends: LogEnds): Promise<void> {
     while (!this.#isClosed) {

@@ -1,6 +1,6 @@
 /**
- * Failures of a host's metadata. Callers match on `code`. The message is for the person who has to act, so it names
- * the affected file or domain and the remedy.
+ * Failures of a host's metadata. Callers match on `code`. The message is for the person who has to act, so it names the
+ * affected file or VM and the remedy.
  */
 
 import { toType } from "../../protocol/command-text.ts";
@@ -22,14 +22,11 @@ export type MetadataErrorDetail =
   | { code: "METADATA_FOREIGN"; folder: string }
   /** A stored record does not fit its keyspace's schema. `key` is in readable form. */
   | { code: "METADATA_RECORD_INVALID"; key: string; reason: string }
-  /** A name, or the beginning of an id, fits several domains. */
+  /** A name, or the beginning of an id, fits several VMs. */
   | { code: "METADATA_DOMAIN_AMBIGUOUS"; query: string; matches: readonly string[] }
-  /** A write would lower a domain's generation (the number of its stay on one host), which may only rise. */
+  /** A write would lower a VM's generation (the VM's time on one host), which may only rise. */
   | { code: "METADATA_GENERATION_LOWERED"; domain: string; stored: number; offered: number }
-  /**
-   * A write would give a generation (a stay of the domain on one host) to a second host, but each has exactly one
-   * owner.
-   */
+  /** A write would give a generation to a second host, but each has exactly one owner. */
   | { code: "METADATA_OWNER_CHANGED"; domain: string; generation: number; stored: string; offered: string }
   /** The metadata was used after `close`. */
   | { code: "METADATA_CLOSED" };

@@ -1,6 +1,6 @@
 /**
  * The operator's last resort for a damaged metadata folder. It never runs by itself, because the repaired records may
- * be outdated: a domain that was handed over may look as if this host still owned it.
+ * be outdated: a VM that was handed over may look as if this host still owned it.
  */
 
 import { cp, mkdir } from "node:fs/promises";

@@ -130,8 +130,8 @@ export class StoredMetadata implements Metadata {
 
 export class LevelMetadata extends StoredMetadata {
   /**
-   * If the folder was repaired, the path of the copy that was made before. After a repair, the journal may be
-   * outdated, so no domain starts automatically on this host.
+   * If the folder was repaired, the path of the copy that was made before. After a repair, the journal may be outdated,
+   * so no VM starts automatically on this host.
    */
   readonly repaired: string | undefined;
   readonly #store: KeyValueStore;

@@ -1,16 +1,16 @@
-/** The history of finished migrations, to show to users. Keeps the newest ones of each domain. */
+/** The history of finished migrations, to show to users. Keeps the newest ones of each VM. */
 import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { prefixOf } from "./keyspaces.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { HistoryRecord } from "./records.ts";
 
-/** At most this many records are kept per domain. This is about a year of migrations, and takes some 100 KiB. */
+/** At most this many records are kept per VM. This is about a year of migrations, and takes some 100 KiB. */
 export const HISTORY_PER_DOMAIN_MAX = 256;
 
 export interface MigrationHistory {
-  /** Adds the record of a finished migration. Drops the oldest if the domain has more than HISTORY_PER_DOMAIN_MAX. */
+  /** Adds the record of a finished migration. Drops the oldest if the VM has more than HISTORY_PER_DOMAIN_MAX. */
   add(record: HistoryRecord, durability: Durability): Promise<void>;
-  /** Returns the finished migrations of a domain, or those of all domains, one domain after the other; newest first. */
+  /** Returns the finished migrations of a VM, or those of all VMs, one VM after the other; newest first. */
   list(domain?: string): Promise<HistoryRecord[]>;
 }
 

@@ -1,6 +1,6 @@
 /**
- * The durable record of each migration, read again after a crash. It gives a host the right to run a domain, and
- * takes that right away.
+ * The durable record of each migration, read again after a crash. It gives a host the right to run a VM, and takes that
+ * right away.
  *
  * Every write is on disk when it completes, because a host may tell another one of a record only after that
  * (architecture.md rule 6). No caller needs an unsynced journal, so there is no option for it.
@@ -38,14 +38,14 @@ export type Commit = {
   readonly journalRemoved?: string | readonly string[];
   readonly domain?: DomainRecord;
   readonly vbds?: readonly VbdRecord[];
-  /** Vbds that the domain no longer has, or has under another name. Their files stay. */
+  /** Disks that the VM no longer has, or has under another name. Their files stay. */
   readonly vbdsRemoved?: readonly Pick<VbdRecord, "domain" | "name">[];
   readonly replicas?: readonly ReplicaRecord[];
-  /** Replaces the domain's complete log of which blocks were written in which generation (stay on one host). */
+  /** Replaces the VM's complete log of which blocks were written in which generation. */
   readonly log?: { readonly domain: string; readonly entries: readonly StoredLogEntry[] };
   /**
-   * Adds an entry to the domain's log of written blocks, or replaces the entry with the same first generation
-   * (`first`). Cannot be combined with `log`.
+   * Adds an entry to the VM's log of written blocks, or replaces the entry with the same first generation (`first`).
+   * Cannot be combined with `log`.
    */
   readonly logEntry?: { readonly domain: string; readonly entry: StoredLogEntry };
   readonly placement?: PlacementRecord;

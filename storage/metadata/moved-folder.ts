@@ -13,7 +13,7 @@ import { HistoryRecord, PlaceRecord, ReplicaRecord, VbdRecord } from "./records.
 
 export type FolderPlace = {
   readonly dataDir: string;
-  /** The folder in which a domain's vbd files are created. */
+  /** The folder in which a VM's disk files are created. */
   domainFolder(domain: string): string;
 };
 
@@ -39,8 +39,8 @@ export async function followFolder(store: KeyValueStore, to: FolderPlace): Promi
 }
 
 /**
- * Returns the data folder in which the vbd's file was created. It is recognised by the folder inside it that has the
- * domain's id as its name.
+ * Returns the data folder in which the disk's file was created. It is recognised by the folder inside it that has the
+ * VM's id as its name.
  */
 function placeOf({ domain, path }: VbdRecord, { dataDir, domainFolder }: FolderPlace): string | undefined {
   const at = path.lastIndexOf(`${sep}${relative(dataDir, domainFolder(domain))}${sep}`);
@@ -71,8 +71,8 @@ function movedPath(path: string, { from, to: { dataDir } }: Move): string {
 }
 
 /**
- * Updates the file paths in texts for users. If this host had to give up a domain, the record of its copy contains a
- * text that names the files that were kept.
+ * Updates the file paths in texts for users. If this host had to give up a VM, the record of its copy contains a text
+ * that names the files that were kept.
  */
 async function movedReasons(store: KeyValueStore, { from, to }: Move): Promise<WriteOperation[]> {
   const space = new RecordSpace(store, "replica", ReplicaRecord);

@@ -1,4 +1,4 @@
-/** A keyspace with one record for each domain. Its records are written by commits of the journal. */
+/** A keyspace with one record for each VM. Its records are written by commits of the journal. */
 import type { z } from "zod";
 import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import type { Keyspace } from "./keyspaces.ts";

@@ -1,6 +1,6 @@
 /**
- * The last known place of every domain in the cluster, one record per host that claims it. If two hosts claim a
- * domain, both records are kept. They are information only, and never give the right to run a domain.
+ * The last known place of every VM in the cluster, one record per host that claims it. If two hosts claim a VM, both
+ * records are kept. They are information only, and never give the right to run a VM.
  */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
@@ -8,13 +8,10 @@ import { PlacementRecord } from "./records.ts";
 
 export interface Placements {
   put(record: PlacementRecord, durability: Durability): Promise<void>;
-  /**
-   * Returns the newest record of the domain: the one with the highest generation (number of the domain's stay on one
-   * host).
-   */
+  /** Returns the newest record of the VM: the one with the highest generation (the VM's time on one host). */
   get(domain: string): Promise<PlacementRecord | undefined>;
   list(): Promise<PlacementRecord[]>;
-  /** Removes `host`'s record of the domain; without `host`, the records of all hosts. */
+  /** Removes `host`'s record of the VM; without `host`, the records of all hosts. */
   remove(domain: string, durability: Durability & { host?: string }): Promise<void>;
 }
 

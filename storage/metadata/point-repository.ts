@@ -1,4 +1,4 @@
-/** Stores the state of each copy on this host that gets points of a running domain. */
+/** Stores the state of each replica on this host that gets recovery points of a running VM. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { PointRecord } from "./records.ts";
@@ -19,7 +19,9 @@ export class PointRepository implements Points {
     this.#records = new RecordSpace(store, "point", PointRecord);
   }
 
-  /** Returns the write of `record` as an operation, because it must be in one batch with the copy's ReplicaRecord. */
+  /**
+   * Returns the write of `record` as an operation, because it must be in one batch with the replica's ReplicaRecord.
+   */
   putOperation(record: PointRecord) {
     return this.#records.put([record.domain], record);
   }
@@ -42,8 +44,9 @@ export class PointRepository implements Points {
 }
 
 /**
- * Returns the PointRecord of this host's copy of the domain. Undefined if there is none, or if it is outdated because
- * something other than a point, such as a migration, has written to the copy since. `self` is this host's id.
+ * Returns the PointRecord of this host's replica of the VM. Undefined if there is none, or if it is outdated because
+ * something other than a recovery point, such as a migration, has written to the replica since. `self` is this host's
+ * id.
  */
 export async function presentPoint(
   { points, replicas }: { points: Pick<Points, "get">; replicas: Pick<Replicas, "get"> },

@@ -3,7 +3,7 @@
  * its schema when it is written and when it is read, and has a checksum of our own. (LevelDB has checksums too, but
  * its Node binding never verifies those of its tables when it reads.)
  *
- *   value = crc32 of key and body (4 octets, big-endian) · body
+ *   value = crc32 of key and body (4 bytes, big-endian) · body
  */
 import { Buffer } from "node:buffer";
 import { crc32 } from "node:zlib";

@@ -24,7 +24,7 @@ export const DamageRecord = z.strictObject({ droppedBytes: z.int().min(0) });
 
 /**
  * Says that the folder was repaired, and where the copy is that was made before. After a repair, the folder's records
- * of who owns a domain may be outdated.
+ * of who owns a VM may be outdated.
  */
 export const RepairRecord = z.strictObject({ copy: z.string() });
 
@@ -38,8 +38,8 @@ export const PlaceRecord = z.strictObject({ dataDir: z.string().min(1) });
 export const VbdShape = z.strictObject({ name: Name, sizeBytes: SizeBytes });
 
 /**
- * A domain's last state known to this host. `prepared`: complete and suspended here, before the handover. `away`: the
- * domain lives on another host. `gone`: the other host has removed it for good.
+ * A VM's last state known to this host. `prepared`: complete and suspended here, before the handover. `away`: the VM
+ * lives on another host. `gone`: the other host has removed it for good.
  */
 export const DOMAIN_STATES = [
   "running",
@@ -56,54 +56,49 @@ export const DomainRecord = z.strictObject({
   name: Name,
   hypervisor: z.string().min(1).max(64),
   memoryBytes: z.int().min(0),
-  /** The domain's configuration, in the hypervisor adapter's own JSON. */
+  /** The VM's configuration, in the hypervisor adapter's own JSON. */
   config: Text,
-  /** The position of a vbd in this list is its index in every message and bitmap. */
+  /** The position of a disk in this list is its index in every message and bitmap. */
   vbds: z.array(VbdShape).max(VBDS_MAX).readonly(),
   /**
-   * The highest generation of the domain (number of its stay on one host) that this host knows. It may only rise,
-   * because a host with a lower one must not run the domain.
+   * The highest generation of the VM that this host knows. It may only rise, because a host with a lower one must not
+   * run the VM.
    */
   generation: Generation,
-  /**
-   * The host that has the domain under `generation` (the number of its latest known stay on one host). Only this host
-   * may run the domain.
-   */
+  /** The host that has the VM under `generation`. Only this host may run the VM. */
   owner: Id,
   state: z.enum(DOMAIN_STATES),
   createdAt: TimeMs,
   /**
    * The generation that is part of the running guest's NBD export names, if it differs from `generation`. That happens
-   * when the domain gets a new generation while its guest keeps running.
+   * when the VM gets a new generation while its guest keeps running.
    */
   guestGeneration: z.exactOptional(Generation),
   /**
-   * Set if the domain was off when this host handed it over, so that it stays off if it is taken back. Present only
-   * while `state` is `away`.
+   * Set if the VM was off when this host handed it over, so that it stays off if it is taken back. Present only while
+   * `state` is `away`.
    */
   leftAs: z.exactOptional(z.enum(["stopped", "crashed"])),
 });
 export type DomainRecord = z.infer<typeof DomainRecord>;
 
-/** The identity of a vbd's file when we last closed it. A difference means that another process wrote to it. */
+/** The identity of a disk's file when we last closed it. A difference means that another process wrote to it. */
 const Identity = z.record(z.string(), z.json());
 
 /**
- * An older copy of a vbd that was kept when a migration brought the domain here. The migration's source had no proof
- * that it owned the domain, so its data was written to a new file, and not over this copy.
+ * An older copy of a disk that was kept when a migration brought the VM here. The migration's source had no proof that
+ * it owned the VM, so its data was written to a new file, and not over this copy.
  */
 export const KeptCopy = z.strictObject({
   path: z.string().min(1).max(4096),
-  /**
-   * The last generation (stay of the domain on one host) that is complete in the kept copy; 0 if that is not known.
-   */
+  /** The last generation (the VM's time on one host) that is complete in the kept copy; 0 if that is not known. */
   generation: Generation,
   keptAt: TimeMs,
-  /** The migration that brought the vbd's new copy. If it is aborted, the vbd gets this kept copy back. */
+  /** The migration that brought the disk's new copy. If it is aborted, the disk gets this kept copy back. */
   migration: Id,
-  /** Why the source could not prove that it owned the domain, as a text for users. */
+  /** Why the source could not prove that it owned the VM, as a text for users. */
   reason: Text,
-  /** What the vbd's record said before the migration, if there was a record. */
+  /** What the disk's record said before the migration, if there was a record. */
   before: z.exactOptional(
     z.strictObject({
       sizeBytes: SizeBytes,
@@ -118,27 +113,27 @@ export type KeptCopy = z.infer<typeof KeptCopy>;
 export const VbdRecord = z.strictObject({
   domain: Id,
   name: Name,
-  /** The local file or device with the vbd's data. */
+  /** The local file or device with the disk's data. */
   path: z.string().min(1).max(4096),
   sizeBytes: SizeBytes,
   /** Part of the NBD export's name. Only clients that know it can attach. */
   exportToken: z.string().min(1).max(256),
   identity: z.exactOptional(Identity),
-  /** For a vbd made from a qcow2 image: a text that names the image. Only on the host where it was made. */
+  /** For a disk made from a qcow2 image: a text that names the image. Only on the host where it was made. */
   origin: z.exactOptional(z.string()),
-  /** Older copies of the vbd that are kept beside this one, the oldest first. */
+  /** Older copies of the disk that are kept beside this one, the oldest first. */
   kept: z.exactOptional(z.array(KeptCopy)),
 });
 export type VbdRecord = z.infer<typeof VbdRecord>;
 
 /**
- * One entry of a domain's log of which blocks were written in which generations (stays on one host). Its bitmaps are
- * stored separately, in chunks.
+ * One entry of a VM's log of which blocks were written in which generations. Its bitmaps are stored separately, in
+ * chunks.
  */
 export const GenerationHeader = z.strictObject({
   first: Generation,
   last: Generation,
-  /** For each vbd, length and digest of the encoded bitmap. An equal bitmap need not be written again. */
+  /** For each disk, length and digest of the encoded bitmap. An equal bitmap need not be written again. */
   written: z
     .array(z.strictObject({ sizeBytes: z.int().min(0), sha256: z.string().length(64) }))
     .max(VBDS_MAX),
@@ -146,8 +141,8 @@ export const GenerationHeader = z.strictObject({
 export type GenerationHeader = z.infer<typeof GenerationHeader>;
 
 /**
- * `GenerationLogEntry` (which blocks were written in some stays of a domain on one host) with encoded bitmaps, so
- * that it can be sent between processes. `BlockBitmap.encode()` makes them.
+ * `GenerationLogEntry` (which blocks were written in a range of generations) with encoded bitmaps, so that it can be
+ * sent between processes. `BlockBitmap.encode()` makes them.
  */
 export type StoredLogEntry = {
   readonly first: number;
@@ -156,8 +151,8 @@ export type StoredLogEntry = {
 };
 
 /**
- * States of a host's copy of a domain's vbds. The copy is complete up to the record's `generation` (a stay of the
- * domain on one host). If the copy is on this host, `state` says whether that is still certain.
+ * States of a host's copy of a VM's disks. The copy is complete up to the record's `generation`. If the copy is on this
+ * host, `state` says whether that is still certain.
  */
 export const REPLICA_STATES = ["whole", "receiving", "unknown"] as const;
 
@@ -177,7 +172,7 @@ export const ReplicaRecord = z.strictObject({
 });
 export type ReplicaRecord = z.infer<typeof ReplicaRecord>;
 
-/** The place of a domain according to `host`. Information only: the right to run a domain comes from the journal. */
+/** The place of a VM according to `host`. Information only: the right to run a VM comes from the journal. */
 export const PlacementRecord = z.strictObject({
   domain: Id,
   name: Name,
@@ -186,8 +181,8 @@ export const PlacementRecord = z.strictObject({
   generation: Generation,
   state: z.string().min(1).max(32),
   /**
-   * The number of the record. If a host makes several records about the same generation (stay of the domain on one
-   * host), the one with the highest number is the newest.
+   * The number of the record. If a host makes several records about the same generation, the one with the highest
+   * number is the newest.
    */
   seq: z.int().min(0),
   updatedAt: TimeMs,
@@ -203,7 +198,7 @@ export const HistoryRecord = z.strictObject({
   domain: Id,
   from: Id,
   to: Id,
-  /** The generation (the domain's stay on the source) that the migration has ended, or tried to end. */
+  /** The generation that the migration has ended, or tried to end. */
   generation: Generation,
   startedAt: TimeMs,
   endedAt: TimeMs,
@@ -213,11 +208,11 @@ export const HistoryRecord = z.strictObject({
 });
 export type HistoryRecord = z.infer<typeof HistoryRecord>;
 
-/** A migration away from this host that ended before its handover: the domain stayed here. */
+/** A migration away from this host that ended before its handover: the VM stayed here. */
 export const FailureRecord = z.strictObject({
   migration: Id,
   domain: Id,
-  /** The generation (the domain's stay on this host) that the migration would have ended. */
+  /** The generation that the migration would have ended. */
   generation: Generation,
   to: Id,
   endedAt: TimeMs,
@@ -232,7 +227,7 @@ export type FailureRecord = z.infer<typeof FailureRecord>;
 export const WaitingRecord = z.strictObject({
   domain: Id,
   migration: Id,
-  /** The number of the domain's stay on this host (its generation) when the migration was requested. */
+  /** The VM's generation when the migration was requested. */
   generation: Generation,
   destination: Id,
   /** The migration's place in the queue. Lower numbers go first. */
@@ -251,14 +246,14 @@ export const WaitingRecord = z.strictObject({
       }),
     ),
   ),
-  /** The domain was off when the migration was requested, so it may migrate while it is still off. */
+  /** The VM was off when the migration was requested, so it may migrate while it is still off. */
   wasOff: z.exactOptional(z.boolean()),
 });
 export type WaitingRecord = z.infer<typeof WaitingRecord>;
 
 /**
- * A name in a certificate, which proves one handover of a domain. A certificate is encoded whenever it is checked,
- * and names with control characters cannot be encoded.
+ * A name in a certificate, which proves one handover of a VM. A certificate is encoded whenever it is checked, and
+ * names with control characters cannot be encoded.
  */
 const Certified = Id.refine(isName, { error: "control characters" });
 
@@ -280,27 +275,30 @@ export const CustodyRecord = z.strictObject({
 });
 export type CustodyRecord = z.infer<typeof CustodyRecord>;
 
-/** A point: all vbds of a domain at one instant. `generation` and `number` together are its name, such as `7.412`. */
+/**
+ * A recovery point: a crash-consistent snapshot of all disks of a VM. `generation` and `number` together are its name,
+ * such as `7.412`.
+ */
 export const PointName = z.strictObject({
-  /** The domain's stay on one host within which the point was taken. */
+  /** The generation in which the recovery point was taken. */
   generation: Generation.min(1),
   number: z.int().min(1),
-  /** When the point was taken, by the clock of the domain's host. */
+  /** When the recovery point was taken, by the clock of the VM's host. */
   atMs: TimeMs,
 });
 export type PointName = z.infer<typeof PointName>;
 
 /**
- * Says that another host gets points of a domain of this host. The record stays after the protection ends, because the
- * other host still has its copy, and could adopt the domain.
+ * Says that a VM of this host is replicated to another host. The record stays after replication ends, because the other
+ * host still has its replica, and could adopt the VM.
  */
 export const ReplicationRecord = z.strictObject({
   domain: Id,
-  /** The host with the copy. */
+  /** The host with the replica. */
   host: Id,
-  /** The time between two points; absent if the host gets no more points. */
+  /** The time between two recovery points; absent if the host gets no more points. */
   everyMs: z.exactOptional(z.int().min(1)),
-  /** The operator's limits for the rate of points, each with the hours in which it applies. */
+  /** The operator's limits for the replication bandwidth, each with the hours in which it applies. */
   bandwidth: z.exactOptional(
     z.array(
       z.strictObject({
@@ -309,33 +307,35 @@ export const ReplicationRecord = z.strictObject({
       }),
     ),
   ),
-  /** The last point that has arrived completely on the host with the copy. */
+  /** The last recovery point that has arrived completely on the replica's host. */
   point: z.exactOptional(PointName),
   /**
-   * The token (`PointRecord.state`) that the copy had after `point`. Another token shows that the copy was changed
-   * since.
+   * The token (`PointRecord.state`) that the replica had after `point`. Another token shows that the replica was
+   * changed since.
    */
   state: z.exactOptional(Id),
 });
 export type ReplicationRecord = z.infer<typeof ReplicationRecord>;
 
 /**
- * Describes this host's copy of a domain, if the copy gets points. Valid only while the copy's ReplicaRecord is the one
- * stored with it (see `labelledAt`): earlier versions of Sojourn update only the ReplicaRecord when they change the
- * copy.
+ * Describes this host's replica of a VM, if it gets recovery points. Valid only while its ReplicaRecord is the one
+ * stored with this record (see `labelledAt`): earlier versions of Sojourn update only the ReplicaRecord when they
+ * change the replica.
  */
 export const PointRecord = z.strictObject({
   domain: Id,
-  /** `updatedAt` of the copy's ReplicaRecord that was stored together with this record. */
+  /** `updatedAt` of the ReplicaRecord that was stored together with this record. */
   labelledAt: TimeMs,
-  /** The host that sends the points. */
+  /** The host that sends the recovery points. */
   source: Id,
   /**
-   * A random token that is replaced whenever anything but the source's points changes the copy. While it stays the same,
-   * the source knows what the copy lacks.
+   * A random token that is replaced whenever anything but the source's recovery points changes the replica. While it
+   * stays the same, the source knows what the replica lacks.
    */
   state: Id,
-  /** The last whole state of the copy: a point, or the end of a generation. Absent while the first copy arrives. */
+  /**
+   * The replica's last complete state: a recovery point, or the end of a generation. Absent during the first transfer.
+   */
   whole: z.exactOptional(
     z.strictObject({
       /** The last generation that is complete in this state; 0 if there is none. */
@@ -343,16 +343,16 @@ export const PointRecord = z.strictObject({
       point: z.exactOptional(PointName),
     }),
   ),
-  /** Set while a newer point is arriving. It stays set if the transfer is interrupted. */
+  /** Set while a newer recovery point is arriving. It stays set if the transfer is interrupted. */
   arriving: z.exactOptional(
     z.strictObject({
-      /** This host's boot id when the point began to arrive. */
+      /** This host's boot id when the recovery point began to arrive. */
       bootId: Id,
       /** The suffix of the undo logs' file names. */
       undo: Id,
       /**
-       * The fingerprint of each vbd's file when the last transfer session ended. Absent during a session, and after the
-       * daemon was killed during one.
+       * The fingerprint of each disk's file when the last transfer session ended. Absent during a session, and after
+       * the daemon was killed during one.
        */
       left: z.exactOptional(z.array(Identity)),
     }),

@@ -1,4 +1,4 @@
-/** Notices that another program has replaced the contents of a closed vbd. */
+/** Notices that another program has replaced the contents of a closed disk. */
 
 import { stat } from "node:fs/promises";
 import { type FileIdentity, fingerprint } from "../files/file-identity.ts";
@@ -6,7 +6,7 @@ import type { VbdRecord } from "./records.ts";
 
 /** Whether the disk's contents changed since it was closed. A larger size does not count: operators enlarge disks. */
 export async function isReplaced({ path, identity }: VbdRecord): Promise<boolean> {
-  // Without a stored fingerprint there is nothing to compare. The disks of running and of crashed domains have none.
+  // Without a stored fingerprint there is nothing to compare. The disks of running and of crashed VMs have none.
   if (identity === undefined) return false;
   const before = identity as unknown as FileIdentity;
   const info = await stat(path, { bigint: true });

@@ -1,4 +1,4 @@
-/** Records of the copies of domains' vbds on all hosts, this one included. */
+/** Records of the copies of VMs' disks on all hosts, this one included. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { ReplicaRecord } from "./records.ts";
@@ -6,7 +6,7 @@ import { ReplicaRecord } from "./records.ts";
 export interface Replicas {
   put(record: ReplicaRecord, durability: Durability): Promise<void>;
   get(domain: string, host: string): Promise<ReplicaRecord | undefined>;
-  /** Returns the records of one domain, or of all. */
+  /** Returns the records of one VM, or of all. */
   list(domain?: string): Promise<ReplicaRecord[]>;
   remove(domain: string, host: string, durability: Durability): Promise<void>;
 }

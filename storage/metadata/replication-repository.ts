@@ -1,11 +1,11 @@
-/** Lists which hosts get points of this host's running domains, and how often. */
+/** Lists which hosts get recovery points of this host's running VMs, and how often. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { ReplicationRecord } from "./records.ts";
 
 export interface Replication {
   put(record: ReplicationRecord, durability: Durability): Promise<void>;
-  /** Returns the records of one domain, or of all. */
+  /** Returns the records of one VM, or of all. */
   list(domain?: string): Promise<ReplicationRecord[]>;
 }
 

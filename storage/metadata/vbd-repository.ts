@@ -1,4 +1,4 @@
-/** The local files and devices of vbds, and the data to recognise them again. */
+/** The local files and devices of virtual disks, and the data to recognise them again. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { VbdRecord } from "./records.ts";
@@ -7,8 +7,8 @@ export interface Vbds {
   put(record: VbdRecord, durability: Durability): Promise<void>;
   get(domain: string, name: string): Promise<VbdRecord | undefined>;
   /**
-   * Returns the vbds of a domain, or of all domains if none is given. Ordered by name, not by vbd index (that order
-   * is in the domain's record).
+   * Returns the disks of a VM, or of all VMs if none is given. Ordered by name, not by disk index (that order is in the
+   * VM's record).
    */
   list(domain?: string): Promise<VbdRecord[]>;
   remove(domain: string, name: string, durability: Durability): Promise<void>;

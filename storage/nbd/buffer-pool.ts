@@ -11,7 +11,7 @@ const HEADER_ROOM_BYTES = 64;
 const CLASS_SMALLEST = 12;
 /** Buffers above 1 MiB (2 to the power of 20) are rarely needed, so they are not kept for reuse. */
 const CLASS_KEPT_MAX = 20;
-/** At most this many octets of free buffers are kept for each size. */
+/** At most this many bytes of free buffers are kept for each size. */
 const KEPT_BYTES_MAX = 8 << 20;
 
 export class PooledBuffer {

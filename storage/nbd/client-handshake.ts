@@ -40,7 +40,7 @@ const REPLIES_MAX = 1024;
 
 type OptionReply = { type: number; data: Buffer };
 
-/** Reads exact numbers of octets from a socket. `release` returns what is left, for the code that reads next. */
+/** Reads exact numbers of bytes from a socket. `release` returns what is left, for the code that reads next. */
 export class ByteReader {
   readonly #socket: Socket;
   #buffered: Buffer = Buffer.alloc(0);
@@ -67,7 +67,7 @@ export class ByteReader {
     });
   }
 
-  /** Stops reading, pauses the socket, and returns the octets received but not taken. */
+  /** Stops reading, pauses the socket, and returns the bytes received but not taken. */
   release(): Buffer {
     this.#socket.pause();
     this.#socket.off("data", this.#onData);

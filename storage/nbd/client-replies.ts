@@ -24,7 +24,7 @@ const TWO_POW_32 = 4294967296;
 const ERROR_BIT = 1 << 15;
 /**
  * Some chunks are decoded only when they are complete: the extents of one metadata context, or an error with its
- * message. Such a chunk may have at most this many octets.
+ * message. Such a chunk may have at most this many bytes.
  */
 const COLLECTED_SIZE_BYTES_MAX = Math.max(8 * 64 * EXTENTS_MAX, STRING_SIZE_BYTES_MAX) + 64;
 
@@ -51,7 +51,7 @@ type Payload = {
   kind: "data" | "data-offset" | "collected";
   type: number;
   left: number;
-  /** Where in the target buffer the next octet goes. */
+  /** Where in the target buffer the next byte goes. */
   at: number;
   done: boolean;
 };
@@ -70,7 +70,7 @@ export class ReplyReader<Pending extends PendingReply> {
     this.#structuredReplies = structuredReplies;
   }
 
-  /** Decodes octets that have arrived from the server. Throws `NbdError` if the server breaks the protocol. */
+  /** Decodes bytes that have arrived from the server. Throws `NbdError` if the server breaks the protocol. */
   received(bytes: Buffer): void {
     let rest = bytes;
     while (rest.length > 0) {
@@ -81,7 +81,7 @@ export class ReplyReader<Pending extends PendingReply> {
   }
 
   /**
-   * Returns the size of the next header. A structured reply's header is four octets longer, and the first octet tells
+   * Returns the size of the next header. A structured reply's header is four bytes longer, and the first byte tells
    * which kind of reply it is.
    */
   #headerWanted(rest: Buffer): number {
@@ -94,7 +94,7 @@ export class ReplyReader<Pending extends PendingReply> {
     const taken = rest.subarray(0, wanted - this.#collected.length);
     const whole = this.#collected.length === 0 ? taken : Buffer.concat([this.#collected, taken]);
     if (whole.length < wanted) {
-      // Copy the few octets, so that the large chunk around them can be freed.
+      // Copy the few bytes, so that the large chunk around them can be freed.
       this.#collected = Buffer.from(whole);
     } else {
       this.#collected = Buffer.alloc(0);

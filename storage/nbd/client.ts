@@ -48,7 +48,7 @@ export class NbdClient extends NbdCommands {
     const { exportName, contexts = [], signal } = options;
     signal?.throwIfAborted();
     const socket = await openSocket(address, signal);
-    // The negotiation waits for octets from the server. Destroying the socket ends that wait.
+    // The negotiation waits for bytes from the server. Destroying the socket ends that wait.
     const abort = (): void => void socket.destroy();
     signal?.addEventListener("abort", abort, { once: true });
     const reader = new ByteReader(socket);

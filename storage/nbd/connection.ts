@@ -1,7 +1,7 @@
 /**
  * One client's connection to the NBD server: its socket, its negotiation, then its requests.
  *
- * During the negotiation, the connection buffers only the octets that its next state needs. The negotiation has a
+ * During the negotiation, the connection buffers only the bytes that its next state needs. The negotiation has a
  * deadline, and it pauses while the client does not read its replies.
  */
 import type { Socket } from "node:net";
@@ -11,7 +11,7 @@ import { type Receiver, receiveFrom } from "./receiving-socket.ts";
 import { RequestLoop } from "./request-loop.ts";
 
 export type ConnectionLimits = {
-  /** One connection may hold at most this many octets in buffers. It may exceed this by one request. */
+  /** One connection may hold at most this many bytes in buffers. It may exceed this by one request. */
   inFlightBytesMax: number;
   handshakeTimeoutMs: number;
   /**
@@ -29,7 +29,7 @@ export type ConnectionDeps = {
 };
 
 /**
- * During the negotiation, a client may leave at most this many octets of replies unread. This is room to list a few
+ * During the negotiation, a client may leave at most this many bytes of replies unread. This is room to list a few
  * hundred exports.
  */
 const HANDSHAKE_UNSENT_BYTES_MAX = 64 << 10;
@@ -49,7 +49,7 @@ export class NbdConnection implements Receiver {
   readonly #deadline: NodeJS.Timeout;
   #handshake: HandshakeState = { phase: "client-flags" };
   /**
-   * Octets that the negotiation needs for its next step and that have arrived so far. Large only if a large option
+   * Bytes that the negotiation needs for its next step and that have arrived so far. Large only if a large option
    * arrives in parts.
    */
   #collected: Buffer = Buffer.alloc(0);
@@ -100,8 +100,8 @@ export class NbdConnection implements Receiver {
     let rest = bytes;
     while (this.#handshake.phase !== "transmission" && this.#handshake.phase !== "closed") {
       if (this.#socket.writableLength > HANDSHAKE_UNSENT_BYTES_MAX) {
-        // Keep the unread octets, because the receive buffer is reused once reading continues. They are at most 4
-        // KiB, or 64 KiB with plain "data" events.
+        // Keep the unread bytes, because the receive buffer is reused once reading continues. They are at most 4 KiB,
+        // or 64 KiB with plain "data" events.
         this.#rest = rest;
         this.#socket.pause();
         return;

@@ -3,7 +3,7 @@
  * integers on the wire are big-endian.
  */
 
-/** "NBDMAGIC", then "IHAVEOPT": the first sixteen octets that a newstyle server sends. */
+/** "NBDMAGIC", then "IHAVEOPT": the first sixteen bytes that a newstyle server sends. */
 export const NBD_MAGIC = 0x4e42444d41474943n;
 export const NBD_IHAVEOPT = 0x49484156454f5054n;
 export const NBD_OPT_REPLY_MAGIC = 0x0003e889045565a9n;
@@ -128,8 +128,8 @@ export const DATA_CHUNK_HEADER_SIZE_BYTES = STRUCTURED_REPLY_SIZE_BYTES + 8;
 export const PAYLOAD_SIZE_BYTES_MAX = 32 << 20;
 export const BLOCK_SIZE_BYTES_MIN = 1;
 /**
- * The block size that clients should use, equal to that of a vbd's blocks. During a migration, a write of whole
- * blocks never has to fetch the rest of a block from the other host.
+ * The block size that clients should use, equal to that of a disk's blocks. During a migration, a write of whole blocks
+ * never has to fetch the rest of a block from the other host.
  */
 export const BLOCK_SIZE_BYTES_PREFERRED = 4096;
 

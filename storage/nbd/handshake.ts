@@ -6,9 +6,9 @@
  *                      ⇅            │
  *                   skipping        └──ABORT, nonsense──▶ closed
  *
- * Each state says how many octets it needs next, and `step` gets exactly these. So the driver never buffers more than
- * one option, of at most OPTION_SIZE_BYTES_MAX. A larger option is skipped and refused. `step` does no I/O; it
- * returns the next state and the octets to send.
+ * Each state says how many bytes it needs next, and `step` gets exactly these. So the driver never buffers more than
+ * one option, of at most OPTION_SIZE_BYTES_MAX. A larger option is skipped and refused. `step` does no I/O; it returns
+ * the next state and the bytes to send.
  */
 import {
   META_CONTEXTS_MAX,
@@ -82,7 +82,7 @@ export function greeting(): Buffer {
   return bytes;
 }
 
-/** Returns how many octets `step` needs next. Zero at the end of the negotiation, and for an option without data. */
+/** Returns how many bytes `step` needs next. Zero at the end of the negotiation, and for an option without data. */
 export function bytesWanted(state: HandshakeState): number {
   switch (state.phase) {
     case "client-flags":

@@ -1,16 +1,18 @@
 /**
  * Metadata contexts. This is NBD's name for properties of an export that a client can query, range by range.
  *
- * `base:allocation` says which ranges are holes, and which read as zero, as told by the store.
- * `x-sojourn:generation/N` says which blocks were written since generation N (a stay of the domain on one host): flag
- * bit 0 is set for their ranges. The code that knows in which generation which blocks were written provides this
- * context.
+ * `base:allocation` says which ranges are holes, and which read as zero, as told by the store. `x-sojourn:generation/N`
+ * says which blocks were written since generation N (the VM's time on one host): flag bit 0 is set for their ranges.
+ * The code that knows in which generation which blocks were written provides this context.
  */
 import type { Extent } from "../blocks/block-store.ts";
 import { EXTENTS_MAX, NBD_STATE_HOLE, NBD_STATE_ZERO } from "./constants.ts";
 
 export const BASE_ALLOCATION = "base:allocation";
-/** The context of a backup's exports. Flag bit 0 is set for the ranges that may have changed since an earlier point. */
+/**
+ * The context of a backup's exports. Flag bit 0 is set for the ranges that may have changed since an earlier recovery
+ * point.
+ */
 export const CHANGED_CONTEXT = "x-sojourn:changed";
 
 /** Returns the name of the metadata context that reports which blocks were written since `generation`. */

@@ -15,9 +15,9 @@ const NEGOTIATING_SIZE_BYTES = 4 << 10;
 
 export interface Receiver {
   /**
-   * Called with octets that have arrived, in a buffer that is used again for the next ones. The receiver may use the
-   * octets until this call returns. If the receiver pauses the socket during the call, it may use them until it
-   * resumes the socket.
+   * Called with bytes that have arrived, in a buffer that is used again for the next ones. The receiver may use the
+   * bytes until this call returns. If the receiver pauses the socket during the call, it may use them until it resumes
+   * the socket.
    */
   received(bytes: Buffer, length: number): void;
   readonly receivesPayload: boolean;

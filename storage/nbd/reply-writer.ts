@@ -18,7 +18,7 @@ export class ReplyWriter {
   readonly #lease: BufferLease;
   readonly #onDrained: () => void;
   #batch: PooledBuffer | undefined;
-  /** The replies in the batch that are not sent yet: the octets from `#start` to `#end`. */
+  /** The replies in the batch that are not sent yet: the bytes from `#start` to `#end`. */
   #start = 0;
   #end = 0;
   /** Buffers given to the socket and not written yet, oldest first, with the length of each. */
@@ -32,7 +32,7 @@ export class ReplyWriter {
     this.#onDrained = onDrained;
   }
 
-  /** Octets of replies that the socket has accepted but not sent yet. */
+  /** Bytes of replies that the socket has accepted but not sent yet. */
   get unsentBytes(): number {
     return this.#unsentBytes;
   }

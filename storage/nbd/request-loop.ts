@@ -6,7 +6,7 @@
  *
  * Requests that complete at once are answered in the same turn of the event loop. The loop pauses, and stops reading
  * the socket, while the export is suspended, while the client does not read its replies, and while too much memory is
- * held or too many operations are in flight. Octets received but not processed stay in the receive buffer.
+ * held or too many operations are in flight. Bytes received but not processed stay in the receive buffer.
  */
 import type { Socket } from "node:net";
 import type { BufferLease } from "./buffer-pool.ts";
@@ -26,7 +26,7 @@ import { WritePath } from "./write-path.ts";
  * buffer, so the limit for buffers does not bound them.
  */
 const OPERATIONS_MAX = 1024;
-/** A connection may have at most this many unsent octets of replies, besides those in the kernel's socket buffer. */
+/** A connection may have at most this many unsent bytes of replies, besides those in the kernel's socket buffer. */
 const UNSENT_BYTES_MAX = 1 << 20;
 /** A connection may hold this much even if the server as a whole is over its limit, so that no client starves. */
 const FAIR_SHARE_BYTES = 2 << 20;

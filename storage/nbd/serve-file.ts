@@ -54,7 +54,7 @@ export async function serveFile(options: ServeFileOptions): Promise<ServedFile> 
   }
 }
 
-/** Throws if another process or the kernel uses the file. A client's writes would corrupt the disk of a running domain. */
+/** Throws if another process or the kernel uses the file. A client's writes would corrupt the disk of a running VM. */
 async function refuseInUse(path: string): Promise<void> {
   const [opener] = await findOpenElsewhere(path);
   if (opener === undefined && !isClaimed(path)) return;

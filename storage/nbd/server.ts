@@ -22,11 +22,9 @@ export type NbdLog = {
 };
 
 export type NbdServerOptions = {
-  /** One connection may hold at most this many octets in buffers. It may exceed this by one request. */
+  /** One connection may hold at most this many bytes in buffers. It may exceed this by one request. */
   inFlightBytesMax: number;
-  /**
-   * All connections together may hold at most this many octets. Each may still hold 2 MiB when the limit is reached.
-   */
+  /** All connections together may hold at most this many bytes. Each may still hold 2 MiB when the limit is reached. */
   heldBytesMax: number;
   connectionsMax: number;
   handshakeTimeoutMs: number;
@@ -66,7 +64,7 @@ export class NbdServer {
     this.#pool = new BufferPool({ heldBytesMax: this.#options.heldBytesMax });
   }
 
-  /** Octets that requests and replies hold in buffers now. */
+  /** Bytes that requests and replies hold in buffers now. */
   get heldBytes(): number {
     return this.#pool.heldBytes;
   }

@@ -41,7 +41,7 @@ export class Request {
   offset = 0;
   length = 0;
 
-  /** Decodes the 28 octets at `at`. Returns false if they are not a request. */
+  /** Decodes the 28 bytes at `at`. Returns false if they are not a request. */
   decode(bytes: Buffer, at: number): boolean {
     if (bytes.readUInt32BE(at) !== NBD_REQUEST_MAGIC) return false;
     this.flags = bytes.readUInt16BE(at + 4);
@@ -167,8 +167,8 @@ function writeChunkHeader(bytes: Buffer, at: number, { high, low }: Cookie, chun
 }
 
 /**
- * Writes the 28 octets before the data of a READ. This runs once per request, so it takes plain arguments, for which
- * no object has to be made.
+ * Writes the 28 bytes before the data of a READ. This runs once per request, so it takes plain arguments, for which no
+ * object has to be made.
  */
 export function writeDataChunkHeader(
   bytes: Buffer,

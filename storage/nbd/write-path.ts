@@ -23,13 +23,13 @@ type IncomingWrite = {
   readonly high: number;
   readonly low: number;
   readonly flags: number;
-  /** Where in the export the next octet belongs. */
+  /** Where in the export the next byte belongs. */
   next: number;
   readonly end: number;
   /** The first error. After it, the rest of the data is received and dropped. */
   errno: number;
   pending: number;
-  /** Octets that were copied but not passed to the store yet. */
+  /** Bytes that were copied but not passed to the store yet. */
   piece: { buffer: PooledBuffer; offset: number; length: number; lengthMax: number } | undefined;
 };
 
@@ -54,7 +54,7 @@ export class WritePath implements Writer {
     this.#lease = lease;
   }
 
-  /** Whether the next octets are data of a write. If so, call `receive`. */
+  /** Whether the next bytes are data of a write. If so, call `receive`. */
   get isIncoming(): boolean {
     return this.#incoming !== undefined;
   }
@@ -86,7 +86,7 @@ export class WritePath implements Writer {
 
   /**
    * Begins a write whose data starts at `at` in `bytes`. If `errno` is not 0, the write is refused. Returns how many
-   * octets of data were used.
+   * bytes of data were used.
    */
   begin(request: Request, errno: number, bytes: Buffer, at: number, end: number): number {
     const { high, low, flags, offset, length } = request;
@@ -105,14 +105,14 @@ export class WritePath implements Writer {
       piece: undefined,
     };
     if (errno === 0 && length > 0) return 0;
-    // This write is refused: its data is received and dropped, and `next` only counts the octets. Begin with zero and
+    // This write is refused: its data is received and dropped, and `next` only counts the bytes. Begin with zero and
     // not with the offset, because an offset beyond 2^53 is not exact.
     this.#incoming.next = 0;
     (this.#incoming as { end: number }).end = length;
     return this.receive(bytes, at, end);
   }
 
-  /** Takes data from position `at`, and returns the number of octets used. */
+  /** Takes data from position `at`, and returns the number of bytes used. */
   receive(bytes: Buffer, at: number, end: number): number {
     const write = this.#incoming!;
     const taken = this.#take(write, bytes, at, Math.min(end - at, write.end - write.next));
@@ -248,8 +248,8 @@ export class WritePath implements Writer {
 }
 
 /**
- * Returns how many of the available octets to write now, so that the write ends at a block boundary or at the end of
- * the request.
+ * Returns how many of the available bytes to write now, so that the write ends at a block boundary or at the end of the
+ * request.
  */
 function wholeBlocks({ next, end }: IncomingWrite, available: number): number {
   const stop = next + available;
