@@ -1,5 +1,5 @@
 /**
- * Stores, for each VM, the log of which blocks were written in which generations (the VM's time on one host). Each
+ * Stores, for each VM, the log of which blocks were written in which generations (periods on one host). Each
  * entry has a header, and its encoded block bitmaps in chunks. This file does not look into the bitmaps;
  * `BlockBitmap.encode()` makes them and `decode` checks them.
  *
