@@ -17,8 +17,8 @@ export const KEYSPACES = {
   /** One VbdRecord for each disk. The key has the VM's id and the disk's name. */
   vbd: "02",
   /**
-   * One GenerationHeader for each entry in a VM's log of which blocks were written in which generations. The key has the
-   * VM's id and the entry's first generation.
+   * One GenerationHeader for each entry in a VM's log of which blocks were written in which generations. The key has
+   * the VM's id and the entry's first generation.
    */
   generation: "03",
   /**
