@@ -52,6 +52,7 @@ export class HostVbds {
   readonly #deps: HostVbdsDeps;
   readonly #attachments = new Map<string, Attachment>();
   readonly #late = new WeakMap<Attachment, LateContexts>();
+  readonly #closedAs = new WeakMap<Attachment, readonly VbdRecord[]>();
   readonly bootId = currentBootId();
 
   constructor(deps: HostVbdsDeps) {
@@ -239,10 +240,21 @@ export class HostVbds {
 
   /** Closes the vbds and stores the files' identity, by which a later migration recognises the replica. */
   async identify(record: Pick<DomainRecord, "id" | "vbds"> & { config?: string }): Promise<VbdRecord[]> {
+    const attachment = this.#attachments.get(record.id);
     await this.close(record.id);
     // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more points.
     await shortenClosed(await this.filesOf({ config: "", ...record }));
-    return Promise.all((await this.vbdsOf(record)).map((vbd) => identified(vbd)));
+    const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identified(vbd)));
+    if (attachment !== undefined) this.#closedAs.set(attachment, vbds);
+    return vbds;
+  }
+
+  /**
+   * Returns the vbds with the identities that they had when `identify` closed this attachment; undefined if it has not.
+   * The stored records cannot tell that: a restore or a resize stores the identities of the files that it has changed.
+   */
+  closedAs(attachment: Attachment): readonly VbdRecord[] | undefined {
+    return this.#closedAs.get(attachment);
   }
 
   /** By vbd name: the URI of its read-only export, for backup tools. Leaves out vbds that are not exported now. */

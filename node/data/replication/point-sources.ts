@@ -21,13 +21,7 @@ import { changeTerms } from "./terms.ts";
 
 export type PointSourcesDeps = { self: string; metadata: Metadata; domains: HostDomains };
 
-/** `closedAs`: the vbds' records, with their identities, as they were just after the guest ended. */
-type Known = {
-  attachment: Attachment;
-  copies: LackingCopies;
-  generation: number;
-  closedAs?: Promise<readonly VbdRecord[]>;
-};
+type Known = { attachment: Attachment; copies: LackingCopies; generation: number };
 
 type Rest = NonNullable<TermsRecord["rest"]>;
 
@@ -54,12 +48,8 @@ export class PointSources {
 
   /** Call this at once when the domain has started or ended. */
   changed(id: string): void {
-    const { domains, metadata } = this.#deps;
-    const known = this.#known.get(id);
-    const attachment = domains.vbds.attachment(id);
-    if (known === undefined || attachment === known.attachment) return;
-    if (attachment !== undefined) this.#known.delete(id);
-    else known.closedAs ??= metadata.vbds.list(id).catch(() => []);
+    const attachment = this.#deps.domains.vbds.attachment(id);
+    if (attachment !== undefined && attachment !== this.#known.get(id)?.attachment) this.#known.delete(id);
   }
 
   forget(id: string): void {
@@ -73,7 +63,6 @@ export class PointSources {
   async resting(record: DomainRecord): Promise<{ copies: LackingCopies; rest: Omit<Rest, "points"> }> {
     const { domains } = this.#deps;
     await domains.closeLeft(record);
-    this.changed(record.id);
     const { written, untrusted } = await domains.writesNow(record);
     const before = await this.#closed(record);
     before?.disks.writes.finish();
@@ -118,7 +107,7 @@ export class PointSources {
   /** Returns what the copies lacked when the guest ended; undefined if the domain's files have changed since. */
   async #closed(record: DomainRecord): Promise<LackingCopies | undefined> {
     const known = this.#known.get(record.id);
-    const vbds = await known?.closedAs;
+    const vbds = known && this.#deps.domains.vbds.closedAs(known.attachment);
     if (vbds === undefined || known?.generation !== record.generation) return undefined;
     const sizes = known.copies.disks.writes.blockCounts;
     if (`${sizes}` !== `${record.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes))}`) return undefined;

@@ -90,6 +90,8 @@ export class PointHost {
   /** Tests change these, to make the disk seem full. */
   readonly limits = { freeBytesMin: 1, checkMemory: false };
   network!: MemoryNetwork;
+  /** Called when a VM's record has changed. */
+  onChange: (domain: string) => void = () => {};
 
   constructor(name: string, { dataDir, contents }: { dataDir: string; contents?: Snapshot["contents"] }) {
     this.name = name;
@@ -108,7 +110,7 @@ export class PointHost {
       hypervisors: new Map([["wasm", new WasmHypervisor({ runDir })]]),
       attach: (_domain, options) => NbdAttachment.open(options),
       log: NO_LOG,
-      changed: () => {},
+      changed: (domain) => this.onChange(domain),
       isMoving: () => false,
       refuseBusy: () => {},
     });
