@@ -1,7 +1,7 @@
 /**
  * The hypervisors of this host. For each kind, an entry names two things: the code that controls the hypervisor (its
- * adapter), and the way in which its domains reach their vbds. Neither of the two uses the other.
- * See docs/internals/adding-a-hypervisor.md.
+ * adapter), and the way in which its VMs reach their disks. Neither of the two uses the other. See
+ * docs/internals/adding-a-hypervisor.md.
  */
 
 import { messageOf } from "../../protocol/errors.ts";
@@ -40,10 +40,10 @@ import type { HostVbdsDeps } from "./domains/host-vbds.ts";
 type Attach = HostVbdsDeps["attach"];
 
 type HypervisorEntry = {
-  /** True if this host can run domains of this kind. Otherwise it refuses them before anything has moved. */
+  /** True if this host can run VMs of this kind. Otherwise it refuses them before anything has moved. */
   isAvailable(): boolean;
   hypervisor(): Hypervisor;
-  /** Opens a domain's vbds in the way that the hypervisor can reach them. */
+  /** Opens a VM's disks in the way that the hypervisor can reach them. */
   attach: Attach;
 };
 
@@ -53,13 +53,13 @@ export type HypervisorsDeps = {
   log: Log;
   /** How often QEMU and the kernel are asked which blocks the guests have written. */
   harvestEveryMs: number;
-  /** Called when a domain's process has ended. */
+  /** Called when a VM's process has ended. */
   onEnd(domain: string): void;
   /** Called when a guest of QEMU or libvirt runs again after a pause. */
   onResume(domain: string): void;
   /** Lets guests' QEMUs reach our exports on one more socket. */
   serveExports(unixPath: string): Promise<unknown>;
-  /** Moves a running domain's disk I/O to our exports, and back to its own files or devices. */
+  /** Begins and ends NBD mode: moves a running VM's disk I/O to our exports, and back to its own files or devices. */
   window: NonNullable<XenHypervisorOptions["window"]>;
 };
 
@@ -81,7 +81,7 @@ export function hypervisorsOf(deps: HypervisorsDeps): Pick<HostVbdsDeps, "hyperv
   };
 }
 
-/** Lets a domain use its vbds only through our exports, also between migrations. */
+/** Lets a VM use its disks only through our exports, also between migrations. */
 const attachByExport: Attach = (_, options) => NbdAttachment.open(options);
 
 /** The kind `wasm`: the embedded test guest. */
@@ -93,14 +93,14 @@ function wasmEntry({ config, paths: { runDir }, log, onEnd }: HypervisorsDeps): 
   };
 }
 
-/** The kind `qemu`. Between migrations, QEMU uses the files or devices of the vbds directly. */
+/** The kind `qemu`. Between migrations, QEMU uses the files or devices of the disks directly. */
 function qemuEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry {
   const { config, paths, log, onEnd, onResume } = deps;
   const { runDir, guestSockets } = paths;
   const host = { ...config.qemu, kernelFolder: config.qemu.kernelFolder ?? paths.kernels };
   return {
-    // True even if QEMU is not installed: that may change while the daemon runs, and starting a domain reports what
-    // is missing.
+    // True even if QEMU is not installed: that may change while the daemon runs, and starting a VM reports what is
+    // missing.
     isAvailable: () => true,
     hypervisor: () => new QemuHypervisor({ runDir, guestSockets, log, host, qmp, onEnd, onResume }),
     attach: (domain, options) => {
@@ -119,7 +119,7 @@ function qemuEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry 
   };
 }
 
-/** The kind `libvirt`. Between migrations, libvirt's QEMU uses the files of the vbds directly. */
+/** The kind `libvirt`. Between migrations, libvirt's QEMU uses the files of the disks directly. */
 function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
   const { config, paths, log, onEnd, onResume, serveExports } = deps;
   const host = config.libvirt;
@@ -167,7 +167,7 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
   };
 }
 
-/** Connects to a libvirt domain's QEMU. Reports it as absent while the domain arrives: libvirt takes no commands then. */
+/** Connects to a libvirt domain's QEMU. Reports it as absent while the VM arrives: libvirt takes no commands then. */
 async function acquireHere(
   qmp: LibvirtConnections,
   path: string,
@@ -178,8 +178,8 @@ async function acquireHere(
 }
 
 /**
- * The kind `xen`. Between migrations, the domain's own QEMU or the kernel uses the vbds directly. If the kernel cannot
- * track writes, the domain stays on our exports.
+ * The kind `xen`. Between migrations, the VM's own QEMU or the kernel uses the disks directly. If the kernel cannot
+ * track writes, the VM stays on our exports.
  */
 function xenEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry {
   const { config, paths, log, window, onEnd } = deps;
@@ -198,7 +198,7 @@ function xenEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry {
           ...qdisks,
           connections: qmp,
           socketFolder: runDir,
-          // Xen's tool xl has started this QEMU in such a way that the guest gets an error when a disk is full.
+          // Xen's tool xl has started this QEMU in such a way that the guest gets an error when a file system is full.
           allocatesFiles: true,
         });
       if (WriteTracker.unavailable() !== undefined) return attachByExport(domain, options);

@@ -1,7 +1,7 @@
 /**
- * The data process: it handles all bulk data (architecture.md), that is NBD exports, the data network, the stores and the
- * migrations. It is a child of the control process, shares its key, and ends with it. Its durable state is in the control
- * process's LevelDB and in files beside the vbds. Guests outlive both processes.
+ * The data process: it handles all bulk data (architecture.md), that is NBD exports, the data network, the stores and
+ * the migrations. It is a child of the control process, shares its key, and ends with it. Its durable state is in the
+ * control process's LevelDB and in files beside the disks. Guests outlive both processes.
  */
 
 import { mkdirSync } from "node:fs";
@@ -66,15 +66,17 @@ import { ReceptionRoom } from "./transfer/reception-room.ts";
  * noticeable. The figures of `plan` are at most this old.
  */
 const HARVEST_EVERY_MS = 60_000;
-/** With `wan` timings a handshake may take this long: on a full line, each of its round trips waits behind disk data. */
+/**
+ * With `wan` timings a handshake may take this long: on a full line, each of its round trips waits behind disk data.
+ */
 const FAR_DIAL_MS = 45_000;
 
 const served: { service?: DataSide; leases?: Leases } = {};
-/** Parts of this process that are told when a domain's record has changed. */
+/** Parts of this process that are told when a VM's record has changed. */
 const watchers: ((domain: string) => void)[] = [];
 const rpc = new Rpc(parentPort(), served);
 
-/** The parts of this process that are the same for all domains. */
+/** The parts of this process that are the same for all VMs. */
 type HostDeps = {
   self: string;
   hostName: string;
@@ -102,7 +104,9 @@ type DomainDeps = {
   hypervisors: HostDomainsDeps["hypervisors"];
   domains: HostDomains;
   migrations: Migrations;
-  /** `protections` sends points of this host's domains to other hosts; `points` receives those of their domains. */
+  /**
+   * `protections` sends recovery points of this host's VMs to other hosts; `points` receives those of other hosts' VMs.
+   */
   protections: Replication;
   points: IncomingPoints;
   leases: Leases;
@@ -194,8 +198,8 @@ async function openHost(config: NodeConfig): Promise<HostDeps> {
 }
 
 /**
- * Builds the domains, their hypervisors and their migrations together, because each refers to the others.
- * `startDomains` starts them.
+ * Builds the VMs, their hypervisors and their migrations together, because each refers to the others. `startDomains`
+ * starts them.
  */
 function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
   const { control, paths, log } = host;
@@ -278,8 +282,8 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
 }
 
 /**
- * Builds the service that the control process calls. Until its `stop`, regular checks find guests that have ended or started, and
- * vbds that have grown.
+ * Builds the service that the control process calls. Until its `stop`, regular checks find guests that have ended or
+ * started, and disks that have grown.
  */
 function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide {
   const { domains, migrations, protections, points, network, exported, keptMemory } = deps;
@@ -321,7 +325,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
 }
 
 /**
- * Starts the data network, opens the vbds of the running guests, and continues the migrations. The order matters:
+ * Starts the data network, opens the disks of the running guests, and continues the migrations. The order matters:
  * guests wait for their exports, restored migrations need the network, and other hosts wait for both.
  */
 async function startDomains(deps: HostDeps & DomainDeps): Promise<void> {

@@ -1,4 +1,4 @@
-/** Starts and stops the data process's two readers of points together: backups and trials. */
+/** Starts and stops the data process's two readers of recovery points together: backups and test boots (`Trials`). */
 
 import { Backups, type BackupsDeps } from "./backup/backups.ts";
 import { Trials, type TrialsDeps } from "./trials/trials.ts";
@@ -12,7 +12,7 @@ export class Readers {
     this.#trials = new Trials(deps);
   }
 
-  /** The backups and trials, as the control process calls them through `DataSide`. */
+  /** The backups and test boots, as the control process calls them through `DataSide`. */
   get served(): { backups: Backups; trials: Trials } {
     return { backups: this.#backups, trials: this.#trials };
   }

@@ -1,4 +1,4 @@
-/** The fuse's calls into the kernel and into Xen, for which Node has no functions. */
+/** The fencing process's calls into the kernel and into Xen, for which Node has no functions. */
 
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -16,7 +16,8 @@ export const syscall = libc.func("long syscall(long number, long a, long b, long
 
 export type Xen = {
   /**
-   * Writes the description of the first domain whose id is at least `domid` into `facts`. Returns 1, or 0 if there is none.
+   * Writes the description of the first Xen domain whose id is at least `domid` into `facts`. Returns 1, or 0 if there
+   * is none.
    */
   next(domid: number, facts: Buffer): number;
   pause(domid: number): number;

@@ -1,9 +1,9 @@
 /**
- * The fuse: `fuse FOLDER DATA_FOLDER`. It ends the guest of a guarded domain whose lease is over, whatever the daemon does. The data
- * process starts it with the host's first guarded domain, and it ends with the last one.
+ * The fencing process: `fuse FOLDER DATA_FOLDER`. It ends the guest of a VM with failover when its lease is over,
+ * whatever the daemon does. The data process starts it with the host's first such VM, and it ends with the last one.
  *
- * FOLDER is on a tmpfs, and has the fuse's socket and its saved deadlines. DATA_FOLDER only labels the process in `ps`.
- * The fuse writes no log and loads no code after its start, so neither a disk that hangs nor an update can stop it.
+ * FOLDER is on a tmpfs, and has its socket and its saved deadlines. DATA_FOLDER only labels the process in `ps`. The
+ * process writes no log and loads no code after its start, so neither a disk that hangs nor an update can stop it.
  */
 
 import { openSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
@@ -17,13 +17,13 @@ import { type Answer, type Order, readSaved, SAVED_NAME, SOCKET_NAME } from "./o
 import { Watchdog } from "./watchdog.ts";
 
 const TICK_MS = 100;
-/** A fuse with nothing to do waits this long for a data process. */
+/** A fencing process with nothing to do waits this long for a data process. */
 const LINGER_MS = 10_000;
 const LOCK_EX_NB = 2 | 4;
 const SCHED_FIFO_RESET_ON_FORK = 1 | 0x4000_0000;
 
 const folder = process.argv[2]!;
-// Only one fuse may run: a second one would miss the renewals, and end guests that have a lease.
+// Only one fencing process may run: a second one would miss the renewals, and end guests that have a lease.
 if (flock(openSync(folder, "r"), LOCK_EX_NB) !== 0) process.exit(0);
 
 const saved = readSaved(folder);
@@ -50,8 +50,8 @@ function harden(): string[] {
 }
 
 /**
- * Locks the program, its libraries and its stack in memory. V8's heap is left out: V8 aborts if it cannot release a heap
- * page.
+ * Locks the program, its libraries and its stack in memory. V8's heap is left out: V8 aborts if it cannot release a
+ * heap page.
  */
 function lockMemory(): boolean {
   const areas = readFileSync("/proc/self/maps", "latin1").matchAll(/^(\w+)-(\w+) r.* (?:\/|\[stack\])/gm);
@@ -70,7 +70,8 @@ async function obey(order: Order): Promise<void> {
   for (const [domain, { guest }] of Object.entries(order.wicks))
     if (!guests.has(domain)) guests.set(domain, guestAt(guest));
   feedWatchdog();
-  // Save the order before answering: after the answer, the data process relies on it even if the fuse restarts.
+  // Save the order before answering: after the answer, the data process relies on it even if the fencing process
+  // restarts.
   if (!save()) return;
   const asker = client;
   await Promise.all([...guests.values()].map((guest) => guest.find()));
@@ -105,7 +106,7 @@ function endIfNeedless(nowMs: number): void {
   process.exit(0);
 }
 
-/** True while the guest of a domain with a deadline may be running. */
+/** True while the guest of a VM with a deadline may be running. */
 function isBurning(): boolean {
   const nowMs = uptimeMs();
   return Object.entries(saved.order.wicks).some(
@@ -160,10 +161,10 @@ function serve(socket: Socket): void {
 process.on("SIGTERM", () => {
   isAskedToEnd = true;
 });
-// A fuse that was killed has left its watchdog running. Open that, so that `obey` can turn it off.
+// A fencing process that was killed has left its watchdog running. Open that, so that `obey` can turn it off.
 watchdog.feed(saved.order.watchdog);
 void obey({ ...saved.order, number: 0 });
 rmSync(join(folder, SOCKET_NAME), { force: true });
 createServer(serve).listen(join(folder, SOCKET_NAME));
-// With `setImmediate`, a fuse that was paused reads the waiting orders before it checks the deadlines.
+// With `setImmediate`, a fencing process that was paused reads the waiting orders before it checks the deadlines.
 setInterval(() => setImmediate(burn), TICK_MS);

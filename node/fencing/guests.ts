@@ -1,4 +1,4 @@
-/** Finds a domain's guest and ends it, without the daemon and without waiting for a disk. */
+/** Finds a VM's guest and ends it, without the daemon and without waiting for a disk. */
 
 import { execFile } from "node:child_process";
 import { closeSync, readFileSync } from "node:fs";
@@ -8,7 +8,7 @@ import { syscall, xen } from "./calls.ts";
 import type { GuestPlace } from "./orders.ts";
 
 export type Guest = {
-  /** Searches for the domain's current guest, and remembers it for `exists` and `end`. Never rejects. */
+  /** Searches for the VM's current guest, and remembers it for `exists` and `end`. Never rejects. */
   find(): Promise<void>;
   exists(): boolean;
   /** Ends the guest that `find` found, and returns true if it did. With `isStill`, a suspended guest is spared. */
@@ -127,13 +127,13 @@ class XenGuest implements Guest {
   }
 
   /**
-   * Destroys the Xen domains. With `isStill`, spares those that Xen reports as paused or shut down, but not one unpaused by
-   * hand.
+   * Destroys the Xen domains. With `isStill`, spares those that Xen reports as paused or shut down, but not one
+   * unpaused by hand.
    */
   end(isStill: boolean): boolean {
     const doomed = this.#domains.filter(({ flags }) => !isStill || (flags & (PAUSED | SHUT_DOWN)) === 0);
     for (const { domid, flags } of doomed) {
-      // Pause the domain first: that takes effect at once, while `xl destroy` may take long to start.
+      // Pause the Xen domain first: that takes effect at once, while `xl destroy` may take long to start.
       if ((flags & PAUSED) === 0) xen().pause(domid);
       if (this.#destroying.has(domid)) continue;
       this.#destroying.add(domid);

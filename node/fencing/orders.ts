@@ -1,12 +1,12 @@
 /**
- * What the data process and the fuse say to each other: lines of JSON on a unix socket. A fuse outlives updates of the
- * program, so these forms may only get new fields.
+ * The messages between the data process and the fencing process: lines of JSON on a unix socket. A fencing process
+ * outlives updates of the program, so these types may only get new fields.
  */
 
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 
-/** How the fuse finds a domain's guest, whichever process or domid it has at the moment. */
+/** How the fencing process finds a VM's guest, whichever process or domid it has at the moment. */
 export type GuestPlace =
   /** `file` names the process and its start time, as `DomainFolder` writes them. */
   | { kind: "process"; file: string }
@@ -14,25 +14,29 @@ export type GuestPlace =
   | { kind: "libvirt"; folder: string; uuid: string }
   | { kind: "xen"; uuid: string; xl: string };
 
-/** A wick is the deadline of one guarded domain, and how to find its guest. Times are those of `uptimeMs`. */
+/** The deadline of one VM with failover, and how to find its guest. Times are those of `uptimeMs`. */
 export type Deadline = {
   guest: GuestPlace;
-  /** From this time on the fuse ends every guest of the domain, unless `isStill`. */
+  /** From this time on the fencing process ends every guest of the VM, unless `isStill`. */
   endAtMs: number;
   /** The guest is suspended or off. Before a guest runs, the data process clears this and waits for the answer. */
   isStill: boolean;
-  /** The fuse does not use these three fields. It only stores them for the next data process. */
+  /** The fencing process does not use these three fields. It only stores them for the next data process. */
   suspendAtMs: number;
   isHeld: boolean;
   startedAtMs: number;
 };
 
-/** An order from the data process, which replaces all earlier orders. `watchdog`: a device's path, or "xen". */
+/**
+ * An order from the data process, which replaces all earlier orders. `wicks`: the deadlines, by VM. `watchdog`: a
+ * device's path, or "xen".
+ */
 export type Order = { number: number; wicks: Record<string, Deadline>; watchdog?: string };
 
 /**
- * The answer to order `number`, which is 0 if the fuse reports unasked. `found`: the domains that have a guest.
- * `endedAtMs`: when the fuse last ended a domain's guest. `lacks`: the protections that the system has denied the fuse.
+ * The answer to order `number`, which is 0 if the fencing process reports unasked. `found`: the VMs that have a guest.
+ * `endedAtMs`: when the fencing process last ended a VM's guest. `lacks`: the protections that the system has denied
+ * it.
  */
 export type Answer = {
   number: number;
@@ -42,20 +46,20 @@ export type Answer = {
   watchdogProblem?: string;
 };
 
-/** What the fuse keeps for its own next start. `xenTimer`: its timer in Xen's watchdog, or 0. */
+/** What the fencing process keeps for its own next start. `xenTimer`: its timer in Xen's watchdog, or 0. */
 export type Saved = { bootId: string; order: Order; endedAtMs: Record<string, number>; xenTimer: number };
 
 export const SOCKET_NAME = "socket";
 export const SAVED_NAME = "saved.json";
 
-/** Reads what a fuse has saved in `folder`. Times of an earlier boot mean nothing, so they are left out. */
+/** Reads what a fencing process has saved in `folder`. Times of an earlier boot mean nothing, so they are left out. */
 export function readSaved(folder: string): Saved {
   const bootId = readFileSync("/proc/sys/kernel/random/boot_id", "latin1").trim();
   try {
     const saved = JSON.parse(readFileSync(join(folder, SAVED_NAME), "utf8")) as Saved;
     if (saved.bootId === bootId) return saved;
   } catch {
-    // No fuse has run since the boot.
+    // No fencing process has run since the boot.
   }
   return { bootId, order: { number: 0, wicks: {} }, endedAtMs: {}, xenTimer: 0 };
 }

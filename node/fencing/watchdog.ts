@@ -1,11 +1,11 @@
-/** Feeds a watchdog, which resets the host if the fuse stands still. */
+/** Feeds a watchdog, which resets the host if the fencing process hangs. */
 
 import { closeSync, constants, existsSync, openSync, readFileSync, realpathSync, writeSync } from "node:fs";
 import { basename } from "node:path";
 import { ioctl, xen } from "./calls.ts";
 
 const TIMEOUT_SECONDS = 5;
-/** After a longer time another host may run the domain already (GUARD.md §23.9). */
+/** After a longer time another host may run the VM already (GUARD.md §23.9). */
 const TIMEOUT_SECONDS_MAX = 8;
 const WDIOC_SETTIMEOUT = 0xc004_5706;
 const WDIOC_GETTIMEOUT = 0x8004_5707;
@@ -18,8 +18,8 @@ type Device = { path: string; fd: number; seconds: number | undefined };
 
 export class Watchdog {
   /**
-   * The id of our timer in Xen's watchdog, or 0. The next fuse must reuse it: timers outlive the fuse, and dom0 has only
-   * two.
+   * The id of our timer in Xen's watchdog, or 0. The next fencing process must reuse it: timers outlive the process,
+   * and dom0 has only two.
    */
   xenTimer: number;
   problem: string | undefined;
@@ -93,8 +93,8 @@ function openDevice(path: string): Device {
 
 /**
  * Returns a function that reads a setting of the device without opening it; undefined if the kernel does not tell.
- * `/dev/watchdog` is another name of `watchdog0`, unless a driver outside the kernel's watchdog class has taken it. IPMI's
- * driver is such a one: there is no `watchdog0` then, and the settings are the module's parameters.
+ * `/dev/watchdog` is another name of `watchdog0`, unless a driver outside the kernel's watchdog class has taken it.
+ * IPMI's driver is such a one: there is no `watchdog0` then, and the settings are the module's parameters.
  */
 function settingsOf(device: string): (name: string) => string | undefined {
   const name = basename(realpathSync(device));

@@ -22,18 +22,18 @@ export type ControlSide = {
    */
   askToDial(host: string, nonce: string): Promise<void>;
   /**
-   * Checks that no other host has taken the domain over. If a guest was frozen when the data process started, call
-   * this before the guest is resumed. Throws OWNERSHIP_UNCERTAIN.
+   * Checks that no other host has taken the VM over. If a guest was frozen when the data process started, call this
+   * before the guest is resumed. Throws OWNERSHIP_UNCERTAIN.
    */
   mayRun(domain: string): Promise<readonly string[]>;
   /**
-   * Returns the reason why the source of a migration has not proved that the domain is its own; undefined if it has
-   * proved it. Call this before the migration may write to a copy of the domain on this host.
+   * Returns the reason why the source of a migration has not proved that it owns the VM; undefined if it has proved it.
+   * Call this before the migration may write to a copy of the VM on this host.
    */
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
   /**
-   * Waits until the destination has a lease (permission to run) for a domain that restarts by itself. Call this before the
-   * domain is frozen. Rejects unless the destination now runs the domain only with a lease.
+   * Waits until the destination has a lease (permission to run) for a VM with automatic failover. Call this before the
+   * VM is frozen. Rejects unless the destination now runs the VM only with a lease.
    */
   lendLease(domain: string, destination: string): Promise<void>;
   /** Returns which hosts may connect to the data process now. Later changes are sent as `admission` notices. */
@@ -42,5 +42,5 @@ export type ControlSide = {
 
 /** Where other hosts reach the data process. It sends this when it is ready, and again after each change. */
 export type DataReady = { addresses: readonly string[] };
-/** The error because of which the data process cannot start. */
+/** The error that keeps the data process from starting. */
 export type DataFailure = { code: string; message: string; detail: unknown };

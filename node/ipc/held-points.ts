@@ -1,4 +1,7 @@
-/** The list of points (snapshots) that a host keeps of a domain. It is sent to the control process and to other hosts. */
+/**
+ * The list of recovery points (snapshots) that a host keeps of a VM. It is sent to the control process and to other
+ * hosts.
+ */
 
 import { z } from "zod";
 import { KEEP_MAX } from "../../protocol/limits.ts";
@@ -11,9 +14,9 @@ const HeldPoint = z.object({
   isFrozen: z.boolean(),
   /** How many bytes changed between this point and the next newer one; 0 for the newest point. */
   bytes: z.number().min(0),
-  /** Until when the point is kept. Set for this host's own last state before another host adopted the domain. */
+  /** Until when the point is kept. Set for this host's own last state before another host adopted the VM. */
   ownEndUntilMs: z.exactOptional(z.number().min(0).max(8e15)),
-  /** The domain was set back to a state before this point. The point is then also kept until `ownEndUntilMs`. */
+  /** The VM was set back to a state before this point. The point is then also kept until `ownEndUntilMs`. */
   isLaterState: z.exactOptional(z.literal(true)),
   /** Another program has written to the replica, so the point is not as the VM's disks were. */
   isChanged: z.exactOptional(z.literal(true)),
@@ -25,7 +28,9 @@ export const HeldPoints = z.object({
   points: z.array(HeldPoint).max(2 * KEEP_MAX),
   /** The name of the newest point, if the copy is identical to it. */
   exact: z.exactOptional(PointName),
-  /** Points that were set aside when the VM came to run on this host. They can be read until `untilMs`, but not adopted. */
+  /**
+   * Points that were set aside when the VM came to run on this host. They can be read until `untilMs`, but not adopted.
+   */
   setAside: z.exactOptional(
     z.array(HeldPoint.extend({ untilMs: z.number().min(0).max(8e15) })).max(4 * KEEP_MAX),
   ),

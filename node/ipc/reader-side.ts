@@ -1,9 +1,15 @@
-/** What the control process asks the data process about backups and trials. Both read a domain's disks as of one instant. */
+/**
+ * The data process's methods for backups and test boots ("trials" in identifiers). Both read a snapshot of a VM's
+ * disks.
+ */
 
 import type { Reserve } from "../../storage/files/free-space.ts";
 import type { TrialSchedule } from "../../storage/metadata/trial-record.ts";
 
-/** The point (snapshot) that a backup or trial reads. `point` is its name, such as `7.412`; `name` is the domain's. */
+/**
+ * The recovery point (snapshot) that a backup or test boot reads. `point` is its name, such as `7.412`; `name` is the
+ * VM's.
+ */
 export type ReadPoint = {
   domain: string;
   name: string;
@@ -14,8 +20,8 @@ export type ReadPoint = {
 };
 
 /**
- * A request for a backup. `id`: the backup's id, which the caller chooses. `domain`: the VM's id. `since` and `sinceAtMs`:
- * the name and time of an earlier backup's point.
+ * A request for a backup. `id`: the backup's id, which the caller chooses. `domain`: the VM's id. `since` and
+ * `sinceAtMs`: the name and time of an earlier backup's point.
  */
 export type BackupRequest = {
   id: string;
@@ -26,9 +32,11 @@ export type BackupRequest = {
 };
 
 export type ServedPoint = ReadPoint & {
-  /** `copy`: this host's copy of another host's domain. `running`, `off`: this host's own domain. */
+  /** `copy`: this host's copy of another host's VM. `running`, `off`: this host's own VM. */
   source: "copy" | "running" | "off";
-  /** The base point of an incremental backup. Absent for a full one: no base was asked for, or the changes are unknown. */
+  /**
+   * The base point of an incremental backup. Absent for a full one: no base was asked for, or the changes are unknown.
+   */
   since?: string;
   /** The generation in which the point was taken. */
   generation: number;
@@ -52,7 +60,7 @@ export type TrialRequest = {
   id: string;
   domain: string;
   point?: string;
-  /** The trial passes and ends when the guest's console shows this text. */
+  /** The test boot passes and ends when the guest's console shows this text. */
   expect?: string;
   forMs?: number;
   /** The bridge that the guest's network cards join. */
@@ -62,8 +70,8 @@ export type TrialRequest = {
 export type BegunTrial = ReadPoint & { consoleSocket?: string };
 
 /**
- * `booted`: the expected text came. `failed`: it did not, or the guest crashed. `ended`: the trial is over without an
- * expected text. `cut-short`: this host had to end it, which says nothing about the copy.
+ * `booted`: the expected text came. `failed`: it did not, or the guest crashed. `ended`: the test boot is over without
+ * an expected text. `cut-short`: this host had to end it, which says nothing about the copy.
  */
 export type TrialOutcome = {
   verdict: "booted" | "failed" | "ended" | "cut-short";
@@ -72,12 +80,14 @@ export type TrialOutcome = {
 };
 
 export interface TrialSide {
-  /** Boots a throw-away guest from this host's copy. After this, call `news` until it has the outcome. */
+  /** Boots a temporary guest from this host's replica. After this, call `news` until it has the outcome. */
   begin(request: TrialRequest): Promise<BegunTrial>;
-  /** Waits for new text on the guest's console. A result with `outcome` is the last: the guest and its files are gone. */
+  /**
+   * Waits for new text on the guest's console. A result with `outcome` is the last: the guest and its files are gone.
+   */
   news(id: string): Promise<{ text: string; outcome?: TrialOutcome }>;
-  /** Ends the trial. Does nothing if there is no such trial. */
+  /** Ends the test boot. Does nothing if there is no such test boot. */
   end(id: string): Promise<void>;
-  /** Boots this host's copy of the domain regularly as a trial. Without `schedule`, stops doing so. */
+  /** Schedules regular test boots of this host's replica of the VM. Without `schedule`, stops doing so. */
   schedule(domain: string, schedule?: TrialSchedule): Promise<void>;
 }

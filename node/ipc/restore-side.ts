@@ -1,4 +1,4 @@
-/** What the control process asks the data process about restores. The caller chooses each restore's id. */
+/** The data process's methods for restores. The caller chooses each restore's id. */
 
 /** The backup or recovery point that a restore reads. `domain` and `name`: the VM that it was made of. */
 export type RestoredState = {
@@ -9,7 +9,7 @@ export type RestoredState = {
   settings: { hypervisor: string; memoryBytes: number; config: string };
   /** `isPadded`: a qcow2 image is followed by zeroes up to `sizeBytes`. */
   vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; isPadded: boolean }[];
-  /** Doubts about the state that the user has to know. */
+  /** Warnings about the restored state, for the user. */
   notes: readonly string[];
 };
 
@@ -25,7 +25,7 @@ export type RestorePlan = { config: string; losses: readonly string[]; notes: re
 /** `replaced`: the backup folder with the VM's state from before. */
 export type RestoreOutcome = { domain: string; replaced?: string; notes: readonly string[] };
 
-/** The methods of one restore, in the order of their calls. Nothing of a VM changes before `commit`. */
+/** The methods of one restore, in the order of their calls. No VM changes before `commit`. */
 export type RestoreSide = {
   /** For a restore from a folder: returns the socket at which the command has to offer it. */
   listen(id: string): Promise<string>;

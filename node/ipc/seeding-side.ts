@@ -1,11 +1,14 @@
-/** The methods of the data process for `export` and `import`. The disks' data goes over a separate socket. */
+/**
+ * The methods of the data process for `export` and `import` (offline seeding). The disks' data goes over a separate
+ * socket.
+ */
 
 import type { Exported, Imported } from "../contract/api.ts";
 
 export type SeedingSide = {
   /** Opens a socket over which one command sends or receives the file. Returns its path, for `export` or `import`. */
   listen(): Promise<string>;
-  /** Sends a copy of the domain over `socket`. Throws COURIER_STOPPED, COURIER_FILE, GUEST_AGENT, MIGRATION_BUSY. */
+  /** Sends a copy of the VM over `socket`. Throws COURIER_STOPPED, COURIER_FILE, GUEST_AGENT, MIGRATION_BUSY. */
   export(
     socket: string,
     request: { domain: string; cluster: string | undefined; quiesce: boolean },

@@ -1,8 +1,8 @@
 /**
- * The interface by which migrations use a domain's virtual disks (vbds) on this host, whatever lies between the guest
- * and its disks. With `nbd`, the guest always uses our NBD export. With `qmp` (QEMU) and `dm` (the kernel) it uses
- * its disks directly, except in a window: a time, such as a migration, in which all its I/O goes through our export.
- * Every attachment passes `test/contract/attachment.contract.ts`.
+ * The interface by which migrations use a VM's disks on this host, whatever lies between the guest and its disks. With
+ * `nbd`, the guest always uses our NBD export. With `qmp` (QEMU) and `dm` (the kernel) it uses its disks directly,
+ * except in NBD mode (a "window" in identifiers). In NBD mode, as during a migration, all its I/O goes through our
+ * export. Every attachment passes `test/contract/attachment.contract.ts`.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -12,14 +12,14 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { PointAccess } from "./domain-cut.ts";
 
 /**
- * The blocks of one vbd that the domain has written. If some writes may have gone unrecorded, `untrusted` says why,
- * and `written` contains every block.
+ * The blocks of one disk that the VM has written. If some writes may have gone unrecorded, `untrusted` says why, and
+ * `written` contains every block.
  */
 export type WrittenBlocks = { written: BlockBitmap; untrusted?: string };
 
 /**
- * The result of `fence`, which stops the domain's writes. `durable` resolves when all writes that the domain made
- * until then are on disk.
+ * The result of `fence`, which stops the VM's writes. `durable` resolves when all writes that the VM made until then
+ * are on disk.
  */
 export type FencedWrites = {
   dirty: readonly BlockBitmap[];
@@ -30,22 +30,22 @@ export type FencedWrites = {
 export type ArrivalCounts = { pushed: number; pulled: number; superseded: number; late: number };
 
 /**
- * This host's copies of a domain's virtual disks (vbds). A migration can write the blocks that it receives to these
- * copies, whether or not the domain already runs here.
+ * This host's copies of a VM's disks. A migration can write the blocks that it receives to these copies, whether or not
+ * the VM already runs here.
  */
 export interface Copies {
-  /** Returns the store of a vbd: blocks to send are read from it, and received blocks are written to it. */
+  /** Returns the store of a disk: blocks to send are read from it, and received blocks are written to it. */
   store(vbd: VbdIndex): BlockStore;
   /**
-   * Writes received blocks to the vbd, except those that are no longer missing: the guest has overwritten them
+   * Writes received blocks to the disk, except those that are no longer missing: the guest has overwritten them
    * meanwhile, and its data is newer. The check and the write are one step (architecture.md rule 3).
    */
   arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void>;
   /** Resolves when every write that was acknowledged, to the guest or to the migration's other host, is durable. */
   flush(): Promise<void>;
   /**
-   * Per vbd: the blocks that the source still has to send although the domain already runs here (post-copy). Outside
-   * of post-copy the sets are empty.
+   * Per disk: the blocks that the source still has to send although the VM already runs here (post-copy). Outside of
+   * post-copy the sets are empty.
    */
   missing(): readonly BlockBitmap[];
   counts(): ArrivalCounts;
@@ -54,14 +54,14 @@ export interface Copies {
    * has sent them.
    */
   waitedFor(): readonly { vbd: VbdIndex; runs: readonly BlockRun[] }[];
-  /** The vbds to which writes have to wait, because the disk with the vbd's file is full. */
+  /** The disks to which writes have to wait, because the file system with the disk's file is full. */
   waitForSpace(): readonly VbdIndex[];
   /**
    * Makes writes that wait for disk space fail. Received blocks among them stay missing. Only call this just before
    * `close`.
    */
   stopWaiting(): void;
-  /** Cuts the domain off from its vbds; the data stays. Idempotent. */
+  /** Disconnects the VM from its disks; the data stays. Idempotent. */
   close(): Promise<void>;
 }
 
@@ -69,35 +69,37 @@ export type ArrivedBlocks = { runs: readonly BlockRun[]; zeroes: readonly BlockR
 
 export interface Attachment extends Copies {
   /**
-   * The number of the domain's present generation. A new generation begins each time that the domain changes hosts.
-   * All writes through this attachment are recorded for this generation.
+   * The number of the VM's present generation. A new generation begins each time that the VM changes hosts. All writes
+   * through this attachment are recorded for this generation.
    */
   readonly generation: Generation;
-  /** How the guest reaches its vbds now, as text for users. */
+  /** How the guest reaches its disks now, as text for users. */
   readonly way: string;
-  /** True if the guest uses its vbds directly, not through our exports. Absent if this attachment never allows that. */
+  /**
+   * True if the guest uses its disks directly, not through our exports. Absent if this attachment never allows that.
+   */
   readonly isNative?: boolean;
-  /** Absent if this attachment cannot take points (snapshots of all vbds at one instant). */
+  /** Absent if this attachment cannot take points (snapshots of all disks at one moment). */
   readonly points?: PointAccess;
   /**
-   * Opens a window: when this resolves, all I/O of the domain goes through our exports. Needed before `startRounds`, and
-   * before the domain is ended, so that all its writes are known. Throws VBD_RESIZED if a vbd has another size than
+   * Switches to NBD mode: when this resolves, all I/O of the VM goes through our exports. Needed before `startRounds`,
+   * and before the VM is ended, so that all its writes are known. Throws VBD_RESIZED if a disk has another size than
    * recorded. After this error, or if the hypervisor refuses, nothing has changed.
    */
   beginWindow(): Promise<void>;
   /**
-   * Ends the window (see `beginWindow`): the guest may use its disks directly again. This also ends the window that
-   * is open when an attachment is created.
+   * Ends NBD mode (see `beginWindow`): the guest may use its disks directly again. A new attachment starts in NBD mode,
+   * and this ends that too.
    */
   endWindow(): Promise<void>;
   /**
-   * Asks QEMU or the kernel which blocks the domain wrote while it used its disks directly, not through our exports,
-   * and adds them to `written`.
+   * Asks QEMU or the kernel which blocks the VM wrote while it used its disks directly, not through our exports, and
+   * adds them to `written`.
    */
   harvest(): Promise<void>;
   /**
-   * Starts to collect the domain's new writes for `takeRound`. Call `beginWindow` first. Returns the blocks that the
-   * domain has written so far in its present generation, that is, during its stay on this host.
+   * Starts to collect the VM's new writes for `takeRound`. Call `beginWindow` first. Returns the blocks that the VM has
+   * written so far in its present generation, that is, since it came to this host.
    */
   startRounds(): readonly WrittenBlocks[];
   /**
@@ -106,7 +108,7 @@ export interface Attachment extends Copies {
    */
   takeRound(): readonly BlockBitmap[];
   /**
-   * The blocks of a vbd that the next `takeRound` will return; undefined if no rounds were started. Callers must not
+   * The blocks of a disk that the next `takeRound` will return; undefined if no rounds were started. Callers must not
    * change this set.
    */
   roundOf(vbd: VbdIndex): BlockBitmap | undefined;
@@ -122,41 +124,41 @@ export interface Attachment extends Copies {
    */
   stopRounds(): void;
   /**
-   * Slows the domain's writes to `share` (above 0) of their rate since `startRounds`; 1 restores full speed. An
-   * attachment that cannot slow writes does not have this method: the domain then keeps its speed, and its last
-   * writes are sent after it has moved.
+   * Slows the VM's writes to `share` (above 0) of their rate since `startRounds`; 1 restores full speed. An attachment
+   * that cannot slow writes does not have this method: the VM then keeps its speed, and its last writes are sent after
+   * it has moved.
    */
   throttleWrites?(share: number): void;
   /**
-   * Stops the domain's writes. When this resolves, no write can reach the disks any more, and all earlier ones are
-   * recorded as written. They need not be durable yet, so the frozen guest's memory can be sent meanwhile.
+   * Stops the VM's writes. When this resolves, no write can reach the disks any more, and all earlier ones are recorded
+   * as written. They need not be durable yet, so the frozen guest's memory can be sent meanwhile.
    */
   fence(): Promise<FencedWrites>;
   unfence(): void;
   /**
-   * Finds out whether another process may have written to the vbds of a domain that ended by itself. If a vbd has
-   * changed since it was opened, every block of it counts as written; this is durable when the promise resolves. Call
-   * this while the vbds are still open in a window (see `beginWindow`).
+   * Finds out whether another process may have written to the disks of a VM that ended by itself. If a disk has changed
+   * since it was opened, every block of it counts as written; this is durable when the promise resolves. Call this
+   * while the disks are still open in NBD mode (see `beginWindow`).
    */
   distrustChanged(): Promise<void>;
   /**
-   * Call this after the vbds' files or devices were enlarged, with their new sizes. When this resolves, the new
-   * blocks durably count as written, and a hypervisor that uses our exports has told its guest. Do not call it while
-   * a migration uses the vbds.
+   * Call this after the disks' files or devices were enlarged, with their new sizes. When this resolves, the new blocks
+   * durably count as written, and a hypervisor that uses our exports has told its guest. Do not call it while a
+   * migration uses the disks.
    */
   grow(sizesBytes: readonly number[]): Promise<void>;
   /**
-   * Lets the running guest's QEMU enlarge the disk inside a qcow2 image. The vbd needs more room afterwards: see `grow`.
-   * Absent if the domain cannot have such images.
+   * Lets the running guest's QEMU enlarge the virtual size of a qcow2 image. The image file needs more room afterwards:
+   * see `grow`. Absent if the VM cannot have such images.
    */
   resizeImage?(vbd: VbdIndex, sizeBytes: number): Promise<void>;
   /**
-   * Per vbd: the blocks that the domain has written since its present generation began, which is usually when it came
-   * to this host.
+   * Per disk: the blocks that the VM has written since its present generation began, which is usually when it came to
+   * this host.
    */
   written(): readonly BlockBitmap[];
   /**
-   * Per vbd: why the record of its written blocks cannot be trusted; undefined if it can. After a restart of the
+   * Per disk: why the record of its written blocks cannot be trusted; undefined if it can. After a restart of the
    * daemon the reason is lost, but every block still counts as written.
    */
   untrusted(): readonly (string | undefined)[];

@@ -1,7 +1,6 @@
 /**
- * The copies of a domain's virtual disks (vbds) at the destination, while the domain still runs at its source: plain
- * files or devices that no guest can reach. The source sends blocks in order, so a received block always replaces the
- * one that is there.
+ * The copies of a VM's disks at the destination, while the VM still runs at its source: plain files or devices that no
+ * guest can reach. The source sends blocks in order, so a received block always replaces the one that is there.
  */
 
 import { statSync } from "node:fs";
@@ -74,7 +73,7 @@ export class CopyAttachment implements Copies {
     );
   }
 
-  /** Per vbd: the blocks that were written but not flushed to disk yet. A loss of power would lose them. */
+  /** Per disk: the blocks that were written but not flushed to disk yet. A loss of power would lose them. */
   unflushed(): readonly BlockBitmap[] {
     return this.#unflushed.map((vbd) => vbd.blocks());
   }
@@ -92,8 +91,8 @@ export class CopyAttachment implements Copies {
   }
 
   /**
-   * Always empty: if a copy does not fit on the disk, the migration ends instead of waiting for space, and the domain
-   * stays at its source.
+   * Always empty: if a copy does not fit on the file system, the migration ends instead of waiting for space, and the
+   * VM stays at its source.
    */
   waitForSpace(): readonly [] {
     return [];

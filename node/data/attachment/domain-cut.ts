@@ -1,6 +1,6 @@
 /**
- * A cut: all vbds of a running domain, as they were at one instant. The guest goes on writing; what it overwrites is first
- * copied to a file for each vbd.
+ * A snapshot (a "cut" in identifiers) of all disks of a running VM at one moment. The guest goes on writing; what it
+ * overwrites is first copied to a file for each disk.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -11,7 +11,7 @@ import type { Aside, Cut } from "../../../storage/blocks/cut.ts";
 import type { CutStore } from "../../../storage/blocks/cut-store.ts";
 import type { WritesSince } from "./writes-since.ts";
 
-/** The part of an attachment that takes points: snapshots of all its vbds at one instant. */
+/** The part of an attachment that takes snapshots of all its disks at one moment, such as those for recovery points. */
 export type PointAccess = {
   /**
    * Moves all I/O of the guest to our exports, until each `begin` has had its `end`. Call it before `writtenSince` and
@@ -20,7 +20,7 @@ export type PointAccess = {
   begin(): Promise<void>;
   end(): Promise<void>;
   /**
-   * Returns the blocks written since the last call, per vbd. Undefined if that is not known: any block in
+   * Returns the blocks written since the last call, per disk. Undefined if that is not known: any block in
    * `Attachment.written` may have been written since.
    */
   writtenSince(): readonly BlockBitmap[] | undefined;
@@ -30,16 +30,17 @@ export type PointAccess = {
    */
   uncollected(): readonly BlockBitmap[] | undefined;
   /**
-   * Waits until no write is in flight, holds new writes back, and takes the cut. `blocks` is called at this instant,
-   * and returns the blocks that will be read, per vbd. Calls must not overlap, but their cuts may.
+   * Waits until no write is in flight, holds new writes back, and takes the snapshot. `blocks` is called at that
+   * moment, and returns the blocks that will be read, per disk. Calls must not overlap, but their snapshots may.
    */
   cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DomainCut>;
 };
 
 /**
- * Returns the `PointAccess` of an attachment whose guest normally uses its disks directly. `need` counts the readers that
- * keep the guest on our exports, and `open` moves it there. `relax` starts to move it back, unless another caller needs the
- * exports; `idle` waits for that. If moving back fails, the error is only logged: the guest is just as safe on our exports.
+ * Returns the `PointAccess` of an attachment whose guest normally uses its disks directly. `need` counts the readers
+ * that keep the guest on our exports, and `open` moves it there. `relax` starts to move it back, unless another caller
+ * needs the exports; `idle` waits for that. If moving back fails, the error is only logged: the guest is just as safe
+ * on our exports.
  */
 export function pointsInWindow({
   need,
@@ -86,7 +87,7 @@ export class DomainCut {
     this.#cuts = cuts;
   }
 
-  /** Synchronous, because all vbds must be cut at the same instant. */
+  /** Synchronous, because all disks must be snapshotted at the same moment. */
   static of(
     stores: readonly Pick<CutStore, "cut">[],
     blocks: readonly BlockBitmap[],
@@ -102,22 +103,25 @@ export class DomainCut {
     return new DomainCut(cuts);
   }
 
-  /** Reads a part of the blocks that were named when the cut was taken. Rejects if the cut is broken. */
+  /** Reads a part of the blocks that were named when the snapshot was taken. Rejects if the snapshot is broken. */
   read(vbd: VbdIndex, offset: number, target: Uint8Array): Completion {
     return this.#cuts[vbd]!.read(offset, target);
   }
 
-  /** Returns which parts of the range may have held data when the cut was taken. Holds only for blocks in the cut. */
+  /**
+   * Returns which parts of the range may have held data when the snapshot was taken. Holds only for blocks in the
+   * snapshot.
+   */
   extents(vbd: VbdIndex, offset: number, length: number): ReturnType<Cut["extents"]> {
     return this.#cuts[vbd]!.extents(offset, length);
   }
 
-  /** Removes blocks from the cut, so that the guest can overwrite them without a copy being made. */
+  /** Removes blocks from the snapshot, so that the guest can overwrite them without a copy being made. */
   drop(vbd: VbdIndex, run: BlockRun): void {
     this.#cuts[vbd]!.drop(run);
   }
 
-  /** Why the cut cannot be read any more, for example because the disk is full; undefined if it can. */
+  /** Why the snapshot cannot be read any more, for example because the file system is full; undefined if it can. */
   get broken(): Error | undefined {
     return this.#cuts.find(({ broken }) => broken !== undefined)?.broken;
   }

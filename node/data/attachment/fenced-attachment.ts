@@ -1,6 +1,6 @@
 /**
- * The virtual disks (vbds) of a domain that this host has handed over to another one, after this host's daemon was
- * restarted. No guest can reach them here. They are only read, until the destination has every block.
+ * The disks of a VM that this host has handed over to another one, after this host's daemon was restarted. No guest can
+ * reach them here. They are only read, until the destination has every block.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";

@@ -1,6 +1,6 @@
 /**
- * Enlarges the records of written blocks when the vbd of a qcow2 image grows. New blocks beyond the file's end are zero in
- * every copy. So they do not count as written, unlike the new blocks of a raw disk.
+ * Enlarges the records of written blocks when the virtual size of a qcow2 image grows. New blocks beyond the file's end
+ * are zero in every copy. So they do not count as written, unlike the new blocks of a raw disk.
  */
 
 import { existsSync, renameSync, rmSync } from "node:fs";
@@ -14,8 +14,8 @@ import type { WritesSince } from "./writes-since.ts";
 type Vbd = { path: string; sizeBytes: number; isQcow2?: true; dirtyLogPath: string };
 
 /**
- * Enlarges the set of blocks written since the last point to `sizeBytes`; `vbd` has the old size. New blocks that a qcow2
- * image's file already covers count as written, because writes beyond the old size were not recorded.
+ * Enlarges the set of blocks written since the last recovery point to `sizeBytes`; `vbd` has the old size. New blocks
+ * that a qcow2 image's file already covers count as written, because writes beyond the old size were not recorded.
  */
 export function growWritesSince(
   since: WritesSince | undefined,
@@ -30,8 +30,8 @@ export function growWritesSince(
 }
 
 /**
- * Enlarges the vbd's log of written blocks to `sizeBytes`. The log must be closed, and `vbd` has the old size. Leaves an
- * untrusted log as it is, because all of its blocks count as written anyway.
+ * Enlarges the disk's log of written blocks to `sizeBytes`. The log must be closed, and `vbd` has the old size. Leaves
+ * an untrusted log as it is, because all of its blocks count as written anyway.
  */
 export async function growQcow2Log(
   { path, sizeBytes: oldBytes, dirtyLogPath }: Vbd,

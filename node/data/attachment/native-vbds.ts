@@ -1,6 +1,6 @@
 /**
- * A domain's virtual disks (vbds) while the guest uses their files or devices directly. This process only reads them.
- * It learns of the guest's writes by asking the tracker in QEMU or in the kernel.
+ * A VM's disks while the guest uses their files or devices directly. This process only reads them. It learns of the
+ * guest's writes by asking the tracker in QEMU or in the kernel.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -36,7 +36,7 @@ export class NativeVbds {
 }
 
 /**
- * Durably adds the blocks that a tracker has recorded to the vbd's log of written blocks, and returns all blocks in
+ * Durably adds the blocks that a tracker has recorded to the disk's log of written blocks, and returns all blocks in
  * the log. The log still names the tracker afterwards: the tracker goes on recording, so its later blocks have to be
  * added too.
  */
@@ -53,8 +53,8 @@ export async function addHarvest(
     throw new Error(`the log of ${vbd.name}'s writes cannot be used: ${opened.reason}`);
   }
   try {
-    // With `needsMap`, `add` fails if the disk is full. Without it, `add` would succeed, but the log would lose its
-    // exact list of written blocks. Nothing is lost by the failure: the tracker keeps its blocks until they can be
+    // With `needsMap`, `add` fails if the file system is full. Without it, `add` would succeed, but the log would lose
+    // its exact list of written blocks. Nothing is lost by the failure: the tracker keeps its blocks until they can be
     // added.
     await opened.log.add(written, { needsMap: true });
     return opened.log.written.clone();
@@ -63,7 +63,7 @@ export async function addHarvest(
   }
 }
 
-/** Sets the new sizes of vbds that the guest uses directly, and enlarges the (closed) logs of qcow2 images. */
+/** Sets the new sizes of disks that the guest uses directly, and enlarges the (closed) logs of qcow2 images. */
 export async function growNative(
   { vbds, generation, bootId, since }: Pick<NbdAttachmentOptions, "vbds" | "generation" | "bootId" | "since">,
   sizesBytes: readonly number[],
@@ -76,7 +76,7 @@ export async function growNative(
   }
 }
 
-/** Throws VBD_RESIZED if a vbd's size differs from the recorded one: our bitmaps would not match its blocks. */
+/** Throws VBD_RESIZED if a disk's size differs from the recorded one: our bitmaps would not match its blocks. */
 export function refuseResized(vbds: readonly NbdVbd[]): void {
   for (const { name, path, sizeBytes, isQcow2 } of vbds) {
     const foundBytes = sizeOfPath(path);

@@ -1,14 +1,14 @@
 /**
- * The `nbd` attachment: the domain always uses its virtual disks (vbds) through our NBD export, and our server tracks
- * every write. It works everywhere and without root; the price is the extra NBD hop.
+ * The `nbd` attachment: the VM always uses its disks through our NBD export, and our server tracks every write. It
+ * works everywhere and without root; the price is the extra NBD hop.
  *
- * The stack of one vbd, from the guest down:
+ * The stack of one disk, from the guest down:
  *
- *     export ── SpaceWaitingStore ── TrackedBlockStore ── CutStore ── (MissingBlockStore, in post-copy) ── FileBlockStore
- *               while the disk is full  written blocks     a point      blocks not received yet              bytes
+ *     export ── SpaceWaitingStore ── TrackedBlockStore ── CutStore ── (MissingBlockStore, post-copy) ── FileBlockStore
+ *               waits for space      written blocks       snapshots    blocks not received yet          bytes
  *
- * Backup tools read the vbd through a second, read-only export. An export's name holds a random token and the
- * generation, so a client that knows the name from an earlier stay cannot reach the vbd in a later one.
+ * Backup tools read the disk through a second, read-only export. An export's name holds a random token and the
+ * generation, so a client that knows the name from an earlier generation cannot reach the disk in a later one.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -41,11 +41,11 @@ export type NbdVbd = {
   name: string;
   path: string;
   /**
-   * The vbd's size. Only an attachment's `grow` changes it. All users of the vbd share this object, so they see the
+   * The disk's size. Only an attachment's `grow` changes it. All users of the disk share this object, so they see the
    * new size.
    */
   sizeBytes: number;
-  /** The file is a qcow2 image, and may be shorter than the vbd. */
+  /** The file is a qcow2 image, and may be shorter than the disk. */
   isQcow2?: true;
   exportName: string;
   dirtyLogPath: string;
@@ -57,39 +57,37 @@ export type NbdAttachmentOptions = {
   generation: Generation;
   bootId: string;
   exports: ExportRegistry;
-  /** The clock by which the domain's writes are slowed. */
+  /** The clock by which the VM's writes are slowed. */
   clock?: Clock;
   /**
-   * True if the vbds are exported before this host owns the domain, during a handover. If the guest writes
-   * nevertheless, the write waits until `unfence` is called, or fails at `close`. This only happens if an operator
-   * resumes the guest too early; an immediate error would break the guest's file systems.
+   * True if the disks are exported before this host owns the VM, during a handover. If the guest writes nevertheless,
+   * the write waits until `unfence` is called, or fails at `close`. This only happens if an operator resumes the guest
+   * too early; an immediate error would break the guest's file systems.
    */
   held?: boolean;
   /**
-   * The ids of the trackers, in QEMU or in the kernel, that can still report which blocks the guest wrote while it
-   * used its disks directly. `any`: the trackers are not known yet, because QEMU does not answer. Every tracker that
-   * a vbd's log names is then assumed to exist.
+   * The ids of the trackers, in QEMU or in the kernel, that can still report which blocks the guest wrote while it used
+   * its disks directly. `any`: the trackers are not known yet, because QEMU does not answer. Every tracker that a
+   * disk's log names is then assumed to exist.
    */
   trackers?: readonly string[] | "any";
   /**
-   * Per vbd: why it may have been written to without a record in its log; undefined if there is no such reason. With
-   * a reason, every block counts as written.
+   * Per disk: why it may have been written to without a record in its log; undefined if there is no such reason. With a
+   * reason, every block counts as written.
    */
   doubts?: readonly (string | undefined)[];
   /**
-   * True if the hypervisor handles a full disk by itself. It then gets the error at once. If the write waited in our
-   * server instead, the hypervisor could not switch the vbd to another file or export.
+   * True if the hypervisor handles a full file system by itself. It then gets the error at once. If the write waited in
+   * our server instead, the hypervisor could not switch the disk to another file or export.
    */
   tellsOfFullDisk?: boolean;
-  /** Called when the disk with the vbd's file has become full, and again when it has space. */
+  /** Called when the file system with the disk's file has become full, and again when it has space. */
   onFullDisk?(vbd: NbdVbd, isFull: boolean): void;
-  /**
-   * Only set in post-copy, that is, while the domain runs here and the source still has to send some of its blocks.
-   */
+  /** Only set in post-copy, that is, while the VM runs here and the source still has to send some of its blocks. */
   incoming?: {
     migration: string;
     /**
-     * Returns the vbd's log of missing blocks if the log is open already. The attachment then uses this open log, and
+     * Returns the disk's log of missing blocks if the log is open already. The attachment then uses this open log, and
      * closes it at the end.
      */
     presence?(vbd: VbdIndex): PresenceLog | undefined;
@@ -98,9 +96,9 @@ export type NbdAttachmentOptions = {
     /** For tests: called when a guest's write over a missing block was issued but not acknowledged yet. */
     superseding?(): Promise<void> | undefined;
   };
-  /** Collects the blocks that the domain has written since its last point (snapshot). */
+  /** Collects the blocks that the VM has written since its last recovery point. */
   since?: WritesSince;
-  /** The NBD metadata contexts that a vbd's export offers besides `base:allocation`. */
+  /** The NBD metadata contexts that a disk's export offers besides `base:allocation`. */
   contexts?: (vbd: VbdIndex, written: () => BlockBitmap) => readonly MetadataContext[];
 };
 
@@ -112,7 +110,7 @@ type Stack = {
   missing: MissingBlockStore | undefined;
   log: DirtyLog;
   untrusted: string | undefined;
-  /** The last change of the vbd's file or device, as `lastChangeOf` returned it when the vbd was opened. */
+  /** The last change of the disk's file or device, as `lastChangeOf` returned it when the disk was opened. */
   asOpened: string;
 };
 
@@ -121,7 +119,7 @@ export class NbdAttachment implements Attachment {
   readonly way = "nbd";
   readonly #exports: ExportRegistry;
   readonly #stacks: readonly Stack[];
-  /** Per vbd: the store in which writes wait while the disk is full. */
+  /** Per disk: the store in which writes wait while the file system is full. */
   readonly #waiting: readonly SpaceWaitingStore[];
   readonly #throttle: WriteThrottle;
   readonly #since: WritesSince | undefined;
@@ -141,10 +139,10 @@ export class NbdAttachment implements Attachment {
     if (stacks.some(({ untrusted }) => untrusted !== undefined)) since?.lose();
   }
 
-  /** Opens and exports all vbds. If one fails, the others are closed again. */
+  /** Opens and exports all disks. If one fails, the others are closed again. */
   static async open(options: NbdAttachmentOptions): Promise<NbdAttachment> {
-    // Open the vbds in parallel: the guest is frozen meanwhile if it is being migrated, and each vbd may have to wait
-    // for its disk.
+    // Open the disks in parallel: the guest is frozen meanwhile if it is being migrated, and each disk may have to wait
+    // for its storage.
     const opened = await Promise.allSettled(
       options.vbds.map((vbd, index) => openStack(index, vbd, options, () => arrived())),
     );
@@ -176,8 +174,8 @@ export class NbdAttachment implements Attachment {
       const throttled = new ThrottledStore(tracked, throttle, () => tracked.flushWritten());
       const patient = new SpaceWaitingStore(throttled, (isFull) => {
         onFullDisk?.(vbd, isFull);
-        // While the disk was full, the log may have given up its exact list of written blocks on disk. There is space
-        // now, so store the list again. Ignore an error, because the log also works without the list.
+        // While the file system was full, the log may have given up its exact list of written blocks on disk. There is
+        // space now, so store the list again. Ignore an error, because the log also works without the list.
         if (!isFull) log.storeMapAgain().catch(() => undefined);
       });
       waiting.push(patient);
@@ -205,7 +203,7 @@ export class NbdAttachment implements Attachment {
   async #cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DomainCut> {
     try {
       await Promise.all(this.#stacks.map(({ tracked }) => tracked.still()));
-      // Nothing may be awaited from here until `goOn`: this is the instant at which the point is taken.
+      // Nothing may be awaited from here until `goOn`: this is the moment of the snapshot.
       return DomainCut.of(
         this.#stacks.map(({ cuts }) => cuts),
         blocks(),
@@ -309,13 +307,13 @@ export class NbdAttachment implements Attachment {
     await Promise.all(this.#stacks.map(({ file }) => file.keepSpace(keepsSpace)));
   }
 
-  /** Per vbd: the id of the tracker that recorded writes which bypassed our export; empty if there is none. */
+  /** Per disk: the id of the tracker that recorded writes which bypassed our export; empty if there is none. */
   trackers(): readonly string[] {
     return this.#stacks.map(({ log }) => log.owner);
   }
 
   /**
-   * Durably notes in each vbd's log the id of the tracker that records writes which bypass our export; an empty id if
+   * Durably notes in each disk's log the id of the tracker that records writes which bypass our export; an empty id if
    * there is none.
    */
   async setTracker(tracker: string): Promise<void> {
@@ -338,7 +336,7 @@ export class NbdAttachment implements Attachment {
   async distrust(reason: string, which: (stack: Stack) => boolean = () => true): Promise<void> {
     const stacks = this.#stacks.filter(which);
     if (stacks.length > 0) this.#since?.lose();
-    // Set the reason on all vbds before the first log is written: if that fails, none of the vbds can be trusted.
+    // Set the reason on all disks before the first log is written: if that fails, none of the disks can be trusted.
     for (const stack of stacks) stack.untrusted = reason;
     for (const { log } of stacks) await log.add(BlockBitmap.full(log.blockCount));
   }
@@ -414,7 +412,7 @@ function exportFacts({ name }: Pick<NbdVbd, "name">, generation: Generation) {
   return { description: `vbd ${name}, generation ${generation}`, canMultiConn: true, listed: false };
 }
 
-/** The name of the vbd's read-only export, for backup tools. */
+/** The name of the disk's read-only export, for backup tools. */
 export function readersNameOf(exportName: string): string {
   return `${exportName}-read`;
 }
@@ -430,7 +428,7 @@ async function openStack(
   const blockCount = blockCountOf(vbd.sizeBytes);
   const file = openCopy(vbd);
   const asOpened = await lastChangeOf(vbd.path);
-  // A guest that has just arrived writes to many places of its vbds at first. Mark the whole vbd as being written in
+  // A guest that has just arrived writes to many places of its disks at first. Mark the whole disk as being written in
   // the log now, so that these writes do not have to wait for the log.
   const coversAll = incoming !== undefined;
   const logOptions = { generation, bootId, blockCount, owners: trackers, coversAll };

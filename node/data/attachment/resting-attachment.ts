@@ -1,6 +1,6 @@
 /**
- * The virtual disks (vbds) of a domain that is off, while a migration reads them. The domain cannot be started
- * meanwhile, so no guest writes to its vbds. If another program writes to them, `fence` rejects.
+ * The disks of a VM that is off, while a migration reads them. The VM cannot be started meanwhile, so no guest writes
+ * to its disks. If another program writes to them, `fence` rejects.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -10,9 +10,9 @@ import { FencedAttachment } from "./fenced-attachment.ts";
 
 export type RestingOptions = {
   generation: Generation;
-  /** The blocks that the domain has written in its present generation, that is, during its stay on this host. */
+  /** The blocks that the VM has written in its present generation, that is, since it came to this host. */
   writes: readonly WrittenBlocks[];
-  /** Rejects if a vbd has changed since it was opened, or the domain is no longer off. */
+  /** Rejects if a disk has changed since it was opened, or the VM is no longer off. */
   refuseChanged(): Promise<void>;
 };
 

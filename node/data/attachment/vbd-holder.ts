@@ -1,6 +1,6 @@
 /**
- * The interface to QEMU or the kernel while one of them has a guest's virtual disks (vbds) open, so that the guest uses
- * the vbds directly. `WindowedAttachment` calls it.
+ * The interface to QEMU or the kernel while one of them has a guest's disks open, so that the guest uses the disks
+ * directly. `WindowedAttachment` calls it.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -12,23 +12,23 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 export type Harvest = { written: readonly BlockBitmap[]; forget(): Promise<void> };
 
 /**
- * Controls QEMU or the kernel, whichever has the guest's vbds open. It can switch all vbds (or none) between their
- * own disks and our exports while the guest runs, and it tracks writes that bypass our server. Each tracker has an
- * id.
+ * Controls QEMU or the kernel, whichever has the guest's disks open. It can switch all disks (or none) between their
+ * own files or devices and our exports while the guest runs, and it tracks writes that bypass our server. Each tracker
+ * has an id.
  */
 export interface VbdHolder {
-  /** False while switching the vbds would disturb what the hypervisor is doing, such as a migration. */
+  /** False while switching the disks would disturb what the hypervisor is doing, such as a migration. */
   isSettled(): Promise<boolean>;
   /** Moves the guest's I/O to our exports. If it rejects, nothing has changed, but see `usesExports`. */
   toExports(): Promise<void>;
   /**
-   * True if the guest's I/O to some vbd goes to our export. That may be so although `toExports` has rejected, if the
+   * True if the guest's I/O to some disk goes to our export. That may be so although `toExports` has rejected, if the
    * connection broke before the answer came. This method is missing if there is no such connection.
    */
   usesExports?(): Promise<boolean>;
   /**
-   * Lets the guest use the vbds' files or devices directly. Calls `flush` when no more requests can reach our
-   * exports, to make their writes durable.
+   * Lets the guest use the disks' files or devices directly. Calls `flush` when no more requests can reach our exports,
+   * to make their writes durable.
    */
   toNative(flush: () => Promise<void>): Promise<void>;
   /** Starts a tracker and returns its id. Every write after this resolves is recorded. */
@@ -44,15 +44,15 @@ export interface VbdHolder {
   harvest(tracker: string): Promise<Harvest>;
   forget(tracker: string): Promise<void>;
   /**
-   * True if the guest still sees an old, smaller size of a vbd. This method is missing if the guest learns the new
-   * size whenever the vbd is switched between its own disk and our export.
+   * True if the guest still sees an old, smaller size of a disk. This method is missing if the guest learns the new
+   * size whenever the disk is switched between its own file or device and our export.
    */
   isSmaller?(): Promise<boolean>;
   /**
-   * Tells the guest the present size of its vbds. If the guest uses our exports, remove all trackers first, because
+   * Tells the guest the present size of its disks. If the guest uses our exports, remove all trackers first, because
    * they would keep the old size.
    */
   grow?(): Promise<void>;
-  /** Enlarges the disk inside the vbd's qcow2 image, and tells the guest. */
+  /** Enlarges the virtual size of the disk's qcow2 image, and tells the guest. */
   resizeImage?(vbd: number, sizeBytes: number): Promise<void>;
 }

@@ -1,7 +1,7 @@
 /**
- * Decides whether a Xen guest may use the files of its virtual disks (vbds) without our exports. On our exports, a
- * write to a full disk waits for space; without them, it fails. So each file must have all of its disk space before
- * the guest leaves our exports. A vbd on a device always has its space.
+ * Decides whether a Xen guest may use the files of its disks without our exports. On our exports, a write to a full
+ * file system waits for space; without them, it fails. So each file must have all of its disk space before the guest
+ * leaves our exports. A disk on a device always has its space.
  */
 
 import type { Generation } from "../../../protocol/units.ts";
@@ -29,7 +29,7 @@ export class VbdSpace {
   }
 
   /**
-   * Allocates all disk space of every vbd's file, and returns true if that worked. From then on, our exports free no
+   * Allocates all disk space of every disk's file, and returns true if that worked. From then on, our exports free no
    * space of the files, even if the guest discards blocks. Stops early, with false, once `mayGoOn` returns false.
    */
   async take(window: Pick<NbdAttachment, "keepSpace">, mayGoOn: () => boolean): Promise<boolean> {

@@ -1,17 +1,17 @@
 /**
- * An attachment whose guest normally uses the files or devices of its virtual disks (vbds) directly (native). Only
- * during a window, such as a migration, does its I/O go through our NBD export.
+ * An attachment whose guest normally uses the files or devices of its disks directly (native). Only in NBD mode (a
+ * "window" in identifiers), as during a migration, does its I/O go through our NBD export.
  *
- *     native                          beginWindow ──▶    window
+ *     native                          beginWindow ──▶    NBD mode
  *     QEMU or the kernel ("holder")                      our server (an NbdAttachment)
  *     tracks the guest's writes       ◀── endWindow      tracks the guest's writes
  *
- * In a window everything works as with the `nbd` attachment. A domain starts, migrates and ends in a window.
+ * In NBD mode everything works as with the `nbd` attachment. A VM starts, migrates and ends in NBD mode.
  *
- * Outside of a window only the holder knows what the guest writes, and it forgets that when it ends. So each vbd's
- * log durably names the holder's tracker until the tracker's blocks have been added to the log. If the tracker is
- * gone by then, the log is untrusted, and the next migration compares hashes. While the guest is moved, both sides
- * track for a while, so no write is missed.
+ * Outside NBD mode only the holder knows what the guest writes, and it forgets that when it ends. So each disk's log
+ * durably names the holder's tracker until the tracker's blocks have been added to the log. If the tracker is gone by
+ * then, the log is untrusted, and the next migration compares hashes. While the guest is moved, both sides track for a
+ * while, so no write is missed.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -31,12 +31,12 @@ import { atTheEnd, VbdSpace } from "./vbd-space.ts";
 export type WindowedOptions = NbdAttachmentOptions & {
   log: Log;
   /**
-   * How often the blocks that the guest wrote directly to its disk, not through our export, are added to our logs.
-   * Undefined: never.
+   * How often the blocks that the guest wrote directly to its disk, not through our export, are added to our logs (a
+   * "harvest"). Undefined: never.
    */
   harvestEveryMs?: number;
   /**
-   * True if a write to a full disk fails while the guest uses the files directly. Each file then gets all of its
+   * True if a write to a full file system fails while the guest uses the files directly. Each file then gets all of its
    * disk space first (vbd-space.ts).
    */
   allocatesFiles?: boolean;
@@ -57,10 +57,10 @@ export abstract class WindowedAttachment implements Attachment {
   /** How many readers of snapshots need the guest's I/O on our exports. */
   #readers = 0;
   #isFenced: boolean;
-  /** The last attempt to end the window has failed, for example while libvirt restarted. */
+  /** The last attempt to end NBD mode has failed, for example while libvirt restarted. */
   #isEndOwed = false;
   /**
-   * Per vbd: why the record of its written blocks cannot be trusted. Kept when the guest goes back to using its disks
+   * Per disk: why the record of its written blocks cannot be trusted. Kept when the guest goes back to using its disks
    * directly.
    */
   #doubts: readonly (string | undefined)[] = [];
@@ -69,7 +69,7 @@ export abstract class WindowedAttachment implements Attachment {
   #closing: Promise<void> | undefined;
   #harvesting: NodeJS.Timeout | undefined;
 
-  /** `holder`: whether QEMU or the kernel has the guest's vbds open; used in log messages. */
+  /** `holder`: whether QEMU or the kernel has the guest's disks open; used in log messages. */
   protected constructor(options: WindowedOptions, { holder, mode }: { holder: string; mode: Mode }) {
     this.generation = options.generation;
     this.#options = options;
@@ -84,8 +84,8 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   /**
-   * Returns the options with which the vbds of an arriving domain are opened. The domain starts on our exports. With
-   * these options, it begins to use its disks directly as soon as its last missing block has arrived.
+   * Returns the options with which the disks of an arriving VM are opened. The VM starts on our exports. With these
+   * options, it begins to use its disks directly as soon as its last missing block has arrived.
    */
   protected static relaxedWhenComplete(
     { incoming }: Pick<NbdAttachmentOptions, "incoming">,
@@ -99,17 +99,17 @@ export abstract class WindowedAttachment implements Attachment {
     return { incoming: { ...incoming, complete } };
   }
 
-  /** Connects to QEMU or the kernel, whichever has the guest's vbds open; undefined if neither has. */
+  /** Connects to QEMU or the kernel, whichever has the guest's disks open; undefined if neither has. */
   protected abstract connect(): Promise<VbdHolder | undefined>;
 
-  /** Releases the connection to the process that has the guest's vbds open. */
+  /** Releases the connection to the process that has the guest's disks open. */
   protected abstract release(): void;
 
   abstract get way(): string;
 
-  // The next methods begin and end the window: the time in which the guest's I/O goes through our exports.
+  // The next methods begin and end NBD mode (the "window"), in which the guest's I/O goes through our exports.
 
-  /** True if the guest uses its vbds without our exports. */
+  /** True if the guest uses its disks without our exports. */
   get isNative(): boolean {
     return this.#mode.kind === "native";
   }
@@ -214,7 +214,7 @@ export abstract class WindowedAttachment implements Attachment {
     this.#isEndOwed = false;
   }
 
-  /** Tries again to end the window, if that has failed. Never rejects: the next harvest tries once more. */
+  /** Tries again to end NBD mode, if that has failed. Never rejects: the next harvest tries once more. */
   protected async endOwedWindow(): Promise<void> {
     if (this.#isEndOwed) await this.#endWindow().catch(() => undefined);
   }
@@ -224,7 +224,7 @@ export abstract class WindowedAttachment implements Attachment {
     const holder = await this.connect();
     if (holder === undefined || (await this.#space?.take(window, mayGoOn)) === false) return;
     if (!(await holder.isSettled())) return;
-    // A vbd may have grown before this process started. Tell the guest's hypervisor, so that the next tracker covers
+    // A disk may have grown before this process started. Tell the guest's hypervisor, so that the next tracker covers
     // the new blocks too.
     if (await holder.isSmaller?.()) await this.#growWindow(window, sizesOf(this.#options.vbds));
     const tracker = await this.#nextTracker(holder, window);
@@ -253,8 +253,8 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   /**
-   * Adds the blocks that a tracker has recorded to our logs, and removes the tracker. The guest must be on our
-   * exports. Rejects if the logs cannot be written because their disk is full. The logs then still name the tracker,
+   * Adds the blocks that a tracker has recorded to our logs, and removes the tracker. The guest must be on our exports.
+   * Rejects if the logs cannot be written because their file system is full. The logs then still name the tracker,
    * which goes on recording until a later attempt succeeds.
    */
   protected async settle(
@@ -287,8 +287,8 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   /**
-   * Returns the id of the tracker for the time in which the guest will use its disks directly. If the logs still name
-   * a tracker that records, that one is used again. Replacing it would need disk space, and a full disk would keep
+   * Returns the id of the tracker for the time in which the guest will use its disks directly. If the logs still name a
+   * tracker that records, that one is used again. Replacing it would need disk space, and a full file system would keep
    * the guest on our exports.
    */
   async #nextTracker(holder: VbdHolder, window: NbdAttachment): Promise<string> {
@@ -300,7 +300,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   /**
-   * Exports the vbds again after the guest's QEMU has ended and its record of the guest's writes is lost. The logs of
+   * Exports the disks again after the guest's QEMU has ended and its record of the guest's writes is lost. The logs of
    * written blocks still name QEMU's tracker, so opening them here marks them as untrusted.
    */
   protected async windowAfterDeath(): Promise<void> {
@@ -322,7 +322,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   async #harvest(): Promise<void> {
-    // The guest had to stay on our exports because the disk was full. The disk may have space by now, so try again.
+    // The guest had to stay on our exports because the file system was full. It may have space by now, so try again.
     if (this.#mode.kind === "window" && this.#space?.obstacle !== undefined) return this.#endWindow();
     if (this.#mode.kind === "window") return this.endOwedWindow();
     if (this.#closing !== undefined) return;
@@ -437,8 +437,8 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   /**
-   * Closes the vbds in this process. A guest that uses its disks directly goes on doing so, and its tracker is found
-   * again when the vbds are opened next.
+   * Closes the disks in this process. A guest that uses its disks directly goes on doing so, and its tracker is found
+   * again when the disks are opened next.
    */
   close(): Promise<void> {
     this.#closing ??= this.#close();
@@ -463,7 +463,7 @@ export abstract class WindowedAttachment implements Attachment {
     await this.#endWindowOf(window, atTheEnd()).catch((error: unknown) => this.#warn(error));
   }
 
-  /** True if the guest can use its vbds without this process. */
+  /** True if the guest can use its disks without this process. */
   protected abstract mayLeave(): boolean;
 
   // The next members are for subclasses.

@@ -1,22 +1,22 @@
 /**
- * Slows a migrating domain's writes if it writes faster than the blocks can be sent (PROTOCOL.md §9.3). The domain
- * keeps a share of its earlier write rate, over all its virtual disks (vbds) together.
+ * Slows a migrating VM's writes if it writes faster than the blocks can be sent (PROTOCOL.md §9.3). The VM keeps a
+ * share of its earlier write rate, over all its disks together.
  *
  * Only the acknowledgement is delayed: the write itself is done and recorded at once. So no write is lost with this
- * process, and stopping the domain's writes does not take longer.
+ * process, and stopping the VM's writes does not take longer.
  */
 
 import type { BlockStore, Completion } from "../../../storage/blocks/block-store.ts";
 import type { Clock } from "../../system/clock.ts";
 
-/** A domain may exceed its rate for this long, because writes come in bursts. */
+/** A VM may exceed its rate for this long, because writes come in bursts. */
 const BURST_MS = 100;
 
 export class WriteThrottle {
   readonly #clock: Clock;
   #countedBytes = 0;
   #countingSinceMs: number;
-  /** The domain's write rate before it was slowed. */
+  /** The VM's write rate before it was slowed. */
   #bytesPerMs = 0;
   #limit: { bytesPerMs: number; owedUntilMs: number } | undefined;
   readonly #waiting = new Map<NodeJS.Timeout, () => void>();
@@ -26,24 +26,24 @@ export class WriteThrottle {
     this.#countingSinceMs = clock.nowMs();
   }
 
-  /** The domain's limit in bytes per second; undefined while its writes are not slowed. */
+  /** The VM's limit in bytes per second; undefined while its writes are not slowed. */
   get bytesPerSecond(): number | undefined {
     return this.#limit === undefined ? undefined : this.#limit.bytesPerMs * 1000;
   }
 
-  /** Starts to measure the domain's full write rate, from which `limitTo` calculates the limit. */
+  /** Starts to measure the VM's full write rate, from which `limitTo` calculates the limit. */
   startMeasuring(): void {
     this.#countedBytes = 0;
     this.#countingSinceMs = this.#clock.nowMs();
   }
 
-  /** Limits the domain to `share` (above 0, at most 1) of the write rate that it had before the first limit. */
+  /** Limits the VM to `share` (above 0, at most 1) of the write rate that it had before the first limit. */
   limitTo(share: number): void {
     const nowMs = this.#clock.nowMs();
     if (this.#limit === undefined) {
       this.#bytesPerMs = this.#countedBytes / Math.max(1, nowMs - this.#countingSinceMs);
     }
-    // The domain has written nothing, so there is no rate from which to calculate a limit.
+    // The VM has written nothing, so there is no rate from which to calculate a limit.
     if (this.#bytesPerMs === 0) return;
     this.#limit = { owedUntilMs: nowMs, ...this.#limit, bytesPerMs: share * this.#bytesPerMs };
   }
@@ -88,8 +88,8 @@ export class ThrottledStore implements BlockStore {
   readonly #flush: () => Completion;
 
   /**
-   * `flush` is called instead of `store.flush` when the domain flushes its disk, if there is a cheaper way than to
-   * flush the whole store.
+   * `flush` is called instead of `store.flush` when the VM flushes its disk, if there is a cheaper way than to flush
+   * the whole store.
    */
   constructor(store: BlockStore, throttle: WriteThrottle, flush = () => store.flush()) {
     this.#flush = flush;

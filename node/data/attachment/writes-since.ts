@@ -1,8 +1,10 @@
 /**
- * Collects which blocks of a domain's vbds were written since the last point, whether the guest used its disks directly or
- * through our exports. It is in memory only: after a restart of the daemon, the next point finds out by other means.
+ * Collects which blocks of a VM's disks were written since the last recovery point, whether the guest used its disks
+ * directly or through our exports. It is in memory only: after a restart of the daemon, the next point finds out by
+ * other means.
  *
- * The guest's writes call this, so it never throws. A block beyond a vbd's known size makes all writes count as unknown.
+ * The guest's writes call this, so it never throws. A block beyond a disk's known size makes all writes count as
+ * unknown.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -20,7 +22,7 @@ export class WritesSince {
     else blocks.addRange(start, count);
   }
 
-  /** Adds blocks that the guest wrote directly to its disks, one set for each vbd. */
+  /** Adds blocks that the guest wrote directly to its disks, one set for each disk. */
   union(written: readonly BlockBitmap[]): void {
     for (const [vbd, blocks] of written.entries()) {
       const known = this.#written?.[vbd];
@@ -30,7 +32,9 @@ export class WritesSince {
     }
   }
 
-  /** Enlarges a vbd's set to `blockCount`. The new blocks in `used` count as written; all other new blocks are zero. */
+  /**
+   * Enlarges a disk's set to `blockCount`. The new blocks in `used` count as written; all other new blocks are zero.
+   */
   grow(vbd: VbdIndex, blockCount: number, used: BlockRun): void {
     const blocks = this.#written?.[vbd];
     if (blocks === undefined) return;
@@ -38,7 +42,7 @@ export class WritesSince {
     this.add(vbd, used.start, used.count);
   }
 
-  /** Marks the writes since the last `take` as unknown. Call this if writes were missed, or a raw vbd is resized. */
+  /** Marks the writes since the last `take` as unknown. Call this if writes were missed, or a raw disk is resized. */
   lose(): void {
     this.#written = undefined;
   }
@@ -48,7 +52,7 @@ export class WritesSince {
     return this.#written;
   }
 
-  /** Returns the blocks written since the last call, per vbd; undefined if that is not known. Resets the sets. */
+  /** Returns the blocks written since the last call, per disk; undefined if that is not known. Resets the sets. */
   take(blockCounts: readonly number[]): readonly BlockBitmap[] | undefined {
     const written = this.#written;
     this.#written = blockCounts.map((count) => new BlockBitmap(count));

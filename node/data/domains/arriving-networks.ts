@@ -1,6 +1,6 @@
 /**
- * Decides which networks of this host an arriving domain may join. The administrator of the other host has written
- * the domain's settings, but the bridges, interfaces and sockets that they name are this host's.
+ * Decides which networks of this host an arriving VM may join. The administrator of the other host has written the VM's
+ * settings, but the bridges, interfaces and sockets that they name are this host's.
  */
 
 import type { DomainDescription } from "../../../protocol/messages.ts";
@@ -17,8 +17,8 @@ import { parseXenConfig } from "../../hypervisors/xen/config.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 
 /**
- * The networks that an arriving domain may join if this host's configuration has no list of them: any bridge, any
- * network of libvirt and any network interface. Sockets are not allowed, because they belong to other programs of this host.
+ * The networks that an arriving VM may join if this host's configuration has no list of them: any bridge, any network
+ * of libvirt and any network interface. Sockets are not allowed, because they belong to other programs of this host.
  */
 const ALLOWED_BY_DEFAULT = ["bridge:*", "network:*", "tap:*", "vif:*", "user"] as const;
 
@@ -27,13 +27,13 @@ export type ArrivingNetworksDeps = {
   control: Pick<ControlSide, "doubtOfArrival">;
   self: string;
   hostName: string;
-  /** This host's setting `migration.networksAllowed`: the networks that any arriving domain may join. */
+  /** This host's setting `migration.networksAllowed`: the networks that any arriving VM may join. */
   networksAllowed?: readonly string[];
 };
 
 /**
- * True if the list allows every domain to join `network`. Both have the form that `migration.networksAllowed`
- * describes, such as `bridge:br0`.
+ * True if the list allows every VM to join `network`. Both have the form that `migration.networksAllowed` describes,
+ * such as `bridge:br0`.
  */
 export function isNetworkAllowed(
   network: string,
@@ -45,10 +45,10 @@ export function isNetworkAllowed(
 }
 
 /**
- * Throws NETWORK_NOT_ALLOWED if the domain has a network that it may not join on this host, and HYPERVISOR_UNSUPPORTED
- * if this host cannot tell which networks the domain has. It may join the networks in this host's list, and those that
- * other domains of this host use. If `source` proves that it has this domain, the domain may also join the networks
- * that it had during its last stay here.
+ * Throws NETWORK_NOT_ALLOWED if the VM has a network that it may not join on this host, and HYPERVISOR_UNSUPPORTED if
+ * this host cannot tell which networks the VM has. It may join the networks in this host's list, and those that other
+ * VMs of this host use. If `source` proves that it has this VM, the VM may also join the networks that it had when it
+ * last ran here.
  */
 export async function refuseNetworks(
   { metadata, control, self, hostName, networksAllowed = ALLOWED_BY_DEFAULT }: ArrivingNetworksDeps,
@@ -73,7 +73,7 @@ export async function refuseNetworks(
   throw new NodeError("NETWORK_NOT_ALLOWED", { ...facts, allowed: [...networksAllowed, ...refused] });
 }
 
-/** For each hypervisor: the networks that a domain's settings name. */
+/** For each hypervisor: the networks that a VM's settings name. */
 const NETWORKS: Readonly<Record<HypervisorKind, (config: string) => string[]>> = {
   qemu: (config) =>
     parseQemuConfig(config).nics.map(({ backend }) => {
@@ -82,7 +82,7 @@ const NETWORKS: Readonly<Record<HypervisorKind, (config: string) => string[]>> =
       return backend.type === "bridge" ? `bridge:${backend.bridge}` : `stream:${backend.path}`;
     }),
   libvirt: (config) => {
-    // From its next start on, or in a snapshot, the domain may have other networks.
+    // From its next start on, or in a snapshot, the VM may have other networks.
     const { xml, definition } = parseLibvirtConfig(config);
     const machines = [xml, definition, ...snapshotMachines(config)].filter((text) => text !== "");
     return [...new Set(machines.flatMap((text) => cardNetworksOf(parseXml(text))))];
@@ -96,8 +96,8 @@ const NETWORKS: Readonly<Record<HypervisorKind, (config: string) => string[]>> =
 };
 
 /**
- * Returns the networks to which the domain's network cards are connected, in the form that
- * `migration.networksAllowed` has. Undefined for a hypervisor that this version does not know.
+ * Returns the networks to which the VM's network cards are connected, in the form that `migration.networksAllowed` has.
+ * Undefined for a hypervisor that this version does not know.
  */
 function networksOf({
   hypervisor,

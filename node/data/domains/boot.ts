@@ -1,4 +1,4 @@
-/** Starts a domain so that its disk I/O goes through our NBD exports. A domain that runs already is moved to them. */
+/** Starts a VM so that its disk I/O goes through our NBD exports. A VM that runs already is moved to them. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -7,9 +7,9 @@ import { type DomainSpec, type Hypervisor, hasEnded } from "../../hypervisors/hy
 import type { Attachment } from "../attachment/attachment.ts";
 
 /**
- * True if another program, not Sojourn, starts the domain's process whenever it has ended. That holds only until the
- * domain's first migration. From then on Sojourn starts the process: the domain's config then comes from another
- * host, and must not choose the sockets that this host connects to.
+ * True if another program, not Sojourn, starts the VM's process whenever it has ended. That holds only until the VM's
+ * first migration. From then on Sojourn starts the process: the VM's config then comes from another host, and must not
+ * choose the sockets that this host connects to.
  */
 export function isTheirs(
   hypervisor: Hypervisor,
@@ -19,8 +19,8 @@ export function isTheirs(
 }
 
 /**
- * Starts the domain, or takes over one that runs already. Throws HYPERVISOR_FAILED if a running domain cannot be
- * moved to our exports; it then runs on as before.
+ * Starts the VM, or takes over one that runs already. Throws HYPERVISOR_FAILED if a running VM cannot be moved to our
+ * exports; it then runs on as before.
  */
 export async function boot(
   hypervisor: Hypervisor,
@@ -32,16 +32,16 @@ export async function boot(
   try {
     await moveToExports(attachment);
   } catch (error) {
-    // Our exports would track the domain's writes. Without them, give the domain back to the program that started it,
-    // and do not end it.
+    // Our exports would track the VM's writes. Without them, give the VM back to the program that started it, and do
+    // not end it.
     await hypervisor.adoption?.disown(spec.id);
     throw error;
   }
 }
 
 /**
- * Takes over a new domain that another program manages all the time. Returns false if the domain is off: it stays off,
- * and its vbds stay closed. If this rejects, the caller must disown the domain.
+ * Takes over a new VM that another program manages all the time. Returns false if the VM is off: it stays off, and its
+ * disks stay closed. If this rejects, the caller must disown the VM.
  */
 export async function takeOver(
   hypervisor: Hypervisor,

@@ -1,10 +1,10 @@
 /**
- * `sojourn set`: changes a domain's name, and while it is off also its memory, processors, disks and network cards. If a
+ * `sojourn set`: changes a VM's name, and while it is off also its memory, processors, disks and network cards. If a
  * part of the request is refused, nothing changes.
  *
- * Copies on other hosts stay as useful as before: a later migration to them sends only what they lack. A copy's disks are
- * found by their names, and a host may still have an old disk of the same name as a new one. So every block of a new disk
- * counts as written in the present generation (the domain's stay on this host), and such a copy is compared.
+ * Copies on other hosts stay as useful as before: a later migration to them sends only what they lack. A copy's disks
+ * are found by their names, and a host may still have an old disk of the same name as a new one. So every block of a
+ * new disk counts as written in the present generation (the VM's time on this host), and such a copy is compared.
  */
 
 import { existsSync } from "node:fs";
@@ -38,8 +38,8 @@ import { refuseOtherDomains } from "./vbd-users.ts";
 export type ChangeDeps = { domains: HostDomains; metadata: Metadata; paths: HostPaths };
 
 /**
- * The caller holds the domain's lock, and no migration needs the domain. Throws DOMAIN_STATE, USAGE, HYPERVISOR_BAD_SPEC,
- * and the errors of `newVbds`.
+ * The caller holds the VM's lock, and no migration needs the VM. Throws DOMAIN_STATE, USAGE, HYPERVISOR_BAD_SPEC, and
+ * the errors of `newVbds`.
  */
 export async function changeDomain(
   deps: ChangeDeps,
@@ -66,7 +66,7 @@ export async function changeDomain(
   return changeMachine(deps, { record: await closed(deps, known), name, hypervisor, machine });
 }
 
-/** Throws HYPERVISOR_BAD_SPEC if the hypervisor could not start a domain of this name. */
+/** Throws HYPERVISOR_BAD_SPEC if the hypervisor could not start a VM of this name. */
 async function refuseName(
   { domains }: ChangeDeps,
   record: DomainRecord,
@@ -77,7 +77,7 @@ async function refuseName(
   configAfter(record, { hypervisor, machine: {}, changes, note: () => undefined });
 }
 
-/** Tells the hypervisor of a running domain's new name. Returns a note for the user if that is not possible. */
+/** Tells the hypervisor of a running VM's new name. Returns a note for the user if that is not possible. */
 async function renameGuest(
   { domains }: ChangeDeps,
   record: DomainRecord,
@@ -93,7 +93,10 @@ async function renameGuest(
   return [];
 }
 
-/** If the guest has ended by itself, closes its vbds and ends its process. Returns the record with the vbds' sizes now. */
+/**
+ * If the guest has ended by itself, closes its disks and ends its process. Returns the record with the disks' sizes
+ * now.
+ */
 async function closed({ domains }: ChangeDeps, known: DomainRecord): Promise<DomainRecord> {
   if (domains.vbds.attachment(known.id) !== undefined) {
     await domains.closeLeft(known);
@@ -135,7 +138,7 @@ async function changeMachine(
   const { after, removed } = await storeNew(deps, id, changes, async () => {
     const made = await newVbds(changes.added, { domain: id, paths, mayBeOpen: false, qcow2, note });
     refuseSameFile(vbds, made);
-    // Do this for one domain at a time: two could want the same file.
+    // Do this for one VM at a time: two could want the same file.
     return domains.locks.newVbds.run(async () => {
       await refuseOtherDomains(metadata, made);
       await enlargeVbds(metadata, changes.grown);
@@ -169,7 +172,7 @@ function copyNotes({ kept, removed }: VbdChanges): string[] {
   ];
 }
 
-/** Runs `store`. If it fails, deletes the files that it has created for new vbds. */
+/** Runs `store`. If it fails, deletes the files that it has created for new disks. */
 async function storeNew<T>(
   { metadata, paths }: ChangeDeps,
   id: string,
@@ -188,7 +191,7 @@ async function storeNew<T>(
   }
 }
 
-/** Returns the domain's settings after the change. Throws HYPERVISOR_BAD_SPEC. */
+/** Returns the VM's settings after the change. Throws HYPERVISOR_BAD_SPEC. */
 function configAfter(
   { id, name, memoryBytes, config, vbds: before }: DomainRecord,
   {
@@ -229,8 +232,8 @@ function refuseSameFile(vbds: readonly VbdRecord[], made: readonly VbdRecord[]):
 }
 
 /**
- * Stores the domain's new list of vbds and its other changes in one batch. Returns the domain's record, and the removed
- * vbds with the new paths of their files.
+ * Stores the VM's new list of disks and its other changes in one batch. Returns the VM's record, and the removed disks
+ * with the new paths of their files.
  */
 async function storeVbds(
   deps: ChangeDeps,
@@ -297,14 +300,14 @@ async function logAfter(
 }
 
 /**
- * Moves the file of a renamed vbd, because a later vbd with the old name would get the same path. Copies its log of
+ * Moves the file of a renamed disk, because a later disk with the old name would get the same path. Copies its log of
  * written blocks to the new name.
  */
 async function renamedFile(deps: ChangeDeps, vbd: VbdRecord, name: string): Promise<VbdRecord> {
   const { paths } = deps;
   const folder = paths.domainFolder(vbd.domain);
   const isOurs = dirname(vbd.path) === folder;
-  // Files of new and arriving vbds end in `.raw` or `.qcow2`, so they never collide with a `.disk` file.
+  // Files of new and arriving disks end in `.raw` or `.qcow2`, so they never collide with a `.disk` file.
   const place = isOurs ? freePlace(join(folder, name), ".disk", vbd.path) : vbd.path;
   const moved = await moveFile(deps, vbd, place);
   const log = paths.dirtyLog(vbd.domain, vbd.name);
@@ -312,7 +315,7 @@ async function renamedFile(deps: ChangeDeps, vbd: VbdRecord, name: string): Prom
   return moved;
 }
 
-/** Moves the vbd's file, and returns its new record. At each moment, the stored record names an existing file. */
+/** Moves the disk's file, and returns its new record. At each moment, the stored record names an existing file. */
 async function moveFile({ metadata }: ChangeDeps, vbd: VbdRecord, to: string): Promise<VbdRecord> {
   if (vbd.path === to) return vbd;
   const isKnown = vbd.identity !== undefined && (await changeOf(vbd)) === undefined;

@@ -1,5 +1,5 @@
 /**
- * Examines this host's copies of a domain that is about to migrate here, and decides whether they can be trusted, and
+ * Examines this host's copies of a VM that is about to migrate here, and decides whether they can be trusted, and
  * whether the source may write to them. Changes nothing: an old copy may save work, but never prevents a migration
  * (architecture.md rule 7).
  */
@@ -31,19 +31,19 @@ export type CopiesDeps = ArrivingNetworksDeps & {
 };
 
 /**
- * Which copy of each vbd this host has. `need`: the space and memory that the domain takes here. `doubt`: why the
- * source has not proved that it owns the domain. The domain then gets new files, and the copies that are here stay as
- * they are.
+ * Which copy of each disk this host has. `need`: the space and memory that the VM takes here. `doubt`: why the source
+ * has not proved that it owns the VM. The VM then gets new files, and the copies that are here stay as they are.
  */
 export type ExaminedCopies = { copies: CopyAtDestination[]; need: Need; doubt?: string };
 
-/** A vbd of the arriving domain. `path`: where this host has its copy, if there is one, or would create it. */
+/** A disk of the arriving VM. `path`: where this host has its copy, if there is one, or would create it. */
 type Place = { vbd: VbdDescription; record: VbdRecord | undefined; path: string };
 
 /**
- * Returns which copy of each vbd this host has. Throws if the domain cannot come: NETWORK_NOT_ALLOWED, NOT_OWNER,
- * HYPERVISOR_BAD_SPEC, HYPERVISOR_PROCESS_FAILED, OWNERSHIP_UNPROVED, VBD_SIZE_MISMATCH, VBD_BUSY, DESTINATION_FULL, DESTINATION_MEMORY. `bytesNeeded`: the space
- * that the vbds take at the source, from which the space of copies that are here already is subtracted.
+ * Returns which copy of each disk this host has. Throws if the VM cannot come: NETWORK_NOT_ALLOWED, NOT_OWNER,
+ * HYPERVISOR_BAD_SPEC, HYPERVISOR_PROCESS_FAILED, OWNERSHIP_UNPROVED, VBD_SIZE_MISMATCH, VBD_BUSY, DESTINATION_FULL,
+ * DESTINATION_MEMORY. `bytesNeeded`: the space that the disks take at the source, from which the space of copies that
+ * are here already is subtracted.
  */
 export async function examineCopies(
   deps: CopiesDeps,
@@ -59,7 +59,7 @@ export async function examineCopies(
     generation: Generation;
     source: string;
     bytesNeeded: number;
-    /** The domain is off and stays off, so it needs no memory here. */
+    /** The VM is off and stays off, so it needs no memory here. */
     isOff: boolean;
     hypervisor: Hypervisor;
   },
@@ -69,8 +69,8 @@ export async function examineCopies(
   refuseUnsafeNames(domain);
   await refuseNetworks(deps, { domain, generation, source });
   const known = await metadata.domains.get(domain.id);
-  // A generation (one stay of a domain on one host) has one owner. If this host knows the owner of this generation,
-  // only that owner may hand the domain over. A later generation may have any owner.
+  // A generation (a VM's time on one host) has one owner. If this host knows the owner of this generation, only that
+  // owner may hand the VM over. A later generation may have any owner.
   const isForeign =
     known !== undefined && known.generation === generation && ![source, NOBODY].includes(known.owner);
   if (known !== undefined && (isForeign || known.generation > generation || known.owner === self)) {
@@ -92,8 +92,8 @@ export async function examineCopies(
   }
   const folder = hypervisor.manager && dirname(hypervisor.manager.arrivingFile(domain.id, ""));
   const present = places.filter(({ path }) => existsSync(path));
-  // True if this host may have a complete copy of the vbd. If the domain's first migration to this host was aborted,
-  // its copy was never complete, and any source may overwrite it without a proof.
+  // True if this host may have a complete copy of the disk. If the VM's first migration to this host was aborted, its
+  // copy was never complete, and any source may overwrite it without a proof.
   const isWhole = ({ record }: Place): boolean =>
     known !== undefined || record === undefined || replica === undefined || replica.generation > 0;
   const doubt = present.some(isWhole)
@@ -116,7 +116,7 @@ export async function examineCopies(
   return { copies, need };
 }
 
-/** Returns where this host creates the file of an arriving vbd. */
+/** Returns where this host creates the file of an arriving disk. */
 export function newFileOf(
   { hypervisor, paths }: { hypervisor: Hypervisor; paths: Pick<HostPaths, "vbdFile"> },
   domain: Pick<DomainDescription, "id" | "config">,
@@ -127,8 +127,8 @@ export function newFileOf(
 }
 
 /**
- * Throws DOMAIN_EXISTS if this host has another domain of this name. Exception: a domain that was here before may
- * return if the other one is only an old copy.
+ * Throws DOMAIN_EXISTS if this host has another VM of this name. Exception: a VM that was here before may return if the
+ * other one is only an old copy.
  */
 async function refuseNamesake(
   { metadata, self, hostName }: CopiesDeps,
@@ -145,8 +145,8 @@ async function refuseNamesake(
 }
 
 /**
- * Throws OWNERSHIP_UNPROVED if a vbd cannot get a new file while its old copy is kept, for example because the copy
- * is a device.
+ * Throws OWNERSHIP_UNPROVED if a disk cannot get a new file while its old copy is kept, for example because the copy is
+ * a device.
  */
 function refuseFixedPlaces(
   present: readonly Place[],
@@ -217,8 +217,8 @@ async function examineCopy(
 }
 
 /**
- * Throws VBD_SIZE_MISMATCH if the copy's size does not fit. A smaller file is fine if it has at least its recorded size, or is a qcow2 image: it is
- * enlarged when it is opened. A device must be enlarged by the operator.
+ * Throws VBD_SIZE_MISMATCH if the copy's size does not fit. A smaller file is fine if it has at least its recorded
+ * size, or is a qcow2 image: it is enlarged when it is opened. A device must be enlarged by the operator.
  */
 function refuseOtherSize(
   path: string,

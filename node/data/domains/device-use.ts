@@ -7,15 +7,15 @@ import { isClaimed } from "../../../storage/files/file-identity.ts";
 import { MappedDevice } from "../../hypervisors/kernel/mapped-device.ts";
 import { type UpperDevice, uppersOf } from "../../hypervisors/kernel/upper-devices.ts";
 
-/** In sysfs, each disk that this host's kernel serves to a domain of Xen has a folder here, named `vbd-DOMID-NUMBER`. */
+/** In sysfs, each disk that this host's kernel serves to a VM of Xen has a folder here, named `vbd-DOMID-NUMBER`. */
 const XEN_DISKS = "/sys/bus/xen-backend/devices";
 
 /**
- * Returns how this host's kernel uses a device: for a domain that xl runs, or for a file system, which may also be on a
+ * Returns how this host's kernel uses a device: for a VM that xl runs, or for a file system, which may also be on a
  * partition or a logical volume of the device. Undefined if the kernel does not use the device, or only as the lower
- * device of a vbd. `isNew`: the device is about to become a vbd, so even unused devices on top of it, such as logical
- * volumes, count as a use. On an existing vbd they do not count: this host may have activated the guest's own volume
- * group.
+ * device of a VM's disk. `isNew`: the device is about to become a VM's disk, so even unused devices on top of it, such
+ * as logical volumes, count as a use. On an existing disk they do not count: this host may have activated the guest's
+ * own volume group.
  */
 export function hostsUseOf(path: string, { isNew }: { isNew: boolean }): string | undefined {
   if (!statSync(path).isBlockDevice()) return undefined;
@@ -31,7 +31,7 @@ export function hostsUseOf(path: string, { isNew }: { isNew: boolean }): string 
   return hasUppers(sysfs) ? undefined : `this host, ${useOf(sysfs)}`;
 }
 
-/** Returns all devices above this one, except those of vbds. */
+/** Returns all devices above this one, except those of VMs' disks. */
 function uppersWithoutVbds(sysfs: string): UpperDevice[] {
   return uppersOf(sysfs, (name) => MappedDevice.isOfVbd(name));
 }

@@ -1,6 +1,6 @@
 /**
- * A file in the data folder that lists the domains which `drain` ended, so that `undrain` starts them. Starting or ending a
- * domain in any other way removes its note.
+ * A file in the data folder that lists the VMs which `drain` ended, so that `undrain` starts them. Starting or ending a
+ * VM in any other way removes its note.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -20,8 +20,8 @@ export class DrainNotes {
   }
 
   /**
-   * Notes a domain that `drain` is about to end. If the daemon crashes before the domain has ended, the domain runs
-   * on, and its next start or stop removes the note.
+   * Notes a VM that `drain` is about to end. If the daemon crashes before the VM has ended, the VM runs on, and its
+   * next start or stop removes the note.
    */
   async add({ id, name, generation }: DomainRecord): Promise<void> {
     await this.#change(id, [{ domain: id, name, generation }]);
@@ -31,7 +31,7 @@ export class DrainNotes {
     await this.#change(domain, []);
   }
 
-  /** Never rejects: a full disk must not prevent a domain from being started or ended. */
+  /** Never rejects: a full disk must not prevent a VM from being started or ended. */
   async #change(domain: string, added: readonly DrainNote[]): Promise<void> {
     await this.#turns.run(async () => {
       try {

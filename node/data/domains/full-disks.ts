@@ -1,4 +1,4 @@
-/** Finds the virtual disks (vbds) whose writes wait for disk space, and the file systems that are full. */
+/** Finds the disks whose writes wait for disk space, and the file systems that are full. */
 
 import { statSync } from "node:fs";
 import { dirname } from "node:path";
@@ -9,7 +9,10 @@ import { NodeError } from "../../errors/errors.ts";
 import type { DomainStatus } from "../../hypervisors/hypervisor.ts";
 import type { HostVbds } from "./host-vbds.ts";
 
-/** Returns the vbds whose disk is full: those whose writes wait in our export, and those that the hypervisor reports. */
+/**
+ * Returns the disks whose file system is full: those whose writes wait in our export, and those that the hypervisor
+ * reports.
+ */
 export async function fullDisksOf(
   record: DomainRecord,
   { domains, status }: { domains: { vbds: HostVbds }; status: DomainStatus },
@@ -28,7 +31,7 @@ type Asked = { domains: { vbds: HostVbds }; status(): Promise<DomainStatus> };
 
 const POLL_EVERY_MS = 1000;
 
-/** Throws DOMAIN_DISK_FULL if a vbd's disk is full: the guest could not finish its last writes. */
+/** Throws DOMAIN_DISK_FULL if a disk's file system is full: the guest could not finish its last writes. */
 export async function refuseFullDisks(record: DomainRecord, { domains, status }: Asked): Promise<void> {
   const disks = await fullDisksOf(record, { domains, status: await status() });
   if (disks.length > 0)

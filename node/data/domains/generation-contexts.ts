@@ -1,7 +1,7 @@
 /**
  * Backup tools use these NBD metadata contexts to read only what changed since their last backup. The context
- * `x-sojourn:generation/N` of an export has the blocks written since generation N ended. A generation is one stay of
- * a domain on one host. There is a context for every N that the log can still tell apart.
+ * `x-sojourn:generation/N` of an export has the blocks written since generation N ended. A generation is a VM's time on
+ * one host. There is a context for every N that the log can still tell apart.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -31,9 +31,8 @@ export async function generationContexts(
 }
 
 /**
- * Returns a function that unites the blocks of all generations after `base`. It keeps its last result, because a
- * backup tool asks thousands of times about one base. The log of earlier generations does not change while the vbds
- * are open.
+ * Returns a function that unites the blocks of all generations after `base`. It keeps its last result, because a backup
+ * tool asks thousands of times about one base. The log of earlier generations does not change while the disks are open.
  */
 function sinceOf(log: GenerationLog): (base: Generation) => readonly BlockBitmap[] | undefined {
   let last: { base: Generation; since: readonly BlockBitmap[] | undefined } | undefined;

@@ -9,7 +9,7 @@ import type { HostDomains } from "./host-domains.ts";
 
 /** The part of this host's migrations that the end of a guest concerns. */
 type RunningMigrations = {
-  /** The ids of all domains that are leaving or arriving. */
+  /** The ids of all VMs that are leaving or arriving. */
   readonly moving: readonly string[];
   outgoing(domain: string): { isOff: boolean; settled: Promise<unknown>; guestEnded(): void } | undefined;
   incoming(domain: string): object | string | undefined;
@@ -25,11 +25,13 @@ export type GuestEndDeps = {
   log: Log;
 };
 
-/** Guests that an earlier process of this daemon has started end without an event: they are checked at this interval. */
+/**
+ * Guests that an earlier process of this daemon has started end without an event: they are checked at this interval.
+ */
 const POLL_EVERY_MS = 30_000;
 /**
- * Migrating domains are checked more often, unless their hypervisor reports ends itself. Until the end of its guest is
- * recorded, such a domain can neither migrate nor be started.
+ * Migrating VMs are checked more often, unless their hypervisor reports ends itself. Until the end of its guest is
+ * recorded, such a VM can neither migrate nor be started.
  */
 const POLL_MOVING_EVERY_MS = 3_000;
 /** A killed process still seems to exist for a moment, so check again after this delay. */
@@ -59,7 +61,9 @@ export function watchGuestEnds(deps: GuestEndDeps): () => void {
   return () => timers.forEach(clearInterval);
 }
 
-/** Call this whenever a guest may have ended. Changes nothing if it still runs or was ended on purpose. Never rejects. */
+/**
+ * Call this whenever a guest may have ended. Changes nothing if it still runs or was ended on purpose. Never rejects.
+ */
 export async function noteEnd(domain: string, deps: GuestEndDeps): Promise<void> {
   try {
     for (let left = TRIES_MAX; left > 0; left--) {
@@ -77,7 +81,7 @@ export async function noteEnd(domain: string, deps: GuestEndDeps): Promise<void>
 
 /**
  * Cancels the migration of a guest that has ended, because nothing is left to move. After the handover this changes
- * nothing: the domain runs at the destination, and only the frozen guest that stayed behind has ended here.
+ * nothing: the VM runs at the destination, and only the frozen guest that stayed behind has ended here.
  */
 async function endMigration(id: string, { metadata, domains, migrations }: GuestEndDeps): Promise<void> {
   const outgoing = migrations.outgoing(id);
@@ -90,8 +94,8 @@ async function endMigration(id: string, { metadata, domains, migrations }: Guest
 }
 
 /**
- * Notes the guest's end in the domain's record. Returns false if the caller has to try again: the hypervisor does not
- * answer, or the domain migrates. In a migration, the handover writes the same record, with the new owner.
+ * Notes the guest's end in the VM's record. Returns false if the caller has to try again: the hypervisor does not
+ * answer, or the VM migrates. In a migration, the handover writes the same record, with the new owner.
  */
 async function note(
   id: string,
@@ -103,7 +107,7 @@ async function note(
   if (isSilent) return false;
   if (!isOff(state)) return true;
   if (migrations.outgoing(id) !== undefined) return false;
-  // The domain has no open vbds, so its guest failed to start and its record is being removed. Do not note an end.
+  // The VM has no open disks, so its guest failed to start and its record is being removed. Do not note an end.
   if (domains.vbds.attachment(id) === undefined) return true;
   if (isRebooting) {
     if (migrations.incoming(id) !== undefined) return false;

@@ -1,4 +1,4 @@
-/** Records that another program, such as libvirt, has started a domain that was off, and announces it to other hosts. */
+/** Records that another program, such as libvirt, has started a VM that was off, and announces it to other hosts. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
@@ -11,10 +11,10 @@ export type GuestStartDeps = Omit<GuestEndDeps, "migrations"> & {
   migrations: Pick<GuestEndDeps["migrations"], "outgoing" | "incoming">;
 };
 
-/** libvirt does not tell Sojourn of a start, so its domains that are off are checked at this interval. */
+/** libvirt does not tell Sojourn of a start, so its VMs that are off are checked at this interval. */
 const POLL_EVERY_MS = 30_000;
 
-/** Checks regularly for domains that such a program has started. Returns a function that stops the checks. */
+/** Checks regularly for VMs that such a program has started. Returns a function that stops the checks. */
 export function watchGuestStarts(deps: GuestStartDeps): () => void {
   if (![...deps.hypervisors.values()].some(({ manager }) => manager !== undefined)) return () => undefined;
   let isLooking = false;
@@ -35,7 +35,7 @@ export function watchGuestStarts(deps: GuestStartDeps): () => void {
   return () => clearInterval(timer);
 }
 
-/** Changes nothing if the domain is off, or if only Sojourn starts it. Never rejects. */
+/** Changes nothing if the VM is off, or if only Sojourn starts it. Never rejects. */
 export async function noteStart(id: string, deps: GuestStartDeps): Promise<void> {
   try {
     await deps.domains.exclusive(id, () => note(id, deps));
@@ -53,13 +53,13 @@ async function note(id: string, deps: GuestStartDeps): Promise<void> {
   const { metadata, domains, hypervisors, migrations, changed } = deps;
   const record = await metadata.domains.get(id);
   if (record === undefined || !mayHaveStarted(record, deps)) return;
-  // Skip a domain that migrates. The start makes its migration fail, and the next check then records the start.
+  // Skip a VM that migrates. The start makes its migration fail, and the next check then records the start.
   if (migrations.outgoing(id) !== undefined || migrations.incoming(id) !== undefined) return;
   if ((await hypervisors.get(record.hypervisor)?.status(id))?.state !== "running") return;
   // The open attachment belongs to an earlier guest that has ended.
   await domains.vbds.close(id);
   const fitting = await domains.fitIfPossible(record);
-  // Opening the vbds starts the tracking of the guest's writes.
+  // Opening the disks starts the tracking of the guest's writes.
   await domains.vbds.open(fitting);
   await metadata.journal.commit({ domain: { ...fitting, state: "running" } });
   changed(id);

@@ -1,6 +1,6 @@
 /**
- * Detects a data folder that was moved or copied while its guests run. The guests look for their exports, and some for their
- * files, at the old path. After a copy they would even go on writing to the old folder.
+ * Detects a data folder that was moved or copied while its guests run. The guests look for their exports, and some for
+ * their files, at the old path. After a copy they would even go on writing to the old folder.
  */
 
 import { existsSync } from "node:fs";
@@ -21,7 +21,7 @@ export type FolderWithGuests = {
 
 /**
  * Throws DATA_FOLDER_MOVED if running guests still use the old path of this data folder. Call this before any work on
- * domains.
+ * VMs.
  */
 export async function refuseGuestsLeftBehind({
   metadata,
@@ -51,7 +51,7 @@ export async function refuseGuestsLeftBehind({
   throw new NodeError("DATA_FOLDER_MOVED", { domains: names, before, now, remedy });
 }
 
-/** Returns the domain's folder. Undefined if its path is too long for sockets; starting the domain reports that. */
+/** Returns the VM's folder. Undefined if its path is too long for sockets; starting the VM reports that. */
 function folderOf({ runDir }: Pick<HostPaths, "runDir">, id: string): DomainFolder | undefined {
   try {
     return new DomainFolder({ runDir, id });

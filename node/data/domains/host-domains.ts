@@ -1,10 +1,10 @@
 /**
- * Creates, starts, stops and removes the domains of this host. `HostVbds` handles their vbds. A generation is one
- * stay of a domain on one host. A domain runs here only if the journal gives its newest generation to this host
- * (architecture.md rule 5), also after a restart.
+ * Creates, starts, stops and removes the VMs of this host. `HostVbds` handles their disks. A generation is a VM's time
+ * on one host. A VM runs here only if the journal gives its newest generation to this host (architecture.md rule 5),
+ * also after a restart.
  *
- * `exclusive` allows one operation on a domain at a time. A migration does not hold this lock, so callers check
- * whether the domain migrates before they do anything else with it.
+ * `exclusive` allows one operation on a VM at a time. A migration does not hold this lock, so callers check whether the
+ * VM migrates before they do anything else with it.
  */
 
 import { randomUUID } from "node:crypto";
@@ -36,21 +36,21 @@ import { fitRecord } from "./vbd-growth.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
 export type HostDomainsDeps = HostVbdsDeps & {
-  /** Called when a domain's record has changed, so that watchers read it again. */
+  /** Called when a VM's record has changed, so that watchers read it again. */
   changed(domain: string): void;
-  /** True while the domain migrates. Its vbds must not be changed then. */
+  /** True while the VM migrates. Its disks must not be changed then. */
   isMoving(domain: string): boolean;
-  /** Throws MIGRATION_BUSY if a migration of the domain has begun. */
+  /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
   refuseBusy(domain: DomainRecord): void;
 };
 
-/** Per vbd: the blocks that were written, and why their list cannot be trusted; undefined if it can. */
+/** Per disk: the blocks that were written, and why their list cannot be trusted; undefined if it can. */
 type Writes = { written: readonly BlockBitmap[]; untrusted: readonly (string | undefined)[] };
 
 /** Tells the user how the result differs from the request. */
 type Note = (text: string) => void;
 
-/** Before a domain is killed, its hypervisor gets this much time to report which blocks the guest has written. */
+/** Before a VM is killed, its hypervisor gets this much time to report which blocks the guest has written. */
 const LAST_WINDOW_TIMEOUT_MS = 3_000;
 
 export class HostDomains {
@@ -74,7 +74,7 @@ export class HostDomains {
     return hypervisorOf(this.#deps, kind);
   }
 
-  /** True if this hypervisor's domains do not share the kernel's free memory with this host's processes. */
+  /** True if this hypervisor's VMs do not share the kernel's free memory with this host's processes. */
   hasOwnMemory(kind: string): boolean {
     return this.#deps.hypervisors.get(kind)?.freeMemoryBytes !== undefined;
   }
@@ -84,13 +84,13 @@ export class HostDomains {
     return { id, name, hypervisor, memoryBytes, config, vbds };
   }
 
-  /** Runs `work` when no other operation on the domain is in progress. */
+  /** Runs `work` when no other operation on the VM is in progress. */
   exclusive<T>(domain: string, work: () => Promise<T>): Promise<T> {
     return this.locks.domain.run(domain, work);
   }
 
   /**
-   * Like `exclusive`, for commands that users wait for. Throws DOMAIN_STOPPING if the domain is being shut down: that may
+   * Like `exclusive`, for commands that users wait for. Throws DOMAIN_STOPPING if the VM is being shut down: that may
    * take minutes.
    */
   async promptly<T>(record: DomainRecord, work: () => Promise<T>): Promise<T> {
@@ -98,14 +98,14 @@ export class HostDomains {
     return this.exclusive(record.id, work);
   }
 
-  /** Returns the hypervisor that would run the domain here. Throws HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
+  /** Returns the hypervisor that would run the VM here. Throws HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
   hypervisorFor(domain: Pick<DomainDescription, "hypervisor" | "memoryBytes" | "config">): Hypervisor {
     const hypervisor = this.hypervisor(domain.hypervisor);
     hypervisor.check(domain);
     return hypervisor;
   }
 
-  /** Returns the record of a domain that this host owns. Throws DOMAIN_UNKNOWN, DOMAIN_ELSEWHERE. */
+  /** Returns the record of a VM that this host owns. Throws DOMAIN_UNKNOWN, DOMAIN_ELSEWHERE. */
   async mine(query: string): Promise<DomainRecord> {
     const { metadata, self } = this.#deps;
     const record = await metadata.domains.find(query);
@@ -116,9 +116,8 @@ export class HostDomains {
   }
 
   /**
-   * Called when the daemon starts. Exports the vbds of every domain that this host owns and whose process still
-   * exists. Leaves out domains that have just arrived by a migration that is not finished: the migration opens their
-   * vbds.
+   * Called when the daemon starts. Exports the disks of every VM that this host owns and whose process still exists.
+   * Leaves out VMs that have just arrived by a migration that is not finished: the migration opens their disks.
    */
   async openOwned(): Promise<void> {
     const { metadata, self } = this.#deps;
@@ -134,20 +133,19 @@ export class HostDomains {
     this.#areOwnedOpen.resolve();
   }
 
-  // The next methods handle vbds that have grown.
+  // The next methods handle disks that have grown.
 
   /**
-   * Detects vbds that have grown, and returns the domain's updated record. Call it before you rely on a vbd's size,
-   * and hold the domain's lock. Throws VBD_RESIZED if a vbd has become smaller, and HYPERVISOR_FAILED if a running
-   * guest cannot be told the new size.
+   * Detects disks that have grown, and returns the VM's updated record. Call it before you rely on a disk's size, and
+   * hold the VM's lock. Throws VBD_RESIZED if a disk has become smaller, and HYPERVISOR_FAILED if a running guest
+   * cannot be told the new size.
    */
   fit(record: DomainRecord): Promise<DomainRecord> {
     return fitRecord(this, this.#deps, record);
   }
 
   /**
-   * Like `fit`, but only logs the error: a domain must be able to go on, or to end, even if the size of a vbd is
-   * wrong.
+   * Like `fit`, but only logs the error: a VM must be able to go on, or to end, even if the size of a disk is wrong.
    */
   async fitIfPossible(record: DomainRecord): Promise<DomainRecord> {
     return this.fit(record).catch((error: unknown) => {
@@ -160,7 +158,7 @@ export class HostDomains {
     });
   }
 
-  // The next methods create, start and end domains.
+  // The next methods create, start and end VMs.
 
   async create(params: CreateParams, note: Note = () => {}): Promise<DomainRecord> {
     const { metadata } = this.#deps;
@@ -170,7 +168,7 @@ export class HostDomains {
       throw new NodeError("DOMAIN_EXISTS", { name: params.name, domain: namesake.id });
     }
     const id = randomUUID();
-    // Hold the domain's lock, because `#create` stores the state "running" before the guest runs. The regular check for
+    // Hold the VM's lock, because `#create` stores the state "running" before the guest runs. The regular check for
     // ended guests takes the same lock, so it cannot mistake the new guest for one that has ended.
     return this.exclusive(id, () => this.#create(id, { params, hypervisor, note }));
   }
@@ -203,7 +201,7 @@ export class HostDomains {
         : undefined;
       const record = config === undefined ? requested : withSurvey(hypervisor, requested, config);
       await this.vbds.startGeneration(record, vbds);
-      // Store the record first: a running domain without a record could be started twice. Create one domain at a time: two
+      // Store the record first: a running VM without a record could be started twice. Create one VM at a time: two
       // could want the same file.
       await this.locks.newVbds.run(async () => {
         await refuseOtherDomains(metadata, vbds);
@@ -224,7 +222,7 @@ export class HostDomains {
         ? hypervisor.adoption?.disown(id)
         : hypervisor.destroy(id)
       )?.catch(() => undefined);
-      // The folder was created just now for this domain, so nothing else is in it.
+      // The folder was created just now for this VM, so nothing else is in it.
       rmSync(paths.domainFolder(id), { recursive: true, force: true });
       await metadata.domains.remove(id, { sync: true });
       throw error;
@@ -232,8 +230,8 @@ export class HostDomains {
   }
 
   /**
-   * Checks a domain before a migration copies anything. Throws HYPERVISOR_IMMOVABLE if it could not run at another
-   * host. A domain that is off is checked only if another program can change it.
+   * Checks a VM before a migration copies anything. Throws HYPERVISOR_IMMOVABLE if it could not run at another host. A
+   * VM that is off is checked only if another program can change it.
    */
   async survey(record: DomainRecord): Promise<DomainRecord> {
     const hypervisor = this.hypervisor(record.hypervisor);
@@ -247,8 +245,7 @@ export class HostDomains {
       await this.#deps.metadata.journal.commit({ domain: completed });
       return completed;
     } catch (error) {
-      // This host cannot check whether the domain can migrate, but the destination may be able to: let the migration
-      // go on.
+      // This host cannot check whether the VM can migrate, but the destination may be able to: let the migration go on.
       if (!(error instanceof HypervisorError) || error.code !== "HYPERVISOR_PROCESS_FAILED") throw error;
       this.#deps.log.warn("this host cannot check whether the domain can migrate", {
         domain: record.id,
@@ -267,7 +264,7 @@ export class HostDomains {
       if (state === "running") return record;
       if (state === "suspended") await hypervisor.resume(record.id);
       else {
-        // A domain that is off may migrate, too, and its disks must not change then. The migration may have begun while
+        // A VM that is off may migrate, too, and its disks must not change then. The migration may have begun while
         // this call waited for the lock.
         this.#deps.refuseBusy(record);
         await this.boot(record);
@@ -277,8 +274,8 @@ export class HostDomains {
   }
 
   /**
-   * Boots the domain from its vbds, whatever its last state was. The caller holds the domain's lock and knows that
-   * the domain is off.
+   * Boots the VM from its disks, whatever its last state was. The caller holds the VM's lock and knows that the VM is
+   * off.
    */
   async boot(known: DomainRecord): Promise<void> {
     const record = await this.fit(known);
@@ -303,8 +300,8 @@ export class HostDomains {
   }
 
   /**
-   * Shuts the guest down. `isDrain`: also notes the domain, so that `undrain` starts it again. If the domain is being
-   * shut down already, waits for that. Throws DOMAIN_DESTROYED if `destroy` was faster than the guest.
+   * Shuts the guest down. `isDrain`: also notes the VM, so that `undrain` starts it again. If the VM is being shut down
+   * already, waits for that. Throws DOMAIN_DESTROYED if `destroy` was faster than the guest.
    */
   async stop(query: string, { isDrain = false } = {}): Promise<DomainRecord> {
     const { id } = await this.mine(query);
@@ -313,7 +310,7 @@ export class HostDomains {
       return this.#shutdowns.begin(id, isDrain, (shutdown) =>
         this.exclusive(id, () => this.#stop(id, shutdown)),
       );
-    // A user who stops a domain does not want `undrain` to start it.
+    // A user who stops a VM does not want `undrain` to start it.
     if (!isDrain) {
       known.isDrain = false;
       await this.#drained.remove(id);
@@ -343,8 +340,8 @@ export class HostDomains {
   }
 
   /**
-   * Ends the domain at once, like a power cut. Its record and vbds stay; `start` boots it again. If other work holds the
-   * domain's lock, such as `stop` that waits for the guest, ends the guest first: that work then fails.
+   * Ends the VM at once, like a power cut. Its record and disks stay; `start` boots it again. If other work holds the
+   * VM's lock, such as `stop` that waits for the guest, ends the guest first: that work then fails.
    */
   async destroy(query: string): Promise<DomainRecord> {
     const { id, hypervisor } = await this.mine(query);
@@ -362,8 +359,8 @@ export class HostDomains {
 
   async #destroy(id: string): Promise<DomainRecord> {
     const record = await this.mine(id);
-    // Try to save the record of the domain's last writes, but wait only a few seconds: the domain has to end even
-    // if its hypervisor does not answer.
+    // Try to save the record of the VM's last writes, but wait only a few seconds: the VM has to end even if its
+    // hypervisor does not answer.
     const begun = this.fitIfPossible(record)
       .then((fitting) => this.closeLeft(fitting))
       .then(() => this.#beginLastWindow(id));
@@ -375,14 +372,14 @@ export class HostDomains {
   }
 
   /**
-   * Removes everything that this host has of a domain, whether it owns the domain or has only a replica. Returns the
-   * files that it did not delete (see `removeDomain`). The caller holds the domain's lock, and no migration uses the
-   * domain. Throws DOMAIN_STATE if the domain is not off.
+   * Removes everything that this host has of a VM, whether it owns the VM or has only a replica. Returns the files that
+   * it did not delete (see `removeDomain`). The caller holds the VM's lock, and no migration uses the VM. Throws
+   * DOMAIN_STATE if the VM is not off.
    */
   async purge(record: DomainRecord, spared: readonly string[] = []): Promise<string[]> {
     const { metadata, self } = this.#deps;
     const hypervisor = this.hypervisor(record.hypervisor);
-    // A copy may share its guest, definition and firmware state with another domain (see twins.ts). Keep those.
+    // A copy may share its guest, definition and firmware state with another VM (see twins.ts). Keep those.
     const twins = record.owner === self ? [] : await twinsOf(metadata, hypervisor, record);
     const shared = twins.length === 0 ? undefined : await sharedFiles(metadata, record, twins);
     if (!twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);
@@ -396,16 +393,16 @@ export class HostDomains {
   }
 
   /**
-   * Returns the blocks that a domain has written in its present generation (its stay on this host), whether or not
-   * the domain runs.
+   * Returns the blocks that a VM has written in its present generation (since it came to this host), whether or not the
+   * VM runs.
    */
   async writesOf(known: DomainRecord): Promise<Writes> {
     return this.promptly(known, async () => this.writesNow(await this.fit(await this.mine(known.id))));
   }
 
-  /** As `writesOf`, for a caller that holds the domain's lock. The vbds of a domain that is off are closed afterwards. */
+  /** As `writesOf`, for a caller that holds the VM's lock. The disks of a VM that is off are closed afterwards. */
   async writesNow(record: DomainRecord): Promise<Writes> {
-    // A domain that ended by itself has left its vbds open.
+    // A VM that ended by itself has left its disks open.
     await this.closeLeft(record);
     const isOpen = this.vbds.attachment(record.id) !== undefined;
     const attachment = await this.vbds.open(record);
@@ -415,22 +412,22 @@ export class HostDomains {
     return known;
   }
 
-  /** Stores the domain's record and related changes in one commit, and notifies watchers. */
+  /** Stores the VM's record and related changes in one commit, and notifies watchers. */
   async store(changes: Commit & { domain: DomainRecord }): Promise<void> {
     await this.#deps.metadata.journal.commit(changes);
     this.#deps.changed(changes.domain.id);
   }
 
   async #setState({ id }: DomainRecord, state: DomainRecord["state"]): Promise<DomainRecord> {
-    // Read the record again: its vbds may have grown since the caller read it.
+    // Read the record again: its disks may have grown since the caller read it.
     const next = { ...(await this.mine(id)), state };
     await this.store({ domain: next });
     return next;
   }
 
   /**
-   * Lets the domain use its disks directly again. An error is only logged: the domain then stays on our exports,
-   * slower but just as safe.
+   * Lets the VM use its disks directly again. An error is only logged: the VM then stays on our exports, slower but
+   * just as safe.
    */
   async endWindow(domain: string): Promise<void> {
     try {
@@ -442,15 +439,15 @@ export class HostDomains {
   }
 
   /**
-   * Saves what the hypervisor knows of the domain's last writes. Called when the domain has powered off or reboots,
-   * before its hypervisor ends. If the vbds are closed, because the daemon was down at that time, opens them first.
-   * Never rejects.
+   * Saves what the hypervisor knows of the VM's last writes. Called when the VM has powered off or reboots, before its
+   * hypervisor ends. If the disks are closed, because the daemon was down at that time, opens them first. Never
+   * rejects.
    */
   async endsNext(id: string): Promise<void> {
     await this.#areOwnedOpen.promise;
     if (this.vbds.attachment(id) === undefined) {
       const open = async (): Promise<unknown> => this.vbds.open(await this.mine(id));
-      // Ignore the error: the domain is not this host's, or its vbds cannot be opened. When they are opened later, every
+      // Ignore the error: the VM is not this host's, or its disks cannot be opened. When they are opened later, every
       // block counts as written.
       await this.exclusive(id, open).catch(() => undefined);
     }
@@ -458,8 +455,8 @@ export class HostDomains {
   }
 
   /**
-   * Moves a domain's I/O to our exports before the domain ends, because its hypervisor's record of its writes will
-   * end with it. Returns false if that failed: the last writes are then not known.
+   * Moves a VM's I/O to our exports before the VM ends, because its hypervisor's record of its writes will end with it.
+   * Returns false if that failed: the last writes are then not known.
    */
   async #beginLastWindow(domain: string): Promise<boolean> {
     try {
@@ -476,8 +473,8 @@ export class HostDomains {
   }
 
   /**
-   * Closes an ended domain's vbds. If all its writes are known, also stores the files' identity, by which later changes are
-   * detected.
+   * Closes an ended VM's disks. If all its writes are known, also stores the files' identity, by which later changes
+   * are detected.
    */
   async #closeEnded(record: DomainRecord, { isKnown }: { isKnown: boolean }): Promise<void> {
     const attachment = this.vbds.attachment(record.id);
@@ -488,7 +485,7 @@ export class HostDomains {
     else await this.vbds.close(record.id);
   }
 
-  /** Closes the vbds of a domain that ended by itself. Other processes may have written to them since. */
+  /** Closes the disks of a VM that ended by itself. Other processes may have written to them since. */
   async closeLeft(record: DomainRecord): Promise<void> {
     const left = this.vbds.attachment(record.id);
     if (left === undefined) return;
@@ -499,7 +496,7 @@ export class HostDomains {
   }
 }
 
-/** Returns the record with the settings that a survey has found, and with the memory that they give the domain. */
+/** Returns the record with the settings that a survey has found, and with the memory that they give the VM. */
 function withSurvey(hypervisor: Hypervisor, record: DomainRecord, config: string): DomainRecord {
   return { ...record, config, memoryBytes: hypervisor.manager?.memoryBytesOf(config) ?? record.memoryBytes };
 }

@@ -1,7 +1,7 @@
 /**
- * Opens and closes the virtual disks (vbds) of this host's domains. Each domain has an attachment, which connects the
- * guest with its vbds, and a log beside each vbd's file, which names the written blocks. Both belong to one generation:
- * the present stay of the domain on this host.
+ * Opens and closes the disks of this host's VMs. Each VM has an attachment, which connects the guest with its disks,
+ * and a log beside each disk's file, which names the written blocks. Both belong to one generation: the VM's present
+ * time on this host.
  */
 
 import { existsSync } from "node:fs";
@@ -40,7 +40,7 @@ export type HostVbdsDeps = {
   metadata: Metadata;
   hypervisors: ReadonlyMap<string, Hypervisor>;
   exports: ExportRegistry;
-  /** Opens a domain's vbds with the attachment that suits its hypervisor. */
+  /** Opens a VM's disks with the attachment that suits its hypervisor. */
   attach(domain: DomainRecord, options: NbdAttachmentOptions): Promise<Attachment>;
   clock: Clock;
   log: Log;
@@ -59,7 +59,7 @@ export class HostVbds {
     this.#deps = deps;
   }
 
-  /** The domains whose vbds are open. */
+  /** The VMs whose disks are open. */
   get attached(): readonly string[] {
     return [...this.#attachments.keys()];
   }
@@ -68,7 +68,7 @@ export class HostVbds {
     return this.#attachments.get(domain);
   }
 
-  /** Opens and exports the domain's vbds. Throws NOT_OWNER if this host does not own the domain. */
+  /** Opens and exports the VM's disks. Throws NOT_OWNER if this host does not own the VM. */
   async open(record: DomainRecord, incoming?: NbdAttachmentOptions["incoming"]): Promise<Attachment> {
     this.#refuseForeign(record);
     const open = this.#attachments.get(record.id);
@@ -80,7 +80,9 @@ export class HostVbds {
     return attachment;
   }
 
-  /** Per vbd: why another process may have changed it since it was closed. Empty if the guest still has the vbds open. */
+  /**
+   * Per disk: why another process may have changed it since it was closed. Empty if the guest still has the disks open.
+   */
   async #doubtsOf(record: DomainRecord): Promise<readonly (string | undefined)[]> {
     const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
     const isManaged = hypervisor.manager !== undefined;
@@ -102,30 +104,29 @@ export class HostVbds {
   }
 
   /**
-   * Announces the exports of a domain that is being received. Its hypervisor connects while the memory arrives, and
-   * its requests wait until `stage` adds the exports.
+   * Announces the exports of a VM that is being received. Its hypervisor connects while the memory arrives, and its
+   * requests wait until `stage` adds the exports.
    */
   reserve({ vbds }: DomainSpec, generation: number): void {
     reserveExports(this.#deps.exports, vbds, generation);
   }
 
-  /** Withdraws reserved exports, because the domain does not come. Does nothing for vbds that are exported. */
+  /** Withdraws reserved exports, because the VM does not come. Does nothing for disks that are exported. */
   async unreserve({ vbds }: DomainSpec): Promise<void> {
     for (const { exportName } of vbds) await this.#deps.exports.unreserve(exportName);
   }
 
   /**
-   * Exports the vbds of a domain that is about to arrive, and that this host does not own yet. The domain's writes
-   * wait until `takeOver` is called. If the domain does not come, the caller closes the returned attachment, which
-   * ends the exports.
+   * Exports the disks of a VM that is about to arrive, and that this host does not own yet. The VM's writes wait until
+   * `takeOver` is called. If the VM does not come, the caller closes the returned attachment, which ends the exports.
    */
   stage(record: DomainRecord, incoming: NbdAttachmentOptions["incoming"]): Promise<Attachment> {
     return this.#export(record, { ...(incoming && { incoming }), held: true });
   }
 
   /**
-   * Call this when the journal has made this host the domain's owner. From then on, the vbds that `stage` has
-   * exported accept the domain's writes.
+   * Call this when the journal has made this host the VM's owner. From then on, the disks that `stage` has exported
+   * accept the VM's writes.
    */
   takeOver(record: DomainRecord, staged: Attachment): Attachment {
     this.#refuseForeign(record);
@@ -189,7 +190,7 @@ export class HostVbds {
     });
     this.#late.set(attachment, late);
     // An identity (size, times and some hashes) shows whether a closed file has changed. These files are open for
-    // writing now, so remove their stored identity. A new one is stored when they are closed in order.
+    // writing now, so remove their stored identity. A new one is stored when they are closed cleanly.
     if (vbds.some(({ identity }) => identity !== undefined)) {
       await metadata.journal.commit({ vbds: vbds.map(({ identity: _identity, ...vbd }) => vbd) });
     }
@@ -203,8 +204,8 @@ export class HostVbds {
   }
 
   /**
-   * Creates an empty log of written blocks for each vbd, for the generation in `record`: the stay on this host that
-   * now begins. The logs are durable before the first write can come.
+   * Creates an empty log of written blocks for each disk, for the generation in `record`: the VM's time on this host,
+   * which begins now. The logs are durable before the first write can come.
    */
   async startGeneration(record: DomainRecord, vbds: readonly VbdRecord[]): Promise<void> {
     const { paths } = this.#deps;
@@ -222,7 +223,7 @@ export class HostVbds {
     }
   }
 
-  /** The records of a domain's vbds, in the domain's order. */
+  /** The records of a VM's disks, in the VM's order. */
   async vbdsOf(record: Pick<DomainRecord, "id" | "vbds">): Promise<VbdRecord[]> {
     const known = await this.#deps.metadata.vbds.list(record.id);
     return record.vbds.map(({ name }) => {
@@ -233,16 +234,17 @@ export class HostVbds {
     });
   }
 
-  /** Returns the domain's vbds with their formats, for `openCopy`. Do not store the result as vbd records. */
+  /** Returns the VM's disks with their formats, for `openCopy`. Do not store the result as disk records. */
   async filesOf(record: Pick<DomainRecord, "id" | "vbds" | "config">): Promise<(VbdRecord & CopyFile)[]> {
     return withFormats(record, await this.vbdsOf(record));
   }
 
-  /** Closes the vbds and stores the files' identity, by which a later migration recognises the replica. */
+  /** Closes the disks and stores the files' identity, by which a later migration recognises the replica. */
   async identify(record: Pick<DomainRecord, "id" | "vbds"> & { config?: string }): Promise<VbdRecord[]> {
     const attachment = this.#attachments.get(record.id);
     await this.close(record.id);
-    // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more points.
+    // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
+    // points.
     await shortenClosed(await this.filesOf({ config: "", ...record }));
     const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identified(vbd)));
     if (attachment !== undefined) this.#closedAs.set(attachment, vbds);
@@ -257,7 +259,7 @@ export class HostVbds {
     return this.#closedAs.get(attachment);
   }
 
-  /** By vbd name: the URI of its read-only export, for backup tools. Leaves out vbds that are not exported now. */
+  /** By disk name: the URI of its read-only export, for backup tools. Leaves out disks that are not exported now. */
   async readersUris(record: DomainRecord): Promise<Record<string, string>> {
     const { exports, paths } = this.#deps;
     const socket = encodeURIComponent(paths.nbdSocket).replaceAll("%2F", "/");
@@ -269,7 +271,7 @@ export class HostVbds {
     return uris;
   }
 
-  /** Returns what a hypervisor needs to know of the domain, with the exports of its vbds. */
+  /** Returns what a hypervisor needs to know of the VM, with the exports of its disks. */
   spec(
     domain: DomainDescription & { generation: number; guestGeneration?: number },
     vbds: readonly VbdRecord[],

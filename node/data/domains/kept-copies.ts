@@ -1,8 +1,8 @@
 /**
- * Keeps a domain's old copy while a migration brings the domain, if the source has not proved that it has the domain.
- * Such a migration writes to new files. The old copy stays as it is, and the record of the virtual disk (vbd) names
- * it. If the migration is aborted, the new files are deleted and the old copy is the vbd's again. So a later
- * migration with a proof still sends only what has changed.
+ * Keeps a VM's old copy while a migration brings the VM, if the source has not proved that it has the VM. Such a
+ * migration writes to new files. The old copy stays as it is, and the record of the disk names it. If the migration is
+ * aborted, the new files are deleted and the old copy is used again. So a later migration with a proof still sends only
+ * what has changed.
  */
 
 import { randomBytes } from "node:crypto";
@@ -12,17 +12,17 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { KeptCopy, VbdRecord } from "../../../storage/metadata/records.ts";
 
 /**
- * At most this many old copies of one vbd are kept. Without a limit, a source that proves nothing could fill the disk
- * with them.
+ * At most this many old copies of one disk are kept. Without a limit, a source that proves nothing could fill the file
+ * system with them.
  */
 export const KEPT_MAX = 4;
 
-/** When and why old copies are kept. These fields of `KeptCopy` are the same for all vbds of the domain. */
+/** When and why old copies are kept. These fields of `KeptCopy` are the same for all disks of the VM. */
 export type Keeping = Pick<KeptCopy, "generation" | "keptAt" | "migration" | "reason">;
 
 /**
- * Returns the record of a vbd that gets a new file, while its old copy at `path` is kept. The new file is `wanted`, with
- * a number after it if that exists.
+ * Returns the record of a disk that gets a new file, while its old copy at `path` is kept. The new file is `wanted`,
+ * with a number after it if that exists.
  */
 export function besideKept(
   wanted: string,
@@ -57,9 +57,9 @@ function freePath(wanted: string, number: number): string {
 }
 
 /**
- * Call this after an aborted migration whose source has not proved that it had the domain. Removes what this host has
- * noted since `sinceMs` about replicas on other hosts, because the source may have invented these hosts. A host that
- * is noted here could otherwise adopt the domain (OWNERSHIP.md §15.4).
+ * Call this after an aborted migration whose source has not proved that it had the VM. Removes what this host has noted
+ * since `sinceMs` about replicas on other hosts, because the source may have invented these hosts. A host that is noted
+ * here could otherwise adopt the VM (OWNERSHIP.md §15.4).
  */
 export async function forgetNotes(
   { replicas }: Pick<Metadata, "replicas">,
@@ -71,8 +71,8 @@ export async function forgetNotes(
 }
 
 /**
- * After an aborted migration: deletes the new files, and makes the kept copies the vbds' own again. Returns the time
- * at which the copies were set aside; undefined if the migration kept no copy. May be repeated after an interruption.
+ * After an aborted migration: deletes the new files, and goes back to using the kept copies. Returns the time at which
+ * the copies were set aside; undefined if the migration kept no copy. May be repeated after an interruption.
  */
 export async function restoreKept(
   metadata: Pick<Metadata, "vbds" | "journal">,

@@ -1,7 +1,7 @@
 /**
- * Keeps the memory of domains that have left this host, in one file for each domain. When such a domain comes back over
- * a slow link, its source sends only the pages that are not in the file. The files are never needed: each may be
- * damaged or deleted at any time, and the source then sends more.
+ * Keeps the memory of VMs that have left this host, in one file for each VM. When such a VM comes back over a slow
+ * link, its source sends only the pages that are not in the file. The files are never needed: each may be damaged or
+ * deleted at any time, and the source then sends more.
  *
  * A file has the guest's memory at the addresses that the hypervisor's `ExtentFinder` returns. The memory may contain
  * passwords and keys, so only the daemon's user can read the files.
@@ -16,13 +16,13 @@ import type { ControlSide } from "../../ipc/control-side.ts";
 import type { Log } from "../../system/log.ts";
 
 /**
- * A hypervisor may put a part of the guest's memory after a gap, as xen does for devices below 4 GiB, and adds memory of
- * its own, such as that of the screen. So addresses may exceed the guest's memory by this much.
+ * A hypervisor may put a part of the guest's memory after a gap, as xen does for devices below 4 GiB, and adds memory
+ * of its own, such as that of the screen. So addresses may exceed the guest's memory by this much.
  */
 const GAP_BYTES = 1 << 30;
 /**
- * While more bytes than this wait for a slow disk, further memory is dropped. The limit is well above the 16 MiB that
- * the hypervisor sends at once at the start.
+ * While more bytes than this wait for a slow local disk, further memory is dropped. The limit is well above the 16 MiB
+ * that the hypervisor sends at once at the start.
  */
 const WAITING_BYTES_MAX = 48 << 20;
 /** At most this many pieces of memory are written with one call. */
@@ -36,7 +36,7 @@ export type KeptMemoryDeps = {
   bytesMax: number;
   /** Returns the disk space that this host does not need for anything else. */
   spareBytes(): Promise<number>;
-  /** Whether the domain was removed, on this or another host. */
+  /** Whether the VM was removed, on this or another host. */
   isRemoved(domain: string): Promise<boolean>;
 };
 
@@ -48,8 +48,8 @@ export class KeptMemory {
   }
 
   /**
-   * Returns a new file for the memory of a domain that is leaving. Deletes the oldest files of other domains if the space
-   * is needed. Undefined if this host keeps no memory, or if the disk is too full.
+   * Returns a new file for the memory of a VM that is leaving. Deletes the oldest files of other VMs if the space is
+   * needed. Undefined if this host keeps no memory, or if the file system is too full.
    */
   async begin(domain: string, memoryBytes: number): Promise<MemoryFile | undefined> {
     const { paths, log, bytesMax, spareBytes } = this.#deps;
@@ -68,8 +68,8 @@ export class KeptMemory {
   }
 
   /**
-   * Returns the path of the file with the memory of a domain that comes back; undefined if there is none. The source is told
-   * digests of the pages in it, so it must have proved that the domain is its own.
+   * Returns the path of the file with the memory of a VM that comes back; undefined if there is none. The source is
+   * told digests of the pages in it, so it must have proved that it owns the VM.
    */
   async fileFor(source: { owner: string; generation: number }, domain: string): Promise<string | undefined> {
     const path = this.#fileOf(domain);
@@ -78,7 +78,7 @@ export class KeptMemory {
     return doubt === undefined ? path : undefined;
   }
 
-  /** Deletes the file with the domain's memory. Never rejects. */
+  /** Deletes the file with the VM's memory. Never rejects. */
   async forget(domain: string): Promise<void> {
     await this.#remove(this.#deps.paths.keptMemory(domain));
   }
@@ -114,7 +114,7 @@ export class KeptMemory {
     if (spareBytes < 0) await this.shrink(0);
   }
 
-  /** Deletes the memory of domains that were removed since they left this host. Never rejects. */
+  /** Deletes the memory of VMs that were removed since they left this host. Never rejects. */
   async forgetRemoved(): Promise<void> {
     for (const domain of await this.#domains()) {
       if (this.#fileOf(domain) === undefined) continue;
@@ -143,7 +143,7 @@ export class KeptMemory {
   }
 }
 
-/** Writes a domain's memory to its file while the domain leaves. The migration never waits for the disk. */
+/** Writes a VM's memory to its file while the VM leaves. The migration never waits for these writes. */
 export class MemoryFile {
   readonly #file: FileHandle;
   readonly #sizeMax: number;
@@ -163,7 +163,7 @@ export class MemoryFile {
     if (this.#isClosed || isTooMuch) return;
     this.#waiting.push({ address, bytes });
     this.#waitingBytes += bytes.length;
-    // If the disk fails, or if the file was deleted, the rest of the memory is not kept.
+    // If a write fails, or if the file was deleted, the rest of the memory is not kept.
     this.#writing ??= this.#write().catch(() => {
       this.#isClosed = true;
       this.#waiting.length = 0;
@@ -182,7 +182,7 @@ export class MemoryFile {
       const { address } = this.#waiting[0]!;
       const pieces: Uint8Array[] = [];
       let end = address;
-      // Write neighbours together.
+      // Write adjacent pieces with one call.
       while (this.#waiting[0]?.address === end && pieces.length < PIECES_MAX) {
         const { bytes } = this.#waiting.shift()!;
         pieces.push(bytes);

@@ -1,6 +1,6 @@
 /**
- * Counts the blocks that older copies of a domain lack. The count is needed for each record that this host publishes
- * and for each list of domains, so it is kept until the guest writes a new block.
+ * Counts the blocks that older copies of a VM lack. The count is needed for each record that this host publishes and
+ * for each list of VMs, so it is kept until the guest writes a new block.
  */
 
 import type { Generation } from "../../../protocol/units.ts";
@@ -20,8 +20,8 @@ export class LackingBlocks {
   }
 
   /**
-   * Returns how many blocks a copy of each of these generations lacks; undefined if that is not known, as while the domain
-   * is off. The record has to be that of a domain of this host.
+   * Returns how many blocks a copy of each of these generations lacks; undefined if that is not known, as while the VM
+   * is off. The record has to be that of a VM of this host.
    */
   async of(record: DomainRecord, generations: readonly Generation[]): Promise<(number | undefined)[]> {
     const { metadata, domains } = this.#deps;

@@ -1,8 +1,7 @@
 /**
- * Lists and deletes files of domains that this host keeps but does not use. There are three kinds: old copies kept
- * because a source did not prove its ownership, files of an aborted first migration, and disks removed from their
- * domain. While a domain migrates to this host, none of its files is listed or deleted, because the migration may go on
- * with them.
+ * Lists and deletes files of VMs that this host keeps but does not use. There are three kinds: old copies kept because
+ * a source did not prove its ownership, files of an aborted first migration, and disks removed from their VM. While a
+ * VM migrates to this host, none of its files is listed or deleted, because the migration may go on with them.
  */
 
 import { existsSync } from "node:fs";
@@ -16,7 +15,9 @@ import { isOwnFile, type PurgeDeps, removeDomain } from "./purge.ts";
 
 type LeftOverDeps = PurgeDeps & { self: string };
 
-/** True if Sojourn created the old copy's file. A file outside the domain's folder counts only if a vbd record named it. */
+/**
+ * True if Sojourn created the old copy's file. A file outside the VM's folder counts only if a disk record named it.
+ */
 function isOwnCopy(deps: PurgeDeps, { domain, name }: VbdRecord, { path, before }: KeptCopy): boolean {
   const isRecorded = before !== undefined || dirname(path) === deps.paths.domainFolder(domain);
   return isRecorded && isOwnFile(deps, { domain, name, path });
@@ -60,8 +61,8 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
 }
 
 /**
- * Deletes what `leftOverOf` lists of the domain, except for files and devices that Sojourn did not create. Returns the
- * paths of those. The caller holds the domain's lock and `filesOf`.
+ * Deletes what `leftOverOf` lists of the VM, except for files and devices that Sojourn did not create. Returns the
+ * paths of those. The caller holds the VM's lock and `filesOf`.
  */
 export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promise<string[]> {
   const { metadata } = deps;
@@ -80,7 +81,7 @@ export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promis
   return [...left, ...(await removeDomain(deps, domain))];
 }
 
-/** Deletes this host's old copies of vbds that the domain no longer has. */
+/** Deletes this host's old copies of disks that the VM no longer has. */
 async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promise<string[]> {
   const { metadata, paths } = deps;
   const { id, vbds } = record;
@@ -95,7 +96,7 @@ async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promi
   return left;
 }
 
-/** The domains that are migrating to this host. */
+/** The VMs that are migrating to this host. */
 async function arrivingDomains(metadata: Metadata): Promise<Set<string>> {
   const entries = await metadata.journal.list();
   const arriving = entries.filter(({ role, record: { phase } }) => {

@@ -1,7 +1,4 @@
-/**
- * Makes the virtual disks (vbds) of a new domain, each as requested: a new file, an existing file or device, or a
- * copy of an image.
- */
+/** Makes the disks of a new VM, each as requested: a new file, an existing file or device, or a copy of an image. */
 
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
@@ -30,15 +27,15 @@ import { refuseOpenElsewhere } from "./vbd-users.ts";
 export type NewVbdDeps = {
   domain: string;
   paths: HostPaths;
-  /** True if the domain runs already and has its vbds open. */
+  /** True if the VM runs already and has its disks open. */
   mayBeOpen: boolean;
-  /** The vbds whose existing files are used as qcow2 images: see `qcow2Among`. */
+  /** The disks whose existing files are used as qcow2 images: see `qcow2Among`. */
   qcow2?: readonly string[];
   /** Tells the user how the result differs from the request. */
   note?(text: string): void;
 };
 
-/** Returns the names of the requested vbds that are existing qcow2 images, if the domain can have such vbds. */
+/** Returns the names of the requested disks that are existing qcow2 images, if the VM can have such disks. */
 export function qcow2Among(
   requests: readonly VbdRequest[],
   { hypervisor, config }: { hypervisor: Hypervisor; config: string },
@@ -51,7 +48,7 @@ export function qcow2Among(
 }
 
 /**
- * Makes the vbds and returns their records. Throws USAGE, VBD_BUSY, VBD_FORMAT, FILE_UNUSABLE; some of the new files
+ * Makes the disks and returns their records. Throws USAGE, VBD_BUSY, VBD_FORMAT, FILE_UNUSABLE; some of the new files
  * may then exist.
  */
 export async function newVbds(requests: readonly VbdRequest[], deps: NewVbdDeps): Promise<VbdRecord[]> {

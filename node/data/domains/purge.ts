@@ -1,4 +1,4 @@
-/** Removes what this host keeps of a domain, except for files that Sojourn did not create. */
+/** Removes what this host keeps of a VM, except for files that Sojourn did not create. */
 
 import { existsSync } from "node:fs";
 import { readdir, rm } from "node:fs/promises";
@@ -16,7 +16,7 @@ export type PurgeDeps = {
   hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager">>;
 };
 
-/** Throws DOMAIN_STATE if the domain has a guest, and HYPERVISOR_FAILED if libvirt does not say. */
+/** Throws DOMAIN_STATE if the VM has a guest, and HYPERVISOR_FAILED if libvirt does not answer. */
 export async function refuseUnlessOff(hypervisor: Hypervisor, { id, name }: DomainRecord): Promise<void> {
   const { state, isSilent } = await hypervisor.status(id);
   if (isSilent && hypervisor.manager !== undefined)
@@ -25,8 +25,8 @@ export async function refuseUnlessOff(hypervisor: Hypervisor, { id, name }: Doma
 }
 
 /**
- * True if Sojourn has created the vbd's file: in the domain's folder, or where a hypervisor wants arriving vbds. A file
- * beside an older copy has a number after its name. Needs no record of the domain, which a first migration writes late.
+ * True if Sojourn has created the disk's file: in the VM's folder, or where a hypervisor wants arriving disks. A file
+ * beside an older copy has a number after its name. Needs no record of the VM, which a first migration writes late.
  */
 export function isOwnFile(
   { paths, hypervisors }: PurgeDeps,
@@ -40,9 +40,9 @@ export function isOwnFile(
 }
 
 /**
- * Returns the files and devices that it did not delete: vbds that the user provided, and files that were set aside
- * when another host had adopted the domain. The record is removed last, so an interrupted purge can be repeated.
- * `spared`: files that stay in any case.
+ * Returns the files and devices that it did not delete: disks that the user provided, and files that were set aside
+ * when another host had adopted the VM. The record is removed last, so an interrupted purge can be repeated. `spared`:
+ * files that stay in any case.
  */
 export async function removeDomain(
   deps: PurgeDeps,

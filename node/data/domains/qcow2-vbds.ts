@@ -1,6 +1,7 @@
 /**
- * Virtual disks (vbds) that are qcow2 images. The vbd is the image's file, not the disk that the guest sees, so
- * snapshots travel inside it. The vbd's size is the length to which the file may grow (storage/blocks/qcow2-file-store.ts).
+ * Disks that are qcow2 images. Sojourn treats the image's file as the disk, not the virtual disk that the guest sees,
+ * so snapshots travel inside it. The disk's recorded size is the length to which the file may grow
+ * (storage/blocks/qcow2-file-store.ts).
  */
 
 import { statSync } from "node:fs";
@@ -20,7 +21,7 @@ import { findOpenElsewhere } from "../../../storage/files/file-identity.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { CopyFile } from "../attachment/copy-attachment.ts";
 
-/** Marks the domain's qcow2 images among `vbds`, so that `openCopy` can open them. Do not store the result as records. */
+/** Marks the VM's qcow2 images among `vbds`, so that `openCopy` can open them. Do not store the result as records. */
 export function withFormats<Vbd extends { name: string }>(
   domain: { config: string },
   vbds: readonly Vbd[],
@@ -30,8 +31,8 @@ export function withFormats<Vbd extends { name: string }>(
 }
 
 /**
- * Returns the size that the vbd of this image needs now: at least `sizeBytes`, its present one. Throws FILE_UNUSABLE if the
- * file is no qcow2 image that can move.
+ * Returns the recorded disk size that this image needs now: at least `sizeBytes`, its present one. Throws FILE_UNUSABLE
+ * if the file is no qcow2 image that can move.
  */
 export function qcow2SizeOf(path: string, sizeBytes = 0): number {
   refuseOtherFile(path);
@@ -64,8 +65,8 @@ export function refuseOtherFile(path: string): void {
 }
 
 /**
- * Per vbd: the blocks that QEMU reads when it opens the image, that is, its header and main tables. With `isExact`, for
- * an image that QEMU has closed, returns every block if QEMU reads more than that (see `isWrittenAtOpen`).
+ * Per disk: the blocks that QEMU reads when it opens the image, that is, its header and main tables. With `isExact`,
+ * for an image that QEMU has closed, returns every block if QEMU reads more than that (see `isWrittenAtOpen`).
  */
 export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact: boolean }): BlockBitmap[] {
   return files.map(({ path, sizeBytes, isQcow2 }) => {
@@ -82,11 +83,11 @@ export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact
   });
 }
 
-/** Truncates closed qcow2 images to their real lengths, after a migration has extended them to their vbds' sizes. */
+/** Truncates closed qcow2 images to their real lengths, after a migration has extended them to their recorded sizes. */
 export async function shortenClosed(files: readonly CopyFile[]): Promise<void> {
   for (const { path, sizeBytes, isQcow2 } of files) {
     if (!isQcow2 || statSync(path, { throwIfNoEntry: false })?.size !== sizeBytes) continue;
-    // Skip a file that another process has open: libvirt may have started the domain meanwhile.
+    // Skip a file that another process has open: libvirt may have started the VM meanwhile.
     if ((await findOpenElsewhere(path)).length === 0) shorten(path, sizeBytes);
   }
 }

@@ -1,7 +1,7 @@
 /**
- * Gives a domain back to the program that runs it without Sojourn, such as xl. The domain's disks are then the same
- * files or devices as before, and nothing of Sojourn lies between them and the guest. The domain's record is removed.
- * Each step can be repeated after an interruption.
+ * Gives a VM back to the program that runs it without Sojourn, such as xl. The VM's disks are then the same files or
+ * devices as before, and nothing of Sojourn lies between them and the guest. The VM's record is removed. Each step can
+ * be repeated after an interruption.
  */
 
 import { existsSync, readFileSync } from "node:fs";
@@ -26,9 +26,9 @@ type ReleaseDeps = {
 };
 
 /**
- * Gives the domain back to the program that runs it without Sojourn, and returns what the user has to know for that.
- * The caller holds the domain's lock, and no migration needs the domain. Throws DOMAIN_STATE if the domain is not
- * off, and RELEASE_REFUSED with a reason and a remedy.
+ * Gives the VM back to the program that runs it without Sojourn, and returns what the user has to know for that. The
+ * caller holds the VM's lock, and no migration needs the VM. Throws DOMAIN_STATE if the VM is not off, and
+ * RELEASE_REFUSED with a reason and a remedy.
  */
 export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Promise<ReleasedHere> {
   const { domains, metadata } = deps;
@@ -60,7 +60,7 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   };
 }
 
-/** Forgets a domain that another program manages, and that may run on. Its disks stay where they are. */
+/** Forgets a VM that another program manages, and that may run on. Its disks stay where they are. */
 async function releaseTheirs({ domains }: ReleaseDeps, record: DomainRecord): Promise<ReleasedHere> {
   const { id, name } = record;
   const vbds = await domains.vbds.vbdsOf(record);
@@ -88,11 +88,11 @@ async function releaseTheirs({ domains }: ReleaseDeps, record: DomainRecord): Pr
   };
 }
 
-/** True if the running guest uses our exports, or if its hypervisor does not say. */
+/** True if the running guest uses our exports, or if its hypervisor cannot tell. */
 async function mayUseExports(domains: ReleaseDeps["domains"], record: DomainRecord): Promise<boolean> {
   const attachment = domains.vbds.attachment(record.id);
   if (attachment !== undefined) return attachment.isNative !== true;
-  // Ask the hypervisor: the vbds could not be opened, for example because the guest has other disks now.
+  // Ask the hypervisor: the disks could not be opened, for example because the guest has other disks now.
   const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
   const hypervisor = domains.hypervisor(record.hypervisor);
   return (await hypervisor.manager?.usesExports(spec).catch(() => true)) ?? true;

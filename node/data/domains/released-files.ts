@@ -1,4 +1,4 @@
-/** Moves the files of vbds that no domain uses any more to a folder that Sojourn leaves alone. */
+/** Moves the files of disks that no VM uses any more to a folder that Sojourn leaves alone. */
 
 import { existsSync } from "node:fs";
 import { link, mkdir } from "node:fs/promises";
@@ -12,8 +12,8 @@ import type { HostPaths } from "../../config/host-paths.ts";
 const FOLDER = "released";
 
 /**
- * Returns where the vbd's file will be when it is released. A file that Sojourn created is moved out of the domain's
- * folder: if the domain later comes back from another host, it gets new files with the same names there.
+ * Returns where the disk's file will be when it is released. A file that Sojourn created is moved out of the VM's
+ * folder: if the VM later comes back from another host, it gets new files with the same names there.
  */
 export function releasedPlace(
   { path, name }: VbdRecord,

@@ -1,4 +1,7 @@
-/** Enlarges the disk inside a qcow2 image. Only QEMU changes an image: the guest's own one, or `qemu-img` if it is off. */
+/**
+ * Enlarges the virtual size of a qcow2 image. Only QEMU changes an image: the guest's own one, or `qemu-img` if it is
+ * off.
+ */
 
 import { execFile } from "node:child_process";
 import { statSync } from "node:fs";
@@ -13,7 +16,7 @@ import { formatSize } from "../../system/sizes.ts";
 import type { HostDomains } from "./host-domains.ts";
 import { refuseOpenElsewhere } from "./vbd-users.ts";
 
-/** An image's tables and the rounding of its room take less than this share of the disk's size. */
+/** An image's tables and the rounding of its recorded size take less than this share of its virtual size. */
 const OVERHEAD_SHARE = 1 / 4;
 
 /** Returns the size that the image's guest sees. Call `HostDomains.fit` first: it refuses a file that is no image. */

@@ -1,7 +1,4 @@
-/**
- * `sojourn resize`: enlarges the file of a virtual disk (vbd), or registers the new size of a device. The domain may
- * run.
- */
+/** `sojourn resize`: enlarges the file of a disk, or registers the new size of a device. The VM may run. */
 
 import { closeSync, fsyncSync, ftruncateSync, openSync, statSync, truncateSync } from "node:fs";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
@@ -42,7 +39,7 @@ export async function resizeVbd(
   return find(await domains.vbds.vbdsOf(await domains.fit(record)), { domain: known.name, name });
 }
 
-/** Throws USAGE or VBD_DEVICE_SMALL if the vbd cannot get this size. */
+/** Throws USAGE or VBD_DEVICE_SMALL if the disk cannot get this size. */
 export function refuseSize(domain: string, vbd: VbdRecord, sizeBytes: number): void {
   const { name, path, sizeBytes: foundBytes } = vbd;
   if (sizeBytes === foundBytes) return;
@@ -58,7 +55,7 @@ export function refuseSize(domain: string, vbd: VbdRecord, sizeBytes: number): v
     throw usage(`a vbd in a file has a multiple of ${BLOCK_SIZE_BYTES} bytes, and ${sizeBytes} is not one`);
 }
 
-/** Enlarges the files of vbds: all of them, or none if one cannot be enlarged. Call `HostDomains.fit` afterwards. */
+/** Enlarges the files of disks: all of them, or none if one cannot be enlarged. Call `HostDomains.fit` afterwards. */
 export async function enlargeVbds(
   { journal }: Pick<Metadata, "journal">,
   requests: readonly { vbd: VbdRecord; sizeBytes: number }[],
@@ -72,7 +69,8 @@ export async function enlargeVbds(
     for (const { vbd } of requests) truncateSync(vbd.path, vbd.sizeBytes);
     throw error;
   } finally {
-    // The files in `known` are closed, and only their size has changed. Store their new identities, so they stay trusted.
+    // The files in `known` are closed, and only their size has changed. Store their new identities, so they stay
+    // trusted.
     if (known.length > 0) await journal.commit({ vbds: await Promise.all(known.map(identified)) });
   }
 }

@@ -1,4 +1,4 @@
-/** Opens the virtual disks (vbds) of a domain that is off, so that a migration can read them. */
+/** Opens the disks of a VM that is off, so that a migration can read them. */
 
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
@@ -8,10 +8,10 @@ import type { HostDomains } from "./host-domains.ts";
 import { withFormats } from "./qcow2-vbds.ts";
 import { changeOf, identified } from "./vbd-identity.ts";
 
-/** Opens the vbds of a domain that is off, for reading. The caller holds the domain's lock. */
+/** Opens the disks of a VM that is off, for reading. The caller holds the VM's lock. */
 export async function openResting(domains: HostDomains, record: DomainRecord): Promise<RestingAttachment> {
   const { written, untrusted } = await domains.writesNow(record);
-  // The vbds were just closed in order, so their records normally have the files' identity already.
+  // The disks were just closed cleanly, so their records normally have the files' identity already.
   const vbds = await Promise.all(
     (await domains.vbds.vbdsOf(record)).map((vbd) => (vbd.identity === undefined ? identified(vbd) : vbd)),
   );

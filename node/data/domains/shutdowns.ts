@@ -3,7 +3,7 @@
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 
-/** `isDrain`: `undrain` has to start the domain again. `isOvertaken`: `destroy` was called during the shutdown. */
+/** `isDrain`: `undrain` has to start the VM again. `isOvertaken`: `destroy` was called during the shutdown. */
 export type Shutdown = { isDrain: boolean; isOvertaken: boolean; ended: Promise<DomainRecord> };
 
 export class Shutdowns {
@@ -26,7 +26,7 @@ export class Shutdowns {
     return promise;
   }
 
-  /** Throws DOMAIN_STOPPING if the domain is being shut down. */
+  /** Throws DOMAIN_STOPPING if the VM is being shut down. */
   refuse({ id, name }: Pick<DomainRecord, "id" | "name">): void {
     if (this.#waiting.has(id)) throw new NodeError("DOMAIN_STOPPING", { domain: name });
   }

@@ -1,4 +1,4 @@
-/** Detects virtual disks (vbds) that were enlarged by hand or need more room, and updates records, guests and other hosts. */
+/** Detects disks that were enlarged by hand or need more room, and updates records, guests and other hosts. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
@@ -11,9 +11,9 @@ import type { HostDomains } from "./host-domains.ts";
 
 export type SizeWatchDeps = { self: string; metadata: Metadata; domains: HostDomains; log: Log };
 
-/** Checks the size of all vbds every `everyMs`. Returns a function that stops the checks. */
+/** Checks the size of all disks every `everyMs`. Returns a function that stops the checks. */
 export function watchSizes(deps: SizeWatchDeps, everyMs: number): () => void {
-  /** The last error of each domain, so that each is logged once. */
+  /** The last error of each VM, so that each is logged once. */
   const reported = new Map<string, string>();
   let isLooking = false;
   const timer = setInterval(() => {
@@ -27,7 +27,7 @@ export function watchSizes(deps: SizeWatchDeps, everyMs: number): () => void {
   return () => clearInterval(timer);
 }
 
-/** Checks the size of all vbds once, and records the new size of those that have grown. Never rejects. */
+/** Checks the size of all disks once, and records the new size of those that have grown. Never rejects. */
 async function lookAtSizes(
   { self, metadata, domains, log }: SizeWatchDeps,
   reported = new Map<string, string>(),
@@ -41,7 +41,7 @@ async function lookAtSizes(
     try {
       await domains.exclusive(id, async () => {
         const record = await metadata.domains.get(id);
-        // Only check domains that this host owns. The vbds of a replica are enlarged when the domain migrates here.
+        // Only check VMs that this host owns. The disks of a replica are enlarged when the VM migrates here.
         if (record?.owner === self) await domains.fit(record);
       });
     } catch (error) {
@@ -61,8 +61,10 @@ async function isResized(
   const record = await metadata.domains.get(domain);
   if (record === undefined) return false;
   if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
-  // A running `sojourn export` fails if the vbd grows. So during one, grow the vbd only once the file has outgrown it.
+  // A running `sojourn export` fails if the disk grows. So during one, grow the disk only once the file has outgrown
+  // it.
   if (domains.vbds.attachment(domain)?.roundOf(0) !== undefined) return sizeOfPath(path) > sizeBytes;
-  // The vbd of a qcow2 image must grow before its file reaches its end, because our export refuses writes beyond that.
+  // The recorded size of a qcow2 image must grow before the file reaches it, because our export refuses writes beyond
+  // that size.
   return (roomOf(path, sizeBytes) ?? sizeBytes) > sizeBytes;
 }

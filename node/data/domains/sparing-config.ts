@@ -3,7 +3,9 @@
 import type { CreateParams } from "../../contract/api.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 
-/** Returns the config, changed so that a test guest does not write to existing disks. `note` tells the user about that. */
+/**
+ * Returns the config, changed so that a test guest does not write to existing disks. `note` tells the user about that.
+ */
 export function sparingConfig(
   { vbds, config }: Pick<CreateParams, "vbds" | "config">,
   { hypervisor, note }: { hypervisor: Hypervisor; note: (text: string) => void },

@@ -36,21 +36,20 @@ export class StartUpChecks {
   }
 
   /**
-   * True until the domain's hypervisor has answered the start-up check. A guest found off meanwhile is recorded as
-   * crashed.
+   * True until the VM's hypervisor has answered the start-up check. A guest found off meanwhile is recorded as crashed.
    */
   isPending(id: string): boolean {
     return this.#pending.has(id);
   }
 
-  /** Opens the vbds of a guest that has run on, or records its end. Repeats that later if libvirt does not answer. */
+  /** Opens the disks of a guest that has run on, or records its end. Repeats that later if libvirt does not answer. */
   async begin(record: DomainRecord): Promise<void> {
     await this.#check(record);
     // Ignore the error: the metadata has been closed, because the daemon stops.
     if (this.isPending(record.id)) this.#repeat(record).catch(() => undefined);
   }
 
-  /** Keeps libvirt from starting a domain that no host owns, as after a repair or with a new key. Never rejects. */
+  /** Keeps libvirt from starting a VM that no host owns, as after a repair or with a new key. Never rejects. */
   async keepAway(record: DomainRecord): Promise<void> {
     const { self, metadata, hypervisors, log } = this.#deps;
     const hypervisor = hypervisors.get(record.hypervisor);
@@ -71,7 +70,7 @@ export class StartUpChecks {
     while (this.isPending(id)) {
       await pause(AGAIN_MS, undefined, { ref: false });
       const known = await metadata.domains.get(id);
-      // Ask without the domain's lock: the question may take long.
+      // Ask without the VM's lock: the request may take long.
       if (known && (await this.#domains.hypervisor(known.hypervisor).status(id)).isSilent) continue;
       await this.#domains.exclusive(id, async () => {
         const record = await metadata.domains.get(id);
@@ -91,8 +90,8 @@ export class StartUpChecks {
       if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
       else this.#pending.delete(id);
       if (status.state !== "shutoff") await this.#openLeft(record);
-      // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the record
-      // again: its vbds may have grown.
+      // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the
+      // record again: its disks may have grown.
       if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
         await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
     } catch (error) {
@@ -103,13 +102,13 @@ export class StartUpChecks {
     }
   }
 
-  /** Opens the vbds of a domain that ran on while the daemon was down. The vbds may have grown meanwhile. */
+  /** Opens the disks of a VM that ran on while the daemon was down. The disks may have grown meanwhile. */
   async #openLeft(record: DomainRecord): Promise<void> {
     const domains = this.#domains;
     const fitting = await domains.fitIfPossible(record);
     await domains.vbds.open(fitting);
-    // The earlier process may have died before it told the guest a vbd's new size, so tell it now. Ignore the error:
-    // a vbd is never enlarged under a guest that cannot be told, so that guest knows the size since its start.
+    // The earlier process may have died before it told the guest a disk's new size, so tell it now. Ignore the error: a
+    // disk is never enlarged under a guest that cannot be told, so that guest knows the size since its start.
     await tellSizes(domains, fitting, await domains.vbds.vbdsOf(fitting)).catch(() => undefined);
   }
 }

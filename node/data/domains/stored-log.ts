@@ -1,6 +1,6 @@
 /**
- * Stores and reads a domain's `GenerationLog`, which names the blocks that each generation of the domain wrote. The
- * stored form, bytes, is also sent between processes.
+ * Stores and reads a VM's `GenerationLog`, which names the blocks that each generation of the VM wrote. The stored
+ * form, bytes, is also sent between processes.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -10,8 +10,8 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, StoredLogEntry } from "../../../storage/metadata/records.ts";
 
 /**
- * Returns the log of the blocks that the domain wrote in each generation (one stay on one host) before the present
- * one. The log is empty if no replica needs these blocks.
+ * Returns the log of the blocks that the VM wrote in each generation (its time on one host) before the present one. The
+ * log is empty if no replica needs these blocks.
  */
 export async function readGenerationLog(
   metadata: Metadata,
@@ -38,8 +38,8 @@ export function storedEntries(entries: readonly GenerationLogEntry[]): StoredLog
 }
 
 /**
- * Returns `log` with an entry for `generation`, a stay of the domain on one host that has ended. Neighbouring entries
- * are merged if each replica in `replicas` lacks the blocks of all of them or of none.
+ * Returns `log` with an entry for `generation`, which has ended. Neighbouring entries are merged if each replica in
+ * `replicas` lacks the blocks of all of them or of none.
  */
 export function closeGeneration(
   log: GenerationLog,

@@ -1,5 +1,5 @@
 /**
- * Twins are domains of Sojourn that are the same domain for the program that manages it, such as libvirt. A domain that is
+ * Twins are VM records of Sojourn that refer to the same VM of a managing program, such as libvirt. A VM that is
  * released and taken over again gets a new id, and other hosts may still have a copy under the old one.
  */
 
@@ -21,7 +21,7 @@ export async function twinsOf(
   return others.filter(({ config }) => hypervisor.manager?.uuidOf(config) === uuid);
 }
 
-/** Returns the paths of the domain's files that one of its twins has too, under any name. */
+/** Returns the paths of the VM's files that one of its twins has too, under any name. */
 export async function sharedFiles(
   { vbds }: Pick<Metadata, "vbds">,
   { id }: DomainRecord,

@@ -6,7 +6,7 @@ import { StorageError } from "../../../storage/errors.ts";
 import { UndoLog } from "../../../storage/logs/undo-log.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 
-/** Deletes the undo logs of the domain's vbds, except those with one of these names. */
+/** Deletes the undo logs of the VM's disks, except those with one of these names. */
 export async function removeUndoLogs(
   paths: Pick<HostPaths, "domainFolder">,
   domain: string,
@@ -19,7 +19,7 @@ export async function removeUndoLogs(
   }
 }
 
-/** How the name of a folder with recovery points that were set aside begins (`replication/set-aside.ts`). */
+/** The name prefix of a folder with recovery points that were set aside (`replication/set-aside.ts`). */
 export const SET_ASIDE_PREFIX = "points-";
 
 /** Returns the VM's folders with recovery points that were set aside. */
@@ -28,7 +28,7 @@ export async function setAsideFolders(
   domain: string,
 ): Promise<string[]> {
   const folder = paths.domainFolder(domain);
-  // A disk's name may begin alike, but its files have a suffix.
+  // A disk's name may have the same prefix, but its files have a suffix.
   const pattern = new RegExp(`^${SET_ASIDE_PREFIX}[0-9a-f-]{36}$`);
   const names = await readdir(folder).catch(() => []);
   return names.filter((name) => pattern.test(name)).map((name) => join(folder, name));

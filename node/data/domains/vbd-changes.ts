@@ -1,4 +1,4 @@
-/** Finds out what a request of `sojourn set` means for each virtual disk (vbd) of the domain. Changes nothing. */
+/** Finds out what a request of `sojourn set` means for each disk of the VM. Changes nothing. */
 
 import { existsSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
@@ -12,7 +12,7 @@ import { refuseSize } from "./resize-vbd.ts";
 import { wholeBlocks } from "./vbd-size.ts";
 
 export type VbdChanges = {
-  /** The disks that the domain keeps, in their order. `name`: what each is called afterwards. */
+  /** The disks that the VM keeps, in their order. `name`: what each is called afterwards. */
   kept: readonly { vbd: VbdRecord; name: string }[];
   removed: readonly VbdRecord[];
   grown: readonly { vbd: VbdRecord; sizeBytes: number }[];
@@ -25,12 +25,12 @@ type Wish = Pick<SetParams, "vbds" | "renamedVbds" | "removedVbds">;
 type Domain = {
   id: string;
   name: string;
-  /** The vbds that the domain has now, in its order. */
+  /** The disks that the VM has now, in its order. */
   vbds: readonly VbdRecord[];
-  /** All of this host's vbd records for the domain, including those of disks that it no longer has. */
+  /** All of this host's disk records for the VM, including those of disks that it no longer has. */
   known: readonly VbdRecord[];
   paths: Pick<HostPaths, "vbdFile">;
-  /** The names of its vbds that are qcow2 images. */
+  /** The names of its disks that are qcow2 images. */
   qcow2?: readonly string[];
 };
 
@@ -81,7 +81,7 @@ function named({ name: domain, vbds }: Domain, name: string): VbdRecord {
   throw usage(`${domain} has no vbd ${name}, but ${vbds.map((each) => each.name).join(", ") || "none"}`);
 }
 
-/** Throws USAGE if older copies are kept beside the vbd: only its record lists them, so that record must stay. */
+/** Throws USAGE if older copies are kept beside the disk: only its record lists them, so that record must stay. */
 function settled({ name: domain }: Domain, vbd: VbdRecord): VbdRecord {
   if (vbd.kept === undefined) return vbd;
   throw usage(
@@ -89,7 +89,7 @@ function settled({ name: domain }: Domain, vbd: VbdRecord): VbdRecord {
   );
 }
 
-/** Throws USAGE if the name belongs to another vbd, or if the file that a vbd of this name gets exists already. */
+/** Throws USAGE if the name belongs to another disk, or if the file that a disk of this name gets exists already. */
 function refuseTaken({ id, name: domain, vbds, known, paths }: Domain, name: string): void {
   if (!isVbdName(name))
     throw usage(`"${name}" cannot be a vbd's name: letters, digits, ".", "_" and "-", at most 64`);

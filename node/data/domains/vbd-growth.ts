@@ -1,7 +1,7 @@
 /**
- * Adapts this host's records when the file or device of a virtual disk (vbd) has been enlarged, by `lvextend`,
- * `truncate`, `block_resize` or `sojourn resize`. A vbd is never made smaller. The vbd of a qcow2 image
- * grows with its file, so that the file always has room for all that its guest can write.
+ * Adapts this host's records when the file or device of a disk has been enlarged, by `lvextend`, `truncate`,
+ * `block_resize` or `sojourn resize`. A disk is never made smaller. The recorded size of a qcow2 image grows with its
+ * file, so that the file always has room for all that its guest can write.
  */
 
 import { existsSync } from "node:fs";
@@ -31,7 +31,7 @@ export type GrowthDeps = Pick<HostVbdsDeps, "metadata" | "paths" | "log"> & {
   changed(domain: string): void;
 };
 
-/** Detects vbds that have grown, and returns the domain's updated record: see `HostDomains.fit`. */
+/** Detects disks that have grown, and returns the VM's updated record: see `HostDomains.fit`. */
 export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainRecord): Promise<DomainRecord> {
   const { metadata, paths, log, isMoving, changed } = deps;
   const { id } = record;
@@ -63,7 +63,7 @@ export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainReco
   return next.domain;
 }
 
-/** Tells a running guest the present sizes of its vbds. Throws HYPERVISOR_FAILED. */
+/** Tells a running guest the present sizes of its disks. Throws HYPERVISOR_FAILED. */
 export async function tellSizes(host: Host, record: DomainRecord, vbds: readonly VbdRecord[]): Promise<void> {
   const hypervisor = host.hypervisor(record.hypervisor);
   if (hypervisor.resizeVbds === undefined) return;
@@ -79,8 +79,8 @@ export async function tellSizes(host: Host, record: DomainRecord, vbds: readonly
 }
 
 /**
- * The present size of each vbd's file or device. Throws VBD_RESIZED if one has become smaller, before anything is written to
- * it.
+ * The present size of each disk's file or device. Throws VBD_RESIZED if one has become smaller, before anything is
+ * written to it.
  */
 function measured(vbds: readonly (VbdRecord & { isQcow2?: true })[]): number[] {
   return vbds.map(({ name, path, sizeBytes, isQcow2 }) => {
@@ -93,7 +93,7 @@ function measured(vbds: readonly (VbdRecord & { isQcow2?: true })[]): number[] {
   });
 }
 
-/** Returns all records that contain the domain's sizes, with the new ones, to be committed in one batch. */
+/** Returns all records that contain the VM's sizes, with the new ones, to be committed in one batch. */
 async function grown(
   metadata: Metadata,
   {
@@ -114,8 +114,8 @@ async function grown(
 }
 
 /**
- * A vbd's last block may be shorter than the others. If a closed vbd with such a block has grown, marks the block as
- * written, because its second part is new. The blocks after it are added when the log is opened for the larger vbd.
+ * A disk's last block may be shorter than the others. If a closed disk with such a block has grown, marks the block as
+ * written, because its second part is new. The blocks after it are added when the log is opened for the larger disk.
  */
 async function markShortEnd(
   { name, sizeBytes }: VbdRecord,

@@ -1,7 +1,7 @@
 /**
- * Detects whether the file or device of a virtual disk (vbd) has changed while it was closed. When the vbd is closed
- * in order, its identity is recorded: size, times and hashes of some blocks. Later the present identity is compared
- * with the recorded one.
+ * Detects whether the file or device of a disk has changed while it was closed. When the disk is closed cleanly, its
+ * identity is recorded: size, times and hashes of some blocks. Later the present identity is compared with the recorded
+ * one.
  */
 
 import { randomBytes } from "node:crypto";
@@ -14,8 +14,8 @@ import {
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
 
 /**
- * Returns the record with the file's identity. Call it when no process has the vbd open. If the file cannot be read, the
- * record has no identity, and the file is not trusted later.
+ * Returns the record with the file's identity. Call it when no process has the disk open. If the file cannot be read,
+ * the record has no identity, and the file is not trusted later.
  */
 export async function identified({ identity: _identity, ...vbd }: VbdRecord): Promise<VbdRecord> {
   try {
@@ -35,7 +35,7 @@ export async function changeOf({ path, identity }: VbdRecord): Promise<string | 
 }
 
 /**
- * Whether the vbd shows no sign of a change. Unlike `changeOf`, also accepts a device whose writes the kernel has not
+ * Whether the disk shows no sign of a change. Unlike `changeOf`, also accepts a device whose writes the kernel has not
  * counted all the time, as after a reboot.
  */
 export async function seemsUnchanged({ path, identity }: VbdRecord): Promise<boolean> {
@@ -46,7 +46,7 @@ export async function seemsUnchanged({ path, identity }: VbdRecord): Promise<boo
 }
 
 /**
- * Whether the vbd's data has changed for certain. Unlike `seemsUnchanged`, ignores changes of the inode alone, such as
+ * Whether the disk's data has changed for certain. Unlike `seemsUnchanged`, ignores changes of the inode alone, such as
  * those of `chown`, `ln` or `cp -a`.
  */
 export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean> {

@@ -1,7 +1,7 @@
 /**
- * Makes virtual disks (vbds) from disk images. A vbd holds the raw bytes that its guest sees, so an image in another
- * format, such as qcow2, is refused: the guest would overwrite the format, and its snapshots and backing images would
- * be lost. Such an image can be flattened into a raw vbd that needs no other file and has no snapshots.
+ * Makes disks from disk images. A disk holds the raw bytes that its guest sees, so an image in another format, such as
+ * qcow2, is refused: the guest would overwrite the format, and its snapshots and backing images would be lost. Such an
+ * image can be flattened into a raw disk that needs no other file and has no snapshots.
  */
 
 import { execFile } from "node:child_process";
@@ -35,9 +35,9 @@ export function refuseImage(path: string, vbd = "NAME"): void {
 }
 
 /**
- * Copies what a guest of `image` sees into a new raw file `target`, and fills it with zeroes up to `sizeBytes`. Throws USAGE
- * if the image is larger than `sizeBytes`. Throws VBD_FORMAT if the image is not raw and `flatten` is false or fails; a part
- * of `target` may then exist. Returns a description of a flattened image.
+ * Copies what a guest of `image` sees into a new raw file `target`, and fills it with zeroes up to `sizeBytes`. Throws
+ * USAGE if the image is larger than `sizeBytes`. Throws VBD_FORMAT if the image is not raw and `flatten` is false or
+ * fails; a part of `target` may then exist. Returns a description of a flattened image.
  */
 export async function copyImage(
   image: string,
@@ -83,7 +83,7 @@ function remedyFor(path: string, { format, vbd }: { format: ForeignFormat; vbd: 
 }
 
 /**
- * If the file system can, lets both files share the same blocks on the disk. Otherwise copies the data, and leaves
+ * If the file system can, lets both files share the same blocks (a reflink). Otherwise copies the data, and leaves
  * holes where the image has holes or zeroes.
  */
 async function copyRaw(image: string, target: string, sizeBytes: number): Promise<void> {

@@ -1,4 +1,4 @@
-/** Finds other users of the file or device of a virtual disk (vbd): two writers would destroy each other's data. */
+/** Finds other users of the file or device of a disk: two writers would destroy each other's data. */
 
 import { findOpenElsewhere, nodeOfPath } from "../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -8,8 +8,8 @@ import { hostsUseOf } from "./device-use.ts";
 
 /**
  * Throws VBD_BUSY if another process has the file open for writing, or if this host itself uses the device, for example
- * for a file system or for a domain that xl runs: we could not track these writes. `isNew`: the file or device becomes
- * a vbd only now.
+ * for a file system or for a VM that xl runs: we could not track these writes. `isNew`: the file or device becomes a
+ * disk only now.
  */
 export async function refuseOpenElsewhere(
   path: string,
@@ -24,8 +24,8 @@ export async function refuseOpenElsewhere(
 }
 
 /**
- * Throws VBD_BUSY if one of `vbds` also belongs to another domain, even if that is off or uses another path to the file.
- * `among`: selects the domains to check.
+ * Throws VBD_BUSY if one of `vbds` also belongs to another VM, even if that is off or uses another path to the file.
+ * `among`: selects the VMs to check.
  */
 export async function refuseOtherDomains(
   { domains, vbds: known }: Pick<Metadata, "domains" | "vbds">,

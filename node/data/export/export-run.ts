@@ -36,7 +36,7 @@ export class ExportRun {
   readonly #domain: DomainRecord;
   readonly #file: ExportTarget;
   readonly #signal: AbortSignal;
-  /** Per vbd: the blocks whose data is in the file. All other blocks count as zero. */
+  /** Per disk: the blocks whose data is in the file. All other blocks count as zero. */
   readonly #inFile: readonly BlockBitmap[];
   /** The earliest time for the next progress report to the command. Infinite while the last report is unanswered. */
   #progressAtMs = 0;
@@ -52,7 +52,7 @@ export class ExportRun {
     this.#inFile = noBlocksOf(domain.vbds);
   }
 
-  /** Returns the instant that the file has, and how much data that is. */
+  /** Returns the snapshot that the file contains, and the size of its data. */
   write(
     disks: Disks,
     request: Pick<SnapshotRequest, "quiesce" | "before">,
@@ -84,7 +84,7 @@ export class ExportRun {
     });
   }
 
-  /** Returns the blocks in which the file differs from the vbds. */
+  /** Returns the blocks in which the file differs from the disks. */
   async #lacking(stores: readonly BlockStore[]): Promise<readonly BlockBitmap[]> {
     const lacking: BlockBitmap[] = [];
     const leftBytes = stores.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
@@ -98,8 +98,8 @@ export class ExportRun {
   }
 
   /**
-   * Wraps the store for the scan of a large vbd, which takes long. The store shows progress, and throws once the export is
-   * aborted, so that a migration need not wait.
+   * Wraps the store for the scan of a large disk, which takes long. The store shows progress, and throws once the
+   * export is aborted, so that a migration need not wait.
    */
   #watched(store: BlockStore, leftBytes: number): BlockStore {
     return new Proxy(store, {
@@ -126,7 +126,7 @@ export class ExportRun {
   }
 
   /**
-   * Compares a piece that an earlier attempt wrote to the file with the vbd, and updates `lacking`. If several pieces
+   * Compares a piece that an earlier attempt wrote to the file with the disk, and updates `lacking`. If several pieces
    * contain the same block, the last one counts.
    */
   async #compare(

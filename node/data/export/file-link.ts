@@ -1,7 +1,8 @@
 /**
- * Connects the data process with the command that has a courier's file. The daemon never opens the file: it may not see the
- * user's folders, a USB disk that hangs must not hold up guests, and the passphrase stays in the command. The data process
- * listens on a socket in its run folder, the command connects, and the data process calls the command's methods.
+ * Connects the data process with the command that has an export file (offline seeding). The daemon never opens the
+ * file: it may not see the user's folders, a USB disk that hangs must not hold up guests, and the passphrase stays in
+ * the command. The data process listens on a socket in its run folder, the command connects, and the data process calls
+ * the command's methods.
  */
 
 import { connect, type Socket } from "node:net";
@@ -32,14 +33,19 @@ export type ImportSource = {
   /** `ending` is undefined for an incomplete file that is being salvaged. */
   describe(): Promise<{ contents: Contents; ending: Ending | undefined }>;
   next(): Promise<readonly PieceHead[] | Trailer>;
-  /** Returns the blocks of a piece from the last result of `next`; undefined if they are damaged and must be skipped. */
+  /**
+   * Returns the blocks of a piece from the last result of `next`; undefined if they are damaged and must be skipped.
+   */
   data(index: number): Promise<Uint8Array | undefined>;
 };
 
 const LENGTH_BYTES = 4;
 const MESSAGE_BYTES_MAX = 16 << 20;
 
-/** Lets the data process call the methods of `file`: an export's, an import's or a restore's. Returns a function that disconnects. */
+/**
+ * Lets the data process call the methods of `file`: an export's, an import's or a restore's. Returns a function that
+ * disconnects.
+ */
 export function offerFile(socketPath: string, file: object): () => void {
   const socket = connect(socketPath);
   new Rpc(portOf(socket), file);
@@ -62,7 +68,7 @@ export function portOf(socket: Socket): RpcPort {
       socket.on("readable", () => {
         for (;;) {
           const bytes: Buffer | null = socket.read(length ?? LENGTH_BYTES);
-          // At its end, a stream also returns fewer octets than were asked for.
+          // At its end, a stream also returns fewer bytes than were asked for.
           if (bytes === null || bytes.length < (length ?? LENGTH_BYTES)) return;
           const isLength = length === undefined;
           length = isLength ? bytes.readUInt32BE() : undefined;

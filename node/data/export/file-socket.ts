@@ -1,4 +1,4 @@
-/** The data process's end of the link to one command that has a courier's file: see `file-link.ts`. */
+/** The data process's end of the link to one command that has an export file: see `file-link.ts`. */
 
 import { randomBytes } from "node:crypto";
 import { chmod } from "node:fs/promises";
@@ -11,7 +11,8 @@ import { portOf } from "./file-link.ts";
 
 const CONNECT_MS = 60_000;
 /**
- * The link ends after this long without traffic, so that a suspended command or a hung disk cannot block points for ever.
+ * The link ends after this long without traffic, so that a suspended command or a hung disk cannot block recovery
+ * points for ever.
  */
 const SILENCE_MS = 10 * 60_000;
 

@@ -1,7 +1,7 @@
 /**
- * Puts a courier's file into this host's copy of the domain. The import acts as the sender of a point (POINTS.md §22), so
- * it gets a point's checks and undo log: an older copy stays usable until the file has arrived completely. Blocks that
- * the copy has already are not read from the file; that is how an interrupted import continues.
+ * Puts an export file (offline seeding) into this host's copy of the VM. The import acts as the sender of a recovery
+ * point (POINTS.md §22), so it gets the same checks and undo log: an older copy stays usable until the file has arrived
+ * completely. Blocks that the copy has already are not read from the file; that is how an interrupted import continues.
  */
 
 import { randomUUID } from "node:crypto";
@@ -23,7 +23,7 @@ import { Several } from "../transfer/several.ts";
 import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
 import type { ImportSource } from "./file-link.ts";
 
-/** `isWhole`: the copy is the file's point now. `writtenBytes`: the data that the copy lacked. */
+/** `isWhole`: the copy now equals the file's recovery point. `writtenBytes`: the data that the copy lacked. */
 export type Imported = { isWhole: boolean; writtenBytes: number };
 
 type Wish = { contents: Contents; ending: Ending | undefined; file: ImportSource };
@@ -50,7 +50,7 @@ export async function importFile(
   } finally {
     await Promise.all([sender.closing, receiver.closing]);
     sender.lose();
-    // Wait until the receiver has closed the copy, because the next import or point may open it at once.
+    // Wait until the receiver has closed the copy, because the next import or recovery point may open it at once.
     await received;
   }
 }
@@ -59,9 +59,9 @@ class ImportRun {
   readonly #talk: PointTalk;
   readonly #request: Wish;
   readonly #storing = new Several();
-  /** Per vbd: the blocks that the file has named so far. */
+  /** Per disk: the blocks that the file has named so far. */
   readonly #seen: readonly BlockBitmap[];
-  /** Per vbd: true if this host had no copy, so that all blocks are zero at first. */
+  /** Per disk: true if this host had no copy, so that all blocks are zero at first. */
   #isNew: readonly boolean[] = [];
   #ticket = 0;
   #writtenBytes = 0;

@@ -1,4 +1,7 @@
-/** Runs this host's exports and imports: decides whether one may begin, and ends an export when its disks are needed. */
+/**
+ * Runs this host's exports and imports (offline seeding): decides whether one may begin, and ends an export when its
+ * disks are needed.
+ */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -32,9 +35,9 @@ export type SeedingDeps = ExportDeps & {
   protections: Pick<Replication, "nextNumber">;
   freezer: Pick<Freezer, "refuseWithout">;
   room: Pick<ReceptionRoom, "reserves">;
-  /** Throws MIGRATION_BUSY if a migration of the domain has begun. */
+  /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
   refuseBusy(domain: DomainRecord): void;
-  /** Called when this host has got a copy of the domain. */
+  /** Called when this host has got a copy of the VM. */
   changed(domain: string): void;
 };
 
@@ -48,7 +51,7 @@ export class Seeding implements SeedingSide {
   readonly #deps: SeedingDeps;
   readonly #links = new Map<string, FileSocket>();
   readonly #exports = new Map<string, { link: FileSocket; ended: Promise<unknown> }>();
-  /** The domains that must not be exported now, each with the number of `without` calls in progress. */
+  /** The VMs that must not be exported now, each with the number of `without` calls in progress. */
   readonly #barred = new Map<string, number>();
 
   constructor(deps: SeedingDeps) {
@@ -67,7 +70,7 @@ export class Seeding implements SeedingSide {
     await Promise.all([...this.#exports.values()].map(({ ended }) => ended));
   }
 
-  /** Ends the domain's export, and runs `work` before another one can begin. */
+  /** Ends the VM's export, and runs `work` before another one can begin. */
   async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
     try {
@@ -142,7 +145,7 @@ export class Seeding implements SeedingSide {
             : error;
         })
         .finally(() => disks.close());
-      // Record the export before the file is complete: any host may then import it and adopt the domain.
+      // Record the export before the file is complete: any host may then import it and adopt the VM.
       await metadata.exports.put({ domain: id, generation, number }, { sync: true });
       await file.finish(contents, { number, atMs, ...snapshot });
       const at = new Date(atMs).toISOString();
@@ -194,7 +197,10 @@ export class Seeding implements SeedingSide {
     }
   }
 
-  /** Whether this host's copy already equals the point in the file. Calls `refuse` if the file would replace newer data. */
+  /**
+   * Whether this host's copy already equals the recovery point in the file. Calls `refuse` if the file would replace
+   * newer data.
+   */
   async #hasAlready(
     { domain, generation, source }: Contents,
     ending: Ending | undefined,

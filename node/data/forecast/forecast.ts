@@ -8,15 +8,15 @@ import { type EndedMove, type Figures, figuresOf, type Journey, type Known } fro
 import { type Load, playMigration, type Rules } from "./played-migration.ts";
 import { NO_WRITES } from "./writes.ts";
 
-/** The amounts that a migration has to read and send, and the limits that apply to it. */
+/** The input of a forecast: the amounts that a migration has to read and send, and the limits that apply to it. */
 export type Errand = {
   vbdsBytes: number;
   readBytes: number;
   isCompared: boolean;
   lackedBytes: number;
-  /** 0 for a domain that is off. */
+  /** 0 for a VM that is off. */
   memorySizeBytes: number;
-  /** The domain is off: it writes nothing, and no guest waits. */
+  /** The VM is off: it writes nothing, and no guest waits. */
   isOff?: boolean;
   roundTripMs: number;
   bytesPerMsMax: number;
@@ -47,7 +47,7 @@ export function forecastOf(known: Known, journey: Journey, errand: Errand): Fore
   const { isOff = false } = errand;
   const noWrites = isOff && { diskWrites: NO_WRITES, memoryWrites: NO_WRITES };
   const played = playMigration(loadOf(errand, figures), { ...figures.conditions, ...noWrites }, errand);
-  // Earlier migrations include the time to start a guest, so do not use them for a domain that is off.
+  // Earlier migrations include the time to start a guest, so do not use them for a VM that is off.
   const fixed = (isOff ? undefined : fixedPart(known, journey, errand)) ?? FIXED_GUESS;
   const expected = (of: keyof Times): Forecast["total"] => {
     // `fixed`, the time besides copying, may be negative, because it is the difference between a measured and a
@@ -66,7 +66,7 @@ export function forecastOf(known: Known, journey: Journey, errand: Errand): Fore
   };
 }
 
-/** How good the domain's own forecasts were; undefined if it has had none. */
+/** How good the VM's own forecasts were; undefined if it has had none. */
 export function accuracyFor(
   known: Known,
   { domain, from }: Pick<Journey, "domain" | "from">,
@@ -125,9 +125,9 @@ function fixedPart({ moves, links }: Known, journey: Journey, errand: Errand): T
 }
 
 /**
- * Returns the earlier migrations of this domain between the two hosts, in both directions. If there are fewer than
- * `countMin`, returns those of all domains between the two hosts. If these are too few as well, returns all
- * migrations. Only migrations of the same hypervisor count.
+ * Returns the earlier migrations of this VM between the two hosts, in both directions. If there are fewer than
+ * `countMin`, returns those of all VMs between the two hosts. If these are too few as well, returns all migrations.
+ * Only migrations of the same hypervisor count.
  */
 function betweenThem(
   moves: readonly EndedMove[],
@@ -159,9 +159,9 @@ function likelyOf(forecast: MoveRecord["forecast"], of: keyof Times): number | u
 }
 
 /**
- * Returns the earlier migrations that are most like this one, if there are at least `countMin` of them: the domain's
- * own to that host, else all to that host, else all from this host, else all. Only migrations of the same hypervisor
- * are alike.
+ * Returns the earlier migrations that are most like this one, if there are at least `countMin` of them: the VM's own to
+ * that host, else all to that host, else all from this host, else all. Only migrations of the same hypervisor are
+ * alike.
  */
 function closest(
   moves: readonly EndedMove[],

@@ -58,14 +58,14 @@ export class Forecasts {
   }
 
   /**
-   * Measures a domain's write rate, unless an earlier migration shows it. `writtenBytes`: how much it has written so far.
+   * Measures a VM's write rate, unless an earlier migration shows it. `writtenBytes`: how much it has written so far.
    */
   async watch(domain: MovedDomain, writtenBytes: () => Promise<number>): Promise<void> {
     const { isKnown } = guestFiguresOf(await this.known(domain), domain.id, domain.memoryBytes);
     if (!isKnown) await this.#watch.watch(domain.id, writtenBytes);
   }
 
-  /** Forecasts migrations of the domain to the hosts in `ways`, as if they began now. */
+  /** Forecasts migrations of the VM to the hosts in `ways`, as if they began now. */
   async ofWays(domain: DomainRecord, ways: readonly Way[]): Promise<Foretold[]> {
     const { self, limits } = this.#deps;
     const { id, hypervisor, vbds } = domain;
@@ -99,7 +99,10 @@ export class Forecasts {
     });
   }
 
-  /** Forecasts whether the points for a host would fall behind. If the bandwidth limit varies by hour, uses the highest. */
+  /**
+   * Forecasts whether the recovery points for a host would fall behind. If the bandwidth limit varies by hour, uses the
+   * highest.
+   */
   async outrun(
     domain: DomainRecord,
     { host, everyMs, bandwidth = [] }: ReplicationRequest,
@@ -111,8 +114,8 @@ export class Forecasts {
   }
 
   /**
-   * Returns everything that forecasts are based on. With `domain`, this includes migrations of the domain from before
-   * this host made forecasts.
+   * Returns everything that forecasts are based on. With `domain`, this includes migrations of the VM from before this
+   * host made forecasts.
    */
   async known(domain?: MovedDomain): Promise<Known> {
     const stored = await this.#all();
@@ -136,7 +139,7 @@ export class Forecasts {
       .map(({ forecast: _, ...move }) => move);
   }
 
-  /** Keeps what another host tells of its migrations to this one. This replaces what it told before. */
+  /** Stores another host's report of its migrations to this one. It replaces that host's previous report. */
   async learnMoves(host: string, moves: readonly ToldMove[]): Promise<void> {
     this.#told.set(
       host,
@@ -192,8 +195,8 @@ export class Forecasts {
   }
 
   /**
-   * Returns the domain's earlier migrations from its history. The history also has migrations from before this host
-   * made forecasts.
+   * Returns the VM's earlier migrations from its history. The history also has migrations from before this host made
+   * forecasts.
    */
   async #reported(domain: MovedDomain): Promise<EndedMove[]> {
     const history = await this.#deps.metadata.history.list(domain.id).catch(() => []);

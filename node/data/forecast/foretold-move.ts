@@ -90,7 +90,7 @@ export class ForetoldMove {
 
   /** Stores how long the migration took, so that later forecasts learn from it. */
   async ended(report: HopReport): Promise<void> {
-    // Learn nothing from a domain that is off: its figures would show no memory and no writes.
+    // Learn nothing from a VM that is off: its figures would show no memory and no writes.
     if (this.#isOff) return;
     const outcome = this.#errand && this.meter.outcome(report, this.#errand);
     await this.#made;
@@ -137,8 +137,8 @@ export class ForetoldMove {
 
   /**
    * Returns how much the migration still has to send. This is known as soon as the migration has decided how to find
-   * the blocks that the destination lacks. If a vbd must be read to find them, all the space that the vbd takes on
-   * the disk counts.
+   * the blocks that the destination lacks. If a disk must be read to find them, all the space that the disk takes on
+   * this host's storage counts.
    */
   #errandOf(state: SourceState, trip: Trip): Errand {
     const { domain, dataBytes } = this.#context;

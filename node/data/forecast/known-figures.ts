@@ -21,7 +21,7 @@ export type EndedMove = MoveRecord & { readonly outcome: MoveOutcome };
 export type Known = {
   readonly moves: readonly EndedMove[];
   readonly links: readonly LinkRecord[];
-  /** For domains that have not migrated yet: how much each was seen to write to its vbds. */
+  /** For VMs that have not migrated yet: how much each was seen to write to its disks. */
   readonly watched?: ReadonlyMap<string, Transfer>;
 };
 
@@ -44,15 +44,15 @@ export type Wish = {
 /** How a guest writes, and how much of its memory the first pass has to send: pages that it never used are not sent. */
 export type GuestFigures = Pick<Conditions, "diskWrites" | "memoryWrites"> & {
   memoryBytes: number;
-  /** False if the domain has not migrated yet, so that these figures are guesses. */
+  /** False if the VM has not migrated yet, so that these figures are guesses. */
   isKnown: boolean;
 };
 
 export type Figures = { conditions: Conditions; link: LinkRate; guest: GuestFigures };
 
-/** The assumed rate at which a disk is read, until it has been measured. It is the rate of an older hard disk. */
+/** The assumed rate at which a VM's disk is read, until it has been measured. It is the rate of an older hard disk. */
 const READ_BYTES_PER_MS = 200e3;
-/** Until a domain has migrated once, its guest is assumed to rewrite a hundredth of its memory per second. */
+/** Until a VM has migrated once, its guest is assumed to rewrite a hundredth of its memory per second. */
 const MEMORY_REWRITTEN_PER_MS = 1e-5;
 /**
  * A transfer of fewer bytes does not show the link's rate, because most of its time is spent waiting and not sending.

@@ -1,6 +1,6 @@
 /**
- * Measures how fast this host can send to another one, over a connection like those of migrations. The sender sends random
- * bytes, which nothing on the way can compress, and ends its side; the other host then answers with one frame.
+ * Measures how fast this host can send to another one, over a connection like those of migrations. The sender sends
+ * random bytes, which nothing on the way can compress, and ends its side; the other host then answers with one frame.
  */
 
 import { randomBytes } from "node:crypto";

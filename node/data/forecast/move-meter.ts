@@ -12,8 +12,8 @@ import type { Clock } from "../../system/clock.ts";
 import type { Errand } from "./forecast.ts";
 
 /**
- * Only longer waits are subtracted from the time that a migration took. Shorter ones are a part of every migration:
- * it connects, and asks whether the domain may come.
+ * Only longer waits are subtracted from the time that a migration took. Shorter ones are a part of every migration: it
+ * connects, and asks whether the VM may come.
  */
 const WAIT_MS_MIN = 2_000;
 /** The present rate is measured over this time. */
@@ -52,8 +52,8 @@ export class MoveMeter {
   readonly #sent: { atMs: number; bytes: number }[] = [];
 
   /**
-   * `memorySent`: how many bytes of memory were sent so far. `zeroesSent`: the size of the zero blocks that were sent so far,
-   * which take almost nothing of the link.
+   * `memorySent`: how many bytes of memory were sent so far. `zeroesSent`: the size of the zero blocks that were sent
+   * so far, which take almost nothing of the link.
    */
   constructor(clock: Clock, { memorySent, zeroesSent }: SentSoFar) {
     this.#clock = clock;
@@ -102,7 +102,7 @@ export class MoveMeter {
     return this.#memorySent();
   }
 
-  /** For each pass over the vbds so far: how long it took, and how much the guest wrote to them meanwhile. */
+  /** For each pass over the disks so far: how long it took, and how much the guest wrote to them meanwhile. */
   get diskWrites(): readonly Transfer[] {
     return this.#diskWrites;
   }
@@ -175,7 +175,7 @@ export class MoveMeter {
   }
 }
 
-/** Returns how many bytes of the vbds the destination lacks, including those that are on their way. */
+/** Returns how many bytes of the disks the destination lacks, including those that are on their way. */
 export function leftBytesOf({ sender }: Pick<Trip, "sender">): number {
   return (sender.remainingBlocks + sender.inFlightBlocks) * BLOCK_SIZE_BYTES;
 }

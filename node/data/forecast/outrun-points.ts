@@ -1,4 +1,4 @@
-/** Forecasts whether a domain writes more between two points than the link carries in that time. */
+/** Forecasts whether a VM writes more between two recovery points than the link carries in that time. */
 
 import type { Outrun } from "../../ipc/data-side.ts";
 import { figuresOf, type Journey, type Known } from "./known-figures.ts";

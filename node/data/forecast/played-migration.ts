@@ -10,7 +10,7 @@ import { rewrittenShare, type Writes, writtenIn } from "./writes.ts";
 /** How much data a migration has to read and to send. */
 export type Load = {
   vbdsBytes: number;
-  /** How much of the vbds must be read before the first block is sent, to compare copies or to leave out zeroes. */
+  /** How much of the disks must be read before the first block is sent, to compare copies or to leave out zeroes. */
   readBytes: number;
   diskBytes: number;
   memoryBytes: number;
@@ -31,9 +31,9 @@ export type Rules = PrecopyLimits & { readonly hotSendsMax: number };
 export type Played = {
   totalMs: number;
   downtimeMs: number;
-  /** How much of the vbds is sent only after the handover. */
+  /** How much of the disks is sent only after the handover. */
   leftBytes: number;
-  /** True if the guest writes to its vbds at least as fast as the link can send. */
+  /** True if the guest writes to its disks at least as fast as the link can send. */
   isOutrun: boolean;
 };
 
@@ -55,7 +55,7 @@ const MARK_BYTES = 4;
 
 /**
  * Calculates how long a migration and its downtime would take. `isDiskCopied`: the migration has already copied the
- * vbds, and has begun with the memory.
+ * disks, and has begun with the memory.
  */
 export function playMigration(
   load: Load,
@@ -99,7 +99,7 @@ type CopiedDisk = {
 };
 
 /**
- * Calculates the passes over the vbds, until `precopyPolicy` ends them. The loop always ends, because `iterationsMax`
+ * Calculates the passes over the disks, until `precopyPolicy` ends them. The loop always ends, because `iterationsMax`
  * is one of the limits of `precopyPolicy`.
  */
 function copyDisk(
@@ -157,7 +157,7 @@ function hotBytesOf({ bytesPerMs, settlingMs }: Writes, hotShare: number): numbe
   return settlingMs === Number.POSITIVE_INFINITY ? 0 : bytesPerMs * settlingMs * hotShare;
 }
 
-/** Calculates the passes over the memory. What the guest writes to its vbds meanwhile is sent too. */
+/** Calculates the passes over the memory. What the guest writes to its disks meanwhile is sent too. */
 function copyMemory(
   { vbdsBytes, diskBytes, memoryBytes }: Load,
   { linkBytesPerMs, memoryBytesPerMs, diskWrites, memoryWrites, roundTripMs }: Conditions,

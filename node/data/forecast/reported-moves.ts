@@ -13,7 +13,7 @@ export type MovedDomain = Pick<DomainRecord, "id" | "hypervisor" | "memoryBytes"
 const FIXED_MS = 500;
 
 /**
- * Estimates what `MoveMeter` would have measured. Returns undefined if the migration did not end well, or the domain was
+ * Estimates what `MoveMeter` would have measured. Returns undefined if the migration did not end well, or the VM was
  * off.
  */
 export function moveOfReport(

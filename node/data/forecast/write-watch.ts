@@ -1,6 +1,6 @@
 /**
- * Measures the disk write rate of a domain that has not migrated yet, by counting its written blocks twice. A block
- * that is rewritten between the two counts adds nothing, so the result may be too low.
+ * Measures the disk write rate of a VM that has not migrated yet, by counting its written blocks twice. A block that is
+ * rewritten between the two counts adds nothing, so the result may be too low.
  */
 
 import type { Transfer } from "../../../storage/metadata/forecast-repository.ts";
@@ -8,7 +8,7 @@ import type { Clock } from "../../system/clock.ts";
 
 /** The time between the two counts. */
 const APART_MS = 10_000;
-/** At most this many domains are remembered. */
+/** At most this many VMs are remembered. */
 const DOMAINS_MAX = 1000;
 
 export class WriteWatch {
@@ -22,12 +22,12 @@ export class WriteWatch {
     this.#pause = pause;
   }
 
-  /** The bytes that each domain wrote between the two measurements. */
+  /** The bytes that each VM wrote between the two measurements. */
   get seen(): ReadonlyMap<string, Transfer> {
     return this.#seen;
   }
 
-  /** `writtenBytes` returns how much the domain has written so far. Never rejects. */
+  /** `writtenBytes` returns how much the VM has written so far. Never rejects. */
   async watch(domain: string, writtenBytes: () => Promise<number>): Promise<void> {
     if (this.#watched.has(domain)) return;
     this.#watched.add(domain);
@@ -35,8 +35,7 @@ export class WriteWatch {
       const [beganMs, before] = [this.#clock.nowMs(), await writtenBytes()];
       await this.#pause(APART_MS);
       const bytes = (await writtenBytes()) - before;
-      // The number of written blocks has decreased. So the domain has migrated meanwhile, and the count has begun
-      // anew.
+      // The number of written blocks has decreased. So the VM has migrated meanwhile, and the count has begun anew.
       if (bytes < 0) return;
       this.#seen.set(domain, { bytes, ms: this.#clock.nowMs() - beganMs });
       for (const oldest of this.#seen.keys()) {
@@ -44,7 +43,7 @@ export class WriteWatch {
         this.#seen.delete(oldest);
       }
     } catch {
-      // `writtenBytes` has failed, because the domain has left this host or was shut down. Then nothing is learned.
+      // `writtenBytes` has failed, because the VM has left this host or was shut down. Then nothing is learned.
     } finally {
       this.#watched.delete(domain);
     }

@@ -1,9 +1,9 @@
 /**
  * Runs an operator's programs at the steps of a migration, for example to update a DNS entry, a tunnel or a route.
  *
- * A hook is an executable file in the hooks folder, named after its step. It gets one JSON object on stdin (`HookFacts` and
- * the hook's name) and must end within `timeoutMs`. Its output is logged. A missing or failing hook changes nothing, except
- * that a failing `pre-migrate` prevents the migration.
+ * A hook is an executable file in the hooks folder, named after its step. It gets one JSON object on stdin (`HookFacts`
+ * and the hook's name) and must end within `timeoutMs`. Its output is logged. A missing or failing hook changes
+ * nothing, except that a failing `pre-migrate` prevents the migration.
  */
 
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
@@ -16,14 +16,14 @@ import type { Log } from "../../system/log.ts";
 import { whyEnded, whyNotBegun } from "./hook-files.ts";
 
 export type HookFacts = {
-  /** The domain's id and name. */
+  /** The VM's id and name. */
   domain: string;
   name: string;
   migration: string;
   /** Names or ids of the hosts. */
   from: string;
   to: string;
-  /** The number of the domain's generation (one stay on one host) that begins at the destination. */
+  /** The number of the VM's generation (its time on one host) that begins at the destination. */
   generation: number;
   /** Why the migration failed; only for the hook `failed`. */
   reason?: string;
@@ -36,7 +36,9 @@ export type HookResult = { outcome: "absent" | "done" } | { outcome: "failed"; r
 
 /** At most this many characters of a hook's stdout and stderr together are kept; the rest is dropped. */
 const OUTPUT_CHARS_MAX = 4096;
-/** After a hook has ended, wait at most this long for its output: a process that it has started may keep the pipes open. */
+/**
+ * After a hook has ended, wait at most this long for its output: a process that it has started may keep the pipes open.
+ */
 const LAST_OUTPUT_MS = 200;
 
 export class Hooks {

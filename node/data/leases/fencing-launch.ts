@@ -1,4 +1,4 @@
-/** Starts the host's fuse, and says where it keeps its socket and its deadlines. */
+/** Starts the host's fencing process (`sojourn-fuse`), and says where it keeps its socket and its deadlines. */
 
 import { execFile, spawn } from "node:child_process";
 import { createHash } from "node:crypto";
@@ -10,34 +10,37 @@ import { xenPath } from "../../hypervisors/xen/xl.ts";
 
 export const FUSE_UNIT = "sojourn-fuse.service";
 
-/** Turns off V8's helper threads: the fuse would wait for them, and they have no real-time priority. */
+/** Turns off V8's helper threads: the fencing process would wait for them, and they have no real-time priority. */
 const NODE_FLAGS = ["--single-threaded", "--max-semi-space-size=1", "--disable-warning=ExperimentalWarning"];
 
 /**
- * The fuse's systemd unit exists only while the fuse runs. It is separate from the daemon's unit, so neither a restart of
- * the daemon nor an update of the package touches it.
+ * The fencing process's systemd unit exists only while the fencing process runs. It is separate from the daemon's unit,
+ * so neither a restart of the daemon nor an update of the package touches it.
  */
 const UNIT_PROPERTIES = [
   "Description=Sojourn: ends guests whose lease is over",
   "Restart=on-failure",
   "RestartSec=100ms",
   "StartLimitIntervalSec=0",
-  // At a shutdown, stop the fuse after the daemon, and give it more time than the longest lease lasts.
+  // At a shutdown, stop the fencing process after the daemon, and give it more time than the longest lease lasts.
   "Before=sojourn.service",
   "TimeoutStopSec=180",
   "RefuseManualStop=yes",
-  // Keep the fuse out of swap: it cannot lock all of its memory itself.
+  // Keep the fencing process out of swap: it cannot lock all of its memory itself.
   "MemorySwapMax=0",
 ];
 
-/** Returns the folder of the fuse of the host with this data folder. It is on a tmpfs, so renewals need no disk. */
+/**
+ * Returns the fencing process's folder for the host with this data folder. It is on a tmpfs, so lease renewals need no
+ * disk.
+ */
 export function fencingFolder(dataDir: string): string {
   const uid = process.geteuid?.();
   const name = createHash("sha256").update(realpathSync(dataDir)).digest("hex").slice(0, 16);
   return join(uid === 0 ? "/run/sojourn" : `/dev/shm/sojourn-${uid}`, `fuse-${name}`);
 }
 
-/** Makes the folder. Throws if another user could give orders to the fuse there. */
+/** Makes the folder. Throws if another user could give orders to the fencing process there. */
 export function makeFencingFolder(folder: string): void {
   mkdirSync(folder, { recursive: true, mode: 0o700 });
   for (const path of [dirname(folder), folder]) {
@@ -47,7 +50,10 @@ export function makeFencingFolder(folder: string): void {
   }
 }
 
-/** Starts a fuse. Resolves when `systemd-run` or the child process has ended, with the reason if it has failed. */
+/**
+ * Starts a fencing process. Resolves when `systemd-run` or the child process has ended, with the reason if it has
+ * failed.
+ */
 export function launchFuse(folder: string, dataDir: string): Promise<string | undefined> {
   // In the bundled build, fuse.js is in the same folder as this code.
   const script = import.meta.url.endsWith(".ts") ? "../../fencing/fuse.ts" : "./fuse.js";

@@ -1,4 +1,4 @@
-/** The data process's connection to the fuse. It starts a fuse whenever the host needs one and has none. */
+/** The data process's connection to the fencing process. It starts one whenever the host needs one and has none. */
 
 import type { Socket } from "node:net";
 import { join } from "node:path";
@@ -39,7 +39,7 @@ export class FencingLink {
     this.#deps = deps;
   }
 
-  /** The fuse's latest answer. */
+  /** The fencing process's latest answer. */
   get last(): Answer | undefined {
     return this.#last;
   }
@@ -54,11 +54,14 @@ export class FencingLink {
     return watchdog && `the watchdog does not protect this host: ${watchdog}`;
   }
 
-  /** Sets or removes a domain's deadline (`Deadline`) in the fuse. Resolves when the fuse has answered, which may be never. */
+  /**
+   * Sets or removes a VM's deadline (`Deadline`) in the fencing process. Resolves when the fencing process has
+   * answered, which may be never.
+   */
   tell(domain: string, deadline: Deadline | undefined): Promise<void> {
     if (deadline === undefined) delete this.#wicks[domain];
     else this.#wicks[domain] = deadline;
-    // Send all changes of this tick in one order.
+    // Send all changes of this tick in one message (`Order`).
     if (!this.#isDue) queueMicrotask(() => this.#send());
     this.#isDue = true;
     return new Promise((answered) =>
@@ -66,7 +69,7 @@ export class FencingLink {
     );
   }
 
-  /** Closes the connection. The fuse keeps running, and enforces its deadlines. */
+  /** Closes the connection. The fencing process keeps running, and enforces its deadlines. */
   close(): void {
     this.#isClosed = true;
     this.#socket?.destroy();
@@ -124,7 +127,7 @@ export class FencingLink {
     try {
       answer = JSON.parse(line) as Answer;
     } catch {
-      // A fuse that is killed may leave half a line.
+      // A fencing process that is killed may leave half a line.
       return;
     }
     const { lacks, watchdogProblem } = answer;
@@ -136,7 +139,7 @@ export class FencingLink {
     for (const { number, answered } of this.#waiting) if (number <= answer.number) answered();
     this.#waiting = this.#waiting.filter(({ number }) => number > answer.number);
     if (this.#waiting.length > 0 || Object.keys(this.#wicks).length > 0) return;
-    // No domain is left, so disconnect: the fuse exits once it has no deadlines and no connection.
+    // No VM is left, so disconnect: the fencing process exits once it has no deadlines and no connection.
     this.#socket?.end();
     this.#socket = undefined;
   }

@@ -1,11 +1,13 @@
 /**
- * Keeps one guarded domain's guest within its lease.
+ * Lets the guest of a VM with failover run only while it has a lease. "Still" (`isStill`) tells the fencing process
+ * that the guest does not run.
  *
- *   runs ── suspendAtMs ──▶ suspended, the fuse is told "still" ── a new lease, the fuse has answered ──▶ runs
- *     └── endAtMs, and the fuse was not told "still" ──▶ ended
+ *   runs ── suspendAtMs ──▶ suspended, fencing is told "still" ── a new lease, fencing has answered ──▶ runs
+ *     └── endAtMs, and fencing was not told "still" ──▶ ended
  *
- * Safety rests on two rules. The fuse hears "still" only while nothing in this process could let the guest run. And a guest
- * begins to run only after the fuse has acknowledged a lease that is not over. So this process may be paused at any line.
+ * Safety rests on two rules. The fencing process hears "still" only while nothing in this process could let the guest
+ * run. And a guest begins to run only after the fencing process has acknowledged a lease that is not over. So this
+ * process may be paused at any line.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -22,23 +24,27 @@ export type LeasedGuestDeps = {
   hypervisor: Pick<Hypervisor, "status" | "manager" | "suspend" | "resume"> | undefined;
   fuse: FencingLink;
   log: Log;
-  /** False until the daemon has opened its guests' vbds. */
+  /** False until the daemon has opened its guests' disks. */
   isStarted(): boolean;
-  /** True if the journal gives the domain to this host. */
+  /** True if the journal gives the VM to this host. */
   isOurs(): Promise<boolean>;
-  /** Cancels the domain's migration. Returns true if it is too late for that: the frozen guest then stays frozen. */
+  /** Cancels the VM's migration. Returns true if it is too late for that: the frozen guest then stays frozen. */
   cancelMigration(): boolean;
   changed(): void;
 };
 
 const NO_LEASE: Lease = { suspendAtMs: 0, endAtMs: 0 };
 
-/** When a lease is cut short, the fuse waits this long for the guest to be suspended, but never beyond the old deadline. */
+/**
+ * When a lease is cut short, the fencing process waits this long for the guest to be suspended, but never beyond the
+ * old deadline.
+ */
 export const GRACE_MS = 4_000;
 /** How often a suspended guest is checked, because another program could resume it through libvirt or QMP. */
 const RECHECK_MS = 1_000;
 /**
- * This process tries to suspend a guest for at least this long before it kills it, even if the process itself was paused.
+ * This process tries to suspend a guest for at least this long before it kills it, even if the process itself was
+ * paused.
  */
 const SUSPEND_PATIENCE_MS = 2_000;
 
@@ -46,7 +52,8 @@ export class LeasedGuest {
   readonly #deps: LeasedGuestDeps;
   #deadline: Deadline;
   /**
-   * The last lease that the fuse has acknowledged. Reset to NO_LEASE whenever the fuse is told that the guest does not run.
+   * The last lease that the fencing process has acknowledged. Reset to NO_LEASE whenever the fencing process is told
+   * that the guest does not run.
    */
   #acknowledged: Lease;
   #stillCount = 0;
@@ -62,7 +69,7 @@ export class LeasedGuest {
   /** The memory stream of the guest's outgoing migration, if any. QEMU resumes a frozen guest when that stream ends. */
   stream: object | undefined;
 
-  /** `deadline`: the deadline that the fuse has saved for the domain, or a new one without a lease. */
+  /** `deadline`: the deadline that the fencing process has saved for the VM, or a new one without a lease. */
   constructor(deps: LeasedGuestDeps, deadline: Deadline, endedAtMs = 0) {
     this.#deps = deps;
     this.#deadline = deadline;
@@ -102,7 +109,7 @@ export class LeasedGuest {
     };
   }
 
-  /** Passes a new lease to the fuse. Resolves when the fuse has acknowledged it. */
+  /** Passes a new lease to the fencing process. Resolves when the fencing process has acknowledged it. */
   take({ suspendAtMs, endAtMs }: Lease): Promise<void> {
     const nowMs = uptimeMs();
     const soonestMs = Math.min(this.#deadline.endAtMs, nowMs + GRACE_MS);
@@ -110,7 +117,10 @@ export class LeasedGuest {
     return this.tell({ suspendAtMs, endAtMs: Math.max(endAtMs, soonestMs), isStill });
   }
 
-  /** Changes the domain's deadline and flags (`Deadline`), and sends them to the fuse. Resolves when the fuse has answered. */
+  /**
+   * Changes the VM's deadline and flags (`Deadline`), and sends them to the fencing process. Resolves when the fencing
+   * process has answered.
+   */
   async tell(change: Partial<Deadline> = {}): Promise<void> {
     const deadline = { ...this.#deadline, ...change };
     this.#deadline = deadline;
@@ -127,7 +137,8 @@ export class LeasedGuest {
   }
 
   /**
-   * Runs `work`, which may let the guest run. First clears `isStill`, so that the fuse ends the guest if the lease is over.
+   * Runs `work`, which may let the guest run. First clears `isStill`, so that the fencing process ends the guest if the
+   * lease is over.
    */
   async during<T>(work: () => Promise<T>): Promise<T> {
     this.#busy++;
@@ -138,7 +149,8 @@ export class LeasedGuest {
       return await work();
     } finally {
       this.#busy--;
-      // `work` may have started a new guest process. Send the fuse an order, which makes it look for that process.
+      // `work` may have started a new guest process. Send the fencing process an order, which makes it look for that
+      // process.
       void this.tell();
     }
   }
@@ -158,8 +170,8 @@ export class LeasedGuest {
   }
 
   /**
-   * Removes the domain from the fuse. `told` resolves when the fuse has answered, `stepped` when a running `settle` has
-   * ended.
+   * Removes the VM from the fencing process. `told` resolves when the fencing process has answered, `stepped` when a
+   * running `settle` has ended.
    */
   release(): { told: Promise<void>; stepped: Promise<void> | undefined } {
     this.#isReleased = true;
@@ -182,7 +194,8 @@ export class LeasedGuest {
     let status = (await hypervisor?.status(id)) ?? { state: "shutoff" };
     if (status.state === "running" && !this.mayRun && !this.#isReleased) {
       this.#quiet = undefined;
-      // Set `isHeld` before suspending: if this process dies now, its successor must know to resume the guest with a lease.
+      // Set `isHeld` before suspending: if this process dies now, its successor must know to resume the guest with a
+      // lease.
       const wasHeld = this.isHeld;
       void this.tell({ isHeld: true });
       await hypervisor!.suspend(id);
@@ -194,7 +207,7 @@ export class LeasedGuest {
     if (guest.kind === "libvirt" && (status.state === "incoming" || status.state === "shutoff"))
       status = (await hypervisor?.manager?.guestStatus(id, guest.uuid)) ?? status;
     if (status.state === "running" && !this.mayRun) {
-      // The guest still runs without a lease. Clear `isStill`, so that the fuse ends it at the deadline.
+      // The guest still runs without a lease. Clear `isStill`, so that the fencing process ends it at the deadline.
       this.#quiet = undefined;
       if (this.#deadline.isStill) void this.tell({ isStill: false });
     }
@@ -216,7 +229,7 @@ export class LeasedGuest {
     changed();
   }
 
-  /** Ends a guest that could not be suspended in time. The fuse does the same, but it may hang. */
+  /** Ends a guest that could not be suspended in time. The fencing process does the same, but it may hang. */
   #endIfOverdue(): void {
     const nowMs = uptimeMs();
     if (this.mayRun || this.#quiet !== undefined || this.#isReleased) {

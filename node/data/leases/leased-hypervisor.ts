@@ -1,6 +1,6 @@
 /**
- * Wraps a hypervisor so that no caller can let a guarded guest run without a lease. Every start, reboot, thaw and resume of
- * the daemon passes through here. Other domains are not affected.
+ * Wraps a hypervisor so that no caller can let a VM with failover run without a lease. Every start, reboot, unfreeze
+ * and resume by the daemon passes through here. Other VMs are not affected.
  */
 
 import { NodeError } from "../../errors/errors.ts";
@@ -14,9 +14,9 @@ import { uptimeMs } from "../../system/uptime.ts";
 import type { LeasedGuest } from "./leased-guest.ts";
 
 export type LeasedDeps = {
-  /** Undefined if the domain is not guarded. */
+  /** Undefined if the VM has no failover. */
   guestOf(id: string): LeasedGuest | undefined;
-  /** Runs `start`, and tells libvirt's hook meanwhile to allow the domain to start. */
+  /** Runs `start`, and tells libvirt's hook meanwhile to allow the VM to start. */
   permitted(id: string, start: () => Promise<void>): Promise<void>;
 };
 
@@ -69,7 +69,7 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedDep
       if (!guest.mayRun || guest.isHeld) throw new Error("its guest is suspended, because it has no lease");
       return guest.during(async () => leasedStream(await hypervisor.migrateOut(id), guest));
     },
-    // Report a guest that the fuse has ended as crashed, even if its hypervisor reports an orderly shutdown.
+    // Report a guest that the fencing process has ended as crashed, even if its hypervisor reports an orderly shutdown.
     status: async (id) => {
       const status = await hypervisor.status(id);
       const wasEnded = isOff(status.state) && status.isSilent !== true && guestOf(id)?.wasEnded === true;

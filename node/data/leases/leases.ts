@@ -1,6 +1,6 @@
 /**
- * The guarded domains of this host, as the data process sees them: see `ipc/lease-side.ts`. A host without such domains has
- * no fuse and no timer.
+ * This host's VMs with failover, as the data process sees them: see `ipc/lease-side.ts`. A host without such VMs has no
+ * fencing process and no timer.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -21,16 +21,18 @@ import { type HostFacts, markOf, obstacleOf, placeOf, watchdogOf } from "./obsta
 
 export type LeasesDeps = HostFacts & {
   log: Log;
-  /** The unwrapped hypervisors, which do not check leases. All other code gets the wrapped ones, `Leases.hypervisors`. */
+  /**
+   * The unwrapped hypervisors, which do not check leases. All other code gets the wrapped ones, `Leases.hypervisors`.
+   */
   hypervisors: ReadonlyMap<string, Hypervisor>;
-  /** Returns the domain's generation if the journal gives it to this host. */
+  /** Returns the VM's generation if the journal gives it to this host. */
   ownGeneration(id: string): Promise<number | undefined>;
   isMoving(id: string): boolean;
-  /** Keeps libvirt from starting the domain, unless the domain is this host's or migrates. */
+  /** Keeps libvirt from starting the VM, unless the VM is this host's or migrates. */
   keepAway(id: string): Promise<void>;
-  /** Throws MIGRATION_BUSY if the domain is leaving this host. */
+  /** Throws MIGRATION_BUSY if the VM is leaving this host. */
   refuseLeaving(domain: FailoverCandidate): void;
-  /** Cancels the domain's migration. Returns true if the domain is handed over already. */
+  /** Cancels the VM's migration. Returns true if the VM is handed over already. */
   cancelMigration(id: string, reason: string): boolean;
   changed(id: string): void;
   /** Called when a guest has been ended because it had no lease. */
@@ -40,7 +42,7 @@ export type LeasesDeps = HostFacts & {
 const TICK_MS = 100;
 const TICK_MAX_MS = 400;
 const ANSWER_MS = 1_000;
-/** How long a new fuse may take to answer. */
+/** How long a new fencing process may take to answer. */
 const LAUNCH_MS = 10_000;
 
 export class Leases implements LeaseSide {
@@ -49,14 +51,15 @@ export class Leases implements LeaseSide {
   readonly #fuse: FencingLink;
   readonly #guarded = new Map<string, { guest: LeasedGuest; mark: Mark; isEndTold: boolean }>();
   /**
-   * Domains that wait for the fuse to take their first lease. Their guests keep running: no other host can take over yet.
+   * VMs that wait for the fencing process to take their first lease. Their guests keep running: no other host can take
+   * over yet.
    */
   readonly #starting = new Set<string>();
   #isStarted = false;
   #timer: NodeJS.Timeout | undefined;
   readonly #turns = new Turns();
 
-  /** Restores the leases that an earlier data process gave to the fuse. */
+  /** Restores the leases that an earlier data process gave to the fencing process. */
   constructor(deps: LeasesDeps) {
     const { paths, config, log } = deps;
     this.#deps = deps;
@@ -82,7 +85,7 @@ export class Leases implements LeaseSide {
     for (const [id, mark] of marks) void this.#add(id, mark, order.wicks[id], endedAtMs[id]).tell();
   }
 
-  /** Call this when the daemon has opened its guests' vbds. Until then, no lease resumes a suspended guest. */
+  /** Call this when the daemon has opened its guests' disks. Until then, no lease resumes a suspended guest. */
   vbdsAreOpen(): void {
     this.#isStarted = true;
   }
@@ -108,7 +111,8 @@ export class Leases implements LeaseSide {
       const mark = markOf(domain);
       await writeMark(this.#deps.paths.dataDir, domain.id, mark);
       try {
-        // Refuse if the domain is migrating away: that migration began unguarded, and would get its destination no lease.
+        // Refuse if the VM is migrating away: that migration began without failover, so its destination would get no
+        // lease.
         if (known === undefined) this.#deps.refuseLeaving(domain);
         await this.#begin(domain, mark, lease);
       } catch (error) {
@@ -150,7 +154,8 @@ export class Leases implements LeaseSide {
       if (status !== undefined && (!isOff(status.state) || status.isSilent)) return false;
       if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       if (uuid !== undefined) {
-        // Keep libvirt from starting the domain before its mark goes: after a repair of the journal, nothing else does.
+        // Keep libvirt from starting the VM before its failover marker file is removed: after a repair of the journal,
+        // nothing else does.
         await this.#deps.keepAway(id);
         if ((await ownGeneration(id)) !== undefined || isMoving(id)) return false;
       }
@@ -159,13 +164,15 @@ export class Leases implements LeaseSide {
     });
   }
 
-  /** Stops the checks in this process. The fuse keeps running, and enforces its deadlines. */
+  /** Stops the checks in this process. The fencing process keeps running, and enforces its deadlines. */
   stop(): void {
     clearTimeout(this.#timer);
     this.#fuse.close();
   }
 
-  /** Begins to guard a domain. If its guest is running, it keeps running while the fuse starts. */
+  /**
+   * Turns on lease enforcement for a VM. If its guest is running, it keeps running while the fencing process starts.
+   */
   async #begin(domain: FailoverCandidate, mark: Mark, lease: Lease): Promise<void> {
     const { id, name } = domain;
     const hypervisor = this.#deps.hypervisors.get(mark.hypervisor)!;
@@ -181,7 +188,7 @@ export class Leases implements LeaseSide {
   }
 
   async #arm({ name }: FailoverCandidate, guest: LeasedGuest, lease: Lease): Promise<void> {
-    // A slow host has a longer lease (`--patience`), and its fuse may take most of that to start.
+    // A slow host has a longer lease (`--patience`), and its fencing process may take most of that to start.
     const waitMs = Math.max(LAUNCH_MS, 0.8 * (lease.suspendAtMs - uptimeMs()));
     if (await within(guest.take(lease), waitMs)) return;
     throw new NodeError("FUSE_FAILED", {
@@ -224,7 +231,8 @@ export class Leases implements LeaseSide {
     if (known === undefined) return;
     const { guest, mark } = known;
     const { told, stepped } = guest.release();
-    // Tell the fuse before the mark is removed: without the mark, the next data process would leave the deadline set.
+    // Tell the fencing process before the VM's failover marker file is removed: without that file, the next data
+    // process would leave the deadline set.
     await within(Promise.all([told, stepped]), LAUNCH_MS);
     this.#guarded.delete(id);
     if (this.#guarded.size === 0) {

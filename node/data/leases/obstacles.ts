@@ -1,4 +1,4 @@
-/** Says how the fuse finds each hypervisor's guests, and what could keep it from ending one. */
+/** Says how the fencing process finds each hypervisor's guests, and what could keep it from ending one. */
 
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -32,13 +32,16 @@ export function placeOf(id: string, { hypervisor, uuid }: Mark, { paths, config 
   return { kind: "process", file: join(paths.runDir, id, "process.json") };
 }
 
-/** Returns the watchdog that the fuse feeds: a device's path, or "xen" for Xen's own. Undefined if the watchdog is off. */
+/**
+ * Returns the watchdog that the fencing process feeds: a device's path, or "xen" for Xen's own. Undefined if the
+ * watchdog is off.
+ */
 export function watchdogOf({ watchdog, watchdogDevice }: NodeConfig["restart"]): string | undefined {
   if (!watchdog) return undefined;
   return watchdogDevice ?? (xenRole() === "dom0" ? "xen" : "/dev/watchdog");
 }
 
-/** Returns why the domain cannot be guarded here, if so. `isTheirs`: another program starts the domain's process. */
+/** Returns why the VM cannot have failover here, if so. `isTheirs`: another program starts the VM's process. */
 export async function obstacleOf(
   { name, hypervisor, isTheirs }: FailoverCandidate & { isTheirs: boolean },
   { paths, config }: HostFacts,

@@ -1,5 +1,5 @@
 /**
- * A table from digests to numbers, whose size is fixed, so that a peer cannot make it grow. It keeps only eight octets
+ * A table from digests to numbers, whose size is fixed, so that a peer cannot make it grow. It keeps only eight bytes
  * of each digest, so a result may be wrong, and the caller must check it. If the table is full, new digests replace
  * older ones.
  */
@@ -10,13 +10,13 @@ import { DIGEST_SIZE_BYTES } from "../../../protocol/limits.ts";
 const SLOTS = 1 << 21;
 const SLOT_WORDS = 3;
 /**
- * A digest is kept in one of this many slots, which lie one after the other. With so many, a digest is hardly ever replaced
- * before the table is nearly full.
+ * A digest is kept in one of this many slots, which lie one after the other. With so many, a digest is hardly ever
+ * replaced before the table is nearly full.
  */
 const PROBES = 128;
 
 export class DigestTable {
-  /** Each slot holds eight octets of a digest, and its number. The number 0 marks an empty slot. */
+  /** Each slot holds eight bytes of a digest, and its number. The number 0 marks an empty slot. */
   readonly #slots = new Uint32Array(SLOTS * SLOT_WORDS);
 
   /** Notes the number of this digest, from 1 to 2^32 - 1. */

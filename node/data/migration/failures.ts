@@ -5,14 +5,14 @@ import type { WaitingRecord } from "../../../storage/metadata/records.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { OutgoingDeps } from "./source/outgoing-deps.ts";
 
-/** Stores why a migration failed. Never rejects: if the disk is full, that must not be a further failure. */
+/** Stores why a migration failed. Never rejects: if the file system is full, that must not be a further failure. */
 export async function noteFailure(
   { metadata, clock, log }: Pick<OutgoingDeps, "metadata" | "clock" | "log">,
   { domain, migration, generation, destination }: Omit<WaitingRecord, "order" | "options">,
   error: unknown,
 ): Promise<void> {
   const { code, message, remedy, exitCode } = nodeErrorOf(error);
-  // Store only final failures. With another exit code than 1, the domain may already be at its destination, and the
+  // Store only final failures. With another exit code than 1, the VM may already be at its destination, and the
   // migration goes on. MIGRATION_WAITS means that the migration is still in the queue, and begins after the restart.
   if (exitCode !== 1 || code === "MIGRATION_WAITS") return;
   const told = { code, message, ...(remedy !== undefined && { remedy }) };

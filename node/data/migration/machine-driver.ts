@@ -93,8 +93,8 @@ export class MachineDriver<State, Event, Effect> {
 }
 
 /**
- * Ends the process when an invariant of our own is broken: its state cannot be trusted any more. This is safe, because the
- * next process continues from the journal.
+ * Ends the process when an invariant of our own is broken: its state cannot be trusted any more. This is safe, because
+ * the next process continues from the journal.
  */
 export function crashIfOurs(error: unknown): void {
   if (!(error instanceof AssertionFailure)) return;

@@ -1,10 +1,13 @@
-/** One migration out of this host, from the request until the end. The caller that asked for it waits on `result`. */
+/**
+ * One migration out of this host with its place in the queue, from the request until the end. The caller that asked for
+ * it waits on `result`.
+ */
 
 import type { WaitingRecord } from "../../../storage/metadata/records.ts";
 import type { HopReport } from "../../contract/api.ts";
 
 export class MigrationPlace {
-  /** Names for messages: the domain's, and the destination host's. */
+  /** Names for messages: the VM's, and the destination host's. */
   readonly names: { readonly domain: string; readonly to: string };
   record: WaitingRecord;
   /** True if `record` is stored durably, so that the migration keeps its place after a restart. */

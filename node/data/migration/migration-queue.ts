@@ -2,8 +2,8 @@
  * The queue of migrations out of this host. Only a few run at a time: if many guests were copied at once, they would
  * also be frozen at once, each for as long as all of them take together.
  *
- * The queue is durable and continues after a restart. While a migration waits for a destination that does not answer
- * or has no room (it rests), migrations to other hosts go first; later ones to the same host wait behind it.
+ * The queue is durable and continues after a restart. While a migration waits for a destination that does not answer or
+ * has no room (`isResting`), migrations to other hosts go first; later ones to the same host wait behind it.
  */
 
 import { randomUUID } from "node:crypto";
@@ -16,7 +16,9 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { MigrationPlace } from "./migration-place.ts";
 
-/** A migration that has begun and is not over. `isResting`: it waits for its destination and uses nothing of this host. */
+/**
+ * A migration that has begun and is not over. `isResting`: it waits for its destination and uses nothing of this host.
+ */
 export type BegunMigration = { destination: string; isResting: boolean };
 
 export type QueueDeps = {
@@ -50,8 +52,8 @@ export class MigrationQueue {
   }
 
   /**
-   * Returns the domain's place in the queue: its present one, or a new one at the end. `first` moves it before all others.
-   * Throws MIGRATION_BUSY if the domain already waits for another destination.
+   * Returns the VM's place in the queue: its present one, or a new one at the end. `first` moves it before all others.
+   * Throws MIGRATION_BUSY if the VM already waits for another destination.
    */
   async enter(
     { id, name, generation, state }: DomainRecord,
@@ -106,7 +108,7 @@ export class MigrationQueue {
     return this.#waiting.map(({ record }) => record.domain);
   }
 
-  /** Returns the summary of the domain's waiting migration; undefined if the domain does not wait. */
+  /** Returns the summary of the VM's waiting migration; undefined if the VM does not wait. */
   summary(domain: string): MigrationSummary | undefined {
     const found = this.placeOf(domain);
     if (found === undefined) return undefined;
@@ -127,14 +129,14 @@ export class MigrationQueue {
     };
   }
 
-  /** Returns the domain's place in the queue, counted from 1; undefined if the domain does not wait. */
+  /** Returns the VM's place in the queue, counted from 1; undefined if the VM does not wait. */
   placeOf(domain: string): { place: MigrationPlace; number: number } | undefined {
     const index = this.#waiting.findIndex(({ record }) => record.domain === domain);
     return index < 0 ? undefined : { place: this.#waiting[index]!, number: index + 1 };
   }
 
   /**
-   * Takes the domain's migration off the queue; its caller gets the error. Returns the migration's id, or undefined if none
+   * Takes the VM's migration off the queue; its caller gets the error. Returns the migration's id, or undefined if none
    * waits.
    */
   async takeOff(domain: string, why: (place: MigrationPlace) => Error): Promise<string | undefined> {
@@ -149,7 +151,7 @@ export class MigrationQueue {
     return place.record.migration;
   }
 
-  /** Limits the rate of a waiting migration, and returns its id; undefined if the domain does not wait. */
+  /** Limits the rate of a waiting migration, and returns its id; undefined if the VM does not wait. */
   async limitBandwidth(domain: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
     const place = [...this.#waiting, ...this.#beginning].find(({ record }) => record.domain === domain);
     if (place === undefined) return undefined;
@@ -179,7 +181,7 @@ export class MigrationQueue {
   }
 
   /**
-   * Begins every migration that may begin now. Call it whenever a migration ends, or begins or stops to wait for its
+   * Begins every migration that may begin now. Call it whenever a migration ends, or starts or stops waiting for its
    * destination.
    */
   look(): void {
@@ -232,7 +234,7 @@ export class MigrationQueue {
     for (const [index, place] of this.#waiting.entries()) if (before[index] !== place) place.tell();
   }
 
-  /** Stores the place. A failure (a full disk) is only logged: the domain can migrate all the same. */
+  /** Stores the queue entry. A failure (a full file system) is only logged: the VM can migrate all the same. */
   async #store(place: MigrationPlace): Promise<void> {
     const { waiting, log } = this.#deps;
     const { record } = place;
@@ -246,8 +248,8 @@ export class MigrationQueue {
         reason,
       });
     }
-    // The migration may have begun while its place was being written: remove the place, or a restart would begin it
-    // again.
+    // The migration may have begun while its queue entry was being written: remove the entry, or a restart would begin
+    // it again.
     if (!this.#waiting.includes(place)) await this.#forget(place);
   }
 

@@ -1,7 +1,7 @@
 /**
- * All migrations of this host, outgoing and incoming. Begins the outgoing ones when their turn comes, and continues both
- * kinds from the journal after a restart. A domain has at most one migration, besides one that was given up and still has to
- * tell its peer.
+ * All migrations of this host, outgoing and incoming. Begins the outgoing ones when their turn comes, and continues
+ * both kinds from the journal after a restart. A VM has at most one migration, besides one that was given up and still
+ * has to tell its peer.
  */
 
 import { messageOf, toError } from "../../../protocol/errors.ts";
@@ -34,7 +34,9 @@ export type MigrationsDeps = CopiesDeps &
   ThawDeps & {
     network: Network;
     limits: { atOnceMax: number };
-    /** Aborts the domain's point or export that is in progress, and lets no new one begin until `work` has ended. */
+    /**
+     * Aborts the VM's recovery point or export that is in progress, and lets no new one begin until `work` has ended.
+     */
     withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
     points: IncomingDeps["points"];
     freezer: Pick<Freezer, "isThawedSoon">;
@@ -44,14 +46,14 @@ export class Migrations {
   readonly #deps: MigrationsDeps;
   readonly #queue: MigrationQueue;
   readonly #turns: SharedTurns;
-  /** The newest outgoing migration of each domain. */
+  /** The newest outgoing migration of each VM. */
   readonly #outgoing = new Map<string, OutgoingMigration>();
   /** Outgoing migrations that were given up, but still have to tell their destination. */
   readonly #leaving = new Set<OutgoingMigration>();
   readonly #incoming: IncomingMigrations;
   /**
-   * For each domain that is frozen after a restart: resolves when no other host can have taken it over, so that its
-   * guest may run again.
+   * For each VM that is frozen after a restart: resolves when no other host can have taken it over, so that its guest
+   * may run again.
    */
   readonly #thawing = new Map<string, Promise<void>>();
   readonly #restored = Promise.withResolvers<void>();
@@ -82,7 +84,8 @@ export class Migrations {
   }
 
   /**
-   * Call this before the network starts: a peer that finds no handler for the protocol takes this host for another version.
+   * Call this before the network starts: a peer that finds no handler for the protocol takes this host for another
+   * version.
    */
   async serve(): Promise<void> {
     const { network } = this.#deps;
@@ -113,8 +116,8 @@ export class Migrations {
   // The next methods are for outgoing migrations.
 
   /**
-   * Moves the domain to another host. Resolves when that host has all blocks and no longer needs this one. Throws
-   * MIGRATION_… with the host where the domain is. `first` puts the migration before all others that wait.
+   * Moves the VM to another host. Resolves when that host has all blocks and no longer needs this one. Throws
+   * MIGRATION_… with the host where the VM is. `first` puts the migration before all others that wait.
    */
   async migrate(
     known: DomainRecord,
@@ -137,8 +140,8 @@ export class Migrations {
   }
 
   /**
-   * Cancels the domain's migration. Resolves when it is certain that the domain stays here: with the migration's id,
-   * or undefined if there was none. Throws MIGRATION_TOO_LATE or MIGRATION_UNDECIDED after the handover.
+   * Cancels the VM's migration. Resolves when it is certain that the VM stays here: with the migration's id, or
+   * undefined if there was none. Throws MIGRATION_TOO_LATE or MIGRATION_UNDECIDED after the handover.
    */
   async cancel(domain: string, reason: string): Promise<string | undefined> {
     const outgoing = this.outgoing(domain);
@@ -152,7 +155,7 @@ export class Migrations {
     });
   }
 
-  /** Limits the rate of the domain's migration, also of one that waits. Returns its id; undefined if there is none. */
+  /** Limits the rate of the VM's migration, also of one that waits. Returns its id; undefined if there is none. */
   async limitBandwidth(domain: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
     const outgoing = this.outgoing(domain);
     if (outgoing === undefined) return this.#queue.limitBandwidth(domain, rules);
@@ -165,13 +168,13 @@ export class Migrations {
     return outgoing?.isUndecided === true ? outgoing : undefined;
   }
 
-  /** Returns the summary of the domain's outgoing migration; undefined if it neither migrates nor waits for its turn. */
+  /** Returns the summary of the VM's outgoing migration; undefined if it neither migrates nor waits for its turn. */
   summary(domain: string): MigrationSummary | undefined {
     const outgoing = this.outgoing(domain);
     return outgoing === undefined ? this.#queue.summary(domain) : outgoing.summary();
   }
 
-  /** Domains that are leaving this host or wait for their turn to leave. */
+  /** VMs that are leaving this host or wait for their turn to leave. */
   get moving(): readonly string[] {
     const begun = [...this.#outgoing.keys()].filter((domain) => this.outgoing(domain) !== undefined);
     return [...begun, ...this.#queue.domains];
@@ -181,7 +184,7 @@ export class Migrations {
     return this.#incoming.state(domain);
   }
 
-  /** Throws MIGRATION_BUSY if a migration of the domain has begun. One that only waits for its turn is no obstacle. */
+  /** Throws MIGRATION_BUSY if a migration of the VM has begun. One that only waits for its turn is no obstacle. */
   refuseBusy({ id, name }: { id: string; name: string }): void {
     const outgoing = this.outgoing(id);
     if (outgoing !== undefined) {
@@ -194,7 +197,7 @@ export class Migrations {
   }
 
   /**
-   * Call this whenever a domain has ended or changed its owner: takes its waiting migration off the queue if it can no
+   * Call this whenever a VM has ended or changed its owner: takes its waiting migration off the queue if it can no
    * longer begin.
    */
   async recheck(domain: string): Promise<void> {
@@ -203,9 +206,9 @@ export class Migrations {
     if (obstacle !== undefined) await this.#queue.takeOff(domain, () => obstacle);
   }
 
-  // The next methods are for `recover`, which decides on which host the domain goes on, and then changes the journal.
+  // The next methods are for `recover`, which decides on which host the VM goes on, and then changes the journal.
 
-  /** Stops this host's migrations of the domain without telling the peers, and closes their files. */
+  /** Stops this host's migrations of the VM without telling the peers, and closes their files. */
   async forsake(domain: string): Promise<void> {
     for (const migration of this.#allOutgoing(domain)) {
       await migration.stop();
@@ -214,7 +217,7 @@ export class Migrations {
     await this.#incoming.forsake(domain);
   }
 
-  /** Continues the domain's migrations from the journal, except those that are running already. */
+  /** Continues the VM's migrations from the journal, except those that are running already. */
   async takeUp(domain: string): Promise<void> {
     for (const entry of await this.#deps.metadata.journal.list()) {
       if (entry.domain !== domain) continue;
@@ -241,8 +244,8 @@ export class Migrations {
   }
 
   /**
-   * Returns why a domain that was handed over does not run or does not get its missing blocks; undefined if there is
-   * no problem.
+   * Returns why a VM that was handed over does not run or does not get its missing blocks; undefined if there is no
+   * problem.
    */
   problemOf(domain: string): string | undefined {
     const incoming = this.incoming(domain);
@@ -259,7 +262,7 @@ export class Migrations {
     else this.#queue.look();
   }
 
-  /** As `movable`, for a domain that must be this host's. Throws also MIGRATION_BUSY, DOMAIN_ELSEWHERE. */
+  /** As `movable`, for a VM that this host must own. Also throws MIGRATION_BUSY, DOMAIN_ELSEWHERE. */
   async #movable(id: string): Promise<DomainRecord> {
     const record = await this.#deps.domains.mine(id);
     this.refuseBusy(record);
@@ -310,7 +313,7 @@ export class Migrations {
     const { domains, metadata, self } = this.#deps;
     const { migration, destination } = place.record;
     const { dropPoints, ...options } = place.record.options;
-    // Store the state before departure: a host that recovers the domain after a crash must know whether it ran.
+    // Store the state before departure: a host that recovers the VM after a crash must know whether it ran.
     if ((await metadata.domains.get(domain.id))?.state !== domain.state)
       await metadata.journal.commit({ domain });
     const replicas = await metadata.replicas.list(domain.id);
@@ -413,7 +416,7 @@ export class Migrations {
     for (const record of await metadata.waiting.list()) {
       const domain = (await metadata.domains.get(record.domain))?.name ?? record.domain;
       const names = { domain, to: await nameOf(record.destination) };
-      // Another host may have adopted the domain while this one was down: the migration waits until that is ruled out.
+      // Another host may have adopted the VM while this one was down: the migration waits until that is ruled out.
       this.#queue.restore(record, names, untilMayRun(record.domain, this.#deps));
       const restored = this.#queue.placeOf(record.domain);
       if (restored !== undefined) this.#noteIfItFails(restored.place);

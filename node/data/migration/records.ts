@@ -1,6 +1,6 @@
 /**
- * Writes a migration's journal records. The record of the handover is prepared in advance, so that a frozen guest waits only
- * for the write itself.
+ * Writes a migration's journal records. The record of the handover is prepared in advance, so that a frozen guest waits
+ * only for the write itself.
  */
 
 import { isDeepStrictEqual } from "node:util";
@@ -21,7 +21,7 @@ export class RecordRefused extends Error {
   }
 }
 
-/** True if the refused record is the handover's: the domain still belongs to the source, which may run it on. */
+/** True if the refused record is the handover's: the VM still belongs to the source, which may keep running it. */
 export function isHandoverRefused(error: unknown): boolean {
   return error instanceof RecordRefused && error.phase === "handed-over";
 }
@@ -69,7 +69,8 @@ export class Records<Record extends JournalEntry["record"]> {
   }
 
   /**
-   * Resolves when the record is durable. Throws `RecordRefused` only if the journal says that it did not store the record.
+   * Resolves when the record is durable. Throws `RecordRefused` only if the journal says that it did not store the
+   * record.
    */
   async persist(record: Record): Promise<void> {
     try {

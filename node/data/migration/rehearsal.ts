@@ -1,7 +1,7 @@
 /**
- * Warms up the code of the handover. JavaScript runs about ten times slower the first times, and the code that encodes the
- * handover's block sets and builds its records runs only while a guest is frozen. So both hosts run it several times
- * beforehand, on made-up sets and without writing anything.
+ * Warms up the code of the handover. JavaScript runs about ten times slower the first times, and the code that encodes
+ * the handover's block sets and builds its records runs only while a guest is frozen. So both hosts run it several
+ * times beforehand, on made-up sets and without writing anything.
  */
 
 import { setImmediate as nextTurn } from "node:timers/promises";

@@ -115,7 +115,9 @@ export class Session<M extends Message> {
     }
   }
 
-  /** Tells a peer of another version why the session ends. Otherwise it would see only a broken link and dial for ever. */
+  /**
+   * Tells a peer of another version why the session ends. Otherwise it would see only a broken link and dial for ever.
+   */
   async #answerMisfit(error: unknown): Promise<void> {
     if (!(error instanceof ProtocolError) || error.code !== "PROTOCOL_VERSION_MISMATCH") return;
     const answer = this.#listener.misfit?.(error);
@@ -125,8 +127,8 @@ export class Session<M extends Message> {
   }
 
   /**
-   * Lets the peer compress with a long window, for which this host needs more memory. Call this when the peer's migration is
-   * admitted.
+   * Lets the peer compress with a long window, for which this host needs more memory. Call this when the peer's
+   * migration is admitted.
    */
   allowLongWindow(): void {
     this.#unpacking.allowLong();

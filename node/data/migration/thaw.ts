@@ -1,7 +1,7 @@
 /**
  * Handles guests that a migration had frozen when this process started. If the migration simply went on, it could let
- * the guest run here. But another host may have adopted the domain while this host was down. So this host first asks
- * the other hosts (OWNERSHIP.md §15.7).
+ * the guest run here. But another host may have adopted the VM while this host was down. So this host first asks the
+ * other hosts (OWNERSHIP.md §15.7).
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -15,7 +15,7 @@ export type ThawDeps = {
   metadata: Metadata;
   domains: HostDomains;
   log: Log;
-  /** Asks the other hosts whether the domain may run here. Rejects while one of them may own it. */
+  /** Asks the other hosts whether the VM may run here. Rejects while one of them may own it. */
   mayRun(domain: string): Promise<unknown>;
 };
 
@@ -33,8 +33,8 @@ export async function wouldThaw(
 }
 
 /**
- * Resolves when no other host can own the domain, or when this host has given it up. In the second case the domain
- * still does not run here, because the journal prevents it.
+ * Resolves when no other host can own the VM, or when this host has given it up. In the second case the VM still does
+ * not run here, because the journal prevents it.
  */
 export async function untilMayRun(
   domain: string,

@@ -1,14 +1,14 @@
 /**
- * A lock with one holder at a time; the others wait in order. It keeps memory copies apart: two at once take twice as long,
- * their guests write twice as much meanwhile, and both are frozen at the same time.
+ * A lock with one holder at a time; the others wait in order. It keeps memory copies apart: two at once take twice as
+ * long, their guests write twice as much meanwhile, and both are frozen at the same time.
  */
 export class Turn<Holder extends object> {
   #holder: Holder | undefined;
   #waiting: { holder: Holder; go(): void }[] = [];
 
   /**
-   * Resolves when `holder` gets the turn, or when `leave` has removed it from the queue. So the caller must check
-   * afterwards whether it still needs the turn.
+   * Resolves when `holder` gets the lock, or when `leave` has removed it from the queue. So the caller must check
+   * afterwards whether it still needs the lock.
    */
   take(holder: Holder): Promise<void> {
     this.#holder ??= holder;
@@ -18,7 +18,7 @@ export class Turn<Holder extends object> {
     return promise;
   }
 
-  /** Gives the turn back, or leaves the queue. Idempotent. */
+  /** Releases the lock, or leaves the queue. Idempotent. */
   leave(holder: Holder): void {
     const [gone, others] = [true, false].map((isGone) =>
       this.#waiting.filter((waiting) => (waiting.holder === holder) === isGone),

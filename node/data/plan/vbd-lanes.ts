@@ -1,12 +1,12 @@
 /**
- * Counts how many blocks of each of several sets lie in each part of a virtual disk (vbd), to draw a picture of it.
- * The parts ("cells") have equal size, and the counts of one set are its "lane". A block that is in several sets
- * counts only in the first of them.
+ * Counts how many blocks of each of several sets lie in each part of a disk, to draw a picture of it. The parts
+ * ("cells") have equal size, and the counts of one set are its "lane". A block that is in several sets counts only in
+ * the first of them.
  *
  *     sets    ■■□□□□■□     newest first      lanes   ■■□□□□■□
  *             □■■□□□■■                               □□■□□□□■
  *
- * The sets are read chunk by chunk, side by side, so that this takes the memory of a few chunks whatever the vbd's
+ * The sets are read chunk by chunk, side by side, so that this takes the memory of a few chunks whatever the disk's
  * size. Guests' I/O passes through the same event loop, so the work yields to it every few milliseconds.
  */
 
@@ -15,8 +15,8 @@ import { CHUNK_BLOCKS, type Chunk, type PlacedChunks } from "../../../protocol/b
 import type { BlockIndex } from "../../../protocol/units.ts";
 
 /**
- * A part of a vbd, cut into cells of `cellBlocks` blocks: the blocks from `first` to before `end`. The last cell may
- * be shorter.
+ * A part of a disk, divided into cells of `cellBlocks` blocks: the blocks from `first` to before `end`. The last cell
+ * may be shorter.
  */
 export type Cells = { first: BlockIndex; end: BlockIndex; cellBlocks: number };
 

@@ -1,7 +1,7 @@
 /**
- * Makes the picture of a virtual disk (vbd) that shows in which generation each part of it was last written. A
- * generation is one stay of the domain on one host. Each has a "lane": a row of cells that count the blocks last
- * written in that generation. A copy of generation `g` lacks the blocks of all lanes after `g`.
+ * Makes the picture of a disk that shows in which generation each part of it was last written. A generation is the VM's
+ * time on one host. Each has a "lane": a row of cells that count the blocks last written in that generation. A copy of
+ * generation `g` lacks the blocks of all lanes after `g`.
  *
  * One map is made at a time. It is kept for `KEPT_MS`, and all callers in that time get the same one.
  */
@@ -38,8 +38,8 @@ export type VbdMapsDeps = {
 };
 
 /**
- * The blocks written in the generations `first` to `last`. A generation is one stay of the domain on one host.
- * `open`: the generation is the present one, so that more blocks may follow.
+ * The blocks written in the generations `first` to `last`. A generation is the VM's time on one host. `open`: the
+ * generation is the present one, so that more blocks may follow.
  */
 type Layer = { first: Generation; last: Generation; open?: true; chunks: Iterable<PlacedChunks> };
 
@@ -53,7 +53,7 @@ export class VbdMaps {
   }
 
   /**
-   * Returns the picture of a vbd. Throws DOMAIN_FROZEN while a migration has frozen the domain: nothing may delay its
+   * Returns the picture of a disk. Throws DOMAIN_FROZEN while a migration has frozen the VM: nothing may delay its
    * handover then.
    */
   async map(query: string, part: VbdPart): Promise<VbdLanes> {
@@ -100,7 +100,7 @@ export class VbdMaps {
     };
   }
 
-  /** During a migration, our own logs have all of the domain's writes. Otherwise, ask the hypervisor for them. */
+  /** During a migration, our own logs have all of the VM's writes. Otherwise, ask the hypervisor for them. */
   async #writesOf(record: DomainRecord): ReturnType<HostDomains["writesOf"]> {
     const { domains, migrations } = this.#deps;
     const attachment = domains.vbds.attachment(record.id);
@@ -110,10 +110,7 @@ export class VbdMaps {
     return { written: attachment.written(), untrusted: attachment.untrusted() };
   }
 
-  /**
-   * The blocks that the domain's migration still has to send to the destination; undefined if the domain does not
-   * migrate.
-   */
+  /** The blocks that the VM's migration still has to send to the destination; undefined if the VM does not migrate. */
   #missing({ id }: DomainRecord, vbd: number): BlockBitmap | undefined {
     const { domains, migrations } = this.#deps;
     if (migrations.incoming(id) !== undefined) return domains.vbds.attachment(id)?.missing()[vbd];
@@ -143,7 +140,9 @@ export class VbdMaps {
     ];
   }
 
-  /** The blocks that take space on disk; undefined for a device, which cannot tell, and for a file that takes too long. */
+  /**
+   * The blocks that take space on disk; undefined for a device, which cannot tell, and for a file that takes too long.
+   */
   async #allocated(
     record: DomainRecord,
     vbd: number,
@@ -186,7 +185,7 @@ const FROZEN: ReadonlySet<string> = new Set([
   ...["prepared", "resuming"],
 ]);
 
-/** Cuts the requested part of a vbd into cells of whole blocks. */
+/** Divides the requested part of a disk into cells of whole blocks. */
 function cellsOf(sizeBytes: number, { cells, from = 0, to = sizeBytes }: VbdPart): Cells {
   const blockCount = blockCountOf(sizeBytes);
   const first = Math.min(Math.floor(from / BLOCK_SIZE_BYTES), blockCount - 1);
@@ -207,8 +206,8 @@ function joinOldest(
 }
 
 /**
- * Turns the counts into one octet per cell: 0 for no block, 255 for all blocks, and a logarithmic scale between them,
- * so that a single block in a large cell is still visible.
+ * Turns the counts into one byte per cell: 0 for no block, 255 for all blocks, and a logarithmic scale between them, so
+ * that a single block in a large cell is still visible.
  */
 function drawn(counts: Lane, cells: Cells): VbdCells {
   const encoded = new Uint8Array(cellCountOf(cells));

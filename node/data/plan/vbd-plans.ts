@@ -1,4 +1,4 @@
-/** Finds out what a migration would send of each vbd, for `sojourn plan`. */
+/** Finds out what a migration would send of each disk, for `sojourn plan`. */
 
 import { chooseSyncMethod, type LadderFacts } from "../../../protocol/ladder.ts";
 import type { CopyAtDestination } from "../../../protocol/messages.ts";
@@ -24,7 +24,7 @@ export async function planVbds(
   query: string,
   probes: readonly PlannedProbe[],
 ): Promise<(readonly PlanVbd[])[]> {
-  // Call `writesOf` first: it updates the sizes in the domain's record.
+  // Call `writesOf` first: it updates the sizes in the VM's record.
   const { written, untrusted } = await domains.writesOf(await domains.mine(query));
   const record = await domains.mine(query);
   const log = await readGenerationLog(metadata, record);

@@ -1,7 +1,7 @@
 /**
- * Speaks to a QEMU guest agent over the host's end of its serial port. The port has no connections: the answer to an earlier
- * client, or half of its question, may still be in it. So each conversation begins with a handshake that skips those.
- * The guest is not trusted: its answers are bounded in size and time.
+ * Speaks to a QEMU guest agent over the host's end of its serial port. The port has no connections: the answer to an
+ * earlier client, or half of its request, may still be in it. So each conversation begins with a handshake that skips
+ * those. The guest is not trusted: its answers are bounded in size and time.
  */
 
 import { randomInt } from "node:crypto";
@@ -11,7 +11,7 @@ import { LineSplitter } from "../../system/lines.ts";
 export type AgentCommand =
   "guest-info" | "guest-get-time" | "guest-set-time" | `guest-fsfreeze-${"status" | "freeze" | "thaw"}`;
 
-/** One conversation with a guest's agent, one question at a time. */
+/** One conversation with a guest's agent, one request at a time. */
 export type GuestAgent = {
   /** Returns what the agent answers. Throws AgentError; the conversation is over then. */
   ask(command: AgentCommand, timeoutMs: number, args?: object): Promise<unknown>;
@@ -46,7 +46,7 @@ type Answer = { return?: unknown; error?: { desc?: unknown } };
 const LINE_SIZE_MAX = 64 << 10;
 /** Longest text of the agent that is shown in a message. */
 export const WORDS_LENGTH_MAX = 200;
-/** No JSON has this octet. It resets the agent's parser, and the agent sends it before the handshake's answer. */
+/** No JSON has this byte. It resets the agent's parser, and the agent sends it before the handshake's answer. */
 const DELIMITER = 0xff;
 
 export class AgentSocket implements GuestAgent {

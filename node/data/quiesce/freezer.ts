@@ -1,8 +1,8 @@
 /**
- * Freezes a guest's file systems around a cut, so that the point needs no recovery. A guest that is never thawed hangs
- * for good. So a marker file (the "note") is written before the freeze, and removed when the agent has confirmed the
- * thaw; the next daemon thaws every guest that has one. The note is in the domain's run folder. It is not synced, because
- * a loss of power ends the guest too.
+ * Freezes a guest's file systems around a snapshot, so that they are consistent in the recovery point. A guest that is
+ * never thawed hangs for good. So a marker file (the "note") is written before the freeze, and removed when the agent
+ * has confirmed the thaw; the next daemon thaws every guest that has one. The note is in the VM's run folder. It is not
+ * synced, because a loss of power ends the guest too.
  */
 
 import { existsSync, readdirSync, rmSync, writeFileSync } from "node:fs";
@@ -25,7 +25,7 @@ export type FreezerDeps = AgentDeps & {
 export type FreezeTimes = {
   /** The thaw is asked for this long after the freeze, at the latest. */
   frozenMs: number;
-  /** The timeout of a simple question to the agent. */
+  /** The timeout of a simple request to the agent. */
   answerMs: number;
   /** The timeout of a freeze or a thaw. After it, the thaw is requested over a new connection. */
   workMs: number;
@@ -33,7 +33,7 @@ export type FreezeTimes = {
   retryMs: number;
 };
 
-/** `notFrozen`: why the file systems were not frozen during all of the cut; undefined if they were. */
+/** `notFrozen`: why the file systems were not frozen during the whole snapshot; undefined if they were. */
 export type Quiesced<T> = { result: T; notFrozen: string | undefined };
 
 /** Users are promised a freeze of two seconds at most. `frozenMs` is shorter, to leave time for the thaw. */
@@ -46,7 +46,7 @@ const AgentInfo = z.object({
 export class Freezer {
   readonly #deps: FreezerDeps;
   readonly #times: FreezeTimes;
-  /** The domains whose guests may be frozen now. Each promise resolves when the guest is thawed or gone. */
+  /** The VMs whose guests may be frozen now. Each promise resolves when the guest is thawed or gone. */
   readonly #frozen = new Map<string, PromiseWithResolvers<void>>();
 
   constructor(deps: FreezerDeps, times: Partial<FreezeTimes> = {}) {
@@ -84,8 +84,8 @@ export class Freezer {
   }
 
   /**
-   * Runs `cut` while the guest's file systems are frozen; if the freeze fails, runs it anyway. Rejects only if `cut`
-   * does.
+   * Runs `cut`, which takes the snapshot, while the guest's file systems are frozen; if the freeze fails, runs it
+   * anyway. Rejects only if `cut` does.
    */
   async around<T>(domain: AgentDomain, cut: () => Promise<T>): Promise<Quiesced<T>> {
     const { frozenMs, workMs, answerMs } = this.#times;
@@ -125,8 +125,8 @@ export class Freezer {
   }
 
   /**
-   * Thaws the guests that an earlier daemon has left frozen. Resolves when all are thawed or gone; never rejects. The daemon's
-   * start must not wait for this: a guest may need its disks from the daemon before it can answer.
+   * Thaws the guests that an earlier daemon has left frozen. Resolves when all are thawed or gone; never rejects. The
+   * daemon's start must not wait for this: a guest may need its disks from the daemon before it can answer.
    */
   async thawLeft(): Promise<void> {
     const { runDir, metadata, log } = this.#deps;
@@ -145,7 +145,8 @@ export class Freezer {
   }
 
   /**
-   * Checks that the agent answers and the guest is thawed, and writes the note. Throws the reason if it cannot be frozen.
+   * Checks that the agent answers and the guest is thawed, and writes the note. Throws the reason if it cannot be
+   * frozen.
    */
   async #prepare(domain: AgentDomain): Promise<GuestAgent> {
     if (this.#frozen.has(domain.id)) throw new Error("its guest agent has not confirmed the last thaw");

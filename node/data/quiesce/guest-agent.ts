@@ -1,4 +1,4 @@
-/** Reaches the QEMU guest agent of a running domain: through libvirt, or through the socket of Sojourn's own QEMU. */
+/** Reaches the QEMU guest agent of a running VM: through libvirt, or through the socket of Sojourn's own QEMU. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -15,7 +15,7 @@ import { AgentError, AgentSocket, type GuestAgent, WORDS_LENGTH_MAX } from "./ag
 export type AgentDeps = { runDir: string; libvirt: Libvirt };
 export type AgentDomain = Pick<DomainRecord, "id" | "name" | "hypervisor" | "config">;
 
-/** Returns a client for the domain's agent; nothing is sent yet. Throws AgentError if the machine has no agent channel. */
+/** Returns a client for the VM's agent; nothing is sent yet. Throws AgentError if the machine has no agent channel. */
 export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentDeps): GuestAgent {
   const { id, name, hypervisor, config } = domain;
   const { agent } = traitsOf(hypervisor);

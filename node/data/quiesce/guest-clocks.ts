@@ -58,7 +58,9 @@ export class GuestClocks {
     this.#deps.log.info("a guest's clock may be behind: it could not be set", { domain: id, reason });
   }
 
-  /** Returns true if the clock is right. After setting it, returns false, so that the next attempt checks the result. */
+  /**
+   * Returns true if the clock is right. After setting it, returns false, so that the next attempt checks the result.
+   */
   async #attempt(id: string): Promise<boolean> {
     const domain = await this.#deps.metadata.domains.get(id);
     if (domain === undefined) return true;
@@ -90,8 +92,8 @@ async function measureLag(agent: GuestAgent): Promise<{ lagMs: number; roundTrip
 }
 
 /**
- * With `<timer name='rtc' tickpolicy='catchup'/>`, QEMU would still deliver the ticks that the guest has missed, and its
- * clock would run ahead. Sojourn's own QEMU does not deliver them.
+ * With `<timer name='rtc' tickpolicy='catchup'/>`, QEMU would still deliver the ticks that the guest has missed, and
+ * its clock would run ahead. Sojourn's own QEMU does not deliver them.
  */
 async function resetLostTicks({ hypervisor, config }: AgentDomain, { libvirt }: AgentDeps): Promise<void> {
   if (hypervisor !== "libvirt") return;

@@ -1,6 +1,6 @@
 /**
- * Keeps the disks of a domain that this host has to give up, because another host has adopted the domain (this host
- * is "fenced"). Renames the virtual disks (vbds), so that Sojourn no longer writes to them.
+ * Keeps the disks of a VM that this host has to give up, because another host has adopted the VM (this host is
+ * "fenced"). Renames the disks, so that Sojourn no longer writes to them.
  */
 
 import { existsSync, readdirSync, statSync } from "node:fs";
@@ -22,7 +22,7 @@ export type AsideDeps = {
 };
 
 /**
- * Renames the files first and then changes the records. If a crash comes in between, this host still claims the domain,
+ * Renames the files first and then changes the records. If a crash comes in between, this host still claims the VM,
  * finds no files to export, and is fenced again. Returns the paths of the kept files.
  */
 export async function setAside(
@@ -39,7 +39,7 @@ export async function setAside(
     const aside = isFile ? `${name}${now}` : (renamedBefore(name) ?? vbd.path);
     if (isFile) await rename(vbd.path, aside);
     files.push(aside);
-    // A device cannot be renamed. It is kept because it is no longer used: a new copy of the domain gets a file of its own.
+    // A device cannot be renamed. It is kept because it is no longer used: a new copy of the VM gets a file of its own.
     const ownFile = newFileOf({ hypervisor: domains.hypervisor(known.hypervisor), paths }, known, vbd.name);
     vbds.push({ ...vbd, path: existsSync(ownFile) ? `${ownFile}.${now}` : ownFile });
   }
@@ -47,8 +47,8 @@ export async function setAside(
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === known.id);
   await metadata.journal.commit({
     domain,
-    // Remove the domain's migrations from the journal in the same commit. Otherwise the next start of the daemon
-    // would continue them, and run the guest.
+    // Remove the VM's migrations from the journal in the same commit. Otherwise the next start of the daemon would
+    // continue them, and run the guest.
     journalRemoved: entries.map(({ record }) => record.migration),
     vbds,
     replicas: [{ domain: known.id, host: self, generation: 0, updatedAt: now, state: "unknown", reason }],

@@ -1,6 +1,6 @@
 /**
- * The data process's part of `recover`: reports what this host knows, and carries out this host's share of what
- * `protocol/recovery.ts` decides. Each step first reads the journal again, with the domain locked and its migrations
+ * The data process's part of `recover`: reports what this host knows, and carries out this host's part of what
+ * `protocol/recovery.ts` decides. Each step first reads the journal again, with the VM locked and its migrations
  * stopped, because both hosts' earlier reports may be outdated.
  */
 
@@ -45,7 +45,7 @@ export class DomainRecovery {
     this.#deps = deps;
   }
 
-  /** Finds a domain by id or name, also one that a migration brought here but that never ran here. */
+  /** Finds a VM by id or name, also one that a migration brought here but that never ran here. */
   async find(
     query: string,
   ): Promise<{ id: string; name: string; description: DomainDescription } | undefined> {
@@ -101,15 +101,15 @@ export class DomainRecovery {
   }
 
   /**
-   * Makes this host the domain's owner, because the operator says so (`--adopt`). The operator confirms that the
-   * other host cannot run the domain any more, or, if `rival` claims the same generation, that this host's copy is
-   * the right one. Throws OWNERSHIP_UNCERTAIN if nothing here can run.
+   * Makes this host the VM's owner, because the operator says so (`--adopt`). The operator confirms that the other host
+   * cannot run the VM any more, or, if `rival` claims the same generation, that this host's copy is the right one.
+   * Throws OWNERSHIP_UNCERTAIN if nothing here can run.
    */
   async adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
     return this.#alone(id, () => this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)));
   }
 
-  /** Runs `work` with the domain's lock, while no point of the domain is sent. */
+  /** Runs `work` with the VM's lock, while no recovery point of the VM is sent. */
   #alone<T>(id: string, work: () => Promise<T>): Promise<T> {
     const { domains, protections } = this.#deps;
     return protections.without(id, () => domains.exclusive(id, work));
@@ -129,7 +129,7 @@ export class DomainRecovery {
     });
   }
 
-  /** `whole`: the state of this host's copy, if it gets points. Nothing writes to the copy now. */
+  /** `whole`: the state of this host's copy, if it receives recovery points. Nothing writes to the copy now. */
   async #adopt(
     id: string,
     { reason, user, heard, rival, point: named, ...votes }: AdoptionWord,
@@ -155,15 +155,15 @@ export class DomainRecovery {
     await migrations.forsake(id);
     const { generation } = adoption;
     if (adoption.from === "running guest") {
-      // Suspend the guest. It goes on from its present state later, when this host owns the domain under the number
-      // of a new generation.
+      // Suspend the guest. It goes on from its present state later, when this host owns the VM under the number of a
+      // new generation.
       await domains.hypervisor(found.description.hypervisor).suspend(id);
       mine = await this.testify(id);
     }
     const known = await metadata.domains.get(id);
     const entry = mine.outgoing ?? mine.incoming;
     const createdAt = known?.createdAt ?? clock.wallMs();
-    // If this host owned the domain, it stays the previous owner, unless a rival claims the same generation.
+    // If this host owned the VM, it stays the previous owner, unless a rival claims the same generation.
     const isBoth = rival?.claim?.generation === mine.claim?.generation;
     const isClaimed = mine.claim?.owner === self && !isBoth;
     const previous = isClaimed ? self : (rival?.host ?? mine.claim?.owner ?? entry?.peer ?? self);
@@ -174,15 +174,15 @@ export class DomainRecovery {
       generation,
       owner: self,
       state: "running",
-      // A running guest looks for its vbds under the export names with which it was started.
+      // A running guest looks for its disks under the export names with which it was started.
       ...(known?.guestGeneration === undefined ? {} : { guestGeneration: known.guestGeneration }),
     };
     const dated = point === undefined ? {} : { pointAtMs: point.atMs };
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
     await own(this.#deps, record, {
       mine,
-      // Drop the log of the blocks that earlier generations wrote. Another host may have run the domain under the
-      // same generation numbers, so the log no longer shows what other hosts' copies lack.
+      // Drop the log of the blocks that earlier generations wrote. Another host may have run the VM under the same
+      // generation numbers, so the log no longer shows what other hosts' copies lack.
       log: "unknown",
       terms: await termsOfAdoption(this.#deps, record, point && (await exactPoint(this.#deps, id))),
       journalRemoved: entry?.migration,
@@ -227,8 +227,8 @@ export class DomainRecovery {
   }
 
   /**
-   * Carries out a decision that changes the domain's owner. First stops the domain's migrations, and then checks that
-   * the decision still holds.
+   * Carries out a decision that changes the VM's owner. First stops the VM's migrations, and then checks that the
+   * decision still holds.
    */
   async #moved(
     id: string,
@@ -329,7 +329,7 @@ export class DomainRecovery {
     const hypervisor = domains.hypervisor(known.hypervisor);
     await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
     const { state } = await hypervisor.status(id);
-    // Suspend the guest before its vbds are closed. Afterwards it could not finish its requests.
+    // Suspend the guest before its disks are closed. Afterwards it could not finish its requests.
     if (state === "running") {
       await hypervisor
         .suspend(id)
@@ -370,8 +370,8 @@ export class DomainRecovery {
   }
 
   /**
-   * Gives up a protected domain, and keeps its vbds as a copy for the new owner's points. Returns the name of the point
-   * under which their present state is kept; undefined if they have to be set aside instead.
+   * Gives up a replicated VM, and keeps its disks as a replica for the new owner's recovery points. Returns the name of
+   * the point under which their present state is kept; undefined if they have to be set aside instead.
    */
   async #becomeCopy(
     known: DomainRecord,
@@ -383,7 +383,7 @@ export class DomainRecovery {
     const end = await protections.ownEnd(known, record.owner).catch((error: unknown) => {
       log.warn("a fenced domain's vbds cannot stay as a copy", { domain: id, error });
     });
-    // `ownEnd` may have opened the vbds as their owner, which lets libvirt start the domain again.
+    // `ownEnd` may have opened the disks as their owner, which lets libvirt start the VM again.
     const resting = domains.hypervisor(known.hypervisor).manager?.resting;
     await resting?.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
     if (end === undefined) return undefined;
@@ -399,7 +399,7 @@ export class DomainRecovery {
     return point;
   }
 
-  /** Runs a domain that this host owns: resumes a frozen guest, or boots one that is off. */
+  /** Runs a VM that this host owns: resumes a frozen guest, or boots one that is off. */
   async #run(id: string, { do: what }: Part<"resume" | "boot">): Promise<Deed> {
     const { metadata, domains, migrations, self } = this.#deps;
     const record = await metadata.domains.get(id);

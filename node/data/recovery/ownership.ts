@@ -1,7 +1,4 @@
-/**
- * Makes this host the owner of a domain during `recover`: first records that durably, and only then lets the domain
- * run.
- */
+/** Makes this host the owner of a VM during `recover`: first records that durably, and only then lets the VM run. */
 
 import { rm } from "node:fs/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -38,19 +35,19 @@ export type OwnershipDeps = {
 export type Ownership = {
   mine: Testimony;
   /**
-   * Whether the domain may have run in the generations between the last one closed here and the new one. `unwritten`:
-   * it has not. `unknown`: it may have, so older copies can no longer be compared by bitmaps.
+   * Whether the VM may have run in the generations between the last one closed here and the new one. `unwritten`: it
+   * has not. `unknown`: it may have, so older copies can no longer be compared by bitmaps.
    */
   log: "unwritten" | "unknown";
   journalRemoved: string | undefined;
   history: HistoryRecord;
-  /** The schedules by which this host sends points of the domain from now on. */
+  /** The schedules by which this host sends recovery points of the VM from now on. */
   terms?: TermsRecord | undefined;
 };
 
 /**
- * Makes this host the domain's owner, and then runs the domain, unless the record says that it is off. The caller holds
- * the domain's lock, and no migration of it is running.
+ * Makes this host the VM's owner, and then runs the VM, unless the record says that it is off. The caller holds the
+ * VM's lock, and no migration of it is running.
  */
 export async function own(
   deps: OwnershipDeps,
@@ -62,8 +59,8 @@ export async function own(
   await domains.vbds.close(id);
   const { guestGeneration: known, ...rest } = record;
   const isFrozen = mine.guest === "suspended";
-  // The names of exports contain the number of a generation (one stay of the domain on one host). A frozen guest
-  // still uses the names of the generation in which it was started, or in which it was to start on this host.
+  // The names of exports contain the number of a generation (the VM's time on one host). A frozen guest still uses the
+  // names of the generation in which it was started, or in which it was to start on this host.
   const promised = mine.incoming === undefined ? generation : mine.incoming.generation + 1;
   const names = mine.claim?.owner === self ? mine.claim.generation : (mine.outgoing?.generation ?? promised);
   const next: DomainRecord = isFrozen ? { ...rest, guestGeneration: known ?? names } : rest;
@@ -86,7 +83,7 @@ export async function own(
   });
   for (const { name } of next.vbds) await rm(paths.presenceLog(id, name), { force: true });
   // Compare the sizes of this host's disks with the record: a disk may have been enlarged here before this host owned
-  // the domain.
+  // the VM.
   const fitting = await domains.fitIfPossible(next);
   const hypervisor = domains.hypervisor(next.hypervisor);
   if (isOffState(next.state)) {
@@ -109,7 +106,7 @@ export async function own(
   await domains.endWindow(id);
 }
 
-/** Without this, the domain would count as running, or as shut down on purpose. */
+/** Records a failed boot as a crash. Otherwise the VM would count as running, or as shut down on purpose. */
 async function noteFailedBoot(
   { domains, metadata, changed }: OwnershipDeps,
   record: DomainRecord,
@@ -123,8 +120,8 @@ async function noteFailedBoot(
 }
 
 /**
- * Returns the certificate that names this host as the owner of the domain's new generation. The new owner signs it,
- * and not the former one, because only the new owner knows how it got the domain.
+ * Returns the certificate that names this host as the owner of the VM's new generation. The new owner signs it, and not
+ * the former one, because only the new owner knows how it got the VM.
  */
 async function certificateOf(
   { metadata, self, sign }: OwnershipDeps,
@@ -142,8 +139,8 @@ async function certificateOf(
 }
 
 /**
- * Returns the log of the blocks that each generation before the new one has written. Some of these generations may
- * not be in the stored log. The domain did not run in them, so they get empty entries.
+ * Returns the log of the blocks that each generation before the new one has written. Some of these generations may not
+ * be in the stored log. The VM did not run in them, so they get empty entries.
  */
 async function unwritten({ metadata, self }: OwnershipDeps, record: DomainRecord): Promise<StoredLogEntry[]> {
   const { id, generation } = record;

@@ -1,5 +1,6 @@
 /**
- * Collects what this host's journal and hypervisor say about a domain. `recover` decides from such reports of both hosts.
+ * Collects what this host's journal and hypervisor say about a VM. `recover` decides from such reports (`Testimony`) of
+ * both hosts.
  */
 
 import { existsSync } from "node:fs";
@@ -57,8 +58,8 @@ export async function testimonyOf(deps: TestimonyDeps, id: string): Promise<Test
 }
 
 /**
- * Returns the generation of this host's copy, which shows the end of that generation or a point within it. Undefined if
- * the copy cannot be started. While a newer point arrives, the last complete one counts.
+ * Returns the generation of this host's copy, which shows the end of that generation or a recovery point within it.
+ * Undefined if the copy cannot be started. While a newer point arrives, the last complete one counts.
  */
 async function wholeGeneration(
   { self, metadata }: TestimonyDeps,

@@ -29,7 +29,7 @@ export type DomainServiceDeps = PurgeDeps & {
   qemuExecutable: string;
 };
 
-/** How long `drain` waits for the last recovery points of a domain that it has shut down. */
+/** How long `drain` waits for the last recovery points of a VM that it has shut down. */
 const LAST_POINTS_MS = 15_000;
 
 export class DomainService implements DomainSide {
@@ -39,7 +39,9 @@ export class DomainService implements DomainSide {
     this.#deps = deps;
   }
 
-  /** Creates and starts a domain; one of libvirt stays off if it is. `notes` tell the user what differs from the request. */
+  /**
+   * Creates and starts a VM; a libvirt VM that is off stays off. `notes` tell the user what differs from the request.
+   */
   async create(params: CreateParams): Promise<{ record: DomainRecord; notes: readonly string[] }> {
     const notes: string[] = [];
     const record = await this.#deps.domains.create(params, (text) => void notes.push(text));
@@ -58,7 +60,7 @@ export class DomainService implements DomainSide {
   async start(query: string): Promise<DomainRecord> {
     const { id, state } = await this.#idle(query);
     const start = (): Promise<DomainRecord> => this.#deps.domains.start(query);
-    // A domain that is off may still be sending its last point to another host. Abort that before the start.
+    // A VM that is off may still be sending its last point to another host. Abort that before the start.
     return isOffState(state) ? this.#withoutPoints(id, start) : start();
   }
 
@@ -67,7 +69,7 @@ export class DomainService implements DomainSide {
     const { id } = await this.#there(query);
     const record = await this.#withoutPoints(id, () => this.#deps.domains.stop(query, options));
     await this.#deps.migrations.recheck(record.id);
-    // This host may shut down next, so give the domain's copies some time to get their last point.
+    // This host may shut down next, so give the VM's copies some time to get their last point.
     const last = options.isDrain ? this.#deps.protections.catchUp(id) : Promise.resolve();
     await untilAborted(last, AbortSignal.timeout(LAST_POINTS_MS)).catch(() => undefined);
     return record;
@@ -81,8 +83,8 @@ export class DomainService implements DomainSide {
   }
 
   /**
-   * Removes what this host has of a domain. Returns the files that it did not delete, because Sojourn did not create
-   * them. Throws MIGRATION_BUSY, DOMAIN_STATE.
+   * Removes what this host has of a VM. Returns the files that it did not delete, because Sojourn did not create them.
+   * Throws MIGRATION_BUSY, DOMAIN_STATE.
    */
   async purge(id: string): Promise<readonly string[]> {
     const { domains, metadata, points } = this.#deps;
@@ -106,9 +108,7 @@ export class DomainService implements DomainSide {
     );
   }
 
-  /**
-   * Returns the domain's record. Throws DOMAIN_UNKNOWN, or MIGRATION_BUSY while a migration still needs the domain.
-   */
+  /** Returns the VM's record. Throws DOMAIN_UNKNOWN, or MIGRATION_BUSY while a migration still needs the VM. */
   async #settled(id: string): Promise<DomainRecord> {
     const { migrations, metadata } = this.#deps;
     const record = await metadata.domains.get(id);
@@ -116,7 +116,7 @@ export class DomainService implements DomainSide {
     migrations.refuseBusy(record);
     for (const { domain, role, record: entry } of await metadata.journal.list()) {
       if (domain !== id || (role === "destination" && entry.phase === "aborted")) continue;
-      // The domain's migration is over, but this host still has to tell the other host how it ended.
+      // The VM's migration is over, but this host still has to tell the other host how it ended.
       throw new NodeError("MIGRATION_BUSY", { domain: record.name, migration: entry.migration });
     }
     return record;
@@ -132,8 +132,8 @@ export class DomainService implements DomainSide {
   }
 
   /**
-   * Deletes files of the domain that this host keeps but does not use, and returns those that it did not delete,
-   * because Sojourn did not create them. Throws MIGRATION_BUSY.
+   * Deletes files of the VM that this host keeps but does not use, and returns those that it did not delete, because
+   * Sojourn did not create them. Throws MIGRATION_BUSY.
    */
   removeLeftOver(id: string): Promise<readonly string[]> {
     const { domains, migrations, metadata } = this.#deps;
@@ -146,7 +146,7 @@ export class DomainService implements DomainSide {
     });
   }
 
-  /** Enlarges a vbd and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED. */
+  /** Enlarges a disk and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED. */
   async resize(query: string, request: Resize): Promise<VbdRecord> {
     const { domains, migrations, metadata } = this.#deps;
     const known = await domains.mine(query);
@@ -168,7 +168,7 @@ export class DomainService implements DomainSide {
     return this.#withoutPoints(known.id, () => domains.promptly(known, change));
   }
 
-  /** The domain's record with the present sizes of its vbds. Throws VBD_RESIZED. */
+  /** The VM's record with the present sizes of its disks. Throws VBD_RESIZED. */
   async fitting(query: string): Promise<DomainRecord> {
     const { domains } = this.#deps;
     const known = await domains.mine(query);
@@ -200,8 +200,8 @@ export class DomainService implements DomainSide {
   }
 
   /**
-   * Returns the record of a domain that has a guest. Throws DOMAIN_STATE if it has none: the hypervisor's own error
-   * would name an id that the user has not typed.
+   * Returns the record of a VM that has a guest. Throws DOMAIN_STATE if it has none: the hypervisor's own error would
+   * name an id that the user has not typed.
    */
   async #there(query: string): Promise<DomainRecord> {
     const { domains } = this.#deps;
@@ -211,12 +211,12 @@ export class DomainService implements DomainSide {
     throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
   }
 
-  /** Stops the point or export of the domain that is in progress, and starts no new one until `work` has ended. */
+  /** Stops the recovery point or export of the VM that is in progress, and starts no new one until `work` has ended. */
   #withoutPoints<T>(id: string, work: () => Promise<T>): Promise<T> {
     return this.#deps.courier.without(id, () => this.#deps.protections.without(id, work));
   }
 
-  /** Returns the domain's record. Throws MIGRATION_BUSY if a migration of the domain has begun. */
+  /** Returns the VM's record. Throws MIGRATION_BUSY if a migration of the VM has begun. */
   async #idle(query: string): Promise<DomainRecord> {
     const record = await this.#deps.domains.mine(query);
     this.#deps.migrations.refuseBusy(record);

@@ -1,4 +1,4 @@
-/** Migrates this host's domains, and tells other hosts whether theirs could run here. The control process calls it. */
+/** Migrates this host's VMs, and tells other hosts whether their VMs could run here. The control process calls it. */
 
 import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
@@ -40,8 +40,8 @@ export class MigrationService implements MigrationSide {
   }
 
   /**
-   * Cancels the domain's migration. Returns its id once it is certain that the domain stays here; undefined if the
-   * domain had no migration.
+   * Cancels the VM's migration. Returns its id once it is certain that the VM stays here; undefined if the VM had no
+   * migration.
    */
   cancel(id: string): Promise<string | undefined> {
     return this.#deps.migrations.cancel(id, "cancelled by the operator");
@@ -55,7 +55,7 @@ export class MigrationService implements MigrationSide {
     return this.#deps.room.freeMemoryBytes(this.#deps.domains.hypervisor(hypervisor));
   }
 
-  /** Answers another host that asks whether its domain could migrate here. */
+  /** Answers another host that asks whether its VM could migrate here. */
   async probe(candidate: Candidate & { source: string }): Promise<Probe> {
     try {
       const { domain, state } = unpacked(candidate.domain);

@@ -1,4 +1,4 @@
-/** Reports the state of domains. These methods only read, and have a time limit: see `control/data-reads.ts`. */
+/** Reports the state of VMs. These methods only read, and have a time limit: see `control/data-reads.ts`. */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -30,8 +30,8 @@ export class StatusService implements StatusSide {
   }
 
   /**
-   * Returns why a domain that was handed over does not run or lacks blocks. Also works if this host has only a
-   * migration's record of the domain.
+   * Returns why a VM that was handed over does not run or lacks blocks. Also works if this host has only a migration's
+   * record of the VM.
    */
   async problemOf(id: string): Promise<string | undefined> {
     return this.#deps.migrations.problemOf(id);
@@ -45,14 +45,14 @@ export class StatusService implements StatusSide {
     const looks: (FullDomainReport | undefined)[] = [];
     for (const [index, look] of (await Promise.all(looking)).entries()) {
       const { record, generations } = asked[index]!;
-      // Count the lacking blocks of one domain at a time, because a domain's log of writes may take many megabytes.
+      // Count the lacking blocks of one VM at a time, because a VM's log of writes may take many megabytes.
       const lacking = look && (await this.#lacking.of(record, generations).catch(() => []));
       looks.push(lacking && { ...look, lacking });
     }
     return looks;
   }
 
-  /** Returns what this process knows of a domain: the state of its guest, full disks, migrations and exports. */
+  /** Returns what this process knows of a VM: the state of its guest, full file systems, migrations and exports. */
   async #lookAt(record: DomainRecord, options: { guest: boolean }): Promise<DomainReport> {
     const { domains, migrations, protections } = this.#deps;
     const { id } = record;
@@ -62,7 +62,7 @@ export class StatusService implements StatusSide {
     const fullDisks = await fullDisksOf(record, { domains, status });
     const { endsAtReboot } = status;
     const wasOn = record.state === "running" || record.state === "suspended";
-    // Some guests end without an event. Record the end now, so that other hosts do not show the domain as running.
+    // Some guests end without an event. Record the end now, so that other hosts do not show the VM as running.
     if (isOff(status.state) && wasOn) this.#deps.ended(id);
     // A guest that reboots counts as running, also while its hypervisor's process is replaced for that.
     const state = status.isRebooting && wasOn ? "running" : status.state;
@@ -93,8 +93,8 @@ export class StatusService implements StatusSide {
   }
 
   /**
-   * Returns how many blocks a replica of each of these generations lacks; undefined if that is not known. Only the
-   * host that owns the domain can tell.
+   * Returns how many blocks a replica of each of these generations lacks; undefined if that is not known. Only the host
+   * that owns the VM can tell.
    */
   async lacking(id: string, generations: readonly number[]): Promise<(number | undefined)[]> {
     return this.#lacking.of(await this.#deps.domains.mine(id), generations);

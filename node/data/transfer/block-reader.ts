@@ -1,4 +1,4 @@
-/** Reads the source's virtual disks (vbds): blocks to send, and digests to compare with those of the destination. */
+/** Reads the source's disks: blocks to send, and digests to compare with those of the destination. */
 
 import { DIGEST_SIZE_BYTES } from "../../../protocol/limits.ts";
 import type { BlocksPurpose, SourceMessage, VbdIndex } from "../../../protocol/messages.ts";
@@ -10,7 +10,9 @@ import { digestsOf } from "../../../storage/blocks/digests.ts";
 type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;
 
 const ZERO_BLOCK = Buffer.alloc(BLOCK_SIZE_BYTES);
-/** How many runs of a message are read at the same time if they have to come from a disk. The process has a limit too. */
+/**
+ * How many runs of a message are read at the same time if they have to come from a disk. The process has a limit too.
+ */
 const READS_AT_ONCE = 3;
 
 type Readable = Pick<BlockStore, "sizeBytes" | "read">;

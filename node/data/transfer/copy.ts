@@ -20,7 +20,7 @@ export type CopyTarget = {
   piecesAtOnce: number;
   /** How many blocks one piece may have now, if that is fewer than a message's. */
   blocksMax?(): number;
-  /** How long a piece may be that is one hole, if that is more than a message's blocks. */
+  /** The maximum length of a piece that is a single hole, if that is more than a message's blocks. */
   holeBlocksMax?: number;
   /** Awaited before each piece is read. May throw to end the copy. */
   beforeRead?(): Promise<void> | void;

@@ -11,9 +11,9 @@ type Frames = readonly (Uint8Array | readonly Uint8Array[])[];
 export type OutboxItem = () => Frames | Promise<Frames>;
 
 /**
- * `urgent`: goes before all others, because a guest waits for it. `question`: overtakes the bulk at the end of the queue,
- * so that its answer comes while the bulk is sent. `bulk`: blocks that no guest waits for. `ordered`: overtakes nothing, and only urgent
- * messages overtake it.
+ * `urgent`: goes before all others, because a guest waits for it. `question`: overtakes the bulk at the end of the
+ * queue, so that its answer comes while the bulk is sent. `bulk`: blocks that no guest waits for. `ordered`: overtakes
+ * nothing, and only urgent messages overtake it.
  */
 export type Precedence = "urgent" | "question" | "bulk" | "ordered";
 
@@ -28,7 +28,7 @@ export class Outbox {
   #pumping = false;
   #closed = false;
   #idle: (() => void)[] = [];
-  /** Call this when an urgent message has come, or when the outbox is closed. */
+  /** Wakes the sender. Called when an urgent message has come, or when the outbox is closed. */
   #wake: (() => void) | undefined;
 
   constructor(
@@ -101,8 +101,8 @@ export class Outbox {
   }
 
   /**
-   * Sends the urgent messages. They do not wait for the operator's limit, because a guest waits for them. But they count, so the
-   * others have to wait for longer.
+   * Sends the urgent messages. They do not wait for the operator's limit, because a guest waits for them. But they
+   * count, so the others have to wait for longer.
    */
   async #sendUrgent(): Promise<void> {
     for (let item = this.#urgent.shift(); item !== undefined; item = this.#urgent.shift()) {

@@ -65,7 +65,8 @@ export class RateLimiter {
   }
 
   /**
-   * Sets the rate that suffices for the deadline (infinite without one). The lower of this and the rules' limit applies.
+   * Sets the rate that suffices for the deadline (infinite without one). The lower of this and the rules' limit
+   * applies.
    */
   plan(bytesPerSecond: number): void {
     if (bytesPerSecond === this.#planned) return;

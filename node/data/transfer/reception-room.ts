@@ -1,8 +1,7 @@
 /**
- * Checks that this host has room for the domains that arrive: disk space for their virtual disks (vbds), and memory
- * for their guests. A source says how much its domain needs, but that may be wrong. So the space is reserved for one
- * domain at a time, and what really arrives is measured. Some space always stays free, because this host's own guests
- * and journal need it.
+ * Checks that this host has room for the VMs that arrive: disk space for their disks, and memory for their guests. A
+ * source says how much its VM needs, but that may be wrong. So the space is reserved for one VM at a time, and what
+ * really arrives is measured. Some space always stays free, because this host's own guests and journal need it.
  */
 
 import { existsSync, statfsSync } from "node:fs";
@@ -25,8 +24,8 @@ export type ReceptionRoomDeps = {
 };
 
 /**
- * The disk space and memory that an arriving domain needs. `diskBytes` does not include the space of copies that are
- * here already. `folder`: where its new files are created, if not in the data folder.
+ * The disk space and memory that an arriving VM needs. `diskBytes` does not include the space of copies that are here
+ * already. `folder`: where its new files are created, if not in the data folder.
  */
 export type Need = { diskBytes: number; memoryBytes: number; folder?: string | undefined };
 
@@ -37,7 +36,7 @@ type Arrival = Need & {
   bytesUnseen: number;
 };
 
-/** `reservedBytes`: how much of the free disk space this host and the arriving domains need. */
+/** `reservedBytes`: how much of the free disk space this host and the arriving VMs need. */
 type Space = { freeBytes: number; reservedBytes: number };
 
 export class ReceptionRoom {
@@ -48,7 +47,7 @@ export class ReceptionRoom {
     this.#deps = deps;
   }
 
-  /** Throws DESTINATION_FULL or DESTINATION_MEMORY if the domain does not fit beside the others that are arriving. */
+  /** Throws DESTINATION_FULL or DESTINATION_MEMORY if the VM does not fit beside the others that are arriving. */
   async refuse({ diskBytes, memoryBytes, folder }: Need, hypervisor: Hypervisor): Promise<void> {
     if (diskBytes > 0) await this.#refuseSpace(diskBytes, [...this.#arrivals.values()], folder);
     await this.refuseMemory(memoryBytes, hypervisor);
@@ -74,9 +73,9 @@ export class ReceptionRoom {
   }
 
   /**
-   * Call this before `bytes` of blocks are written. A guest may write more than its source announced, and its disks
-   * may grow. That is fine as long as other arriving domains still get the space that was reserved for them.
-   * Otherwise throws DESTINATION_FULL.
+   * Call this before `bytes` of blocks are written. A guest may write more than its source announced, and its disks may
+   * grow. That is fine as long as other arriving VMs still get the space that was reserved for them. Otherwise throws
+   * DESTINATION_FULL.
    */
   async arrived(migration: string, bytes: number): Promise<void> {
     const arrival = this.#arrivals.get(migration);
@@ -93,8 +92,8 @@ export class ReceptionRoom {
   }
 
   /**
-   * Call this when the domain's memory begins to arrive. The kernel then counts the memory as used, so it is no
-   * longer reserved here. Throws DESTINATION_MEMORY.
+   * Call this when the VM's memory begins to arrive. The kernel then counts the memory as used, so it is no longer
+   * reserved here. Throws DESTINATION_MEMORY.
    */
   async beginMemory(migration: string, hypervisor: Hypervisor): Promise<void> {
     const arrival = this.#arrivals.get(migration);
@@ -120,9 +119,9 @@ export class ReceptionRoom {
   }
 
   /**
-   * Returns how much memory will be free once this migration's domain and the other arriving ones have theirs. The
-   * result is too low after the domain's memory has arrived, because that then counts twice. So use it only for
-   * optional things.
+   * Returns how much memory will be free once this migration's VM and the other arriving ones have their memory. The
+   * result is too low after the VM's memory has arrived, because that then counts twice. So use it only for optional
+   * things.
    */
   spareMemoryBytes(migration: string, memoryBytes: number): number {
     const others = [...this.#arrivals].flatMap(([id, other]) =>
@@ -131,7 +130,7 @@ export class ReceptionRoom {
     return process.availableMemory() - memoryBytes - sumOf(others);
   }
 
-  /** Returns the disk space that neither this host nor an arriving domain needs. */
+  /** Returns the disk space that neither this host nor an arriving VM needs. */
   async spareBytes(): Promise<number> {
     return spareOf(this.#space(this.#others()));
   }
@@ -171,7 +170,7 @@ export class ReceptionRoom {
   #space(others: readonly Arrival[], folder?: string): Space {
     const { paths, limits } = this.#deps;
     const wanted = folder ?? paths.vbds;
-    // Fall back to the data folder: the vbds' folder is only created with the first domain.
+    // Fall back to the data folder: the disks' folder is only created with the first VM.
     const { bavail, blocks, bsize } = statfsSync(existsSync(wanted) ? wanted : paths.dataDir);
     const keptBytes = reserveBytesOf({ blocks, bsize }, limits.freeBytesMin);
     const promisedBytes = sumOf(
@@ -197,8 +196,8 @@ function spaceOf(files: readonly string[]): number {
 }
 
 /**
- * Adds only the positive numbers. If a domain's old copies here are larger than what it needs, that makes no room for
- * other domains.
+ * Adds only the positive numbers. If a VM's old copies here are larger than what it needs, that makes no room for other
+ * VMs.
  */
 function sumOf(numbers: readonly number[]): number {
   return numbers.reduce((sum, each) => sum + Math.max(0, each), 0);

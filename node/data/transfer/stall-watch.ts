@@ -2,10 +2,13 @@
 
 import type { Connection } from "../../network/network.ts";
 
-/** More than pings amount to. The kernel of a peer that hangs acknowledges those, too. */
+/** Less data than this does not count as progress: the kernel of a hung peer still acknowledges our pings. */
 const PROGRESS_BYTES_MIN = 4096;
 
-/** Calls `onStall` once the peer has neither answered a ping nor sent a byte for `stallTimeoutMs`, and takes no more data. */
+/**
+ * Calls `onStall` once the peer has neither answered a ping nor sent a byte for `stallTimeoutMs`, and takes no more
+ * data.
+ */
 export function watchForStall(
   connection: Pick<Connection, "ping" | "bytesReceived" | "bytesArrived">,
   { stallTimeoutMs, onStall }: { stallTimeoutMs: number; onStall: (error: Error) => void },

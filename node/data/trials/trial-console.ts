@@ -1,4 +1,4 @@
-/** Follows what a throw-away guest prints, and looks for a text in it. */
+/** Follows what the guest of a test boot prints, and looks for a text in it. */
 
 import { open } from "node:fs/promises";
 import { StringDecoder } from "node:string_decoder";

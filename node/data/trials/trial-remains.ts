@@ -1,8 +1,8 @@
 /**
- * Makes sure that nothing is left of a throw-away guest if the daemon is killed. Guests' processes outlive the daemon, so
- * each trial has a small shell beside it that ends the guest when the daemon is gone. If that shell dies too, as in a loss of
- * power, the next daemon finds the trial by its marker, the folder `try-<guest>`. On Xen the shell only ends the guest, and
- * the next daemon always removes its devices.
+ * Makes sure that nothing is left of a test boot's guest if the daemon is killed. Guests' processes outlive the daemon,
+ * so each test boot has a small shell beside it that ends the guest when the daemon is gone. If that shell dies too, as
+ * in a loss of power, the next daemon finds the test boot by its marker, the folder `try-<guest>`. On Xen the shell
+ * only ends the guest, and the next daemon always removes its devices.
  */
 
 import { spawn } from "node:child_process";
@@ -18,9 +18,9 @@ import { begun } from "../../system/child-process.ts";
 const MARKER = /^try-([0-9a-f-]{36})$/;
 
 /**
- * $1 is the guest's folder, $2 the marker, $3 the folder with a libvirt guest's files (libvirt itself ends such a guest).
- * The shell first moves $1 away, so that a guest that has not written its pid there yet fails to start. It compares the
- * start time before the kill, because a later process may reuse the pid.
+ * $1 is the guest's folder, $2 the marker, $3 the folder with a libvirt guest's files (libvirt itself ends such a
+ * guest). The shell first moves $1 away, so that a guest that has not written its pid there yet fails to start. It
+ * compares the start time before the kill, because a later process may reuse the pid.
  */
 const CLEAN_UP = String.raw`
 read -r _
@@ -31,8 +31,8 @@ born=$(sed -n 's/.*"startTime":"\([0-9]*\)".*/\1/p' "$2/guest/process.json")
 rm -rf "$3" "$2"`;
 
 /**
- * A guest of Xen has no process. $1 is xl, $2 the guest's name; the shell does nothing if a line tells it that the trial has
- * ended in order. The guest's devices in dom0 stay for the next daemon, which finds its name in the marker.
+ * A guest of Xen has no process. $1 is xl, $2 the guest's name; the shell does nothing if a line tells it that the test
+ * boot has ended cleanly. The guest's devices in dom0 stay for the next daemon, which finds its name in the marker.
  */
 const END_ON_XEN = 'read -r _ || exec "$1" destroy "$2"';
 const XEN_NAME = "xen";
@@ -45,8 +45,8 @@ export function filesFolderOf({ imageFolder }: TrialPlaces, guest: string): stri
 }
 
 /**
- * Call this before the guest with this id is started. `xenName` is its name in Xen, if it runs there. Returns the function
- * to call when it has ended.
+ * Call this before the guest with this id is started. `xenName` is its name in Xen, if it runs there. Returns the
+ * function to call when it has ended.
  */
 export async function watchOver(
   places: TrialPlaces,
@@ -70,7 +70,7 @@ export async function watchOver(
   await begun(shell);
   const exited = once(shell, "exit").catch(() => undefined);
   const end = async (): Promise<void> => {
-    // An adapter removes the guest's folder last. If that of a Xen guest is left, so are its devices.
+    // An adapter removes the guest's folder last. If a Xen guest's folder is left, so are its devices.
     const isLeft = xenName !== undefined && existsSync(path);
     shell.stdin.on("error", () => undefined).end(isLeft ? "" : "\n");
     await exited;
@@ -87,8 +87,8 @@ export async function watchOver(
 }
 
 /**
- * Ends and removes the throw-away guests of earlier daemons. `endOnXen` removes a guest of Xen with its devices, and returns
- * false if it could not: the next daemon then tries again.
+ * Ends and removes the test-boot guests of earlier daemons. `endOnXen` removes a guest of Xen with its devices, and
+ * returns false if it could not: the next daemon then tries again.
  */
 export async function removeRemains(
   places: TrialPlaces,

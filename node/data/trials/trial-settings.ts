@@ -1,4 +1,4 @@
-/** Turns a domain's settings into those of a throw-away guest, which must reach nothing that the domain itself uses. */
+/** Turns a VM's settings into those of a test boot's guest, which must reach nothing that the VM itself uses. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -50,7 +50,7 @@ export function trialSettings(
   return CHANGES[hypervisor as HypervisorKind](config, { bridge, refuse });
 }
 
-/** Returns the trial's QEMU settings. Keeps the network cards, because a guest may wait for them when it boots. */
+/** Returns the test boot's QEMU settings. Keeps the network cards, because a guest may wait for them when it boots. */
 function qemuSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): string {
   const { qmp: _qmp, nodes: _nodes, ...config } = parseQemuConfig(text);
   const args =
@@ -65,14 +65,16 @@ function qemuSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): 
   });
 }
 
-/** Returns the trial's Xen settings. The kernel serves its disks, because a domain's own QEMU needs files to begin with. */
+/**
+ * Returns the test boot's Xen settings. The kernel serves its disks, because a VM's own QEMU needs files to begin with.
+ */
 function xenSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): string {
   const { vifs, options, ...config } = parseXenConfig(text);
   refuseBridge(
     vifs.map((vif) => vif.bridge),
     { bridge, refuse },
   );
-  // Leave the domain's display and the names of its cards free: the domain may be adopted here at any time.
+  // Leave the VM's display and the names of its cards free: the VM may be adopted here at any time.
   const { vncdisplay: _display, ...others } = options;
   return JSON.stringify({
     ...config,
@@ -85,7 +87,7 @@ function xenSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): s
   });
 }
 
-/** `bridges`: for each card of the domain, the bridge that it is on, if any. */
+/** `bridges`: for each card of the VM, the bridge that it is on, if any. */
 function refuseBridge(
   bridges: readonly (string | undefined)[],
   { bridge, refuse }: Parameters<Change>[1],

@@ -1,10 +1,10 @@
 /**
- * One throw-away guest, booted from a point of this host's copy.
+ * One test boot (a "Trial" in identifiers): a temporary guest, booted from a recovery point of this host's replica.
  *
  *    guest ──NBD──▶ ScratchStore ──reads──▶ PointView ──▶ the copy and its undo logs, opened read-only
  *                   its writes
  *
- * The guest has an id of its own, and no record names it. So it never counts as the domain, here or on another host.
+ * The guest has an id of its own, and no record names it. So it never counts as the VM, here or on another host.
  */
 
 import { randomBytes, randomUUID } from "node:crypto";
@@ -69,7 +69,7 @@ export class Trial extends Reading<TrialOutcome> {
     this.console = new TrialConsole(request.expect);
   }
 
-  /** Boots the guest; call this within `open`. If the hypervisor cannot start it, that is the trial's outcome. */
+  /** Boots the guest; call this within `open`. If the hypervisor cannot start it, that is the test boot's outcome. */
   async boot(): Promise<BegunTrial> {
     const { domains, room, clock } = this.#deps;
     const { domain: id, point, bridge } = this.#request;
@@ -112,7 +112,7 @@ export class Trial extends Reading<TrialOutcome> {
     return this.end({ verdict, reason, ms: Math.round(this.#deps.clock.nowMs() - this.#beganMs) });
   }
 
-  /** A libvirt trial cannot use the usual adapter, which starts only domains that are defined in libvirt. */
+  /** A libvirt test boot cannot use the usual adapter, which starts only VMs that are defined in libvirt. */
   #libvirtGuest(diskBytes: readonly number[]): TrialGuest {
     const { exports, paths, libvirt } = this.#deps;
     const server = new NbdServer({ exports });
@@ -205,8 +205,8 @@ export class Trial extends Reading<TrialOutcome> {
 }
 
 /**
- * Returns the size of each disk as the guest sees it. Throws TRIAL_REFUSED if a qcow2 image names another file: the image
- * comes from another host, and QEMU would open that file on this one.
+ * Returns the size of each disk as the guest sees it. Throws TRIAL_REFUSED if a qcow2 image names another file: the
+ * image comes from another host, and QEMU would open that file on this one.
  */
 export async function diskSizesOf(
   { domain, vbds }: Pick<DiskSnapshot, "domain" | "vbds">,

@@ -1,4 +1,4 @@
-/** Boots throw-away guests from this host's copies, on request and by schedule, and stores whether they booted. */
+/** Runs test boots (`Trial`) of this host's replicas, on request and by schedule, and stores whether they booted. */
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as pause } from "node:timers/promises";
@@ -18,23 +18,25 @@ import { trialSettings } from "./trial-settings.ts";
 
 export type TrialsDeps = TrialDeps & { self: string; metadata: Metadata; log: Log };
 
-/** A trial that failed or could not run is repeated after this time, or sooner if its schedule says so. */
+/** A test boot that failed or could not run is repeated after this time, or sooner if its schedule says so. */
 const RETRY_MS = 60 * 60_000;
-/** Scheduled trials wait this long after the daemon's start: after a power loss, the real guests need memory first. */
+/**
+ * Scheduled test boots wait this long after the daemon's start: after a power loss, the real guests need memory first.
+ */
 const AFTER_START_MS = 5 * 60_000;
 /**
- * The daemon's start waits this long for the removal of earlier trials, which then goes on by itself. Xen may hold a dead
- * guest for a minute, and guarded domains need their leases renewed before that.
+ * The daemon's start waits this long for the removal of earlier test boots, which then goes on by itself. Xen may hold
+ * a dead guest for a minute, and VMs with failover need their leases renewed before that.
  */
 const REMAINS_WAIT_MS = 1_000;
 
 export class Trials implements TrialSide {
   readonly #deps: TrialsDeps;
   readonly #open = new Readings<Trial>();
-  /** For each open trial: resolves when its outcome is stored. */
+  /** For each open test boot: resolves when its outcome is stored. */
   readonly #stored = new WeakMap<Trial, Promise<TrialOutcome>>();
   readonly #records = new Turns();
-  /** Scheduled trials run one at a time, because each takes a guest's memory. */
+  /** Scheduled test boots run one at a time, because each takes a guest's memory. */
   readonly #scheduled = new Turns();
   readonly #timers = new Map<string, NodeJS.Timeout>();
   #isStopped = false;
@@ -94,17 +96,18 @@ export class Trials implements TrialSide {
 
   async schedule(domain: string, schedule?: TrialSchedule): Promise<void> {
     if (schedule !== undefined) trialSettings(this.#deps, await this.#copyOf(domain));
-    // Drop a stored failure with the schedule: no later trial would clear it, and `status` would report it for ever.
+    // Drop a stored failure with the schedule: no later test boot would clear it, and `status` would report it for
+    // ever.
     const record = await this.#change(domain, ({ last }) => ({
       ...(schedule && { schedule }),
       ...(last && (last.hasBooted || schedule !== undefined) && { last }),
     }));
     clearTimeout(this.#timers.get(domain));
-    // Run the first trial at once, so that the user soon notices a typo in the expected console text.
+    // Run the first test boot at once, so that the user soon notices a typo in the expected console text.
     if (schedule !== undefined) this.#plan({ ...record, problem: "it is new" }, 0);
   }
 
-  /** Returns the domain's record. Throws TRIAL_REFUSED if this host owns the domain. */
+  /** Returns the VM's record. Throws TRIAL_REFUSED if this host owns the VM. */
   async #copyOf(id: string): Promise<DomainRecord> {
     const { metadata, self, hostName: host } = this.#deps;
     const record = await metadata.domains.get(id);
@@ -119,7 +122,7 @@ export class Trials implements TrialSide {
     });
   }
 
-  /** Stores the outcome if the trial has shown whether the newest point boots. Never rejects. */
+  /** Stores the outcome if the test boot has shown whether the newest recovery point boots. Never rejects. */
   async #note(
     request: TrialRequest,
     { point }: BegunTrial,
@@ -133,7 +136,7 @@ export class Trials implements TrialSide {
     if (request.point !== undefined || request.expect === undefined) return outcome;
     if (verdict !== "booted" && verdict !== "failed") return outcome;
     const last = { atMs: clock.wallMs(), point, hasBooted: verdict === "booted", reason };
-    // With a schedule, store only trials that expect the schedule's text: the user may have mistyped another text.
+    // With a schedule, store only test boots that expect the schedule's text: the user may have mistyped another text.
     await this.#change(domain, ({ schedule, ...before }) =>
       schedule === undefined
         ? { last }
@@ -142,7 +145,7 @@ export class Trials implements TrialSide {
     return outcome;
   }
 
-  /** Changes the domain's record. Stores nothing for a domain that was purged meanwhile. */
+  /** Changes the VM's record. Stores nothing for a VM that was purged meanwhile. */
   #change(
     domain: string,
     change: (record: TrialRecord) => Omit<TrialRecord, "domain">,
@@ -156,7 +159,7 @@ export class Trials implements TrialSide {
     });
   }
 
-  /** Sets the timer for the domain's next trial, at least `minMs` from now. */
+  /** Sets the timer for the VM's next test boot, at least `minMs` from now. */
   #plan({ domain, schedule, last, problem }: TrialRecord, minMs: number): void {
     clearTimeout(this.#timers.get(domain));
     if (schedule === undefined || this.#isStopped) return;
@@ -173,7 +176,7 @@ export class Trials implements TrialSide {
     this.#timers.set(domain, timer);
   }
 
-  /** Makes the trial that the timer was set for, unless the schedule has changed since. Plans the next one. */
+  /** Runs the test boot that the timer was set for, unless the schedule has changed since. Plans the next one. */
   async #due(domain: string, { isFar, timer }: { isFar: boolean; timer: NodeJS.Timeout }): Promise<void> {
     const { metadata, log } = this.#deps;
     const isWanted = (): boolean => this.#timers.get(domain) === timer && !this.#isStopped;
@@ -196,7 +199,7 @@ export class Trials implements TrialSide {
     }
   }
 
-  /** Returns why the trial has no result; undefined if it has one. */
+  /** Returns why the test boot has no result; undefined if it has one. */
   async #try(domain: string, { expect, forMs }: TrialSchedule): Promise<string | undefined> {
     const id = randomUUID();
     await this.begin({ id, domain, expect, forMs });

@@ -1,8 +1,8 @@
 /**
- * The `dm` attachment: Xen's back end reaches the domain's virtual disks (vbds) through device-mapper devices of this
- * kernel. Normally these lead to the vbds' own files or devices. Only during a window, such as a migration, do they
- * lead to our NBD exports (see windowed-attachment.ts). The kernel tracks the writes; its record survives the end of
- * the daemon or of the guest, but not of the host.
+ * The `dm` attachment: Xen's back end reaches the VM's disks through device-mapper devices of this kernel. Normally
+ * these lead to the disks' own files or devices. Only in NBD mode, as during a migration, do they lead to our NBD
+ * exports (see windowed-attachment.ts). The kernel tracks the writes; its record survives the end of the daemon or of
+ * the guest, but not of the host.
  */
 
 import { WriteTracker } from "../../../hypervisors/kernel/write-tracker.ts";
@@ -28,7 +28,7 @@ export class DmAttachment extends WindowedAttachment {
   }
 
   /**
-   * Opens the vbds and exports them by NBD: all, or none if one fails. If the guest uses its disks directly and all
+   * Opens the disks and exports them by NBD: all, or none if one fails. If the guest uses its disks directly and all
    * its writes were tracked, it goes on doing so. Otherwise the guest is moved to our exports, and uses its disks
    * directly again as soon as no migration needs the exports. Throws like `NbdAttachment.open`, and VBD_RESIZED.
    */
@@ -98,9 +98,9 @@ export class DmAttachment extends WindowedAttachment {
 }
 
 /**
- * Returns the vbds as `NativeVbds` if the guest can go on using its disks directly, and otherwise undefined. The
- * guest can if it uses all vbds directly now, if no vbd has grown or needs more disk space, and if one tracker has
- * recorded every write.
+ * Returns the disks as `NativeVbds` if the guest can go on using its disks directly, and otherwise undefined. The guest
+ * can if it uses all disks directly now, if no disk has grown or needs more disk space, and if one tracker has recorded
+ * every write.
  */
 async function leftNative(
   { vbds }: DmAttachmentOptions,

@@ -1,7 +1,7 @@
 /**
- * Controls a Xen guest's virtual disks (vbds) in the kernel. While the guest runs, its device-mapper devices can be
- * switched between the vbds' own disks and our NBD exports. An eBPF program tracks the guest's writes. The program's
- * bitmaps are never cleared, so they can be read at any time.
+ * Controls a Xen guest's disks in the kernel. While the guest runs, its device-mapper devices can be switched between
+ * the disks' own files or devices and our NBD exports. An eBPF program tracks the guest's writes. The program's bitmaps
+ * are never cleared, so they can be read at any time.
  */
 
 import { randomBytes } from "node:crypto";
@@ -30,9 +30,9 @@ export class DmHolder implements VbdHolder {
   readonly #options: DmHolderOptions;
   readonly #devices: readonly VbdDevice[];
   /**
-   * Shows whether another program has written to a vbd's device. For each vbd on a block device: the number of
-   * sectors written to the device, minus those that the guest has written, at the time when the guest began to use
-   * the device directly. If this difference has changed later, another program has written there.
+   * Shows whether another program has written to a disk's device. For each disk on a block device: the number of
+   * sectors written to the device, minus those that the guest has written, at the time when the guest began to use the
+   * device directly. If this difference has changed later, another program has written there.
    */
   #surplus: (number | undefined)[] = [];
   #foreign: string | undefined;
@@ -42,14 +42,14 @@ export class DmHolder implements VbdHolder {
     this.#devices = options.vbds.map((vbd) => new VbdDevice(options.domain, vbd));
   }
 
-  /** True if every device of the guest is as large as its vbd. */
+  /** True if every device of the guest is as large as its disk. */
   get isWhole(): boolean {
     return this.#devices.every(({ path }, index) => sizeOfPath(path) >= this.#options.vbds[index]!.sizeBytes);
   }
 
   /**
-   * True if every file has all of its disk space, so that no write of the guest can fail because the disk is full.
-   * Earlier releases did not allocate the space.
+   * True if every file has all of its disk space, so that no write of the guest can fail because the file system is
+   * full. Earlier releases did not allocate the space.
    */
   get isAllocated(): boolean {
     return this.#options.vbds.every((vbd, index) => {
@@ -59,8 +59,8 @@ export class DmHolder implements VbdHolder {
   }
 
   /**
-   * How the guest reaches its vbds now: `served` through our exports, or `native`, that is, directly. Undefined if a
-   * vbd has no device, or if the vbds differ.
+   * How the guest reaches its disks now: `served` through our exports, or `native`, that is, directly. Undefined if a
+   * disk has no device, or if the disks differ.
    */
   get way(): VbdWay | undefined {
     const [first, ...others] = this.#devices.map(({ way }) => way);
@@ -71,7 +71,7 @@ export class DmHolder implements VbdHolder {
     return this.#devices.every(({ way }) => way !== undefined);
   }
 
-  /** Always true: the vbds can be switched during any operation of Xen on the domain. */
+  /** Always true: the disks can be switched during any operation of Xen on the VM. */
   async isSettled(): Promise<boolean> {
     return true;
   }
@@ -102,9 +102,9 @@ export class DmHolder implements VbdHolder {
   }
 
   /**
-   * Gives the guest's devices the present size of their vbds. A device on one of our exports is connected again,
-   * because the kernel's NBD client keeps the size that the export had when it connected. A device on a vbd's own
-   * disk gets the new size when it is next moved to an export.
+   * Gives the guest's devices the present size of their disks. A device on one of our exports is connected again,
+   * because the kernel's NBD client keeps the size that the export had when it connected. A device on a disk's own file
+   * or device gets the new size when it is next moved to an export.
    */
   async grow(): Promise<void> {
     for (const [index, device] of this.#devices.entries()) {
@@ -151,7 +151,7 @@ export class DmHolder implements VbdHolder {
   }
 
   /**
-   * Called when the guest no longer uses the vbd's own device. Detects whether another program has written to the
+   * Called when the guest no longer uses the disk's own device. Detects whether another program has written to the
    * device, and drops its page cache: the guest's writes bypassed the cache, and our reads go through it.
    */
   async #leaveNative({ name, path }: NbdVbd, index: number): Promise<void> {

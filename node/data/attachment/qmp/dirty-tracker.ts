@@ -1,6 +1,6 @@
 /**
- * Lets QEMU track a domain's writes, in a dirty bitmap for each virtual disk (vbd) with one bit per 4 KiB. Each
- * reading of the marked blocks (a harvest) ends one bitmap and begins the next:
+ * Lets QEMU track a VM's writes, in a dirty bitmap for each disk with one bit per 4 KiB. Each reading of the marked
+ * blocks (a harvest) ends one bitmap and begins the next:
  *
  *     sojourn-<generation>-<token>-1   disabled, read, removed
  *     sojourn-<generation>-<token>-2   recording
@@ -8,7 +8,7 @@
  * QEMU marks a block before the guest is told that its write has ended. The new bitmap is added before the old one is
  * disabled, so a write in between is in both.
  *
- * The bitmaps are lost when QEMU ends. So each vbd's log names this tracker as its owner for as long as the bitmaps
+ * The bitmaps are lost when QEMU ends. So each disk's log names this tracker as its owner for as long as the bitmaps
  * are needed.
  */
 
@@ -25,7 +25,7 @@ const NAME = /^(sojourn-\d+-[0-9a-f]{16})-(\d+)$/;
 export type TrackerOptions = { nodes: readonly string[] } & ReadingOptions;
 
 export class DirtyTracker {
-  /** Identifies the tracker in the vbds' logs of written blocks. A new tracker always gets a new id. */
+  /** Identifies the tracker in the disks' logs of written blocks. A new tracker always gets a new id. */
   readonly id: string;
   readonly #nodes: readonly string[];
   readonly #reading: ReadingOptions;

@@ -1,6 +1,6 @@
 /**
- * Controls the virtual disks (vbds) of a domain that libvirt started: see `qmp/libvirt-disks.ts`. QEMU's dirty bitmaps
- * are on libvirt's own block nodes, because all writes that bypass our exports go through them.
+ * Controls the disks of a VM that libvirt started: see `qmp/libvirt-disks.ts`. QEMU's dirty bitmaps are on libvirt's
+ * own block nodes, because all writes that bypass our exports go through them.
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
@@ -26,11 +26,11 @@ import { QmpHolder, type QmpHolderOptions } from "./qmp-holder.ts";
 
 export type LibvirtHolderOptions = Omit<QmpHolderOptions, "nbdSocketPath" | "socketFolder"> & {
   /**
-   * `folder`: where this domain's QEMU may open and create sockets. `exports`: our NBD socket in that folder. Both
-   * change whenever libvirt starts the domain.
+   * `folder`: where this VM's QEMU may open and create sockets. `exports`: our NBD socket in that folder. Both change
+   * whenever libvirt starts the VM.
    */
   sockets(): Promise<{ folder: string; exports: string }>;
-  /** Asks libvirt for the options of the running domain's qcow2 images. */
+  /** Asks libvirt for the options of the running VM's qcow2 images. */
   formats(): Promise<FormatOptions>;
 };
 
@@ -44,7 +44,7 @@ export function libvirtHolding(options: LibvirtHolderOptions): Holding {
   };
 }
 
-/** The `file` of the node that the guest uses: it shows whether the writes go to the disk or to our export. */
+/** The `file` of the node that the guest uses: it shows whether the writes go to the disk's file or to our export. */
 function usedFile({ node, upper, isOnUpper, format }: LibvirtDisk): string {
   return (format ?? (isOnUpper ? upper : undefined) ?? node).file;
 }
@@ -122,8 +122,8 @@ class LibvirtHolder implements VbdHolder {
   }
 
   /**
-   * Returns the block nodes of raw disks that are smaller than their vbd. libvirt's node is listed before ours, because it
-   * has the dirty bitmaps.
+   * Returns the block nodes of raw disks that are smaller than their disk's recorded size. libvirt's node is listed
+   * before ours, because it has the dirty bitmaps.
    */
   #smaller(disks: readonly LibvirtDisk[]): { disk: LibvirtDisk; node: string; size: number }[] {
     return disks.flatMap((disk, index) => {

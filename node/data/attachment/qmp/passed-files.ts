@@ -1,13 +1,12 @@
 /**
- * Gives QEMU the files and devices of its virtual disks (vbds) as descriptors, for a QEMU in a sandbox ("guarded"),
- * which cannot open them itself. QEMU keeps the descriptors in numbered sets, and opens `/dev/fdset/<number>` like a
- * file.
+ * Gives QEMU the files and devices of its disks as descriptors, for a QEMU in a sandbox (`isGuarded`), which cannot
+ * open them itself. QEMU keeps the descriptors in numbered sets, and opens `/dev/fdset/<number>` like a file.
  */
 
 import { closeSync, openSync } from "node:fs";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 
-/** The names by which QEMU can open the vbds' files. Call `forget` once QEMU has opened them. */
+/** The names by which QEMU can open the disks' files. Call `forget` once QEMU has opened them. */
 export type NamedFiles = { readonly names: readonly string[]; forget(): Promise<void> };
 
 /** Returns the plain paths, for a QEMU without a sandbox, which can open the files itself. */
@@ -43,7 +42,7 @@ export class PassedFiles implements NamedFiles {
     }
   }
 
-  /** The names by which QEMU opens the files, in the vbds' order. */
+  /** The names by which QEMU opens the files, in the disks' order. */
   get names(): readonly string[] {
     return this.#sets.map((set) => `/dev/fdset/${set}`);
   }

@@ -1,7 +1,6 @@
 /**
  * Switches a guest's disks in QEMU to another file, device or export while the guest runs. QEMU waits for requests in
- * flight, and the guest's next request goes to the new node. One `blockdev-reopen` switches all virtual disks (vbds)
- * or none.
+ * flight, and the guest's next request goes to the new node. One `blockdev-reopen` switches all disks or none.
  */
 
 import { NodeError } from "../../../errors/errors.ts";
@@ -11,8 +10,8 @@ import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import { isChildOf } from "../../../hypervisors/qmp/vbd-nodes.ts";
 
 /**
- * The switch of one vbd. `reopened`: the new options of the upper node, whose `file` names its new child node. `child`:
- * the options of the child node, if it has to be created.
+ * The switch of one disk. `reopened`: the new options of the upper node, whose `file` names its new child node.
+ * `child`: the options of the child node, if it has to be created.
  */
 export type Pivot = { vbd: number; reopened: BlockdevOptions; child?: BlockdevOptions };
 
@@ -27,8 +26,8 @@ export async function pivot(qmp: QmpClient, pivots: readonly Pivot[]): Promise<v
     await Promise.all(children.map((child) => qmp.execute("blockdev-add", child)));
     await qmp.execute("blockdev-reopen", { options });
   } catch (error) {
-    // QEMU runs commands in order, so these removals come after any `blockdev-add` still in progress. Removing a missing
-    // node only fails.
+    // QEMU runs commands in order, so these removals come after any `blockdev-add` still in progress. Removing a
+    // missing node only fails.
     await Promise.all(children.map(({ "node-name": name = "" }) => remove(qmp, name)));
     throw error;
   }
@@ -52,8 +51,8 @@ async function remove(qmp: QmpClient, name: string): Promise<void> {
 }
 
 /**
- * Turns QEMU's error about a file that another process has locked into VBD_BUSY. Returns any other error unchanged. `name`:
- * what QEMU calls the file at `path`.
+ * Turns QEMU's error about a file that another process has locked into VBD_BUSY. Returns any other error unchanged.
+ * `name`: what QEMU calls the file at `path`.
  */
 export function busyError(error: unknown, files: readonly { path: string; name: string }[]): unknown {
   if (!(error instanceof QmpError) || error.detail.code !== "QMP_ERROR") return error;

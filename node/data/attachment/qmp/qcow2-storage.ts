@@ -10,9 +10,9 @@ import type { NbdVbd } from "../nbd-attachment.ts";
 
 /**
  * Call this before the guest uses the storage node again. QEMU caches the file's length, and would read zeroes where
- * writes through our export have extended the file. So this resizes the node to the vbd's size, which no such write can
- * exceed. The resize also extends the file, so the file is truncated again; QEMU can still read and write beyond its
- * real end.
+ * writes through our export have extended the file. So this resizes the node to the disk's size, which no such write
+ * can exceed. The resize also extends the file, so the file is truncated again; QEMU can still read and write beyond
+ * its real end.
  */
 export async function renewLength(qmp: QmpClient, storage: string, vbd: NbdVbd): Promise<void> {
   const { name, path, sizeBytes } = vbd;
@@ -24,8 +24,8 @@ export async function renewLength(qmp: QmpClient, storage: string, vbd: NbdVbd):
 }
 
 /**
- * Fits QEMU's bitmaps of qcow2 images to the sizes of their vbds. After a snapshot, an image may be longer than its
- * vbd. The blocks that are cut off here are marked as written when the vbd grows.
+ * Fits QEMU's bitmaps of qcow2 images to the sizes of their disks. After a snapshot, an image may be longer than the
+ * disk's recorded size. The blocks that are cut off here are marked as written when the disk grows.
  */
 export function withinVbds(written: readonly BlockBitmap[], vbds: readonly NbdVbd[]): BlockBitmap[] {
   return written.map((blocks, index) => {

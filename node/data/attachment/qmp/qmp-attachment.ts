@@ -1,7 +1,7 @@
 /**
- * The `qmp` attachment: QEMU opens the domain's files or devices itself and tracks the writes in dirty bitmaps. Only
- * during a window, such as a migration, does the guest's I/O go through our exports (see windowed-attachment.ts). The
- * bitmaps are lost with the QEMU process. If it is killed outside of a window, its last writes are not known.
+ * The `qmp` attachment: QEMU opens the VM's files or devices itself and tracks the writes in dirty bitmaps. Only in NBD
+ * mode, as during a migration, does the guest's I/O go through our exports (see windowed-attachment.ts). The bitmaps
+ * are lost with the QEMU process. If it is killed outside NBD mode, its last writes are not known.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -19,20 +19,20 @@ import { lookAtNodes, QmpHolder } from "./qmp-holder.ts";
 
 export type QmpAttachmentOptions = WindowedOptions & {
   connections: Pick<QmpConnections, "acquire">;
-  /** The path of the QMP socket of the domain's QEMU. QEMU need not be running. */
+  /** The path of the QMP socket of the VM's QEMU. QEMU need not be running. */
   qmpPath: string;
-  /** The names of the vbds' block nodes in QEMU, if they are not `vbd0`, `vbd1` and so on. */
+  /** The names of the disks' block nodes in QEMU, if they are not `vbd0`, `vbd1` and so on. */
   nodes?: readonly string[];
   /** The socket on which QEMU reaches our exports. */
   nbdSocketPath: string;
   /** Where QEMU may create a temporary socket. */
   socketFolder: string;
-  /** Controls the vbds in a QEMU whose block nodes another program manages. If absent, a `QmpHolder` does that. */
+  /** Controls the disks in a QEMU whose block nodes another program manages. If absent, a `QmpHolder` does that. */
   holding?: Holding;
 };
 
 export type Holding = {
-  /** Per vbd: the block node with our dirty bitmaps. Its `file` is the file or export that the guest uses now. */
+  /** Per disk: the block node with our dirty bitmaps. Its `file` is the file or export that the guest uses now. */
   look(qmp: QmpClient): Promise<readonly BlockNodeInfo[]>;
   hold(qmp: QmpClient): VbdHolder;
 };
@@ -49,9 +49,9 @@ export class QmpAttachment extends WindowedAttachment {
   }
 
   /**
-   * Opens the vbds and exports them by NBD: all, or none if one fails. If QEMU runs already, its guest is moved to
-   * our exports, and the writes that QEMU has tracked are added to our logs. The guest uses its disks directly again
-   * as soon as no migration needs the exports. Throws like `NbdAttachment.open`, VBD_RESIZED, and QMP_UNREACHABLE if
+   * Opens the disks and exports them by NBD: all, or none if one fails. If QEMU runs already, its guest is moved to our
+   * exports, and the writes that QEMU has tracked are added to our logs. The guest uses its disks directly again as
+   * soon as no migration needs the exports. Throws like `NbdAttachment.open`, VBD_RESIZED, and QMP_UNREACHABLE if
    * another client holds QEMU's socket.
    */
   static async open(options: QmpAttachmentOptions): Promise<QmpAttachment> {
@@ -135,13 +135,13 @@ export class QmpAttachment extends WindowedAttachment {
       // moved to our exports: if the move fails, its writes are still not recorded.
       if (owners.has(""))
         await window.distrust("QEMU used the disk directly, and the guest's writes were not recorded");
-      // The vbd may have grown since QEMU opened it. QEMU's dirty bitmaps must cover the new blocks before the guest
+      // The disk may have grown since QEMU opened it. QEMU's dirty bitmaps must cover the new blocks before the guest
       // sees them.
       await holder.grow?.();
       await holder.toExports();
     }
     this.#watch(lease);
-    // Remove the trackers that no vbd's log names. Keep the others: the blocks that they have recorded must still be
+    // Remove the trackers that no disk's log names. Keep the others: the blocks that they have recorded must still be
     // added to the logs.
     for (const id of trackersOf(nodes)) if (!owners.has(id)) await holder.forget(id).catch(() => undefined);
     return !isPlaceholder && this.#options.held !== true;
@@ -164,7 +164,7 @@ export class QmpAttachment extends WindowedAttachment {
   }
 
   /**
-   * Handles a lost connection to QEMU. If QEMU has ended too, exports the vbds, so that the next QEMU can start on
+   * Handles a lost connection to QEMU. If QEMU has ended too, exports the disks, so that the next QEMU can start on
    * them. If the connection broke while QEMU moved the guest to our exports, the guest waits for exports that were
    * closed again: opens them, and moves the guest back.
    */
@@ -235,8 +235,8 @@ function holdingOf(options: QmpAttachmentOptions): Holding {
 }
 
 /**
- * Returns QEMU's block nodes of the vbds. Returns none for a domain that is just arriving: its QEMU has tracked
- * nothing yet. That QEMU is loading the memory for which the frozen guest waits, and a query would delay it.
+ * Returns QEMU's block nodes of the disks. Returns none for a VM that is just arriving: its QEMU has tracked nothing
+ * yet. That QEMU is loading the memory for which the frozen guest waits, and a query would delay it.
  */
 function nodesBehind(
   lease: QmpLease | undefined,
@@ -249,8 +249,7 @@ function nodesBehind(
 }
 
 /**
- * Connects to the domain's QEMU. Undefined if there is none. Throws QMP_UNREACHABLE if there is one that does not
- * answer.
+ * Connects to the VM's QEMU. Undefined if there is none. Throws QMP_UNREACHABLE if there is one that does not answer.
  */
 async function acquire({ connections, qmpPath }: QmpAttachmentOptions): Promise<QmpLease | undefined> {
   try {

@@ -1,5 +1,5 @@
 /**
- * Controls a guest's virtual disks (vbds) in QEMU: switches them between their own disks and our exports with
+ * Controls a guest's disks in QEMU: switches them between their own files or devices and our exports with
  * `blockdev-reopen`, and tracks writes in dirty bitmaps.
  */
 
@@ -27,9 +27,9 @@ import { renewLength, withinVbds } from "./qcow2-storage.ts";
 
 export type QmpHolderOptions = {
   vbds: readonly NbdVbd[];
-  /** The names of the vbds' block nodes in QEMU, if they are not `vbd0`, `vbd1` and so on. */
+  /** The names of the disks' block nodes in QEMU, if they are not `vbd0`, `vbd1` and so on. */
   nodes?: readonly string[];
-  /** Per vbd: its block nodes if it is a qcow2 image. Only for a QEMU that another program started. */
+  /** Per disk: its block nodes if it is a qcow2 image. Only for a QEMU that another program started. */
   qcow2?: readonly (Qcow2Nodes | undefined)[];
   generation: Generation;
   /** The socket on which QEMU reaches our exports. */
@@ -42,7 +42,8 @@ export type QmpHolderOptions = {
    */
   isGuarded?(): boolean;
   /**
-   * True if the vbds' files must keep all of their disk space, because the guest's write would fail on a full disk.
+   * True if the disks' files must keep all of their disk space, because the guest's write would fail on a full file
+   * system.
    */
   allocatesFiles?: boolean;
 };
@@ -54,7 +55,7 @@ function upperNodes({ vbds, nodes }: Pick<QmpHolderOptions, "vbds" | "nodes">): 
   return nodes ?? vbds.map((_, index) => vbdNode(index));
 }
 
-/** Per vbd: the block node with our dirty bitmaps. Its `file` is the file or export that the guest uses now. */
+/** Per disk: the block node with our dirty bitmaps. Its `file` is the file or export that the guest uses now. */
 export async function lookAtNodes(
   qmp: QmpClient,
   options: Pick<QmpHolderOptions, "vbds" | "nodes">,
@@ -86,7 +87,7 @@ export class QmpHolder implements VbdHolder {
     return !(await this.#isUnopened());
   }
 
-  /** True for a received domain with qcow2 images that has not run yet: QEMU opens the images when it is resumed. */
+  /** True for a received VM with qcow2 images that has not run yet: QEMU opens the images when it is resumed. */
   async #isUnopened(): Promise<boolean> {
     return this.#qcow2.some((nodes) => nodes !== undefined) && hasPlaceholders(this.#qmp);
   }
@@ -111,8 +112,8 @@ export class QmpHolder implements VbdHolder {
   }
 
   /**
-   * Lets QEMU use the vbds' files or devices directly. There is no need to flush first: what our server has written
-   * is in the page cache, and QEMU uses the same cache and flushes it itself.
+   * Lets QEMU use the disks' files or devices directly. There is no need to flush first: what our server has written is
+   * in the page cache, and QEMU uses the same cache and flushes it itself.
    */
   async toNative(): Promise<void> {
     const { vbds } = this.#options;
@@ -130,20 +131,22 @@ export class QmpHolder implements VbdHolder {
     });
   }
 
-  /** Returns the options that reopen the vbd's upper node (raw or qcow2) with `child` below it. */
+  /** Returns the options that reopen the disk's upper node (raw or qcow2) with `child` below it. */
   #above(vbd: number, child: string): BlockdevOptions {
     const qcow2 = this.#qcow2[vbd];
     return qcow2 === undefined ? upperOptions(this.#nodes[vbd]!, child) : formatOptions(qcow2, child);
   }
 
-  /** The options of a node for the vbd's own file or device. `names`: the paths by which QEMU opens the vbds. */
+  /** The options of a node for the disk's own file or device. `names`: the paths by which QEMU opens the disks. */
   #native(vbd: number, node: string, names: readonly string[]): BlockdevOptions {
     const { vbds, allocatesFiles = false } = this.#options;
     const isDevice = statSync(vbds[vbd]!.path).isBlockDevice();
     return nativeOptions(node, { path: names[vbd]!, isDevice, keepsSpace: allocatesFiles && !isDevice });
   }
 
-  /** Calls `work` with the names by which QEMU can open the vbds. Throws VBD_BUSY if another process has locked one. */
+  /**
+   * Calls `work` with the names by which QEMU can open the disks. Throws VBD_BUSY if another process has locked one.
+   */
   async #withFiles(work: (names: readonly string[]) => Promise<void>): Promise<void> {
     const { vbds } = this.#options;
     const files = this.#isGuarded ? await PassedFiles.pass(this.#qmp, vbds) : filesByPath(vbds);
@@ -192,8 +195,8 @@ export class QmpHolder implements VbdHolder {
   }
 
   /**
-   * Removes the tracker's bitmaps. Also closes the unused files of qcow2 images: otherwise the QEMU of an ended guest would
-   * keep them locked, and the next QEMU could not open them.
+   * Removes the tracker's bitmaps. Also closes the unused files of qcow2 images: otherwise the QEMU of an ended guest
+   * would keep them locked, and the next QEMU could not open them.
    */
   async forget(tracker: string): Promise<void> {
     await this.#tracker(tracker).drop(this.#qmp);
@@ -230,8 +233,8 @@ export class QmpHolder implements VbdHolder {
   }
 
   /**
-   * Returns the raw vbds whose new size the guest does not see yet. Leaves out qcow2 images: their guest sees the size of
-   * the disk inside the image, not that of the vbd.
+   * Returns the raw disks whose new size the guest does not see yet. Leaves out qcow2 images: their guest sees the
+   * image's virtual size, not the size of its file.
    */
   async #smaller(): Promise<{ node: string; size: number; isOnExport: boolean }[]> {
     const nodes = await nodesOf(this.#qmp, this.#nodes);

@@ -1,4 +1,4 @@
-/** Errors about a courier's file, each with its remedy. */
+/** Errors about an export file, each with its remedy. */
 
 import { messageOf } from "../../../../protocol/errors.ts";
 import { errnoOf } from "../../../../storage/errors.ts";

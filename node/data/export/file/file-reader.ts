@@ -13,7 +13,7 @@ export type ReaderOptions = {
   isSalvage: boolean;
   /** Refuses a file that is not encrypted. Anybody can make such a file, so it may not be the one that was exported. */
   mustBeEncrypted?: boolean;
-  /** Called with how far the file was read. */
+  /** Reports how much of the file has been read. */
   onProgress?(readBytes: number, fileBytes: number): void;
 };
 

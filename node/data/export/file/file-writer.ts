@@ -26,7 +26,9 @@ export type WriterOptions = {
   /** `isNew`: the passphrase is chosen now. */
   passphrase(isNew: boolean): Promise<string>;
   partBytesMax?: number | undefined;
-  /** Called with the file's size so far, and the bytes left to export. `leftBytes` is absent while the file is checked. */
+  /**
+   * Called with the file's size so far, and the bytes left to export. `leftBytes` is absent while the file is checked.
+   */
   onProgress?(fileBytes: number, leftBytes?: number): void;
 };
 
@@ -173,7 +175,7 @@ export class FileWriter implements ExportTarget {
 
   append(piece: Piece, leftBytes: number): Promise<void> {
     const packing = packPiece(piece);
-    // The error is thrown below, when it is this piece's turn.
+    // The error is thrown below, when this piece is written.
     packing.catch(() => undefined);
     return this.#run(async () => {
       if (this.#waiting.push(await packing) === PIECES_MAX) await this.#writeWaiting();

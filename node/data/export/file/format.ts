@@ -1,4 +1,4 @@
-/** The contents and layout of a courier's file. docs/reference/export-format.md describes it for other programs. */
+/** The contents and layout of an export file. docs/reference/export-format.md describes it for other programs. */
 
 import { z } from "zod";
 import {
@@ -19,14 +19,15 @@ export const HEAD_BYTES_MAX = 4 << 20;
 /** The file ends with the offset of its last record. */
 export const FOOTER_BYTES = 8;
 /**
- * At most this many pieces share a record. A resumed export reads each record's head, which costs a seek on a hard disk.
+ * At most this many pieces share a record. A resumed export reads each record's head, which costs a seek on a hard
+ * disk.
  */
 export const PIECES_MAX = 16;
 /** The file is synced whenever this much was added, so an interruption can only have torn its end. */
 export const SYNC_BYTES = 64 << 20;
 export const PIECE_BYTES_MAX = BLOCKS_PER_MESSAGE_MAX * BLOCK_SIZE_BYTES;
 
-/** Describes the exported domain. `source`: the id of the exporting host. `cluster` is absent if that host was alone. */
+/** Describes the exported VM. `source`: the id of the exporting host. `cluster` is absent if that host was alone. */
 export const Contents = z.object({
   cluster: z.string().exactOptional(),
   source: z.string().min(1),
@@ -46,7 +47,7 @@ export const Contents = z.object({
 });
 export type Contents = z.infer<typeof Contents>;
 
-/** The point that the file contains. `dataBytes`: the total size of the blocks that are not zero. */
+/** The recovery point that the file contains. `dataBytes`: the total size of the blocks that are not zero. */
 export const Ending = z.object({
   number: z.int().min(1),
   atMs: z.int().min(0).max(8.64e15),
@@ -59,7 +60,9 @@ const Runs = z
   .array(z.tuple([z.int().min(0).max(BLOCK_COUNT_MAX), z.int().min(1).max(BLOCKS_PER_MESSAGE_MAX)]))
   .max(BLOCKS_PER_MESSAGE_MAX);
 
-/** A piece as a record's head lists it. `bytes`: the length of its sealed data. `tag`: the checksum that ends that data. */
+/**
+ * A piece as a record's head lists it. `bytes`: the length of its sealed data. `tag`: the checksum that ends that data.
+ */
 const StoredPiece = z.object({
   vbd: z.int().min(0),
   runs: Runs,
@@ -82,7 +85,9 @@ export const Head = z.discriminatedUnion("type", [
 export type Head = z.infer<typeof Head>;
 
 type Blocks = { vbd: number; runs: readonly BlockRun[]; zeroes: readonly BlockRun[] };
-/** Up to 1 MiB of a vbd. `data` has the blocks of `runs`, back to back. A later piece replaces an earlier one's blocks. */
+/**
+ * Up to 1 MiB of a disk. `data` has the blocks of `runs`, back to back. A later piece replaces an earlier one's blocks.
+ */
 export type Piece = Blocks & { data: Uint8Array };
 /** A piece without its data. `digests`: one for each block of `runs`. */
 export type PieceHead = Blocks & { digests: Uint8Array };
@@ -93,7 +98,7 @@ export function pieceHeadOf({ vbd, runs, zeroes, digests }: StoredPiece): PieceH
   return { vbd, runs: runsOf(runs), zeroes: runsOf(zeroes), digests: Buffer.from(digests, "base64") };
 }
 
-/** Whether the piece lies within the domain's vbds, and has a digest for each block. */
+/** Whether the piece lies within the VM's disks, and has a digest for each block. */
 export function fits({ vbd, runs, zeroes, digests }: PieceHead, { domain }: Contents): boolean {
   const sizeBytes = domain.vbds[vbd]?.sizeBytes;
   const all = [...runs, ...zeroes];

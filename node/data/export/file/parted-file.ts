@@ -1,6 +1,7 @@
 /**
- * One long sequence of octets in the files FILE, FILE.part2, FILE.part3 and so on. A new part begins when the file system
- * refuses a larger file, as FAT does at 4 GiB, or at a size that the user has chosen. Joined with `cat`, they are one FILE.
+ * One long sequence of bytes in the files FILE, FILE.part2, FILE.part3 and so on. A new part begins when the file
+ * system refuses a larger file, as FAT does at 4 GiB, or at a size that the user has chosen. Joined with `cat`, they
+ * are one FILE.
  */
 
 import { constants } from "node:fs";
@@ -73,7 +74,7 @@ export class PartedFile {
     return this.path;
   }
 
-  /** Returns fewer octets than asked for at the end of the last part. */
+  /** Returns fewer bytes than asked for at the end of the last part. */
   async read(offset: number, length: number): Promise<Buffer> {
     const target = Buffer.allocUnsafe(length);
     let filled = 0;

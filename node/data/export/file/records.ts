@@ -1,4 +1,4 @@
-/** Reads and writes the records of a courier's file: a sealed head, and the sealed data of its pieces. */
+/** Reads and writes the records of an export file: a sealed head, and the sealed data of its pieces. */
 
 import { createHash } from "node:crypto";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../../protocol/units.ts";
@@ -34,7 +34,7 @@ const SEARCH_BYTES = 256 * BLOCK_SIZE_BYTES;
 export class Records {
   readonly file: PartedFile;
   readonly seal: Seal;
-  /** The domain's description from the file's first record. */
+  /** The VM's description from the file's first record. */
   readonly contents: Contents;
 
   constructor(file: PartedFile, seal: Seal, contents: Contents) {
@@ -44,8 +44,8 @@ export class Records {
   }
 
   /**
-   * Reads the beginning of a file. `passphrase` is only called if the file is encrypted. `anew`: the remedy for a file that
-   * cannot be used at all. Throws COURIER_FILE.
+   * Reads the beginning of a file. `passphrase` is only called if the file is encrypted. `anew`: the remedy for a file
+   * that cannot be used at all. Throws COURIER_FILE.
    */
   static async open(
     file: PartedFile,
@@ -74,7 +74,9 @@ export class Records {
     return record?.pieces.every(({ head }) => fits(head, this.contents)) ? record : undefined;
   }
 
-  /** Returns the record that completes the file; undefined if the export was not finished, or the file was cut. */
+  /**
+   * Returns the record that completes the file; undefined if the export was not finished, or the file was truncated.
+   */
   async last(): Promise<Extract<Head, { type: "end" }> | undefined> {
     const { sizeBytes } = this.file;
     const footer = await readOrNothing(this.file, sizeBytes - FOOTER_BYTES, FOOTER_BYTES);
@@ -107,7 +109,7 @@ export class Records {
     return data?.length === sizeBytes && blockDigests(data).equals(head.digests) ? data : undefined;
   }
 
-  /** Returns the octets of a record at this offset, and its tag. */
+  /** Returns the bytes of a record at this offset, and its tag. */
   encode(head: Head, offset: number): { octets: Buffer; tag: Buffer } {
     const sealed = this.seal.close(Buffer.from(JSON.stringify(head)), offset);
     const frame = Buffer.concat([RECORD_MARK], FRAME_BYTES);

@@ -1,5 +1,5 @@
 /**
- * The preamble of a courier's file, and its seal. The seal adds a checksum to each stored piece, or encrypts it if the
+ * The preamble of an export file, and its seal. The seal adds a checksum to each stored piece, or encrypts it if the
  * file has a passphrase. A sealed piece is valid only in that file, and at that offset.
  */
 
@@ -20,7 +20,7 @@ export type Seal = {
   readonly isEncrypted: boolean;
   /** Returns what is stored at `offset` of the file. It ends with a tag of `TAG_BYTES`. */
   close(plain: Uint8Array, offset: number): Buffer;
-  /** Returns undefined if the octets are not those that `close` has returned for this offset. */
+  /** Returns undefined if the bytes are not those that `close` has returned for this offset. */
   open(sealed: Buffer, offset: number): Buffer | undefined;
 };
 
@@ -41,7 +41,10 @@ export async function newSeal(passphrase: string | undefined): Promise<{ preambl
   return { preamble, seal: keys === undefined ? checksums(preamble) : encryption(preamble, keys.key) };
 }
 
-/** Reads the first `PREAMBLE_BYTES` of a file, or all of a shorter one. `unlock` returns undefined for a wrong passphrase. */
+/**
+ * Reads the first `PREAMBLE_BYTES` of a file, or all of a shorter one. `unlock` returns undefined for a wrong
+ * passphrase.
+ */
 export function readPreamble(preamble: Buffer): Preamble {
   if (!preamble.subarray(0, MAGIC.length).equals(MAGIC)) return { kind: "foreign" };
   const isIntact =

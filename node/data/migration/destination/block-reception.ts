@@ -1,7 +1,7 @@
 /**
- * Stores the blocks that arrive from the source. Also calculates digests (hashes) of this host's copies of the
- * virtual disks (vbds), which the source compares with its own. A source cannot make this host keep more than the
- * limits below allow: the next message is read only when there is room.
+ * Stores the blocks that arrive from the source. Also calculates digests (hashes) of this host's copies of the disks,
+ * which the source compares with its own. A source cannot make this host keep more than the limits below allow: the
+ * next message is read only when there is room.
  */
 
 import { countOf } from "../../../../protocol/block-sender.ts";
@@ -20,13 +20,13 @@ import type { DestinationRun } from "./destination-deps.ts";
  */
 const UNSTORED_BYTES_MAX = 32 << 20;
 /**
- * The source may ask for digests (hashes) of this host's blocks. At most this many of its requests are served at
- * once. An honest source has four open for each vbd.
+ * The source may ask for digests (hashes) of this host's blocks. At most this many of its requests are served at once.
+ * An honest source has four open for each disk.
  */
 const DIGESTS_OPEN_MAX = 4 * VBDS_MAX;
 
 export class BlockReception {
-  /** This host's copies of the domain's vbds; undefined while they are closed. */
+  /** This host's copies of the VM's disks; undefined while they are closed. */
   copies: Copies | undefined;
   readonly #run: DestinationRun;
   readonly #storing = new Set<Promise<unknown>>();
@@ -79,9 +79,9 @@ export class BlockReception {
   }
 
   /**
-   * Writes the message's blocks, and then sends the event `blocks-stored` to the state machine. `isLast`: the domain
-   * may be frozen at any time now, and would have to wait until all blocks are flushed to disk. So the blocks are
-   * flushed more often.
+   * Writes the message's blocks, and then sends the event `blocks-stored` to the state machine. `isLast`: the VM may be
+   * frozen at any time now, and would have to wait until all blocks are flushed to disk. So the blocks are flushed more
+   * often.
    */
   store(
     { message }: Extract<DestinationEffect, { type: "store-blocks" }>,
@@ -125,7 +125,9 @@ export class BlockReception {
   }
 }
 
-/** The bytes that a message of blocks will write to disk. Zero blocks count too: they carry no data, but are written. */
+/**
+ * The bytes that a message of blocks will write to disk. Zero blocks count too: they carry no data, but are written.
+ */
 function costOf({ data, zeroes }: Extract<SourceMessage, { type: "blocks" }>): number {
   return data.length + countOf(zeroes) * BLOCK_SIZE_BYTES;
 }
@@ -133,8 +135,8 @@ function costOf({ data, zeroes }: Extract<SourceMessage, { type: "blocks" }>): n
 const PULL_BLOCKS_MAX = 1024;
 
 /**
- * Splits `runs` into lists that are short enough for one `pull` message each. A `pull` asks the source for blocks
- * that a guest waits for, and a trim of a whole vbd may need more blocks than fit into one.
+ * Splits `runs` into lists that are short enough for one `pull` message each. A `pull` asks the source for blocks that
+ * a guest waits for, and a trim of a whole disk may need more blocks than fit into one.
  */
 export function pullsOf(runs: readonly BlockRun[]): BlockRun[][] {
   const pulls: BlockRun[][] = [];

@@ -17,7 +17,7 @@ import type { PreparedState } from "./destination-deps.ts";
 export type DestinationFacts = {
   self: string;
   nowMs: number;
-  /** This host's metadata about the domain from before the migration. */
+  /** This host's metadata about the VM from before the migration. */
   before: { createdAt: number | undefined; replicaGeneration: Generation; dirtySince?: number };
   prepared: PreparedState | undefined;
 };
@@ -60,8 +60,8 @@ export function destinationCommit(
 }
 
 /**
- * Says that this host no longer has a replica of the domain, because the domain itself now runs on that copy.
- * Generation 0 means "no replica".
+ * Returns a record which says that this host no longer has a replica of the VM, because the VM itself now runs on that
+ * copy. Generation 0 means "no replica".
  */
 function noReplica(domain: string, { self, nowMs }: DestinationFacts): ReplicaRecord {
   const reason = "the domain runs on it";
@@ -78,8 +78,8 @@ function beingWritten(domain: string, { self, nowMs, before }: DestinationFacts)
 }
 
 /**
- * Builds what is stored with the `prepared` record: the domain's log of generations (which blocks each one wrote) and
- * the hosts with replicas. It must be durable here before the source hands the domain over.
+ * Builds what is stored with the `prepared` record: the VM's log of generations (which blocks each one wrote) and the
+ * hosts with replicas. It must be durable here before the source hands the VM over.
  */
 function prepared(
   { domain, generation, source }: Extract<DestinationRecord, { phase: "prepared" }>,

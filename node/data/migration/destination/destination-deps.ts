@@ -27,7 +27,7 @@ import type { Copies } from "../../attachment/attachment.ts";
 import type { MachineDriver } from "../machine-driver.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 
-/** The part of the source's `prepare` message that this host must store, such as the domain's generation log. */
+/** The part of the source's `prepare` message that this host must store, such as the VM's generation log. */
 export type PreparedState = {
   generation: Generation;
   log: readonly GenerationLogEntry[];
@@ -35,24 +35,24 @@ export type PreparedState = {
   written: readonly BlockBitmap[];
 };
 
-/** The result of examining this host's copies. `point` is set if they equal that protection point exactly. */
+/** The result of examining this host's copies. `point` is set if they equal that recovery point exactly. */
 export type Examination =
   { copies: readonly CopyAtDestination[]; point?: Point } | { refused: { code: string; reason: string } };
 
 export type DestinationDeps = {
   log: Log;
   faults: FaultPoints;
-  /** Returns how much memory is left for this host's processes once the arriving domains have theirs. */
+  /** Returns how much memory is left for this host's processes once the arriving VMs have their memory. */
   spareMemoryBytes(): number;
   examine(domain: DomainDescription, generation: Generation): Promise<Examination>;
-  /** Stores the domain's protection schedules, so that this host continues them. */
+  /** Stores the VM's replication schedules, so that this host continues them. */
   keepSchedules?(schedules: readonly Schedule[]): Promise<void>;
-  /** Opens this host's copies of the vbds for the arriving blocks. No domain uses them yet. */
+  /** Opens this host's copies of the disks for the arriving blocks. No VM uses them yet. */
   openCopies(domain: DomainDescription, choices: readonly SyncChoice[]): Promise<Copies>;
   closeCopies(copies: Copies | undefined): Promise<void>;
   /** The disks on which this host looks for blocks that the source offers. */
   knownDisks(): Promise<KnownDisks>;
-  /** The memory of the domain's last stay here, if this host has kept it. */
+  /** The memory that the VM had when it last ran here, if this host has kept it. */
   keptMemory: {
     /** Returns the path of the file; undefined if there is none, or if the source may not use it. */
     file(): Promise<string | undefined>;
@@ -61,24 +61,24 @@ export type DestinationDeps = {
   /** Resolves when the journal record is durable, with the ownership, log and replica labels that belong to it. */
   persist(record: DestinationRecord, prepared: PreparedState | undefined): Promise<void>;
   /**
-   * Builds the journal record `owner`, which makes this host the domain's owner, but does not write it. This only
-   * makes V8 compile the code, so that a frozen guest does not have to wait for that later.
+   * Builds the journal record `owner`, which makes this host the VM's owner, but does not write it. This only makes V8
+   * compile the code, so that a frozen guest does not have to wait for that later.
    */
   rehearse(): Promise<void>;
   forget(): Promise<void>;
   prepareMemory(domain: DomainDescription): Promise<IncomingMemory>;
-  /** Resolves when it is this domain's turn to load its memory, or the migration has ended. */
+  /** Resolves when it is this VM's turn to load its memory, or the migration has ended. */
   memoryTurn(): Promise<void>;
-  /** Ends the half-received guest of this domain, also one that arrived before a restart of the daemon. */
+  /** Ends the half-received guest of this VM, also one that arrived before a restart of the daemon. */
   discardMemory(domain: DomainDescription | undefined): Promise<void>;
   /** Durably records which blocks are missing: those in `missing`, and those that arrived but are not flushed yet. */
   keepMissing(missing: readonly BlockBitmap[]): Promise<void>;
-  /** Prepares `resume` before the handover. `loaded` resolves when the domain's memory has arrived. */
+  /** Prepares `resume` before the handover. `loaded` resolves when the VM's memory has arrived. */
   stage(loaded: Promise<unknown>, hooks: ResumeHooks): Promise<void>;
   unstage(): Promise<void>;
   /**
-   * Exports the vbds for the new generation (the domain's stay on this host), with a log of all writes, and lets the
-   * domain run. A domain that was off at its source stays off.
+   * Exports the disks for the new generation (the VM's time on this host), with a log of all writes, and lets the VM
+   * run. A VM that was off at its source stays off.
    */
   resume(copies: Copies | undefined, generation: Generation, hooks: ResumeHooks): Promise<Copies>;
   changed(state: DestinationState): void;
@@ -91,6 +91,6 @@ export type DestinationRun = {
   readonly domain: DomainDescription;
   readonly deps: DestinationDeps;
   readonly machine: MachineDriver<DestinationState, DestinationEvent, DestinationEffect>;
-  /** Ends the migration with this error, unless the domain has been handed over to this host. */
+  /** Ends the migration with this error, unless the VM has been handed over to this host. */
   failBeforeHandover(error: unknown): void;
 };

@@ -1,7 +1,7 @@
 /**
  * Runs the destination's side of one migration. It performs the effects of `protocol/destination.ts` and answers with
  * events; `protocol/` makes every decision. `#perform` lists the effects. The blocks that arrive are in
- * `block-reception.ts`, and the domain's memory in `memory-reception.ts`.
+ * `block-reception.ts`, and the VM's memory in `memory-reception.ts`.
  *
  * The source opens each connection (a session). `attach` gives a new session to the driver in place of the older one.
  */
@@ -33,8 +33,8 @@ import { hasEnded, isOver } from "./reception-stage.ts";
 import { Staging } from "./staging.ts";
 
 /**
- * Before the handover, the driver already prepares the domain's start ("staging"). If the state machine asks for one
- * of these effects, the handover does not come for now. The driver then undoes the preparation first.
+ * Before the handover, the driver already prepares the VM's start ("staging"). If the state machine asks for one of
+ * these effects, the handover does not come for now. The driver then undoes the preparation first.
  */
 const UNSTAGING = new Set<DestinationEffect["type"]>([
   "begin-memory",
@@ -60,10 +60,10 @@ export class DestinationDriver {
   readonly #staging: Staging;
   #session: Session<SourceMessage> | undefined;
   #prepared: PreparedState | undefined;
-  /** The protection point that this host's copy matched exactly when it was examined; undefined if none did. */
+  /** The recovery point that this host's copy matched exactly when it was examined; undefined if none did. */
   #point: Point | undefined;
   #retry: NodeJS.Timeout | undefined;
-  /** Whether the driver has let the domain run here, or is trying to. */
+  /** Whether the driver has let the VM run here, or is trying to. */
   #attempt: "none" | "running" | "done" = "none";
   #stopped = false;
 
@@ -284,8 +284,8 @@ export class DestinationDriver {
     this.#memory.expectLoad(attempt);
     this.#machine.later(async () => {
       await this.#blocks.stored();
-      // Wait for a flush that is in progress. If it fails, the kernel reports the error only once, so nobody would
-      // notice the error when the copies are opened again.
+      // Wait for a flush that is in progress. If it fails, the kernel reports the error only once, so the error would
+      // go unnoticed when the copies are opened again.
       await Promise.all([this.#deps.keepMissing(missing), this.#blocks.flushed]);
       const given = this.#memory.given(attempt);
       if (given !== undefined) this.#staging.begin(given);
@@ -304,9 +304,9 @@ export class DestinationDriver {
   }
 
   /**
-   * Lets the domain run, and tries again until it works, because no other host may run it. Each failure is shown as the
-   * domain's problem. A retry comes from the timer or from the source's next session. Attempts never overlap, and none
-   * follows a success: it would close files that the running domain uses.
+   * Lets the VM run, and tries again until it works, because no other host may run it. Each failure is shown as the
+   * VM's problem. A retry comes from the timer or from the source's next session. Attempts never overlap, and none
+   * follows a success: it would close files that the running VM uses.
    */
   #resume(generation: Generation): void {
     clearTimeout(this.#retry);
@@ -347,8 +347,8 @@ export class DestinationDriver {
   }
 
   /**
-   * Ends the migration with this error, unless the domain was handed over. After the handover the domain is this
-   * host's, and a lost guest counts as crashed, not as a failed migration.
+   * Ends the migration with this error, unless the VM was handed over. After the handover the VM belongs to this host,
+   * and a lost guest counts as crashed, not as a failed migration.
    */
   #failBeforeHandover(error: unknown): void {
     const isSources = ["receiving", "loading", "prepared"].includes(this.state.phase);
@@ -378,7 +378,7 @@ export class DestinationDriver {
   }
 }
 
-/** Explains an error whose cause is a limit, and not a full disk. The user reads it on the source. */
+/** Explains an error whose cause is a limit, and not a full file system. The user reads it on the source. */
 function limitReached(error: unknown): string | undefined {
   const limit = spaceLimitOf(error);
   if (limit === undefined) return undefined;

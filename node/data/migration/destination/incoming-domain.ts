@@ -1,6 +1,6 @@
 /**
- * Receives one domain on this host: does what the migration's `DestinationDriver` asks of the disk copies, the
- * metadata and the hypervisor.
+ * Receives one VM on this host: does what the migration's `DestinationDriver` asks of the disk copies, the metadata and
+ * the hypervisor.
  */
 
 import { randomBytes } from "node:crypto";
@@ -55,10 +55,10 @@ export type IncomingDomainDeps = Pick<KnownDisksDeps, "templates"> & {
 
 export type IncomingDomain = {
   migration: MigrationId;
-  /** The domain's generation at the source. It ends with the handover, and the next one begins here. */
+  /** The VM's generation at the source. It ends with the handover, and the next one begins here. */
   generation: Generation;
   domain: DomainDescription;
-  /** The state that the domain keeps here: a paused one stays paused, and one that is off stays off. */
+  /** The state that the VM keeps here: a paused one stays paused, and one that is off stays off. */
   state: TravellingState;
   /** The source host. */
   source: string;
@@ -68,8 +68,8 @@ const SUSPENDED: DomainStatus = { state: "suspended" };
 
 export class DomainReception {
   /**
-   * Why the source has not proved that it has the domain; undefined if it has proved it. Without a proof, the copies
-   * that are here are kept, and the domain gets new files.
+   * Why the source has not proved that it has the VM; undefined if it has proved it. Without a proof, the copies that
+   * are here are kept, and the VM gets new files.
    */
   doubt: string | undefined;
   readonly keptMemory: DestinationDeps["keptMemory"];
@@ -80,7 +80,7 @@ export class DomainReception {
   #hasWritten = false;
   #generationStarted: Promise<void> | undefined;
   #staged: Attachment | undefined;
-  /** Set while the hypervisor that receives this domain may connect to the domain's disk exports. */
+  /** Set while the hypervisor that receives this VM may connect to the VM's disk exports. */
   #reserved: DomainSpec | undefined;
   /** `keepMissing` runs one call at a time, so that the record of an earlier attempt never overwrites a later one. */
   readonly #keeping = new Turns();
@@ -100,12 +100,12 @@ export class DomainReception {
     };
   }
 
-  /** True if the domain has no guest. Then only its disks and its definition arrive, and it stays off. */
+  /** True if the VM has no guest. Then only its disks and its definition arrive, and it stays off. */
   get #isOff(): boolean {
     return isOffState(this.#incoming.state);
   }
 
-  /** Returns how much memory is left for this host's processes once the arriving domains have theirs. */
+  /** Returns how much memory is left for this host's processes once the arriving VMs have their memory. */
   spareMemoryBytes(): number {
     const { domains, room } = this.#deps;
     const { domain, migration } = this.#incoming;
@@ -135,7 +135,7 @@ export class DomainReception {
         continue;
       }
       if (!existsSync(path)) await FileBlockStore.create(path, { sizeBytes }).close();
-      // The vbd has grown since this copy was made. The source sends the new blocks too.
+      // The disk has grown since this copy was made. The source sends the new blocks too.
       else if (sizeOfPath(path) < sizeBytes) enlarge(path, sizeBytes);
       const exportToken = known?.exportToken ?? randomBytes(16).toString("hex");
       const { origin, kept } = known ?? {};
@@ -240,7 +240,8 @@ export class DomainReception {
     const { domain, generation } = this.#incoming;
     await this.#startGeneration();
     const spec = domains.vbds.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
-    // Refuse an image that names another file. Arriving blocks are checked for that, but blocks of the old copy were not.
+    // Refuse an image that names another file. Arriving blocks are checked for that, but blocks of the old copy were
+    // not.
     for (const { path = "", isQcow2 } of spec.vbds) if (isQcow2) refuseOtherFile(path);
     if (this.#isOff) {
       await domains.hypervisor(domain.hypervisor).manager?.resting.leaves(spec);
@@ -252,14 +253,14 @@ export class DomainReception {
   }
 
   /**
-   * Ends the guest that was receiving the domain's memory, also one from before a restart of the daemon. Never ends a
+   * Ends the guest that was receiving the VM's memory, also one from before a restart of the daemon. Never ends a
    * running guest.
    */
   async discardMemory(): Promise<void> {
     const { domain } = this.#incoming;
     const hypervisor = this.#deps.domains.hypervisor(domain.hypervisor);
     const { state } = await hypervisor.status(domain.id);
-    // Call `destroy` even if the guest has ended by itself, because the domain's folder is still there.
+    // Call `destroy` even if the guest has ended by itself, because the VM's folder is still there.
     if (state !== "running") await hypervisor.destroy(domain.id);
     const reserved = this.#reserved;
     this.#reserved = undefined;
@@ -298,8 +299,8 @@ export class DomainReception {
   }
 
   /**
-   * For a domain that is off: checks that all blocks have arrived before the handover, and flushes them. The domain
-   * then needs nothing more from its source, and can be started as soon as this host owns it.
+   * For a VM that is off: checks that all blocks have arrived before the handover, and flushes them. The VM then needs
+   * nothing more from its source, and can be started as soon as this host owns it.
    */
   async #keepWhole(missing: readonly BlockBitmap[]): Promise<void> {
     if (missing.some(({ population }) => population > 0))
@@ -315,8 +316,8 @@ export class DomainReception {
   }
 
   /**
-   * Creates the log of the blocks that the domain will write on this host. It must be durable before the first write,
-   * so it is created while the memory is still being copied, not during the freeze.
+   * Creates the log of the blocks that the VM will write on this host. It must be durable before the first write, so it
+   * is created while the memory is still being copied, not during the freeze.
    */
   #startGeneration(): Promise<void> {
     const { domains } = this.#deps;
@@ -326,7 +327,7 @@ export class DomainReception {
     return this.#generationStarted;
   }
 
-  /** The domain's record as it will be on this host. */
+  /** The VM's record as it will be on this host. */
   #record(): DomainRecord {
     const { domain, generation } = this.#incoming;
     const vbds = domain.vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes }));
@@ -336,9 +337,9 @@ export class DomainReception {
   }
 
   /**
-   * Prepares the domain's start before the handover: exports the vbds, where writes wait until the domain is this
-   * host's, and connects the hypervisor to them. So `resume` has less to do while the guest is frozen. `loaded` resolves when
-   * the hypervisor has the memory.
+   * Prepares the VM's start before the handover: exports the disks, where writes wait until the VM is this host's, and
+   * connects the hypervisor to them. So `resume` has less to do while the guest is frozen. `loaded` resolves when the
+   * hypervisor has the memory.
    */
   async stage(loaded: Promise<unknown>, hooks: ResumeHooks): Promise<void> {
     if (this.#isOff) return;
@@ -348,7 +349,7 @@ export class DomainReception {
     await domains.hypervisor(domain.hypervisor).makeReady(domain.id, loaded);
   }
 
-  /** Undoes what `stage` has prepared for the domain's start, because the handover did not come. */
+  /** Undoes what `stage` has prepared for the VM's start, because the handover did not come. */
   async unstage(): Promise<void> {
     const staged = this.#staged;
     this.#staged = undefined;
@@ -360,8 +361,8 @@ export class DomainReception {
   }
 
   /**
-   * Exports the vbds for the domain's new generation (its stay on this host), and lets the domain run. Also called
-   * after a restart of the daemon.
+   * Exports the disks for the VM's new generation (its time on this host), and lets the VM run. Also called after a
+   * restart of the daemon.
    */
   async resume(copies: Copies | undefined, hooks: ResumeHooks): Promise<Copies> {
     const { domains, metadata } = this.#deps;
@@ -378,8 +379,8 @@ export class DomainReception {
     }
     const staged = this.#staged;
     this.#staged = undefined;
-    // If `stage` has prepared the domain's start, `#record` returns the same record that the journal has. Do not read
-    // the journal in that case, because the frozen guest is waiting.
+    // If `stage` has prepared the VM's start, `#record` returns the same record that the journal has. Do not read the
+    // journal in that case, because the frozen guest is waiting.
     const record = staged === undefined ? await metadata.domains.get(domain.id) : this.#record();
     if (record === undefined) throw new Error(`no record of domain ${domain.id}`);
     const attachment =
@@ -388,7 +389,7 @@ export class DomainReception {
         : domains.vbds.takeOver(record, staged);
     this.#reserved = undefined;
     const hypervisor = domains.hypervisor(domain.hypervisor);
-    // After a restart of the daemon the domain may already be running: guests outlive the daemon.
+    // After a restart of the daemon the VM may already be running: guests outlive the daemon.
     const { state } = staged === undefined ? await hypervisor.status(domain.id) : SUSPENDED;
     if (state === "suspended" || state === "incoming") {
       if (this.#incoming.state !== "suspended") await hypervisor.resume(domain.id);

@@ -1,6 +1,6 @@
 /**
  * The migrations into this host. Gives each session to its migration's driver, and continues from the journal after a
- * restart. Only a few domains are received at a time; other sources wait in `ReceptionDoor`.
+ * restart. Only a few VMs are received at a time; other sources wait in `ReceptionDoor`.
  */
 
 import { randomUUID } from "node:crypto";
@@ -35,11 +35,11 @@ export type IncomingDeps = CopiesDeps &
     log: Log;
     limits: { atOnceMax: number };
     changed(domain: string): void;
-    /** Returns the migration that is still moving the domain away from this host, if there is one. */
+    /** Returns the migration that is still moving the VM away from this host, if there is one. */
     leaving(domain: string): string | undefined;
     /**
-     * Resolves when the domain may run here. After a restart, this host may first have to ask the other hosts whether
-     * one of them owns the domain now. Undefined if it did not have to ask.
+     * Resolves when the VM may run here. After a restart, this host may first have to ask the other hosts whether one
+     * of them owns the VM now. Undefined if it did not have to ask.
      */
     thawed(domain: string): Promise<void> | undefined;
     points: Pick<IncomingPoints, "settle" | "refuseToLose" | "setAside">;
@@ -50,8 +50,8 @@ const UNKNOWN_SESSIONS_MAX = 64;
 /** A session that sends nothing for this long is ended. */
 const FIRST_MESSAGE_TIMEOUT_MS = 10_000;
 /**
- * At most this many sources may wait until this host has room for their domain. Each costs a connection and its
- * `begin` message.
+ * At most this many sources may wait until this host has room for their VM. Each costs a connection and its `begin`
+ * message.
  */
 const WAITING_MAX = 1024;
 /** At most this many ended migrations are kept in memory, to answer a source that asks how its migration ended. */
@@ -70,13 +70,13 @@ export class IncomingMigrations {
   readonly #deps: IncomingDeps;
   readonly #drivers = new Map<string, DestinationDriver>();
   /**
-   * The drivers of migrations that this host has just admitted. These migrations already count towards the limit of
-   * domains that are received at once, although their state does not show yet that they have begun.
+   * The drivers of migrations that this host has just admitted. These migrations already count towards the limit of VMs
+   * that are received at once, although their state does not show yet that they have begun.
    */
   readonly #fresh = new Set<DestinationDriver>();
   #unknownSessions = 0;
   readonly #door: ReceptionDoor;
-  /** A lock: this host receives the memory of one domain at a time. The domain holds it until it runs here. */
+  /** A lock: this host receives the memory of one VM at a time. The VM holds it until it runs here. */
   readonly #memoryTurn = new Turn<object>();
   readonly #afterLoading: (() => void)[] = [];
 
@@ -95,7 +95,7 @@ export class IncomingMigrations {
     return this.#drivers.has(migration);
   }
 
-  /** The state of the domain's migration into this host, unless that is over. */
+  /** The state of the VM's migration into this host, unless that is over. */
   state(domain: string): destination.DestinationState | undefined {
     const states = this.all().filter(({ domain: { id } }) => id === domain);
     return states.map(({ state }) => state).find((state) => !isOver(state));
@@ -108,13 +108,13 @@ export class IncomingMigrations {
     }
   }
 
-  /** Stops this host's incoming migrations of the domain without telling the peers, and closes their files. */
+  /** Stops this host's incoming migrations of the VM without telling the peers, and closes their files. */
   async forsake(domain: string): Promise<void> {
     for (const [id, driver] of this.#drivers) {
       if (driver.domain.id !== domain) continue;
       this.#drivers.delete(id);
       this.#deps.room.leave(id);
-      // After a finished migration the copies are the running domain's files: do not close them here.
+      // After a finished migration the copies are the running VM's files: do not close them here.
       if (isOver(driver.state)) await driver.stop();
       else await driver.release();
       this.#look(driver);
@@ -192,11 +192,12 @@ export class IncomingMigrations {
     if (record.phase === "aborted") return this.#deps.metadata.journal.remove(record.migration);
     const { migration, generation, domain } = record;
     const { state: guest } = await this.#deps.domains.hypervisor(domain.hypervisor).status(domain.id);
-    // Memory that has not fully arrived is lost: its stream ended with the process that received it. A domain that is off
+    // Memory that has not fully arrived is lost: its stream ended with the process that received it. A VM that is off
     // has none to lose.
     const isMemoryLost = guest !== "suspended" && !isOffState(unpacked(domain).state);
     const [state, effects] = destination.restore(record, { isMemoryLost });
-    // The journal does not store `dataBytes`. Zero will do: the arrived data already takes its space on the disk.
+    // The journal does not store `dataBytes`. Zero will do: the arrived data already takes its space in the file
+    // system.
     const begun = { migration, generation, domain, source: record.source, dataBytes: 0 };
     const driver = this.#driver(begun, state);
     await driver.start(effects);
@@ -267,8 +268,8 @@ export class IncomingMigrations {
   }
 
   /**
-   * Ends the source's earlier migration of the same domain, because the source has given it up by beginning a new
-   * one. Only the same source may do this.
+   * Ends the source's earlier migration of the same VM, because the source has given it up by beginning a new one. Only
+   * the same source may do this.
    */
   async #supersede(busy: DestinationDriver, peer: string, domain: DomainDescription): Promise<void> {
     if (busy.context.source !== peer) {
@@ -291,7 +292,7 @@ export class IncomingMigrations {
       before ??= await knownBefore(deps, domain.id);
       const facts = { self: deps.self, nowMs: deps.clock.wallMs(), before, prepared };
       const { replicas, ...commit } = destinationCommit(domain.id, record, facts);
-      // If the source has not proved that it has the domain, this host's old replica stays: keep its label.
+      // If the source has not proved that it has the VM, this host's old replica stays: keep its label.
       if (record.phase === "receiving" && reception.doubt !== undefined) return commit;
       return { ...commit, ...(replicas && { replicas }) };
     });
@@ -321,7 +322,7 @@ export class IncomingMigrations {
         memoryTurn: async () => {
           await this.#memoryTurn.take(driver);
           await deps.room.beginMemory(migration, deps.domains.hypervisor(domain.hypervisor));
-          // If the migration ended while it waited for the turn, `#look` gives the turn to the next migration.
+          // If the migration ended while it waited for the memory lock, `#look` passes the lock to the next migration.
           this.#look(driver);
         },
         discardMemory: () => reception.discardMemory(),
@@ -332,7 +333,7 @@ export class IncomingMigrations {
         changed: (state) => {
           this.#fresh.delete(driver);
           this.#look(driver);
-          // Announce only new phases, not every block: each announcement makes listeners look up the domain.
+          // Announce only new phases, not every block: each announcement makes listeners look up the VM.
           if (state.phase === phase) return;
           phase = state.phase;
           deps.log.info("phase changed", { migration, domain: domain.id, to: phase });
@@ -350,13 +351,13 @@ export class IncomingMigrations {
   }
 
   /**
-   * Call this when a migration's state has changed. Other domains may have waited for that: the next one can now load
-   * its memory, or the next source is admitted.
+   * Call this when a migration's state has changed. Other VMs may have waited for that: the next one can now load its
+   * memory, or the next source is admitted.
    */
   #look(driver: DestinationDriver): void {
     const { state } = driver;
     const isMemoryHere = state.phase === "post-copy" || isOver(state);
-    // A migration also gives up its turn to load memory while its source is disconnected: that may last long.
+    // A migration also gives up the memory lock while its source is disconnected: that may last long.
     if (isMemoryHere || !isWorkedOn(state) || !this.#drivers.has(driver.migration))
       this.#memoryTurn.leave(driver);
     this.#door.look();
@@ -370,7 +371,10 @@ export class IncomingMigrations {
     for (const [id] of over.slice(0, Math.max(0, over.length - RETIRED_MAX))) this.#drivers.delete(id);
   }
 
-  /** Examines the copies that are here, and reserves the disk space and memory that the domain needs. Sets older points aside. */
+  /**
+   * Examines the copies that are here, and reserves the disk space and memory that the VM needs. Sets older recovery
+   * points aside.
+   */
   async #examineFor(
     reception: DomainReception,
     incoming: Incoming,
@@ -405,8 +409,8 @@ export class IncomingMigrations {
     try {
       const { id, name } = request.domain;
       const migration = this.#deps.leaving(id);
-      // The domain is returning before its migration away from here has finished. That migration's cleanup would end the
-      // returned domain.
+      // The VM is returning before its migration away from here has finished. That migration's cleanup would end the
+      // returned VM.
       if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration });
       const hypervisor = this.#deps.domains.hypervisorFor(request.domain);
       return await examineCopies(this.#deps, { ...request, hypervisor });

@@ -19,7 +19,7 @@ export const MEMORY_LOST = "the domain that was being received has ended";
  */
 const REPORT_EVERY_BYTES = 1 << 20;
 
-/** The pages that this host has kept since the domain's last stay here. */
+/** The memory pages that this host has kept since the VM last ran here. */
 export type KeptPages = {
   /** Returns the message's data with the left-out pages filled in; undefined if a page is not found. */
   completed(message: ShortMemory): Promise<Uint8Array | undefined>;

@@ -1,6 +1,6 @@
 /**
- * Uses the memory that this host has kept since the domain's last stay here: tells the source which pages it has, and fills
- * in the pages that the source then leaves out of the memory stream. Each page is checked by its digest when it is used.
+ * Uses the memory that this host has kept since the VM last ran here: tells the source which pages it has, and fills in
+ * the pages that the source then leaves out of the memory stream. Each page is checked by its digest when it is used.
  */
 
 import { DIGESTS_PER_MESSAGE_MAX } from "../../../../protocol/limits.ts";

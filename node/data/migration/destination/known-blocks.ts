@@ -73,7 +73,7 @@ export class KnownBlocks {
     this.#table.set(digest, disk.first + block);
   }
 
-  /** Returns for each digest the block that has it, or undefined. Neighbours on a disk are read together. */
+  /** Returns for each digest the block that has it, or undefined. Adjacent blocks are read together. */
   async find(digests: Uint8Array): Promise<(Uint8Array | undefined)[]> {
     const count = digests.length / DIGEST_SIZE_BYTES;
     const each = Array.from({ length: count }, (_, index) =>

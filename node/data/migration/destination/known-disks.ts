@@ -1,8 +1,8 @@
 /**
  * A source may offer blocks by their digests, and this host then looks for them on its disks. The answer tells the
- * source whether this host has a block. So this host looks only on disks whose contents the source may know: disks
- * that the administrator has named as templates, and copies of domains that this host once handed over to the same
- * source. A certificate that both hosts have signed proves such a handover.
+ * source whether this host has a block. So this host looks only on disks whose contents the source may know: disks that
+ * the administrator has named as templates, and copies of VMs that this host once handed over to the same source. A
+ * certificate that both hosts have signed proves such a handover.
  */
 
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";

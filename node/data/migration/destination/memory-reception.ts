@@ -1,4 +1,4 @@
-/** Receives the domain's memory, and gives it to the hypervisor, which builds the domain from it. */
+/** Receives the VM's memory, and gives it to the hypervisor, which builds the VM from it. */
 
 import type { DestinationEffect } from "../../../../protocol/destination.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
@@ -12,7 +12,7 @@ export class MemoryReception {
   readonly #run: DestinationRun;
   readonly #kept: KeptPages;
   readonly #send: (message: DestinationMessage) => void;
-  /** The hypervisor's receiver for the domain's memory, which may still be starting; undefined after a discard. */
+  /** The hypervisor's receiver for the VM's memory, which may still be starting; undefined after a discard. */
   #preparing: Promise<IncomingMemory> | undefined;
   #incoming: IncomingStream | undefined;
   /**
@@ -27,7 +27,7 @@ export class MemoryReception {
     this.#send = send;
   }
 
-  /** True while the domain's memory is arriving: from `begin` until the domain runs, or until `discard`. */
+  /** True while the VM's memory is arriving: from `begin` until the VM runs, or until `discard`. */
   get isBegun(): boolean {
     return this.#incoming !== undefined;
   }
@@ -96,7 +96,7 @@ export class MemoryReception {
     this.#loading = { attempt, ...Promise.withResolvers<{ loaded: Promise<void> }>() };
   }
 
-  /** Posts `loaded` when the hypervisor has built the domain from `memoryBytes` of memory. */
+  /** Posts `loaded` when the hypervisor has built the VM from `memoryBytes` of memory. */
   load({ attempt, memoryBytes }: Extract<DestinationEffect, { type: "load" }>): void {
     const incoming = this.#incoming;
     if (incoming === undefined) throw new Error("no memory stream was begun");
@@ -110,22 +110,22 @@ export class MemoryReception {
         incoming.report();
         return { type: "loaded", attempt };
       },
-      // Ignore the failure of an earlier `prepare` whose link was lost: the source has thawed the guest, and its memory
-      // stream goes on.
+      // Ignore the failure of an earlier `prepare` whose link was lost: the source has resumed the guest, and its
+      // memory stream goes on.
       () => this.#incoming === incoming && this.given(attempt) !== undefined,
     );
   }
 
   /**
    * Resolves when the hypervisor has been given all memory of this attempt. The `loaded` in its result resolves when
-   * the hypervisor has built the domain from it. Undefined if the attempt is over.
+   * the hypervisor has built the VM from it. Undefined if the attempt is over.
    */
   given(attempt: number): Promise<{ loaded: Promise<void> }> | undefined {
     const isLoading = this.#run.machine.state.phase === "loading" && this.#loading?.attempt === attempt;
     return isLoading ? this.#loading?.promise : undefined;
   }
 
-  /** Call this when the domain runs: its memory stream is no longer needed, and the memory kept here is outdated. */
+  /** Call this when the VM runs: its memory stream is no longer needed, and the memory kept here is outdated. */
   finish(): void {
     this.#incoming = undefined;
     void this.#kept.close();

@@ -1,4 +1,4 @@
-/** Stubs for the destination of a domain that is off, which has no memory and no open vbds. */
+/** Stubs for the destination of a VM that is off, which has no memory and no open disks. */
 
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { VbdDescription } from "../../../../protocol/messages.ts";
@@ -13,7 +13,7 @@ export const NO_MEMORY: IncomingMemory = {
   async discard() {},
 };
 
-/** The vbds of a domain that has arrived while it is off: they are complete and closed. */
+/** The disks of a VM that has arrived while it is off: they are complete and closed. */
 export class ArrivedCopies implements Copies {
   readonly #vbds: readonly VbdDescription[];
 
@@ -25,7 +25,7 @@ export class ArrivedCopies implements Copies {
     throw new Error("the vbds of a domain that is off are closed");
   }
 
-  /** Drops the blocks: the vbds are complete, so these can only be late duplicates. */
+  /** Drops the blocks: the disks are complete, so these can only be late duplicates. */
   async arrive(): Promise<void> {}
 
   async flush(): Promise<void> {}

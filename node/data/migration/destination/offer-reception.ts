@@ -30,7 +30,7 @@ const FOUND_BYTES_MAX = 32 << 20;
 /** The disks on which this host looks for offered blocks. */
 export type KnownDisks = {
   /**
-   * This host's copies of the arriving vbds. If the source offers a block that is equal to one that has arrived
+   * This host's copies of the arriving disks. If the source offers a block that is equal to one that has arrived
    * before, the block is found here.
    */
   own: readonly string[];
@@ -124,7 +124,7 @@ export class OfferReception {
     this.#known ??= this.#begin();
     const { blocks } = await this.#known;
     const found = await blocks.find(offer.digests);
-    // The table has only whole blocks. So an incomplete last block of a vbd counts as not found.
+    // The table has only whole blocks. So an incomplete last block of a disk counts as not found.
     const lastBlock = Math.floor(this.#vbdSizesBytes[offer.vbd]! / BLOCK_SIZE_BYTES);
     return blocksIn(offer.runs).map((block, place) => (block < lastBlock ? found[place] : undefined));
   }
@@ -143,7 +143,7 @@ export class OfferReception {
     return { blocks, own: opened };
   }
 
-  /** Notes on which disk the blocks are that the source has just sent, because it may offer equal blocks later. */
+  /** Records where the blocks that the source has just sent are stored, because it may offer equal blocks later. */
   async #note({ offer }: Open, arrived: ReadonlyMap<number, Uint8Array | undefined>): Promise<void> {
     const known = await this.#known;
     const disk = known?.own[offer.vbd];

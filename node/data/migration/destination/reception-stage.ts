@@ -1,6 +1,6 @@
 /**
- * Answers questions about the state of an incoming migration: whether it is over, whether it uses this host now, and
- * whether its guest is frozen.
+ * Predicates on the state of an incoming migration: whether it is over, whether it uses this host now, and whether its
+ * guest is frozen.
  */
 
 import type { DestinationState } from "../../../../protocol/destination.ts";
@@ -15,8 +15,7 @@ export function hasEnded({ phase }: DestinationState): boolean {
 }
 
 /**
- * True while the source is connected. Only such migrations count towards the limit of domains that are received at
- * once.
+ * True while the source is connected. Only such migrations count towards the limit of VMs that are received at once.
  */
 export function isWorkedOn(state: DestinationState): boolean {
   switch (state.phase) {

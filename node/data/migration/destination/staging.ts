@@ -1,6 +1,6 @@
 /**
- * Prepares the domain's start at the destination before the handover ("staging"): exports its virtual disks (vbds),
- * where writes wait, and connects the hypervisor to them. If the handover does not come, all of this is undone.
+ * Prepares the VM's start at the destination before the handover ("staging"): exports its disks, where writes wait, and
+ * connects the hypervisor to them. If the handover does not come, all of this is undone.
  */
 
 import { messageOf } from "../../../../protocol/errors.ts";
@@ -8,7 +8,7 @@ import type { Log } from "../../../system/log.ts";
 
 export type StagingDeps = {
   /**
-   * Exports the vbds, and connects the hypervisor to them. `loaded` resolves when the hypervisor has the domain's memory.
+   * Exports the disks, and connects the hypervisor to them. `loaded` resolves when the hypervisor has the VM's memory.
    */
   stage(loaded: Promise<unknown>): Promise<void>;
   unstage(): Promise<void>;

@@ -11,8 +11,8 @@ type BlocksMessage = Extract<SourceMessage, { type: "blocks" | "offer" }>;
 
 export class CarriedBlocks {
   /**
-   * For each ticket (the number of a shipment), how many blocks with contents were sent. The destination never answers a
-   * ticket that was lost with its link, so these blocks do not count.
+   * For each ticket (the number of a message with blocks), how many blocks with contents were sent. The destination
+   * never answers a ticket that was lost with its link, so these blocks do not count.
    */
   readonly #sent = new Map<number, number>();
   #count = 0;
@@ -22,8 +22,8 @@ export class CarriedBlocks {
   }
 
   /**
-   * Notes a message that is about to be sent, and returns it. An offer carries no contents; the blocks that the destination
-   * lacks follow it with the same ticket.
+   * Notes a message that is about to be sent, and returns it. An offer carries no contents; the blocks that the
+   * destination lacks follow it with the same ticket.
    */
   sending<Message extends BlocksMessage>(message: Message): Message {
     this.#sent.set(message.ticket, message.type === "blocks" ? countOf(message.runs) : 0);

@@ -1,7 +1,8 @@
 /**
  * Replaces a migration's connections before they carry too many bytes: one TLS key may encrypt only a limited amount
- * (`migration.connectionBytesMax`). This never happens between the freeze and the guest's resume at the destination, because
- * a new connection takes some hundred milliseconds. The limit leaves room for what a frozen guest still has to send.
+ * (`migration.connectionBytesMax`). This never happens between the freeze and the guest's resume at the destination,
+ * because a new connection takes some hundred milliseconds. The limit leaves room for what a frozen guest still has to
+ * send.
  */
 
 import type { SourceState } from "../../../../protocol/source.ts";
@@ -33,7 +34,9 @@ export class ConnectionRenewal {
     });
   }
 
-  /** Call this after every step of the source's state machine: steps are frequent enough to notice the limit in time. */
+  /**
+   * Call this after every step of the source's state machine: steps are frequent enough to notice the limit in time.
+   */
   observe({ phase }: SourceState): void {
     if (!GUEST_RUNS.has(phase)) return;
     const full = this.#connections.find((connection) => carriedBytes(connection) >= this.#bytesMax);

@@ -1,7 +1,7 @@
 /**
  * Keeps a migration within the time that the operator has given it. If there is more time than the migration needs, it
- * sends the disk more slowly and leaves the network to others. If there is less, the guest's writes may be slowed, so that
- * less has to be sent again. A migration that is late goes on.
+ * sends the disk more slowly and leaves the network to others. If there is less, the guest's writes may be slowed, so
+ * that less has to be sent again. A migration that is late goes on.
  */
 
 /** Plan to be done after this share of the time, because the guest may write more, or the link may become slower. */

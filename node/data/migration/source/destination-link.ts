@@ -1,7 +1,7 @@
 /**
- * Keeps the source's connection to the destination. The source dials whenever the migration needs its destination, waits
- * longer after each failure, and drops a connection whose peer has not answered a ping for `stallTimeoutMs`. A lost
- * connection pauses a migration and does not end it (architecture.md rule 9).
+ * Keeps the source's connection to the destination. The source dials whenever the migration needs its destination,
+ * waits longer after each failure, and drops a connection whose peer has not answered a ping for `stallTimeoutMs`. A
+ * lost connection pauses a migration and does not end it (architecture.md rule 9).
  */
 
 import { backOffMs } from "../../../../protocol/back-off.ts";
@@ -92,7 +92,7 @@ export class DestinationLink {
     return this.#abilities.includes(ability);
   }
 
-  /** Why the destination's version cannot take this domain; undefined if it can. */
+  /** Why the destination's version cannot take this VM; undefined if it can. */
   #whyTooOld(): string | undefined {
     const { isOff, openingBlocks } = this.#run.deps;
     if (openingBlocks !== undefined && !this.has("qcow2")) return TAKES_NO_QCOW2;
@@ -118,8 +118,8 @@ export class DestinationLink {
   }
 
   /**
-   * Connects to the destination, and exchanges messages with it until the link is lost. Returns false if the destination has
-   * sent none.
+   * Connects to the destination, and exchanges messages with it until the link is lost. Returns false if the
+   * destination has sent none.
    */
   async #oneSession(): Promise<boolean> {
     const { context, machine, options, packer, deps, stopping } = this.#run;

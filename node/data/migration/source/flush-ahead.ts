@@ -1,7 +1,7 @@
 /**
- * Flushes the virtual disks (vbds) before a freeze. The hypervisor flushes them again when it has frozen the domain,
- * and the guest waits for whatever is left to flush then. An error here is ignored: the flush after the freeze meets
- * it again and reports it.
+ * Flushes the disks before a freeze. The hypervisor flushes them again when it has frozen the VM, and the guest waits
+ * for whatever is left to flush then. An error here is ignored: the flush after the freeze meets it again and reports
+ * it.
  */
 
 import { wait } from "../../transfer/stall-watch.ts";

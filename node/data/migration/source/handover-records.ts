@@ -1,8 +1,8 @@
 /**
  * Writes the journal records of an outgoing migration. The handover is recorded in a single commit, so that a crash
- * cannot separate its parts: the journal record, the domain's new owner, the log of the blocks that each generation
- * wrote, and a signed certificate. The certificates of all handovers form the domain's chain of custody, which proves
- * which host had the domain when.
+ * cannot separate its parts: the journal record, the VM's new owner, the log of the blocks that each generation wrote,
+ * and a signed certificate. The certificates of all handovers form the VM's signed ownership history (`custody`), which
+ * proves which host had the VM when.
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
@@ -20,11 +20,11 @@ export class HandoverRecords {
   readonly #context: SourceContext;
   readonly #records: Records<SourceRecord>;
   /**
-   * The blocks that the domain wrote in its present generation (its stay on this host), which ends now. Undefined
-   * until the domain is frozen.
+   * The blocks that the VM wrote in its present generation (its time on this host), which ends now. Undefined until the
+   * VM is frozen.
    */
   #written: readonly BlockBitmap[] | undefined;
-  /** The certificate of the domain's last handover, read before the freeze. The next certificate refers to it. */
+  /** The certificate of the VM's last handover, read before the freeze. The next certificate refers to it. */
   #lastCertificate: CustodyRecord | undefined;
   /** The certificate of the present handover; undefined until it is made. */
   #nextCertificate: CustodyRecord | undefined;
@@ -36,7 +36,7 @@ export class HandoverRecords {
     this.#records = new Records(deps, (record) => this.#commitOf(record));
   }
 
-  /** Reads the certificate of the domain's last handover, because the next certificate refers to it. */
+  /** Reads the certificate of the VM's last handover, because the next certificate refers to it. */
   async open(): Promise<void> {
     this.#lastCertificate = (await this.#deps.metadata.custody.list(this.#domain.id)).at(-1);
   }
@@ -62,8 +62,8 @@ export class HandoverRecords {
   }
 
   /**
-   * Call this when the domain can no longer write to its vbds. `written`: the blocks that the domain wrote during its
-   * stay on this host.
+   * Call this when the VM can no longer write to its disks. `written`: the blocks that the VM wrote since it came to
+   * this host.
    */
   fenced(written: readonly BlockBitmap[]): void {
     this.#written = written;
@@ -84,8 +84,8 @@ export class HandoverRecords {
   }
 
   /**
-   * Returns the certificate of this handover, by which this host proves to whom it gave the domain. Undefined if this
-   * process did not freeze the domain, or if the certificate is stored already.
+   * Returns the certificate of this handover, by which this host proves to whom it gave the VM. Undefined if this
+   * process did not freeze the VM, or if the certificate is stored already.
    */
   #certificate(): CustodyRecord | undefined {
     const { self, clock, sign } = this.#deps;

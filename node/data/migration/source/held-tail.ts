@@ -1,8 +1,8 @@
 /**
- * The memory stream of a domain with qcow2 images. Two things differ from raw disks:
+ * The memory stream of a VM with qcow2 images. Two things differ from raw disks:
  *
- * - QEMU writes to the images after it has stopped the guest, when it closes them. So the vbds may be fenced only after
- *   `closed`.
+ * - QEMU writes to the images after it has stopped the guest, when it closes them. So the disks may be fenced only
+ *   after `closed`.
  * - The destination's QEMU may open the images as soon as it has the last byte. So the last frame is held back until
  *   `ended` is called, when the destination has the blocks that QEMU reads first.
  */

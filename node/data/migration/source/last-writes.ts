@@ -1,12 +1,12 @@
 /**
- * Keeps track of the flush of a frozen domain's last writes, which runs while the destination prepares. The handover
- * waits for it: from then on, the blocks that the destination lacks must survive a power loss of this host.
+ * Keeps track of the flush of a frozen VM's last writes, which runs while the destination prepares. The handover waits
+ * for it: from then on, the blocks that the destination lacks must survive a power loss of this host.
  */
 export class LastWrites {
   #areDurable: Promise<boolean> = Promise.resolve(true);
 
   /**
-   * Call this when the vbds no longer accept writes. `durable` resolves when all earlier writes are on disk, and
+   * Call this when the disks no longer accept writes. `durable` resolves when all earlier writes are on disk, and
    * rejects if the flush failed.
    */
   fenced(durable: Promise<void>): void {

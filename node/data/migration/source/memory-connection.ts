@@ -1,4 +1,4 @@
-/** The connection that carries the domain's memory, beside the one with the migration's messages. */
+/** The connection that carries the VM's memory, beside the one with the migration's messages. */
 
 import { MEMORY_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
@@ -28,8 +28,8 @@ export class MemoryDial {
   }
 
   /**
-   * Returns the connection that `begin` has made. If there is none, or if it was lost, makes one. Returns undefined if `drop`
-   * was called meanwhile.
+   * Returns the connection that `begin` has made. If there is none, or if it was lost, makes one. Returns undefined if
+   * `drop` was called meanwhile.
    */
   async take(): Promise<Connection | undefined> {
     const drops = this.#drops;
@@ -75,7 +75,7 @@ export class MemoryConnection {
   }
 
   /**
-   * Closes the channel in order. Otherwise the peer might think that a complete stream was cut off. Never rejects.
+   * Closes the channel cleanly. Otherwise the peer might think that a complete stream was cut off. Never rejects.
    * Idempotent.
    */
   close(): Promise<void> {

@@ -1,5 +1,5 @@
 /**
- * Copies the domain's memory to the destination, and freezes the domain at the end. The hypervisor produces the memory as a
+ * Copies the VM's memory to the destination, and freezes the VM at the end. The hypervisor produces the memory as a
  * stream; the guest runs on meanwhile, and the hypervisor sends again what the guest changes.
  */
 
@@ -35,14 +35,14 @@ export class MemoryCopy {
   readonly #dial: MemoryDial;
   #connection: MemoryConnection | undefined;
   #lastPhase: SourceState["phase"] | undefined;
-  /** The number of the attempt to freeze the domain that is in progress; -1 if there is none. */
+  /** The number of the attempt to freeze the VM that is in progress; -1 if there is none. */
   #freezeAttempt = -1;
   #isFreezeAsked = false;
   readonly #preFreeze: PreFreeze;
   readonly #flushAhead: FlushAhead;
   readonly #standstill: Standstill;
   readonly #known = new KnownPages();
-  /** The file in which this host keeps the domain's memory for its return. */
+  /** The file in which this host keeps the VM's memory for its return. */
   #file: MemoryFile | undefined;
   /** Resolves when the file of an attempt that was cancelled is deleted. */
   #dropping: Promise<void> = Promise.resolve();
@@ -68,8 +68,8 @@ export class MemoryCopy {
   }
 
   /**
-   * Call this before the destination is asked to prepare for the memory. On a slow link, asks which pages it has kept. The
-   * answer comes before the destination is ready.
+   * Call this before the destination is asked to prepare for the memory. On a slow link, asks which pages it has kept.
+   * The answer comes before the destination is ready.
    */
   askPages(session: Session<DestinationMessage>): void {
     this.#known.forget();
@@ -92,7 +92,7 @@ export class MemoryCopy {
     if (this.#stream?.attempt === attempt) this.#stream.relay.sendAgain(offset);
   }
 
-  /** Starts the hypervisor's memory stream and sends it. The domain runs on until `freeze`. */
+  /** Starts the hypervisor's memory stream and sends it. The VM runs on until `freeze`. */
   async begin(attempt: number): Promise<undefined> {
     const { context, limiter, machine, meter, deps } = this.#run;
     this.#wantedAttempt = attempt;
@@ -101,7 +101,7 @@ export class MemoryCopy {
     // reports it.
     deps.attachment.expectFreeze().catch(() => undefined);
     await deps.faults.point("source-memory-copy");
-    // Domains take turns to copy memory. A domain that is off has none, so it does not wait.
+    // VMs take turns to copy memory. A VM that is off has none, so it does not wait.
     if (!deps.isOff) await deps.memoryTurn();
     if (this.#wantedAttempt !== attempt) return undefined;
     const { id, memoryBytes } = context.domain;
@@ -111,8 +111,8 @@ export class MemoryCopy {
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
     const source = await this.#beginStream();
-    // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the domain
-    // could never migrate again.
+    // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the VM could
+    // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
     const relay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
@@ -174,8 +174,8 @@ export class MemoryCopy {
   }
 
   /**
-   * Ends the memory stream. A running domain runs on, and a frozen one stays frozen. With `mayRun` the hypervisor may
-   * also resume it.
+   * Ends the memory stream. A running VM runs on, and a frozen one stays frozen. With `mayRun` the hypervisor may also
+   * resume it.
    */
   async cancel(options = { mayRun: false }): Promise<void> {
     const stream = this.#stream;
@@ -191,7 +191,7 @@ export class MemoryCopy {
     void this.#connection?.close();
   }
 
-  /** Freezes the domain without blocking the state machine, which must keep the memory stream flowing meanwhile. */
+  /** Freezes the VM without blocking the state machine, which must keep the memory stream flowing meanwhile. */
   freeze(attempt: number): void {
     const { machine, meter, deps, stopping } = this.#run;
     this.#freezeAttempt = attempt;
@@ -217,7 +217,7 @@ export class MemoryCopy {
     }, isWanted);
   }
 
-  /** Lets the domain run on here, and goes on with its memory stream: the destination was not prepared in time. */
+  /** Lets the VM run on here, and goes on with its memory stream: the destination was not prepared in time. */
   async thaw(): Promise<void> {
     this.#freezeAttempt = -1;
     this.#run.meter.thawed();
@@ -227,8 +227,8 @@ export class MemoryCopy {
   }
 
   /**
-   * Ends the memory stream of the frozen domain and posts its length. Call this after `Attachment.fence`: the hypervisor then
-   * releases the vbds and their dirty bitmaps, which `fence` uses.
+   * Ends the memory stream of the frozen VM and posts its length. Call this after `Attachment.fence`: the hypervisor
+   * then releases the disks and their dirty bitmaps, which `fence` uses.
    */
   end(attempt: number): void {
     const ended = this.#stream!.source.ended();
@@ -239,7 +239,9 @@ export class MemoryCopy {
     );
   }
 
-  /** Lets the guest run again. After a restart no memory stream is known, so the guest's process is asked for its state. */
+  /**
+   * Lets the guest run again. After a restart no memory stream is known, so the guest's process is asked for its state.
+   */
   async unfreeze(): Promise<void> {
     const { context, meter, deps } = this.#run;
     const { id } = context.domain;
@@ -250,7 +252,7 @@ export class MemoryCopy {
     if (state === "suspended" && !deps.isPaused) await deps.hypervisor.resume(id);
   }
 
-  /** Ends the frozen guest that stayed here, once the domain runs at the destination. */
+  /** Ends the frozen guest that stayed here, once the VM runs at the destination. */
   async destroyRemains(): Promise<void> {
     const { context, deps } = this.#run;
     const stream = this.#stream;
@@ -295,7 +297,7 @@ export class MemoryCopy {
     return isSlow(this.#link.pace, this.#run.limiter);
   }
 
-  /** Deletes the file with the domain's memory: the domain stays here. */
+  /** Deletes the file with the VM's memory: the VM stays here. */
   async #dropFile(): Promise<void> {
     const file = this.#file;
     this.#file = undefined;

@@ -1,6 +1,6 @@
 /**
- * Looks at the outgoing memory stream on a slow link. Leaves out the pages that the destination has kept since the
- * domain's last stay there, and keeps the memory here for the domain's return.
+ * Inspects the outgoing memory stream on a slow link. Leaves out the pages that the destination has kept since the VM
+ * last ran there, and keeps the memory here for the VM's return.
  */
 
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";

@@ -1,6 +1,7 @@
 /**
- * The outgoing memory stream of the hypervisor. It is cut into chunks, which are kept until the destination's hypervisor has
- * taken them, and sent again after a lost link. When `RETAINED_BYTES_MAX` are kept, the hypervisor waits; the guest runs on.
+ * The outgoing memory stream of the hypervisor. It is split into chunks, which are kept until the destination's
+ * hypervisor has taken them, and sent again after a lost link. When `RETAINED_BYTES_MAX` are kept, the hypervisor
+ * waits; the guest runs on.
  */
 
 import { MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
@@ -21,8 +22,8 @@ import type { MemoryPages } from "./memory-pages.ts";
 const RETAINED_BYTES_MAX = 16 << 20;
 
 /**
- * Before a freeze, the bytes in flight are limited to what the link carries in this time. With a lower limit, the stream
- * would stall between acknowledgements, and the guest could write faster than the stream flows.
+ * Before a freeze, the bytes in flight are limited to what the link carries in this time. With a lower limit, the
+ * stream would stall between acknowledgements, and the guest could write faster than the stream flows.
  */
 const NARROW_MS = 20;
 const NARROW_BYTES_MIN = 1 << 20;
@@ -31,7 +32,7 @@ const DRAINED_BYTES = 128 << 10;
 /** Interval over which the link's rate is measured. */
 const RATE_MS = 250;
 /**
- * After the first pass the hypervisor may stop the domain at any time. From then on, the bytes in flight are limited to
+ * After the first pass the hypervisor may stop the VM at any time. From then on, the bytes in flight are limited to
  * what the link carries in this time.
  */
 const STOPPED_MS = 150;
@@ -162,17 +163,17 @@ export class MemoryRelay {
 
   /**
    * Lowers the limit on bytes in flight after the first pass over the memory. From then on the hypervisor may stop the
-   * domain any time. With a large buffer it would overrate the link's speed and stop the domain with seconds of memory still
-   * in flight.
+   * VM any time. With a large buffer it would overrate the link's speed and stop the VM with seconds of memory still in
+   * flight.
    */
   shorten(): void {
     if (!this.#isNarrow) this.#window = Math.min(RETAINED_BYTES_MAX, this.#standstillBytes());
   }
 
   /**
-   * Call this before a freeze. Limits the memory in flight to what the link carries in `NARROW_MS`, because the
-   * frozen domain has to wait for it. Resolves when almost nothing is in flight, when the domain has stopped already,
-   * or after `DRAIN_PATIENCE_MS`.
+   * Call this before a freeze. Limits the memory in flight to what the link carries in `NARROW_MS`, because the frozen
+   * VM has to wait for it. Resolves when almost nothing is in flight, when the VM has stopped already, or after
+   * `DRAIN_PATIENCE_MS`.
    */
   async narrow(signal: AbortSignal): Promise<void> {
     const bytes = Math.max(NARROW_BYTES_MIN, NARROW_MS * this.#rate.bytesPerMs);
@@ -187,7 +188,7 @@ export class MemoryRelay {
     await Promise.race([drain(), wait(DRAIN_PATIENCE_MS, signal)]);
   }
 
-  /** Undoes `narrow`: the domain runs on, and its stream may fill the link again. */
+  /** Undoes `narrow`: the VM runs on, and its stream may fill the link again. */
   widen(): void {
     this.#window = RETAINED_BYTES_MAX;
     this.#isNarrow = false;
@@ -210,8 +211,8 @@ export class MemoryRelay {
   }
 
   /**
-   * Sends the stream again from `offset` on, without leaving out any page: the destination does not find a page that was
-   * left out.
+   * Sends the stream again from `offset` on, without leaving out any page: the destination does not find a page that
+   * was left out.
    */
   sendAgain(offset: number): void {
     if (offset < this.#taken || offset > this.#sent) return;

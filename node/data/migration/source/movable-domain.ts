@@ -1,4 +1,4 @@
-/** Decides whether a domain can leave this host now, and in which state it travels. */
+/** Decides whether a VM can leave this host now, and in which state it travels. */
 
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
@@ -10,9 +10,9 @@ import type { OutgoingDeps } from "./outgoing-deps.ts";
 const FROZEN: ReadonlySet<string> = new Set(["begun", "handed-over", "prepared", "owner"]);
 
 /**
- * Returns the domain's record with its present state (running, paused or off) and the present sizes of its vbds. The
- * caller holds the domain's lock. Throws DOMAIN_STATE, HYPERVISOR_IMMOVABLE, VBD_RESIZED, and VBD_BUSY if another program
- * has a disk of a domain open that is off.
+ * Returns the VM's record with its present state (running, paused or off) and the present sizes of its disks. The
+ * caller holds the VM's lock. Throws DOMAIN_STATE, HYPERVISOR_IMMOVABLE, VBD_RESIZED, and VBD_BUSY if another program
+ * has a disk of a VM open that is off.
  */
 export async function movable(
   { domains, metadata }: Pick<OutgoingDeps, "domains" | "metadata">,
@@ -30,7 +30,7 @@ export async function movable(
       state: hasCrashed ? "crashed" : "stopped",
     };
   }
-  // A suspended domain was paused by its operator, unless a migration has frozen it.
+  // A suspended VM was paused by its operator, unless a migration has frozen it.
   const entries = await metadata.journal.list();
   const isFrozen = entries.some(({ domain, record: { phase } }) => domain === id && FROZEN.has(phase));
   const isPaused = state === "suspended" && hypervisor.movesPaused === true && !isFrozen;

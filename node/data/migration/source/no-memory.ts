@@ -1,12 +1,12 @@
 /**
- * The memory stream of a domain that is off: it is empty, and a freeze succeeds at once. So such a domain migrates by
- * the same steps as a running one, with the same records and promises.
+ * The memory stream of a VM that is off: it is empty, and a freeze succeeds at once. So such a VM migrates by the same
+ * steps as a running one, with the same records and promises.
  */
 
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Resting } from "./source-deps.ts";
 
-/** An empty pass is reported at this interval, because the migration freezes a domain only after a pass. */
+/** An empty pass is reported at this interval, because the migration freezes a VM only after a pass. */
 const PASS_EVERY_MS = 50;
 
 type Listener = Parameters<OutgoingMemory["onPass"]>[0];
@@ -23,7 +23,9 @@ export class NoMemory implements OutgoingMemory {
     this.#resting = resting;
   }
 
-  /** Resolves when no other program can start the domain here any more. The disks are checked for the last time after that. */
+  /**
+   * Resolves when no other program can start the VM here any more. The disks are checked for the last time after that.
+   */
   static async begin(resting?: Resting): Promise<NoMemory> {
     await resting?.leaves();
     return new NoMemory(resting);
@@ -52,7 +54,7 @@ export class NoMemory implements OutgoingMemory {
 
   async cancel({ mayRun } = { mayRun: false }): Promise<void> {
     clearInterval(this.#passes);
-    // Let other programs start the domain here again, unless it was handed over (frozen, and not allowed to run).
+    // Let other programs start the VM here again, unless it was handed over (frozen, and not allowed to run).
     if (!this.#isFrozen || mayRun) await this.#resting?.stays();
   }
 

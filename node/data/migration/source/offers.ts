@@ -19,8 +19,9 @@ type OfferMessage = Extract<SourceMessage, { type: "offer" }>;
 /** A message with fewer blocks than this is sent without an offer, because the offer would cost a round trip. */
 const BLOCKS_MIN = 16;
 /**
- * While offers find almost nothing at the destination, the source offers only one in `SAMPLE_EVERY` messages, and sends the
- * others at once. So the link is never idle. The samples go on, because the destination may still be reading its disks.
+ * While offers find almost nothing at the destination, the source offers only one in `SAMPLE_EVERY` messages, and sends
+ * the others at once. So the link is never idle. The samples go on, because the destination may still be reading its
+ * disks.
  */
 const SAMPLE_EVERY = 4;
 /**

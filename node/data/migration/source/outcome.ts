@@ -1,5 +1,5 @@
 /**
- * The result of a migration for the caller that started or cancelled it: a report, or an error that says where the domain
+ * The result of a migration for the caller that started or cancelled it: a report, or an error that says where the VM
  * is.
  */
 
@@ -11,7 +11,7 @@ export type Outcome =
   | { kind: "cancelled" | "failed" | "ended" | "undecided" | "unfinished"; reason: string }
   | { kind: "refused"; cause: string; reason: string };
 
-/** Facts for messages: the names of the domain, this host and the destination, and whether the domain is off. */
+/** Facts for messages: the names of the VM, this host and the destination, and whether the VM is off. */
 export type Names = { domain: string; self: string; to: string; isOff: boolean };
 
 /** Returns the report of a completed migration. Throws MIGRATION_… for every other outcome. */
@@ -28,7 +28,7 @@ export function reportOf(outcome: Outcome, { domain, self, to, isOff }: Names): 
 }
 
 /**
- * True if the destination refused because it already receives as many domains as it can. Only hosts of earlier versions
+ * True if the destination refused because it already receives as many VMs as it can. Only hosts of earlier versions
  * answer so; newer ones let the source wait.
  */
 export function hadNoRoom(outcome: Outcome): boolean {

@@ -1,6 +1,6 @@
 /**
- * The parts from which an outgoing migration is made: services of this host, the turns that all migrations share, and
- * facts about its domain.
+ * The dependencies of an outgoing migration: services of this host, the locks that all migrations share, and facts
+ * about its VM.
  */
 
 import { randomUUID } from "node:crypto";
@@ -49,7 +49,7 @@ export type OutgoingDeps = {
   protections: Pick<Replication, "schedules" | "since">;
   keptMemory: KeptMemory;
   forecasts: Forecasts;
-  /** Signs this host's custody certificates, which prove which host had the domain in which generation. */
+  /** Signs this host's ownership certificates, which prove which host had the VM in which generation. */
   sign: HostSigner;
   /** The address of a cluster host's data listener. Throws if the host is unknown. */
   addressOf(host: string): Promise<string>;
@@ -57,14 +57,15 @@ export type OutgoingDeps = {
   nameOf(host: string): Promise<string>;
   changed(domain: string): void;
   /**
-   * Gives the destination a lease if the domain needs one to run, because it restarts by itself. Otherwise does nothing.
+   * Gives the destination a lease if the VM needs one to run, because it has automatic failover. Otherwise does
+   * nothing.
    */
   lendLease(domain: string, destination: string): Promise<void>;
 };
 
 /** Locks and signals that all migrations of this host share. */
 export type SharedTurns = {
-  /** A lock: one domain's memory is copied at a time. The domain holds it until it runs at its destination. */
+  /** A lock: one VM's memory is copied at a time. The VM holds it until it runs at its destination. */
   memory: Turn<object>;
   /** Resolves when this host is not loading the memory of any guest that is frozen at its source. */
   untilNoneIsLoaded(): Promise<void>;
@@ -75,7 +76,7 @@ export type SharedTurns = {
   changed(): void;
 };
 
-/** Returns what the state machine of an outgoing migration must know about its domain. */
+/** Returns what the state machine of an outgoing migration must know about its VM. */
 export function outgoingContext(
   domain: DomainRecord,
   rest: Pick<SourceContext, "destination" | "dataBytes" | "log" | "replicas"> & {

@@ -1,6 +1,6 @@
 /**
- * One migration out of this host. Starts the driver that performs the migration, gives it the domain's disks, and
- * tells callers about the progress and the result.
+ * One migration out of this host. Starts the driver that performs the migration, gives it the VM's disks, and tells
+ * callers about the progress and the result.
  */
 
 import {
@@ -37,10 +37,10 @@ import { isUndecided, isUnheard, TurnTaking } from "./turn-taking.ts";
 const PROGRESS_EVERY_MS = 250;
 
 export class OutgoingMigration {
-  /** Set this before `start` if the destination may delete its older protection points. */
+  /** Set this before `start` if the destination may delete its older recovery points. */
   mayDropPoints = false;
   readonly context: SourceContext;
-  /** Resolves when it is known where the domain is. The caller of the migration waits for it. */
+  /** Resolves when it is known where the VM is. The caller of the migration waits for it. */
   readonly settled: Promise<Outcome>;
   /** Resolves when the destination has been told how the migration ended, so that nothing is left to do. */
   readonly ended: Promise<void>;
@@ -48,13 +48,13 @@ export class OutgoingMigration {
   readonly #domain: DomainRecord;
   readonly #to: string;
   readonly #settle = Promise.withResolvers<Outcome>();
-  /** Resolves when the domain runs at the destination, even while blocks are still being sent. */
+  /** Resolves when the VM runs at the destination, even while blocks are still being sent. */
   readonly #arrive = Promise.withResolvers<Outcome>();
   readonly #end = Promise.withResolvers<void>();
   readonly #listeners = new Set<(progress: Progress) => void>();
   readonly #startedAtMs: number;
   #driver: SourceDriver | undefined;
-  /** The disks of a domain that is off. Nothing else uses them, so the migration closes them. */
+  /** The disks of a VM that is off. Nothing else uses them, so the migration closes them. */
   #resting: Attachment | undefined;
   readonly #initial: SourceState;
   readonly #records: HandoverRecords;
@@ -90,8 +90,7 @@ export class OutgoingMigration {
     this.#turns = turns;
     this.#turn = new TurnTaking(turns, this);
     this.#initial = initial;
-    // True if what is left of the domain here has become a replica. The phase `finishing` is recorded only after
-    // that.
+    // True if what is left of the VM here has become a replica. The phase `finishing` is recorded only after that.
     this.#hasLeft = initial.phase === "finishing";
     this.#records = new HandoverRecords(deps, domain, context);
     this.settled = this.#settle.promise;
@@ -109,7 +108,7 @@ export class OutgoingMigration {
     );
   }
 
-  /** Why the destination does not run the domain that was handed over to it, or no longer stores its blocks. */
+  /** Why the destination does not run the VM that was handed over to it, or no longer stores its blocks. */
   get problem(): string | undefined {
     const { state } = this;
     return state.phase === "handing-over" || state.phase === "post-copy" ? state.problem : undefined;
@@ -124,13 +123,13 @@ export class OutgoingMigration {
     return this.#driver?.state ?? this.#initial;
   }
 
-  /** True if the domain has no guest, so that only its disks and its definition move. */
+  /** True if the VM has no guest, so that only its disks and its definition move. */
   get isOff(): boolean {
     const { state, leftAs = state } = this.#domain;
     return isOffState(leftAs);
   }
 
-  /** True until the domain's host is known and all blocks have been sent. */
+  /** True until the VM's host is known and all blocks have been sent. */
   get isUndecided(): boolean {
     return isUndecided(this.state);
   }
@@ -140,7 +139,7 @@ export class OutgoingMigration {
     return this.#turn.isResting;
   }
 
-  /** True after the handover, until what is left of the domain here has become a replica. */
+  /** True after the handover, until what is left of the VM here has become a replica. */
   get isLeaving(): boolean {
     const { phase } = this.state;
     if (phase === "finishing" || phase === "completed") return !this.#hasLeft;
@@ -182,7 +181,7 @@ export class OutgoingMigration {
           const askedAtMs = clock.nowMs();
           await this.#turn.take();
           this.#foretold.meter.memoryBegins(clock.nowMs() - askedAtMs);
-          // The migration may have ended while it waited for its turn to copy memory: it then passes the turn on.
+          // The migration may have ended while it waited for the memory lock: it then passes the lock on.
           this.#turn.observe(this.state);
         },
         memoryPassed: (remainingBytes) => this.#foretold.meter.memoryPassed(remainingBytes),
@@ -215,7 +214,7 @@ export class OutgoingMigration {
   }
 
   /**
-   * Returns the functions that forbid and allow starts by other programs; undefined if only Sojourn can start the domain.
+   * Returns the functions that forbid and allow starts by other programs; undefined if only Sojourn can start the VM.
    */
   async #restingDomain(): Promise<Resting | undefined> {
     const { domains } = this.#deps;
@@ -266,7 +265,7 @@ export class OutgoingMigration {
     this.#limiter.change(rules);
   }
 
-  /** Asks the migration to stop. Resolves when it is known where the domain is: a handover may have been faster. */
+  /** Asks the migration to stop. Resolves when it is known where the VM is: a handover may have been faster. */
   cancel(reason: string): Promise<Outcome> {
     const { migration, domain } = this.context;
     this.#deps.log.info("cancel asked for", { migration, domain: domain.id, reason });
@@ -317,7 +316,7 @@ export class OutgoingMigration {
     };
   }
 
-  /** The vbds to read from: the domain's own attachment, or the bare files once the domain has been handed over. */
+  /** The disks to read from: the VM's own attachment, or the bare files once the VM has been handed over. */
   async #attachment(): Promise<Attachment> {
     const { domains, self } = this.#deps;
     const { generation } = this.context;
@@ -354,7 +353,8 @@ export class OutgoingMigration {
     };
     const vbds = await domains.vbds.identify(this.#domain);
     this.#hasLeft = true;
-    // Without the identity, a migration back to this host compares hashes. Nothing else depends on it, so only log an error.
+    // Without the identity, a migration back to this host compares hashes. Nothing else depends on it, so only log an
+    // error.
     await metadata.journal.commit({ vbds, replicas: [replica] }).catch((error: unknown) => {
       this.#deps.log.warn(
         "the identity of the copy that stays was not stored: the way back compares hashes",
@@ -364,8 +364,8 @@ export class OutgoingMigration {
     for (const { name: vbd, sizeBytes, identity } of vbds) {
       const foundBytes = Number(identity?.sizeBytes ?? sizeBytes);
       if (foundBytes <= sizeBytes) continue;
-      // The vbd was enlarged on this host while the domain migrated. The domain does not see the new size at the
-      // destination, so tell the operator what to do.
+      // The disk was enlarged on this host while the VM migrated. The VM does not see the new size at the destination,
+      // so tell the operator what to do.
       const what = "a vbd was enlarged while its domain left: `sojourn resize` there gives it that size";
       this.#deps.log.warn(what, { domain: id, vbd, to: this.#to, sizeBytes, foundBytes });
     }

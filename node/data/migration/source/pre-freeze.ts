@@ -1,7 +1,7 @@
 /**
  * Runs the hook `pre-freeze` once in a migration, as soon as little memory is left to copy. Until the hook has ended,
- * the domain is not frozen: each pass over its memory is reported as if much were left. The guest runs on, and so
- * does the copying of its writes.
+ * the VM is not frozen: each pass over its memory is reported as if much were left. The guest runs on, and so does the
+ * copying of its writes.
  */
 
 export class PreFreeze {

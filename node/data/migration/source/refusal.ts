@@ -1,6 +1,6 @@
 /**
- * Decides whether a migration can still succeed: has the destination refused the domain, or would a new connection
- * fail in the same way?
+ * Decides whether a migration can still succeed: has the destination refused the VM, or would a new connection fail in
+ * the same way?
  */
 
 import { ProtocolError } from "../../../../protocol/errors.ts";
@@ -8,10 +8,10 @@ import { PROTOCOL_VERSION } from "../../../../protocol/limits.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { Clock } from "../../../system/clock.ts";
 
-/** Why the destination does not take the domain. `cause` is an error code of the destination, or PEER_VERSION. */
+/** Why the destination does not take the VM. `cause` is an error code of the destination, or PEER_VERSION. */
 export type Refusal = { cause: string; reason: string };
 
-/** Remembers whether the destination has ever answered, and whether it refused the domain. */
+/** Remembers whether the destination has ever answered, and whether it refused the VM. */
 export class FirstContact {
   readonly #clock: Clock;
   readonly #startedAtMs: number;
@@ -38,8 +38,8 @@ export class FirstContact {
   }
 
   /**
-   * Returns why this error ends the migration, or undefined if a new session may help. A destination that has never answered
-   * is given up after a while: nothing has been copied yet.
+   * Returns why this error ends the migration, or undefined if a new session may help. A destination that has never
+   * answered is given up after a while: nothing has been copied yet.
    */
   hopelessReason(error: unknown): string | undefined {
     const isLate = this.#clock.nowMs() - this.#startedAtMs >= this.#patienceMs;
@@ -50,8 +50,8 @@ export class FirstContact {
 }
 
 /**
- * Returns the reason if a new session would fail in the same way: the peer speaks another version or breaks the protocol, or
- * it could not be reached for long enough (`isInVain`). Undefined if only the link failed.
+ * Returns the reason if a new session would fail in the same way: the peer speaks another version or breaks the
+ * protocol, or it could not be reached for long enough (`isInVain`). Undefined if only the link failed.
  */
 function hopelessFailure(
   error: unknown,
@@ -70,7 +70,7 @@ function hopelessFailure(
 
 /**
  * Call this with the answers of a host that lacks a needed ability, such as `off-domains`. Such a host either accepts
- * or wrongly blames the domain's settings. Both answers are replaced by a refusal that names the real cause, so the
+ * or wrongly blames the VM's settings. Both answers are replaced by a refusal that names the real cause, so the
  * migration ends before anything is copied.
  */
 export function refusalOfOlder(answer: DestinationMessage, reason: string): DestinationMessage {

@@ -1,6 +1,6 @@
 /**
- * Counts blocks that were sent more than once, by the reason: the guest wrote the block again, or the earlier copy was lost
- * with a link or with the destination's daemon.
+ * Counts blocks that were sent more than once, by the reason: the guest wrote the block again, or the earlier copy was
+ * lost with a link or with the destination's daemon.
  */
 
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";

@@ -16,8 +16,8 @@ export type SourceFacts = {
   domain: DomainRecord;
   context: SourceContext;
   /**
-   * The blocks that the domain wrote during its stay on this host (its generation), which ends with this migration.
-   * Undefined until its vbds accept no more writes.
+   * The blocks that the VM wrote during its time on this host (its generation), which ends with this migration.
+   * Undefined until its disks accept no more writes.
    */
   written: readonly BlockBitmap[] | undefined;
 };

@@ -26,7 +26,7 @@ import type { Offers } from "./offers.ts";
 import type { SourceMeter } from "./source-figures.ts";
 import type { ReplicationAccess } from "./travelling-replication.ts";
 
-/** `leaves` keeps other programs from starting the domain on this host. `stays` allows that again. */
+/** `leaves` keeps other programs from starting the VM on this host. `stays` allows that again. */
 export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
 
 export type SourceDeps = {
@@ -38,17 +38,20 @@ export type SourceDeps = {
   cores: SpareCores;
   faults: FaultPoints;
   keptMemory: Pick<KeptMemory, "begin" | "forget" | "shrink">;
-  /** Absent if the domain cannot be protected. */
+  /** Absent if the VM cannot be replicated. */
   protection?: ReplicationAccess;
   /** The destination's name, for messages. */
   toName: string;
-  /** The operator has paused the domain: it stays paused whether or not the migration succeeds. */
+  /** The operator has paused the VM: it stays paused whether or not the migration succeeds. */
   isPaused: boolean;
-  /** The domain is off: it has no memory to copy, and no guest waits for the handover. */
+  /** The VM is off: it has no memory to copy, and no guest waits for the handover. */
   isOff: boolean;
-  /** For a domain with qcow2 images: returns the blocks that QEMU reads when it opens them. Call it after the fence. */
+  /**
+   * For a VM with qcow2 images: returns the blocks that QEMU reads when it opens them. Call it after
+   * `Attachment.fence`.
+   */
   openingBlocks?: (() => readonly BlockBitmap[]) | undefined;
-  /** For a domain that is off, and that another program could start here: see `RestingDomains`. */
+  /** For a VM that is off, and that another program could start here: see `RestingDomains`. */
   resting?: Resting | undefined;
   /**
    * Writes a journal record and the ownership and replica labels that belong to it. Resolves when all of them are
@@ -60,30 +63,27 @@ export type SourceDeps = {
    */
   rehearse(): Promise<void>;
   forget(): Promise<void>;
-  /** Resolves when it is this domain's turn to copy its memory, or the migration has ended. */
+  /** Resolves when it is this VM's turn to copy its memory, or the migration has ended. */
   memoryTurn(): Promise<void>;
   /** Called after each pass over the memory, with what the guest changed meanwhile. */
   memoryPassed(remainingBytes: number): void;
-  /**
-   * Called before the domain is frozen. The domain runs on, and is frozen only when the returned promise has
-   * resolved.
-   */
+  /** Called before the VM is frozen. The VM runs on, and is frozen only when the returned promise has resolved. */
   beforeFreeze(): Promise<void>;
-  /** Called just before each freeze. If the domain needs a lease to run, gives the destination one, or rejects. */
+  /** Called just before each freeze. If the VM needs a lease to run, gives the destination one, or rejects. */
   lendLease?(): Promise<void>;
   /**
-   * Closes the vbds and keeps them as a replica, which has the domain's state at the end of `generation` (one stay on
-   * a host). Also stores their identity, by which later changes are noticed.
+   * Closes the disks and keeps them as a replica, which has the VM's state at the end of `generation` (its time on one
+   * host). Also stores their identity, by which later changes are noticed.
    */
   keepReplica(generation: number): Promise<void>;
   /**
-   * Called when the guest can no longer write to its vbds and the destination has been told. `written`: the blocks
-   * that the domain wrote during its stay on this host.
+   * Called when the guest can no longer write to its disks and the destination has been told. `written`: the blocks
+   * that the VM wrote since it came to this host.
    */
   fenced(written: readonly BlockBitmap[]): void;
   /**
-   * Called when all memory has been sent. The destination is busy loading it, so there is time to prepare the handover's
-   * record.
+   * Called when all memory has been sent. The destination is busy loading it, so there is time to prepare the
+   * handover's record.
    */
   loading(): void;
   /** Called after every step of the migration's state machine. */

@@ -1,7 +1,7 @@
 /**
  * Runs the source's side of one migration. It performs the effects of `protocol/source.ts` and answers with events;
  * `protocol/` makes every decision. `#perform` lists the effects. The connection to the destination is in
- * `destination-link.ts`, and the domain's memory, with its freeze, in `memory-copy.ts`.
+ * `destination-link.ts`, and the VM's memory, with its freeze, in `memory-copy.ts`.
  */
 
 import { countOf } from "../../../../protocol/block-sender.ts";
@@ -243,8 +243,8 @@ export class SourceDriver {
         this.#remainsGone = memory.destroyRemains();
         return;
       case "keep-replica":
-        // Wait until the frozen guest that stayed here has ended. Otherwise it could be confused with the domain, if
-        // that returns.
+        // Wait until the frozen guest that stayed here has ended. Otherwise it could be confused with the VM, if that
+        // returns.
         await this.#remainsGone;
         return this.#deps.keepReplica(effect.generation);
       case "drop-link":
@@ -413,7 +413,10 @@ export class SourceDriver {
     return { type: "failed", reason };
   }
 
-  /** Before the handover an error ends the migration. After it, an error ends only the session, and the next one goes on. */
+  /**
+   * Before the handover an error ends the migration. After it, an error ends only the session, and the next one goes
+   * on.
+   */
   #failed(error: unknown, state: SourceState): SourceEvent | undefined {
     const reason = reasonOf(error);
     const who = error instanceof ProtocolError ? "the peer broke the protocol" : "a step failed";

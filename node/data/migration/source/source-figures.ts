@@ -117,12 +117,12 @@ export class SourceMeter {
     for (const [vbd, bitmap] of blocks.entries()) this.#lacked[vbd]!.union(bitmap);
   }
 
-  /** Notes that the domain may write only at `share` (at most 1) of its normal rate. */
+  /** Notes that the VM may write only at `share` (at most 1) of its normal rate. */
   throttled(share: number): void {
     this.#writeShare = share;
   }
 
-  /** Notes when the domain was frozen: `sinceMs` milliseconds ago. */
+  /** Notes when the VM was frozen: `sinceMs` milliseconds ago. */
   frozen(sinceMs: number): void {
     this.#frozenAtMs ??= this.#clock.nowMs() - sinceMs;
   }

@@ -1,10 +1,10 @@
 /**
- * Limits how long a frozen guest waits for its destination. The last pass over memory, during which the guest runs, does not
- * count.
+ * Limits how long a frozen guest waits for its destination. The last pass over memory, during which the guest runs,
+ * does not count.
  *
- * If memory is still arriving when the time is over, the link is too slow, and the migration fails: another attempt would
- * end in the same way. Any other cause, such as a stalled link, may pass, so the migration is tried again with a new
- * session.
+ * If memory is still arriving when the time is over, the link is too slow, and the migration fails: another attempt
+ * would end in the same way. Any other cause, such as a stalled link, may pass, so the migration is tried again with a
+ * new session.
  */
 
 import { formatSize } from "../../../system/sizes.ts";

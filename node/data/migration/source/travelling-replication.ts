@@ -1,4 +1,7 @@
-/** Passes a domain's protection schedules to the destination, and uses the point that is there (POINTS.md §22.4, §22.6). */
+/**
+ * Passes a VM's replication schedules to the destination, and uses the recovery point that is there (POINTS.md §22.4,
+ * §22.6).
+ */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { Point, Schedule, SourceMessage } from "../../../../protocol/messages.ts";
@@ -6,7 +9,7 @@ import { nameOfPoint } from "../../../../protocol/points/messages.ts";
 import type { SourceContext } from "../../../../protocol/source.ts";
 
 export type ReplicationAccess = {
-  /** True if the operator allows the destination to delete its older points. */
+  /** True if the operator allows the destination to delete its older recovery points. */
   mayDropPoints: boolean;
   schedules(): Promise<Schedule[]>;
   /** The blocks that were written since this point of the destination; undefined if that is not known. */
@@ -16,11 +19,13 @@ export type ReplicationAccess = {
 type Peer = { send(message: SourceMessage): void };
 
 export class TravellingReplication {
-  /** True if the domain is protected, but the destination's version cannot continue the protection. */
+  /** True if the VM is replicated, but the destination's version cannot continue the replication. */
   isLost = false;
   readonly #context: SourceContext;
   readonly #access: ReplicationAccess | undefined;
-  /** `#named`: the point that the destination reported in this session. `#accepted`: that point at the last `accept`. */
+  /**
+   * `#named`: the point that the destination reported in this session. `#accepted`: that point at the last `accept`.
+   */
   #named: Point | undefined;
   #accepted: Point | undefined;
 
@@ -43,7 +48,9 @@ export class TravellingReplication {
     this.#accepted = this.#named;
   }
 
-  /** Sends the schedules. Call this after each `accept`, and when the memory is about to be sent: they may have changed. */
+  /**
+   * Sends the schedules. Call this after each `accept`, and when the memory is about to be sent: they may have changed.
+   */
   async tell(peer: Peer, { isUnderstood }: { isUnderstood: boolean }): Promise<void> {
     const schedules = await this.#access?.schedules();
     if (schedules === undefined) return;
@@ -52,7 +59,7 @@ export class TravellingReplication {
     if (isUnderstood) peer.send({ type: "schedules", domain: domain.id, generation, schedules });
   }
 
-  /** Per vbd: the blocks written since the destination's point. Call this after the tracking of writes has started. */
+  /** Per disk: the blocks written since the destination's point. Call this after the tracking of writes has started. */
   async sincePoint(): Promise<{ name: string; since: BlockBitmap }[] | undefined> {
     const point = this.#accepted;
     return point && (await this.#access?.since(point))?.map((since) => ({ name: nameOfPoint(point), since }));

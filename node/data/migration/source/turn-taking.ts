@@ -12,10 +12,10 @@ const REST_AFTER_MS = 3_000;
 
 export class TurnTaking {
   readonly #turns: SharedTurns;
-  /** Identifies this migration among those that wait for the turn to copy memory. */
+  /** Identifies this migration among those that wait for the memory lock. */
   readonly #holder: object;
   /**
-   * Lets other migrations go first when the destination has not answered, or has had no room for the domain, for
+   * Lets other migrations go first when the destination has not answered, or has had no room for the VM, for
    * `REST_AFTER_MS`.
    */
   readonly #absence = new Limit(REST_AFTER_MS, () => this.#rest(true));
@@ -30,12 +30,12 @@ export class TurnTaking {
     return this.#isResting;
   }
 
-  /** Resolves when the migration has the turn, or has ended while it waited. */
+  /** Resolves when the migration holds the lock, or has ended while it waited. */
   async take(): Promise<void> {
     await this.#turns.memory.take(this.#holder);
   }
 
-  /** Call this after each step of the state machine. Gives the turn back when the migration does not need it now. */
+  /** Call this after each step of the state machine. Releases the lock when the migration does not need it now. */
   observe(state: SourceState): void {
     const isAway = isUndecided(state) && isAwaitingPeer(state);
     this.#absence.see(isAway);
@@ -54,12 +54,12 @@ export class TurnTaking {
   }
 }
 
-/** True until the domain's host is known and all blocks have been sent. */
+/** True until the VM's host is known and all blocks have been sent. */
 export function isUndecided({ phase }: SourceState): boolean {
   return phase !== "aborting" && phase !== "aborted" && phase !== "finishing" && phase !== "completed";
 }
 
-/** True from the start of the memory copy until the domain runs at the destination. */
+/** True from the start of the memory copy until the VM runs at the destination. */
 function usesMemory({ phase }: SourceState): boolean {
   return ["memory-copy", "freezing", "preparing", "handing-over"].includes(phase);
 }

@@ -37,8 +37,8 @@ const SPARE_SHARE_MAX = 0.7;
 const CORES_FREE = 0.2;
 
 /**
- * On a busy host, a frame waits for its thread, which takes as long for a fast level as for a strong one. So a long wait
- * says little about the level, and `slowness` never gets larger than this.
+ * On a busy host, a frame waits for its thread, which takes as long for a fast level as for a strong one. So a long
+ * wait says little about the level, and `slowness` never gets larger than this.
  */
 const SLOWNESS_MAX = 8;
 

@@ -39,8 +39,8 @@ export class LinkProbe {
   }
 
   /**
-   * Call this when the next frame has been read, which took `readMs`. Returns whether to send it as it is, to find out how fast
-   * the link is.
+   * Call this when the next frame has been read, which took `readMs`. Returns whether to send it as it is, to find out
+   * how fast the link is.
    */
   next(pace: Pace | undefined, { sizeBytes, readMs }: { sizeBytes: number; readMs: number }): boolean {
     const nowMs = this.#clock.nowMs();
@@ -56,7 +56,10 @@ export class LinkProbe {
     return true;
   }
 
-  /** Call this when the frame can be sent. `tookMs`: how long it took to read and to compress it; 0 if it is sent as it is. */
+  /**
+   * Call this when the frame can be sent. `tookMs`: how long it took to read and to compress it; 0 if it is sent as it
+   * is.
+   */
   ready(tookMs: number): void {
     this.#readyAtMs = this.#clock.nowMs();
     // Do not update the average during a probe: its uncompressed frame also keeps the link busy for the next frames.

@@ -19,8 +19,8 @@ import { HAS_ZSTD, isCompressible, pack } from "./zstd.ts";
 import { hasMemoryForLong, type PackingStream } from "./zstd-stream.ts";
 
 /**
- * Returns the optional features of the protocol that this host supports as a destination. The source may use only those that
- * the destination has announced. `freeBytes`: the memory that this host can use for a migration.
+ * Returns the optional features of the protocol that this host supports as a destination. The source may use only those
+ * that the destination has announced. `freeBytes`: the memory that this host can use for a migration.
  */
 export function presentAbilities(freeBytes: number): readonly Ability[] {
   return [
@@ -84,9 +84,9 @@ export class Packer {
   }
 
   /**
-   * Returns what to send on `connection` instead of `frame`, which may be the frame itself. With a `stream`, the frames have
-   * to be sent in the order of the calls, because each may refer to those before it. `readMs`: how long it took to read the
-   * frame's contents.
+   * Returns what to send on `connection` instead of `frame`, which may be the frame itself. With a `stream`, the frames
+   * have to be sent in the order of the calls, because each may refer to those before it. `readMs`: how long it took to
+   * read the frame's contents.
    */
   async pack(
     frame: Frame,
@@ -141,7 +141,7 @@ export class Packer {
     const bytes = Buffer.concat(frame);
     // With a long window, compress even data that does not shrink: if it is sent again, zstd finds it in the window.
     if (!isLong && !isCompressible(bytes)) return asItIs;
-    // A wrong reference in the compressed stream may damage only a few octets, and a sparse sum would not notice that.
+    // A wrong reference in the compressed stream may damage only a few bytes, and a sparse sum would not notice that.
     codec.sumWholly(bytes);
     if (inStream !== undefined) {
       const done = await inStream.pack(bytes, { level, isLong });

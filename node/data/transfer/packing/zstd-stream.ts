@@ -149,7 +149,7 @@ function decompressor(isLong: boolean): zlib.ZstdDecompress {
   return zlib.createZstdDecompress({ chunkSize: PIECE_BYTES, params });
 }
 
-/** Passes octets through a compressor or decompressor, and returns what comes out for them. */
+/** Passes bytes through a compressor or decompressor, and returns what comes out for them. */
 class Through {
   readonly #zstd: zlib.ZstdCompress | zlib.ZstdDecompress;
   #out: Buffer[] = [];

@@ -27,7 +27,7 @@ const FASTEST_LEVEL = -5;
 /** If compression makes a frame shorter by less than this share, the frame is sent as it is. */
 const GAIN_MIN = 0.05;
 
-/** Says in some microseconds whether it is worth compressing the octets. */
+/** Says in some microseconds whether it is worth compressing the bytes. */
 export function isCompressible(bytes: Buffer): boolean {
   const pieces = Math.ceil(bytes.length / STRETCH_BYTES);
   const sample = Buffer.allocUnsafe(pieces * PIECE_BYTES);
@@ -40,7 +40,7 @@ export function isCompressible(bytes: Buffer): boolean {
 }
 
 /**
- * Compresses the octets on another thread. `data`: the result; undefined if it is hardly shorter than the octets.
+ * Compresses the bytes on another thread. `data`: the result; undefined if it is hardly shorter than the bytes.
  * `tookMs`: how long the compression took.
  */
 export function pack(
@@ -62,7 +62,7 @@ export async function unpack({
 }: Extract<SourceMessage, { type: "packed" }>): Promise<Uint8Array> {
   if (!HAS_ZSTD) throw badField("packed", "this host has not announced zstd");
   const options = {
-    // Node allocates memory for the output in pieces of this size. With one octet more than the frame needs, Node
+    // Node allocates memory for the output in pieces of this size. With one byte more than the frame needs, Node
     // allocates only one piece.
     chunkSize: Math.max(zlib.constants.Z_MIN_CHUNK, sizeBytes + 1),
     maxOutputLength: sizeBytes,
