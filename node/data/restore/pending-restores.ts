@@ -134,7 +134,9 @@ export class PendingRestores {
     const notes: string[] = [];
     const renames = switching!.renames;
     for (const { from, to } of renames) {
-      if (existsSync(to) || !existsSync(from)) continue;
+      // If this is repeated after a purge, `to` is gone, and `from` is the restored disk.
+      const isRestored = moves.some(({ staged, place }) => place === from && !existsSync(staged));
+      if (isRestored || existsSync(to) || !existsSync(from)) continue;
       await renameDurably(from, to).catch((error: unknown) =>
         notes.push(`the replaced disk stays in ${from}: ${messageOf(error)}`),
       );
@@ -178,7 +180,13 @@ export class PendingRestores {
         await renameDurably(staged, place);
       }
     }
-    if (vbd.path === staged) await this.#deps.metadata.journal.commit({ vbds: [{ ...vbd, path }] });
+    try {
+      if (vbd.path === staged) await this.#deps.metadata.journal.commit({ vbds: [{ ...vbd, path }] });
+    } catch (error) {
+      // The VM's record still names the temporary file.
+      if (!isFixed) await renameDurably(place, staged);
+      throw error;
+    }
     await rm(staged, { force: true });
   }
 

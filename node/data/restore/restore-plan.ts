@@ -232,7 +232,8 @@ function presentDisk(
       `${name} keeps its size of ${formatSize(present.sizeBytes)}; it has zeroes after the ${formatSize(sizeBytes)} that are restored`,
     );
   const place = existsSync(path) ? realpathSync(path) : path;
-  if (isReplaceable(place) || dirname(path) === deps.paths.domainFolder(record.id))
+  // The VM's own folder is made again if it is gone.
+  if (isReplaceable(place) || (!existsSync(place) && dirname(path) === deps.paths.domainFolder(record.id)))
     return { ...disk, staged: `${place}.restore-${stamp}`, path, place, isFixed: false };
   // The disk's device or folder is gone.
   if (!existsSync(place)) {

@@ -1,8 +1,13 @@
 /** Tests restores of a VM to a recovery point, without daemons, and what its replica gets afterwards. */
 
+import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, symlinkSync } from "node:fs";
+import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { Replication } from "../../../../node/data/replication/replication.ts";
+import { PendingRestores } from "../../../../node/data/restore/pending-restores.ts";
 import { servePoints } from "../../../../node/data/restore/point-source.ts";
+import { removeReplacedStates } from "../../../../node/data/restore/replaced-states.ts";
+import { planRestore } from "../../../../node/data/restore/restore-plan.ts";
 import { Restores } from "../../../../node/data/restore/restores.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
@@ -72,4 +77,69 @@ test("after the guest has powered off by itself, a migration and the replica get
   expect.soft(await replication.since(await hosts.alpha.domains.mine(ID), "beta", exact!)).toBeUndefined();
   await sendPoint();
   expect(hosts.beta.disks()[0]![5 * 4096]).toBe(1);
+});
+
+/** Leaves a VM that is off with 2 in its first byte, and point 3.1 with 1 there. */
+async function changeAfterPoint(): Promise<void> {
+  await hosts.write(0, 0, 1);
+  await sendPoint();
+  await hosts.write(0, 0, 2);
+  await powerOff();
+}
+
+/** Fails the `number`th write to the journal after the restore's commit, as a full disk does. */
+function failJournal(number: number): void {
+  let left = Infinity;
+  hosts.alpha.steps.on = (step) => {
+    if (step === "restore-committed") left = number;
+    if (step === "journal" && --left === 0) throw new Error("no space left");
+    return undefined;
+  };
+}
+
+async function rootPath(): Promise<string> {
+  return (await hosts.alpha.metadata.vbds.get(ID, "root"))!.path;
+}
+
+test("the VM has its restored disk although the disk's new name cannot be stored", async () => {
+  await changeAfterPoint();
+  failJournal(1);
+  await restore("3.1");
+  expect(readFileSync(await rootPath())[0]).toBe(1);
+});
+
+test("a restore that is finished only after a purge leaves the restored disk in its place", async () => {
+  await changeAfterPoint();
+  const { metadata, paths, parts } = hosts.alpha;
+  const path = join(hosts.folder, "images", "root.raw");
+  mkdirSync(join(hosts.folder, "images"));
+  await hosts.alpha.domains.vbds.close(ID);
+  renameSync(await rootPath(), path);
+  await metadata.journal.commit({ vbds: [{ ...(await metadata.vbds.get(ID, "root"))!, path }] });
+  // The first two writes store the names of the two disks.
+  failJournal(3);
+  await restore("3.1");
+  await removeReplacedStates(paths, ID);
+  await new PendingRestores(parts).settleAll();
+  expect(await rootPath()).toBe(path);
+  expect(existsSync(path) && readFileSync(path)[0]).toBe(1);
+});
+
+test("a device behind a link in the VM's folder is written to, not replaced by a file", async () => {
+  const { paths, parts } = hosts.alpha;
+  const path = await rootPath();
+  rmSync(path);
+  // Planning only looks at the device.
+  symlinkSync("/dev/null", path);
+  const state = {
+    domain: ID,
+    name: "web",
+    point: "3.1",
+    atMs: 0,
+    settings: { hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}" },
+    vbds: ["root", "data"].map((name) => ({ name, format: "raw" as const, sizeBytes: 4096, isPadded: true })),
+    notes: [],
+  };
+  const { disks } = await planRestore(parts, { state, target: { domain: ID }, isPoint: true });
+  expect(disks[0]).toMatchObject({ isFixed: true, staged: expect.stringContaining(paths.domainFolder(ID)) });
 });
