@@ -1,8 +1,8 @@
 /**
- * Keeps a backup of a VM in a folder: one image for each disk, and `backup.json`, which names their point. This runs in the
- * command's process, which reads the disks as any NBD client does.
+ * Keeps a backup of a VM in a folder: one image for each disk, and `backup.json`, which names their recovery point.
+ * This runs in the command's process, which reads the disks as any NBD client does.
  *
- * The folder has one whole backup at every moment, whatever fails:
+ * The folder has one complete backup at every moment, whatever fails:
  *
  * 1. The new data goes to temporary files beside the images, which stay as they are.
  * 2. `backup.json` gets the field `next`. From now on, the images and the temporary files together are the new backup.
@@ -36,7 +36,7 @@ import {
 import { FolderImage, temporaryFilesOf } from "./folder-image.ts";
 import type { TakeSpace } from "./image-blocks.ts";
 
-/** This file holds the space for the next `backup.json`, so that a full disk cannot prevent writing it. */
+/** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
 const BALLAST = `${LIST}.room`;
 const BALLAST_EXTRA_BYTES = 64 << 10;
 
@@ -99,7 +99,7 @@ export class BackupFolder {
     await this.#finish(list.next);
   }
 
-  /** The point that the images hold; undefined if there are no images, or another program has changed them. */
+  /** The recovery point that the images hold; undefined if there are no images, or another program has changed them. */
   get base(): Pick<Backup, "point" | "takenAt"> | undefined {
     const { point, takenAt, vbds = [] } = this.#list ?? {};
     if (point === undefined || takenAt === undefined) return undefined;
@@ -156,7 +156,7 @@ export class BackupFolder {
       vbds,
       retired: this.#retired(former),
     };
-    // Earlier versions ignore `next`. Without a point, they read the whole disks again.
+    // Earlier versions ignore `next`. Without a recovery point, they read the whole disks again.
     const pending = { domain, name, vbds: former.vbds.map(({ file }) => ({ file })), next };
     const intact = former.vbds.filter((image) => this.#isIntact(image));
     await this.#holdSpace(listText(pending).length + listText(former).length);
@@ -267,7 +267,9 @@ export class BackupFolder {
       await this.#write({ ...list, vbds: [...list.vbds, ...added.map(({ file }) => ({ file }))] });
   }
 
-  /** Keeps the backup from filling a file system that guests write to, as it would if its own disk is not mounted. */
+  /**
+   * Keeps the backup from filling a file system that guests write to, as it would if the backup disk is not mounted.
+   */
   #meter({ reserves = [] }: Backup): TakeSpace {
     const { reserveBytes } = spaceAt(this.path, reserves);
     const meter = new SpaceMeter(() => spaceAt(this.path, reserves).spareBytes);
@@ -286,7 +288,7 @@ export class BackupFolder {
     await writeFile(path, Buffer.alloc(listBytes + BALLAST_EXTRA_BYTES, 1), { flag: "wx", mode: 0o600 });
   }
 
-  /** Says which backup the folder has. */
+  /** Returns a text for the user that says which backup the folder has. */
   #contents(): string {
     const { point, takenAt, next } = this.#list ?? {};
     if (next !== undefined)

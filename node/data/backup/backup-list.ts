@@ -34,9 +34,9 @@ const described = {
 };
 
 /**
- * A backup that is completely in the folder, but not yet in the images. An image with `how: "new"` is in `FILE.new` until
- * that is renamed. For one with `how: "changes"`, `FILE.changes` has the blocks that differ from the former backup.
- * `retired`: the images of disks that the VM no longer has, with their new names.
+ * A backup that is completely in the folder, but not yet in the images. An image with `how: "new"` is in `FILE.new`
+ * until that is renamed. For one with `how: "changes"`, `FILE.changes` has the blocks that differ from the former
+ * backup. `retired`: the images of disks that the VM no longer has, with their new names.
  */
 const NextBackup = z.object({
   ...described,
@@ -89,7 +89,9 @@ export function formatOf(file: string): "raw" | "qcow2" {
   return file.endsWith(".qcow2") ? "qcow2" : "raw";
 }
 
-/** Keeps other backups and restores out of the folder. Returns a function that unlocks it; undefined if it is in use. */
+/**
+ * Keeps other backups and restores out of the folder. Returns a function that unlocks it; undefined if it is in use.
+ */
 export async function lockFolder(folder: string): Promise<(() => void) | undefined> {
   // A socket without a file is a lock that the kernel releases when this process ends, however it ends.
   const { dev, ino } = statSync(folder);

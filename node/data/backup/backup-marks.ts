@@ -1,10 +1,10 @@
 /**
- * Remembers which blocks of a copy have changed since the points that backups have read, also when the copy no longer keeps
- * those points. A domain's file has one mark for each backup: the blocks changed between its point and the next mark.
- * Each new point adds its blocks to the last mark.
+ * Remembers which blocks of a replica have changed since the recovery points that backups have read, also when the
+ * replica no longer keeps those points. A VM's file has one mark for each backup: the blocks changed between its point
+ * and the next mark. Each new point adds its blocks to the last mark.
  *
- * The file names the point up to which it has all changes. The marks become invalid if the copy changes without a call of
- * `beforeWhole`, for example in a migration or under an earlier version of Sojourn.
+ * The file names the point up to which it has all changes. The marks become invalid if the replica changes without a
+ * call of `beforeWhole`, for example in a migration or under an earlier version of Sojourn.
  */
 
 import { mkdir, readdir, readFile, rm } from "node:fs/promises";
@@ -22,14 +22,16 @@ import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { WholeState } from "../replication/copy-state.ts";
 
-/** At most this many backups of a domain are remembered. */
+/** At most this many backups of a VM are remembered. */
 export const MARKS_MAX = 8;
 /** Changes are no longer noted if there was no backup for this long. */
 const UNUSED_MS = 45 * 24 * 60 * 60_000;
 
 const Blocks = z.object({ name: z.string(), blockCount: z.int().min(0), encoded: z.base64() });
 const MarksFile = z.object({
-  /** The states of the copy for which the marks are valid. There are two if a new point was about to become whole. */
+  /**
+   * The states of the replica for which the marks are valid. There are two if a new point was about to become complete.
+   */
   upTo: z.array(z.string()),
   usedAtMs: z.number(),
   /** `atMs`: when the point was taken. Version 5344a258 did not store it. */
@@ -61,9 +63,9 @@ export type MarkedPoint = {
   name: string;
   atMs: number;
   vbds: readonly { name: string; sizeBytes: number }[];
-  /** Returns the copy's newest whole point. */
+  /** Returns the replica's newest complete point. */
   newest(): Promise<{ name: string; atMs: number } | undefined>;
-  /** Per vbd: the blocks that were overwritten since the point, also by a newer one that is arriving. */
+  /** Per disk: the blocks that were overwritten since the point, also by a newer one that is arriving. */
   overwritten(): readonly BlockBitmap[];
 };
 
@@ -71,7 +73,7 @@ export class BackupMarks {
   readonly #deps: BackupMarksDeps;
   readonly #folder: string;
   readonly #turns = new Turns();
-  /** For each domain: the newest point that `beforeWhole` was called for. It is whole, or about to become so. */
+  /** For each VM: the newest point that `beforeWhole` was called for. It is complete, or about to become so. */
   readonly #coming = new Map<string, string>();
 
   constructor(deps: BackupMarksDeps) {
@@ -79,7 +81,7 @@ export class BackupMarks {
     this.#folder = join(deps.paths.dataDir, "backup-marks");
   }
 
-  /** Deletes the files of domains that this host no longer has, and those that a killed daemon has half written. */
+  /** Deletes the files of VMs that this host no longer has, and those that a killed daemon has half written. */
   start(): Promise<void> {
     return this.#turns.run(async () => {
       for (const name of await readdir(this.#folder).catch(() => []))
@@ -95,7 +97,7 @@ export class BackupMarks {
   }
 
   /**
-   * Sets a mark at the point. Returns, per vbd, the blocks that may differ between this point and the point `since`;
+   * Sets a mark at the point. Returns, per disk, the blocks that may differ between this point and the point `since`;
    * undefined if `since` has no mark.
    */
   mark(domain: string, point: MarkedPoint, since: BasePoint | undefined): Promise<BlockBitmap[] | undefined> {
@@ -107,7 +109,8 @@ export class BackupMarks {
       const marks = file?.upTo.includes(state) ? file.marks : [];
       const overwritten = point.overwritten();
       const from = marks.findIndex(({ point: name, atMs }) => since && isBase({ name, atMs }, since));
-      // If the backup reads an older point, that may even precede `since`. So also count the blocks overwritten after it.
+      // If the backup reads an older point, that may even precede `since`. So also count the blocks overwritten after
+      // it.
       const own = (vbd: number): BlockBitmap[] => (isBase(point, newest) ? [] : [overwritten[vbd]!]);
       const changed = point.vbds.map((vbd, index) =>
         unionOf(
@@ -126,7 +129,7 @@ export class BackupMarks {
     });
   }
 
-  /** Notes the blocks that a point has changed. Call this before that point becomes whole. Never rejects. */
+  /** Notes the blocks that a point has changed. Call this before that point becomes complete. Never rejects. */
   beforeWhole(
     domain: string,
     step: { from: WholeState; to: Point; changed: readonly BlockBitmap[] },
@@ -179,7 +182,9 @@ function encoded(name: string, blocks: BlockBitmap): z.infer<typeof Blocks> {
   return { name, blockCount: blocks.blockCount, encoded: Buffer.from(blocks.encode()).toString("base64") };
 }
 
-/** Returns a mark's blocks of the vbd. Blocks added by a resize count as changed, and so do all blocks of a new vbd. */
+/**
+ * Returns a mark's blocks of the disk. Blocks added by a resize count as changed, and so do all blocks of a new disk.
+ */
 function blocksIn(
   vbds: readonly z.infer<typeof Blocks>[],
   { name, sizeBytes }: { name: string; sizeBytes: number },

@@ -1,6 +1,6 @@
 /**
- * Serves the disks of a domain as of one instant over NBD, for backup programs. Each backup has a socket of its own, which
- * only the daemon's user can open, with one read-only export for each vbd.
+ * Serves a snapshot of a VM's disks over NBD, for backup programs. Each backup has a socket of its own, which only the
+ * daemon's user can open, with one read-only export for each disk.
  */
 
 import { randomBytes } from "node:crypto";
@@ -40,7 +40,7 @@ export type BackupsDeps = ReplicaSnapshotDeps &
     marks: BackupMarks;
     points: Pick<IncomingPoints, "held">;
     room: Pick<ReceptionRoom, "reserves">;
-    /** True while a migration of the domain to or from this host is not over. */
+    /** True while a migration of the VM to or from this host is not over. */
     isMoving(domain: string): boolean;
   };
 
@@ -86,7 +86,7 @@ export class Backups implements BackupSide {
         socketPath,
         ...(instant.warning !== undefined && { warning: instant.warning }),
         ...(instant.changed && { since: request.since! }),
-        // The name of a replica's point begins with its generation.
+        // The name of a replica's recovery point begins with its generation.
         generation: source === "copy" ? Number.parseInt(instant.name, 10) : instant.domain.generation,
         reserves: await this.#deps.room.reserves(await this.#deps.metadata.vbds.list()),
         settings: { hypervisor, memoryBytes, config },
@@ -156,9 +156,9 @@ export class Backups implements BackupSide {
   }
 
   /**
-   * Returns the record of this host's domain with its present sizes and settings. Throws HYPERVISOR_IMMOVABLE if libvirt
-   * has given the domain other disks. Domains of other hypervisors are not surveyed: that only checks whether they can
-   * migrate, and a backup does not need that.
+   * Returns the record of this host's VM with its present sizes and settings. Throws HYPERVISOR_IMMOVABLE if libvirt
+   * has given the VM other disks. VMs of other hypervisors are not checked with `survey`: that only checks whether they
+   * can migrate, and a backup does not need that.
    */
   #present(known: DomainRecord): Promise<DomainRecord> {
     const { domains } = this.#deps;
@@ -169,7 +169,7 @@ export class Backups implements BackupSide {
     });
   }
 
-  /** Exports the vbds under their names. Returns the path of the socket. */
+  /** Exports the disks under their names. Returns the path of the socket. */
   async #serve(
     backup: Reading<string | undefined>,
     instant: DiskSnapshot,
@@ -200,7 +200,9 @@ export class Backups implements BackupSide {
   }
 }
 
-/** Reports failed reads, which a backup program in a pipe may hide. Reads as "bulk", to spare the guests' page cache. */
+/**
+ * Reports failed reads, which a backup program in a pipe may hide. Reads as "bulk", to spare the guests' page cache.
+ */
 class WatchedStore extends ReadOnlyStore {
   readonly #store: BlockStore;
   readonly #onFailure: (error: unknown) => void;

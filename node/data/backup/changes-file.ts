@@ -1,6 +1,6 @@
 /**
- * The blocks in which a new backup differs from an image, packed into one file. So they take only their own size, also on
- * a file system without holes, such as exFAT. The records are in the order of their offsets, and do not overlap:
+ * The blocks in which a new backup differs from an image, packed into one file. So they take only their own size, also
+ * on a file system without holes, such as exFAT. The records are in the order of their offsets, and do not overlap:
  *
  *    | offset: 8 bytes | length: 4 bytes | 1 for zeroes, else 0: 4 bytes | the data, unless it is zeroes |
  *

@@ -1,4 +1,4 @@
-/** All vbds of a domain as they were at one instant, for backups and trials. */
+/** A snapshot of all disks of a VM, for backups and test boots. */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
@@ -10,7 +10,10 @@ export type DiskSnapshot = {
   domain: DomainRecord;
   /** The stores are read-only. A qcow2 image's store has the bytes of its file, followed by zeroes. */
   vbds: readonly { name: string; store: BlockStore }[];
-  /** Per vbd: the blocks that may have changed since the instant `SnapshotRequest.since`. Absent if they are not known. */
+  /**
+   * Per disk: the blocks that may have changed since the snapshot `SnapshotRequest.since`. Absent if they are not
+   * known.
+   */
   changed?: readonly BlockBitmap[];
   /** What the user must be told: another program has, or may have, changed the disks. */
   warning?: string | undefined;
@@ -21,7 +24,7 @@ export type DiskSnapshot = {
 };
 
 export type SnapshotRequest = {
-  /** The name of an earlier instant. */
+  /** The name of an earlier snapshot. */
   since?: string | undefined;
   /** Called when the disks are needed for something else. The reader must stop and call `close`. */
   onEnd(reason: string): Promise<void>;

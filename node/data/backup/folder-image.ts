@@ -1,7 +1,7 @@
 /**
- * One disk's image in a backup folder, and the two ways to update it. A new file, `FILE.new`, replaces it in one step. Or
- * the image is patched from `FILE.changes`, which needs less space. An image is patched only if no other name shows it:
- * not through a symbolic link, not if it has another hard link, and not if it belongs to another user.
+ * One disk's image in a backup folder, and the two ways to update it. A new file, `FILE.new`, replaces it in one step.
+ * Or the image is patched from `FILE.changes`, which needs less space. An image is patched only if no other path leads
+ * to it: not through a symbolic link, not if it has another hard link, and not if it belongs to another user.
  */
 
 import { closeSync, constants, existsSync, fstatSync, ftruncateSync, lstatSync } from "node:fs";
@@ -35,7 +35,9 @@ import {
 /** NBD asks for the status of less than 4 GiB at a time. */
 const WINDOW_BYTES = 1 << 30;
 
-/** A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's point. */
+/**
+ * A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's recovery point.
+ */
 export type ServedDisk = { socketPath: string; exportName: string; isIncremental: boolean };
 
 export class FolderImage {
@@ -159,7 +161,7 @@ export class FolderImage {
     });
   }
 
-  /** Makes the image that of the next backup. Call `reserve` first. May be repeated after an interruption. */
+  /** Updates the image to the next backup. Call `reserve` first. May be repeated after an interruption. */
   async finish(): Promise<void> {
     if (this.how === "changes") await this.#patch(this.#path, (image, changes) => changes.applyTo(image));
     else if (existsSync(this.#newPath)) await rename(this.#newPath, this.#path);
@@ -169,7 +171,10 @@ export class FolderImage {
     for (const path of [this.#newPath, this.#changesPath]) await rm(path, { force: true });
   }
 
-  /** Some file systems give all files one owner. So compare with a file that this process has created there. */
+  /**
+   * Whether the file is ours and has no other hard link. Some file systems give all files one owner, so compare with a
+   * file that this process has created there.
+   */
   #isOursAlone({ nlink, uid }: { nlink: number; uid: number }): boolean {
     return nlink === 1 && uid === lstatSync(this.#changesPath).uid;
   }

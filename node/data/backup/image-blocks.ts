@@ -8,7 +8,7 @@ import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { zeroParts } from "../../../storage/blocks/zero-parts.ts";
 
 export const PIECE_BYTES = 4 << 20;
-/** A store is asked for its holes in windows of this size, which bounds the length of the answer. */
+/** A store is asked for its holes in ranges of this size, which bounds the length of the answer. */
 const WINDOW_BYTES = 256 << 20;
 
 export type ImageShape = { format: "raw" | "qcow2"; sizeBytes: number };

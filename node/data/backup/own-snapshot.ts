@@ -58,7 +58,7 @@ export async function restingInstant(deps: OwnSnapshotDeps, domain: DomainRecord
   return { ...contentsOf(snapshot, domain), name: nameAt(snapshot.atMs), close: () => disks.close() };
 }
 
-/** Tracks the writes from this instant on. Returns those since the backup called `since`, if they are known. */
+/** Tracks the writes from this snapshot on. Returns those since the backup called `since`, if they are known. */
 function mark(disks: Disks, name: string, since: string | undefined): Pick<DiskSnapshot, "name" | "changed"> {
   const known = marks.get(disks) ?? new Map<string, WriteTracker>();
   marks.set(disks, known);
@@ -78,7 +78,7 @@ function contentsOf(
   return { atMs, domain, vbds: domain.vbds.map(({ name }, vbd) => ({ name, store: stores[vbd]! })) };
 }
 
-/** The name has a random part, so that `since` can never match a different instant of the same second. */
+/** The name has a random part, so that `since` can never match a different snapshot of the same second. */
 function nameAt(atMs: number): string {
   const time = new Date(atMs).toISOString().slice(0, 19).replaceAll(/[-:]/g, "");
   return `${time}-${randomBytes(3).toString("hex")}`;

@@ -1,4 +1,4 @@
-/** The lifetime of one backup or trial. It acquires resources, and releases each exactly once, however it ends. */
+/** The lifetime of one backup or test boot. It acquires resources, and releases each exactly once, however it ends. */
 
 import { NodeError } from "../../errors/errors.ts";
 
@@ -54,7 +54,7 @@ export class Reading<Outcome> {
   }
 }
 
-/** The backups or trials of a host, by the ids that their callers have chosen. */
+/** The backups or test boots of a host, by the ids that their callers have chosen. */
 export class Readings<R extends Pick<Reading<unknown>, "open">> {
   readonly #all = new Map<string, R>();
 

@@ -1,4 +1,4 @@
-/** Reads a whole point of this host's copy of another host's domain, while newer points arrive. */
+/** Reads a complete recovery point of this host's replica of another host's VM, while newer points arrive. */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
@@ -20,8 +20,8 @@ type CopyRequest = SnapshotRequest & {
 };
 
 /**
- * Opens the point with this name, or the newest one. With `marks`, a later backup can ask what has changed since. Throws
- * POINT_UNKNOWN.
+ * Opens the point with this name, or the newest one. With `marks`, a later backup can ask what has changed since.
+ * Throws POINT_UNKNOWN.
  */
 export async function replicaSnapshot(
   { points }: ReplicaSnapshotDeps,
@@ -79,7 +79,7 @@ async function sinceKept(
   point: PinnedPoint,
   since: BasePoint,
 ): Promise<BlockBitmap[] | undefined> {
-  // Ignore the error: the copy has no such point.
+  // Ignore the error: the replica has no such point.
   const other = await points
     .pin(point.domain.id, { point: since.name, onEnd: async () => {} })
     .catch(() => undefined);

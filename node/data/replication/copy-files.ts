@@ -1,4 +1,4 @@
-/** Creates and enlarges the files of a copy that gets points, and compares its vbds with the domain's. */
+/** Creates and enlarges the files of a replica that gets recovery points, and compares its disks with the VM's. */
 
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
@@ -21,8 +21,8 @@ type Deps = {
 };
 
 /**
- * Returns the records of the copy's vbds, and the names of those whose files were created now. `beforeGrowth` is awaited before
- * a file is enlarged.
+ * Returns the records of the replica's disks, and the names of those whose files were created now. `beforeGrowth` is
+ * awaited before a file is enlarged.
  */
 export async function prepareFiles(
   { metadata, paths, domains }: Deps,
@@ -58,8 +58,8 @@ export async function prepareFiles(
 }
 
 /**
- * Whether one vbd has gone and another has come. It may be the same disk under a new name: the copy's points would then
- * have an empty file in place of its data.
+ * Whether one disk has gone and another has come. It may be the same disk under a new name: the replica's points would
+ * then have an empty file in place of its data.
  */
 export function hasReplacedVbd(known: Vbds, domain: Vbds): boolean {
   const hasMore = (one: Vbds, other: Vbds): boolean =>
@@ -67,7 +67,7 @@ export function hasReplacedVbd(known: Vbds, domain: Vbds): boolean {
   return hasMore(known, domain) && hasMore(domain, known);
 }
 
-/** Whether the record describes the domain as its host does now. */
+/** Whether the record describes the VM as its host does now. */
 export function isDescribed(record: DomainRecord, domain: DomainDescription): boolean {
   const keys = ["name", "hypervisor", "memoryBytes", "config"] as const;
   return keys.every((key) => record[key] === domain[key]) && haveSameVbds(record, domain);

@@ -1,7 +1,7 @@
 /**
- * Records what this host's copy of another host's running domain contains. A copy is "whole" if it is exactly one point,
- * or the end of a generation. While a newer point arrives, undo logs keep the blocks that it overwrites. Older undo logs
- * lead back to older points.
+ * Records what this host's replica of another host's running VM contains. A replica is complete (`whole` in
+ * identifiers) if it is exactly one recovery point, or the end of a generation. While a newer point arrives, undo logs
+ * keep the blocks that it overwrites. Older undo logs lead back to older points.
  */
 
 import { existsSync } from "node:fs";
@@ -38,7 +38,7 @@ type Vbds = Pick<DomainDescription, "id" | "vbds">;
 type Left = NonNullable<NonNullable<PointRecord["arriving"]>["left"]>;
 export type WholeState = NonNullable<PointRecord["whole"]>;
 
-/** Returns the records which say that the copy is whole. The copy's files must be closed, and on disk. */
+/** Returns the records which say that the replica is complete. The replica's files must be closed, and on disk. */
 export async function wholeCommit(
   { self, domains, clock }: Pick<CopyStateDeps, "self" | "domains" | "clock">,
   { id, vbds }: Vbds,
@@ -46,7 +46,8 @@ export async function wholeCommit(
 ): Promise<Commit> {
   const labelledAt = clock.wallMs();
   const label = { domain: id, host: self, generation: whole.generation, updatedAt: labelledAt };
-  // Earlier versions know only copies from a generation's end. Label any other copy "unknown", so that they compare it.
+  // Earlier versions know only replicas from a generation's end. Label any other replica "unknown", so that they
+  // compare it.
   const reason = whole.point ? "it is from within a generation" : "another program may have written to it";
   const replica: ReplicaRecord = isAtEnd({ ...record, whole })
     ? { ...label, state: "whole" }
@@ -58,7 +59,7 @@ export async function wholeCommit(
   };
 }
 
-/** Returns the records which say that a point is arriving, and which undo logs lead back to the last whole state. */
+/** Returns the records which say that a point is arriving, and which undo logs lead back to the last complete state. */
 export function receivingCommit(
   { self, clock }: Pick<CopyStateDeps, "self" | "clock">,
   record: Omit<PointRecord, "labelledAt">,
@@ -76,7 +77,7 @@ export function wholeOf({ generation, point }: WholeState): WholeState {
   return { generation, ...(point && { point }) };
 }
 
-/** Returns the states that the copy can be started from; undefined if there is none. */
+/** Returns the states that the replica can be started from; undefined if there is none. */
 export async function heldStates(
   { metadata, self, paths }: Pick<CopyStateDeps, "metadata" | "self" | "paths">,
   domain: string,
@@ -99,8 +100,8 @@ export async function heldStates(
 }
 
 /**
- * Whether the copy's files exist, and are unchanged since this host closed them. `left`: the identities to compare with,
- * instead of those in the vbds' records; "unknown" only checks that the files exist.
+ * Whether the replica's files exist, and are unchanged since this host closed them. `left`: the identities to compare
+ * with, instead of those in the disks' records; "unknown" only checks that the files exist.
  */
 export function isUntouched(
   metadata: Pick<Metadata, "vbds">,
@@ -136,24 +137,33 @@ async function everyFile(
   return true;
 }
 
-/** Returns the copy's last whole point; undefined if `state` shows that anything but points may have changed the copy. */
+/**
+ * Returns the replica's last complete point; undefined if `state` shows that anything but points may have changed the
+ * replica.
+ */
 export function namedPoint({ whole, state }: PointRecord): Point | undefined {
   return whole?.point !== undefined && state === stateAt(state, whole.point) ? whole.point : undefined;
 }
 
-/** Returns `state` with the suffix `@<name of whole>`, which means that only points have changed the copy since `whole`. */
+/**
+ * Returns `state` with the suffix `@<name of whole>`, which means that only points have changed the replica since
+ * `whole`.
+ */
 export function stateFrom(state: string, whole: WholeState): string {
   return `${state.split("@")[0]}@${nameOfState(whole)}`;
 }
 
-/** Whether the copy's whole state is the end of a generation, and `state` shows that only points have changed it since. */
+/**
+ * Whether the replica's complete state is the end of a generation, and `state` shows that only points have changed it
+ * since.
+ */
 function isAtEnd({ whole, state }: Pick<PointRecord, "whole" | "state">): boolean {
   return whole !== undefined && whole.point === undefined && state === stateFrom(state, whole);
 }
 
 /**
- * Returns the copy's last whole state, if the copy certainly has exactly that state's blocks once an interrupted point is
- * undone. No point may arrive during the call.
+ * Returns the replica's last complete state, if the replica certainly has exactly that state's blocks once an
+ * interrupted point is undone. No point may arrive during the call.
  */
 export async function exactState(
   { metadata, self }: Pick<CopyStateDeps, "metadata" | "self">,

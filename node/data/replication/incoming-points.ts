@@ -1,4 +1,4 @@
-/** Receives points of other hosts' domains. There is one session for each domain at a time. */
+/** Receives recovery points of other hosts' VMs. There is one session for each VM at a time. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
@@ -26,7 +26,7 @@ import { keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> & {
   domains: Pick<HostDomains, "hypervisor">;
-  /** True while a migration of the domain to or from this host is not over. */
+  /** True while a migration of the VM to or from this host is not over. */
   isMoving(domain: string): boolean;
 };
 
@@ -35,7 +35,7 @@ const FIRST_MESSAGE_TIMEOUT_MS = 10_000;
 /** At most this many points arrive at the same time. Other hosts try again. */
 const AT_ONCE_MAX = 64;
 
-/** How often points that were set aside are checked for their time being over. */
+/** How often points that were set aside are checked for expiry. */
 const SWEEP_EVERY_MS = 3_600_000;
 /** A failover copies at most this much to set points aside, because the VM is down meanwhile. */
 const FAILOVER_COPY_BYTES_MAX = 2 * 2 ** 30;
@@ -45,9 +45,9 @@ type Arrival = { channel: Channel; isFromFile: boolean; ended: Promise<void> };
 export class IncomingPoints {
   readonly #deps: IncomingPointsDeps & ReceptionDeps;
   readonly #arrivals = new Map<string, Arrival>();
-  /** The domains for which no point may arrive now, each with the number of `without` calls in progress. */
+  /** The VMs for which no point may arrive now, each with the number of `without` calls in progress. */
   readonly #barred = new Map<string, number>();
-  /** The copies that are going back to their last whole state. */
+  /** The replicas that are going back to their last complete state. */
   readonly #goingBack = new Map<string, Promise<WholeState | undefined>>();
   readonly #aside: SetAsidePoints;
   #sweeping: NodeJS.Timeout | undefined;
@@ -69,7 +69,7 @@ export class IncomingPoints {
   }
 
   /**
-   * Receives a point from a courier's file. The channel names the exporting host as its peer, but that host takes no
+   * Receives a point from an export file. The channel names the exporting host as its peer, but that host takes no
    * part.
    */
   receiveFromFile(channel: Channel): Promise<void> {
@@ -81,15 +81,15 @@ export class IncomingPoints {
     await Promise.all([...this.#arrivals.keys()].map((domain) => this.#end(domain, "this host stops")));
   }
 
-  /** Returns the states that this host's copy can be started from, the newest first. */
+  /** Returns the states that this host's replica can be started from, the newest first. */
   async list(domain: string): Promise<HeldPoint[]> {
     const held = await this.#deps.kept.held(domain);
     return held === undefined ? [] : pointsIn(held);
   }
 
   /**
-   * Like `list`, and checks the files for writes by other programs. Adds `exact`, the point that a migration to this host
-   * could use as its base, and the points that were set aside.
+   * Like `list`, and checks the files for writes by other programs. Adds `exact`, the point that a migration to this
+   * host could use as its base, and the points that were set aside.
    */
   async held(domain: string): Promise<HeldPoints> {
     const { metadata, self } = this.#deps;
@@ -112,7 +112,7 @@ export class IncomingPoints {
     return { points, ...(exact && { exact }), ...(setAside.length > 0 && { setAside }) };
   }
 
-  /** Keeps a state of the copy readable while newer points arrive. Throws POINT_UNKNOWN, POINT_CHANGED, USAGE. */
+  /** Keeps a state of the replica readable while newer points arrive. Throws POINT_UNKNOWN, POINT_CHANGED, USAGE. */
   pin(domain: string, request: PinRequest): Promise<PinnedPoint> {
     const { kept, isMoving, hostName } = this.#deps;
     return kept.pin(domain, request, () => {
@@ -129,20 +129,22 @@ export class IncomingPoints {
     return this.#aside.pin(domain, request);
   }
 
-  /** Throws POINTS_KEPT if a guest on the copy would destroy points, and there is no room to set them aside. */
+  /** Throws POINTS_KEPT if a guest on the replica would destroy points, and there is no room to set them aside. */
   refuseToLose(domain: { id: string }): Promise<void> {
     return this.#aside.refuseWithoutRoom(domain.id);
   }
 
-  /** Sets aside the points that a migration to this host would destroy. Call this after `settle`. Throws POINTS_KEPT. */
+  /**
+   * Sets aside the points that a migration to this host would destroy. Call this after `settle`. Throws POINTS_KEPT.
+   */
   async setAside(domain: string, signal: AbortSignal): Promise<void> {
     await this.without(domain, () => this.#aside.add(domain, { signal }));
   }
 
   /**
-   * Prepares the adoption of the copy's state `point`, by default the newest one. Returns what the operator has to know.
-   * Throws POINT_UNKNOWN, and POINT_CHANGED unless the operator has named the point or the voters have decided. Only
-   * call this within `fromWhole`.
+   * Prepares the adoption of the replica's state `point`, by default the newest one. Returns what the operator has to
+   * know. Throws POINT_UNKNOWN, and POINT_CHANGED unless the operator has named the point or the voters have decided.
+   * Only call this within `fromWhole`.
    */
   async beforeAdoption(
     { id, name: domain }: { id: string; name: string },
@@ -156,7 +158,7 @@ export class IncomingPoints {
       throw new NodeError("POINT_CHANGED", { domain, host, point: newest.name, way: "adopt" });
     const notes = isChanged ? ["its disks have the changes of another program"] : [];
     try {
-      // The VM is down, so only states that exist nowhere else are worth the time, and nothing prevents the adoption.
+      // The VM is down, so save only the states that exist nowhere else, and never let a failure prevent the adoption.
       const saved = await this.#aside.add(id, {
         only: (state) => state.ownEndUntilMs !== undefined && nameOfState(state) !== (point ?? newest.name),
         ...(isFailover && { copyBytesMax: FAILOVER_COPY_BYTES_MAX }),
@@ -177,7 +179,7 @@ export class IncomingPoints {
     return [...found, ...(await this.#aside.leftOver())];
   }
 
-  /** Deletes what `leftOver` lists of the domain. Returns the files that it leaves, because Sojourn did not create them. */
+  /** Deletes what `leftOver` lists of the VM. Returns the files that it leaves, because Sojourn did not create them. */
   async removeLeftOver(domain: string): Promise<string[]> {
     await this.#aside.remove(domain);
     const { isGivenUp, whole, cutShort } = await unwantedOf(this.#deps, domain);
@@ -194,9 +196,7 @@ export class IncomingPoints {
     return [];
   }
 
-  /**
-   * Call this when a domain's record has changed. Deletes the undo logs if this host owns the domain now. Never rejects.
-   */
+  /** Call this when a VM's record has changed. Deletes the undo logs if this host owns the VM now. Never rejects. */
   async changed(domain: string): Promise<void> {
     const { kept, log } = this.#deps;
     await kept
@@ -204,12 +204,15 @@ export class IncomingPoints {
       .catch((error: unknown) => log.info("undo logs were not deleted", { domain, error }));
   }
 
-  /** Takes a whole copy back to an older point. Only call this within `fromWhole`. Throws POINT_UNKNOWN, STORAGE_CORRUPT. */
+  /**
+   * Takes a complete replica back to an older point. Only call this within `fromWhole`. Throws POINT_UNKNOWN,
+   * STORAGE_CORRUPT.
+   */
   goBackTo(domain: string, point: string): Promise<WholeState> {
     return this.#deps.kept.goBackTo(domain, point);
   }
 
-  /** Aborts the domain's arriving point, and refuses new ones until `work` has ended. */
+  /** Aborts the VM's arriving point, and refuses new ones until `work` has ended. */
   async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
     try {
@@ -223,26 +226,26 @@ export class IncomingPoints {
     }
   }
 
-  /** Like `without`, but first brings the copy back to its last whole state, which `work` gets. */
+  /** Like `without`, but first brings the replica back to its last complete state, which `work` gets. */
   fromWhole<T>(domain: string, work: (whole: WholeState | undefined) => Promise<T>): Promise<T> {
     return this.without(domain, async () => work(await this.#goBack(domain)));
   }
 
   /**
-   * Rolls the copy back to its last whole state, before a migration of the domain to this host. Returns the point that
-   * the copy then equals, if that is certain. Never rejects.
+   * Rolls the replica back to its last complete state, before a migration of the VM to this host. Returns the point
+   * that the replica then equals, if that is certain. Never rejects.
    */
   async settle(domain: string): Promise<Point | undefined> {
     try {
       return await this.fromWhole(domain, () => exactPoint(this.#deps, domain));
     } catch (error) {
-      // The copy counts as unknown, and the migration compares it.
+      // The replica counts as unknown, and the migration compares it.
       this.#deps.log.warn("a copy could not go back to its last point", { domain, error });
       return undefined;
     }
   }
 
-  /** Rolls the copy back. Callers that come at the same time share one rollback. */
+  /** Rolls the replica back. Callers that come at the same time share one rollback. */
   #goBack(domain: string): Promise<WholeState | undefined> {
     const known = this.#goingBack.get(domain);
     if (known !== undefined) return known;

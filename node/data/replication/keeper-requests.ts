@@ -1,4 +1,4 @@
-/** Short sessions with a host that keeps a copy, in which no point is sent. */
+/** Short sessions with a host that keeps a replica (the "keeper"), in which no recovery point is sent. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL } from "../../../protocol/limits.ts";
@@ -10,10 +10,12 @@ import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
 import { say } from "./point-link.ts";
 
-/** A host that has not answered after this time counts as absent. With `wan` timings, the handshake alone may take 45 s. */
+/**
+ * A host that has not answered after this time counts as absent. With `wan` timings, the handshake alone may take 45 s.
+ */
 const ANSWER_MS = 60_000;
 
-/** Asks whether the host would keep a copy as the schedule says. Throws PROTECTION_REFUSED. */
+/** Asks whether the host would keep a replica as the schedule says. Throws PROTECTION_REFUSED. */
 export async function greet(
   deps: OutgoingPointDeps,
   domain: DomainRecord,
@@ -37,7 +39,9 @@ export async function greet(
     throw refused("it runs an earlier version of Sojourn, which keeps only the last point", update);
 }
 
-/** Sends changed schedules to a host with a copy. Never rejects, because the next point carries the schedules too. */
+/**
+ * Sends changed schedules to a host with a replica. Never rejects, because the next point carries the schedules too.
+ */
 export async function tellSchedules(
   { network, addressOf }: Pick<OutgoingPointDeps, "network" | "addressOf">,
   host: string,

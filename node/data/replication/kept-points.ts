@@ -1,9 +1,10 @@
 /**
- * Keeps the older points of this host's copies, and takes a copy back to one of them (POINTS.md §22.5).
+ * Keeps the older recovery points of this host's replicas, and takes a replica back to one of them (POINTS.md §22.5).
  *
- *    7.410 ◀── undo log ── 7.411 ◀── undo log ── 7.412 ◀── undo log ── the copy's file, while 7.413 arrives
+ *    7.410 ◀── undo log ── 7.411 ◀── undo log ── 7.412 ◀── undo log ── the replica's file, while 7.413 arrives
  *
- * A point that is not wanted any more is dropped. If an older one is still wanted, that one's log first absorbs its log.
+ * A point that is not wanted any more is dropped. If an older one is still wanted, that one's log first absorbs its
+ * log.
  */
 
 import { randomUUID } from "node:crypto";
@@ -44,14 +45,14 @@ export class KeptPoints {
     this.#deps = deps;
   }
 
-  /** Returns the states that the copy can be started from; undefined if there is none. */
+  /** Returns the states that the replica can be started from; undefined if there is none. */
   held(domain: string): Promise<KeptPointsRecord | undefined> {
     return this.#locked(domain, () => heldStates(this.#deps, domain));
   }
 
   /**
-   * Keeps a state readable until it is released. Throws POINT_UNKNOWN, POINT_CHANGED. `refuse` throws if the copy is in
-   * use.
+   * Keeps a state readable until it is released. Throws POINT_UNKNOWN, POINT_CHANGED. `refuse` throws if the replica is
+   * in use.
    */
   pin(domain: string, { point, onEnd }: PinRequest, refuse: () => void): Promise<PinnedPoint> {
     const { metadata, domains, paths, self, hostName: host } = this.#deps;
@@ -78,15 +79,17 @@ export class KeptPoints {
     });
   }
 
-  /** Whether another program has written to the state with this name, by default the newest one. Throws POINT_UNKNOWN. */
+  /**
+   * Whether another program has written to the state with this name, by default the newest one. Throws POINT_UNKNOWN.
+   */
   async isChanged(domain: string, name?: string): Promise<boolean> {
     const { state } = await this.#find(domain, name);
     return state.isChanged ?? (await foreignWriteOf(this.#deps, domain))?.isWritten ?? false;
   }
 
   /**
-   * Marks all states as changed if another program has written to the copy. Call this before the daemon writes there
-   * itself, because the files show nothing afterwards.
+   * Marks all states as changed if another program has written to the replica. Call this before the daemon writes there
+   * itself, because the other program's write cannot be detected afterwards.
    */
   async noteForeignWrite(domain: string): Promise<void> {
     if (!(await foreignWriteOf(this.#deps, domain))?.isWritten) return;
@@ -103,8 +106,8 @@ export class KeptPoints {
   }
 
   /**
-   * Stores changes of the copy's records. Then updates the pins, and deletes the undo logs that no state needs. `adjust`
-   * gets the present states, and returns those that are stored with the changes.
+   * Stores changes of the replica's records. Then updates the pins, and deletes the undo logs that no state needs.
+   * `adjust` gets the present states, and returns those that are stored with the changes.
    */
   async commit(
     domain: string,
@@ -118,9 +121,9 @@ export class KeptPoints {
   }
 
   /**
-   * Stores that the copy is whole at a newer state. `undo` and `logs` name the undo logs that lead back to the previous
-   * state. `keep`: how many states to keep; undefined leaves that number unchanged. If the domain's host has gone back to an
-   * earlier state, the previous state may exist nowhere else, and stays for a week.
+   * Stores that the replica is complete at a newer state. `undo` and `logs` name the undo logs that lead back to the
+   * previous state. `keep`: how many states to keep; undefined leaves that number unchanged. If the VM's host has gone
+   * back to an earlier state, the previous state may exist nowhere else, and stays for a week.
    */
   async advance(
     domain: string,
@@ -174,9 +177,9 @@ export class KeptPoints {
   }
 
   /**
-   * Undoes what a newer point has written to the copy, if one was cut short. Returns the state that the copy has then;
-   * undefined if it is not whole, or gets no points. May be repeated after a crash. The caller makes sure that no point
-   * arrives meanwhile, and that this runs once at a time.
+   * Undoes what a newer point has written to the replica, if one was interrupted. Returns the state that the replica
+   * has then; undefined if it is not complete, or gets no points. May be repeated after a crash. The caller makes sure
+   * that no point arrives meanwhile, and that this runs once at a time.
    */
   async goBackToWhole(domain: string): Promise<WholeState | undefined> {
     const { metadata, paths, log, self, domains } = this.#deps;
@@ -187,8 +190,8 @@ export class KeptPoints {
     if (whole === undefined || known === undefined) return undefined;
     await this.noteForeignWrite(domain);
     const exact = await exactState(this.#deps, domain);
-    // The domain's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
-    // them: that host then compares the copy, even if a crash interrupts this rollback.
+    // The VM's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
+    // them: that host then compares the replica, even if a crash interrupts this rollback.
     const random = randomUUID();
     // Drop the files' identities: after a crash, the rollback's own writes would look like those of another program.
     const { left: _left, ...undoing } = arriving;
@@ -217,8 +220,9 @@ export class KeptPoints {
   }
 
   /**
-   * Takes a whole copy back to an older state, one state after the other. The newer ones are lost. Throws POINT_UNKNOWN and
-   * STORAGE_CORRUPT before anything is changed. The copy must have no readers, and no point may arrive.
+   * Takes a complete replica back to an older state, one state after the other. The newer ones are lost. Throws
+   * POINT_UNKNOWN and STORAGE_CORRUPT before anything is changed. The replica must have no readers, and no point may
+   * arrive.
    */
   async goBackTo(domain: string, name: string): Promise<WholeState> {
     const { metadata, self, paths } = this.#deps;
@@ -241,7 +245,7 @@ export class KeptPoints {
     return wholeOf(state);
   }
 
-  /** Deletes the domain's undo logs if this host owns the domain now. */
+  /** Deletes the VM's undo logs if this host owns the VM now. */
   async forget(domain: string): Promise<void> {
     const { metadata, self, paths } = this.#deps;
     await this.#locked(domain, async () => {
@@ -275,7 +279,9 @@ export class KeptPoints {
     return (state) => wanted.has(state) || pins.some((pin) => isSameState(pin.state, state));
   }
 
-  /** Copies into the logs of `older` the blocks that only the logs of `newer` have. Returns `older` with the new counts. */
+  /**
+   * Copies into the logs of `older` the blocks that only the logs of `newer` have. Returns `older` with the new counts.
+   */
   async #absorb(domain: string, older: OlderState, newer: OlderState): Promise<OlderState> {
     const { paths } = this.#deps;
     const counts = new Map(older.logs.map(({ vbd, blocks }) => [vbd, blocks]));

@@ -11,7 +11,7 @@ import { type Disks, runningDisks } from "../snapshot/disks.ts";
 import type { Lacking } from "../snapshot/take.ts";
 import type { WriteTracker } from "../snapshot/write-tracking.ts";
 
-/** `state` names the state of the replica, as its host has told it. */
+/** `state` names the state of the replica, as its host has reported it. */
 export type LackingCopy = Lacking & { state: string };
 
 /** What the VM has written in its present generation. */
@@ -53,7 +53,7 @@ export class LackingCopies {
     this.#copies.set(host, copy);
   }
 
-  /** Call this at the instant of a snapshot for the host. */
+  /** Call this at the moment of a snapshot for the host. */
   noteSnapshot(host: string, point: Point): void {
     const known = this.#since.get(host);
     known?.sent?.writes.stop();
@@ -67,7 +67,10 @@ export class LackingCopies {
     this.#since.set(host, sent === undefined ? {} : { whole: sent });
   }
 
-  /** Returns the blocks that were written since the host's point; undefined if that is not known. See `WriteTracker.peek`. */
+  /**
+   * Returns the blocks that were written since the host's point; undefined if that is not known. See
+   * `WriteTracker.peek`.
+   */
   since(host: string, point: Point | undefined): BlockBitmap[] | undefined {
     const { whole, sent } = this.#since.get(host) ?? {};
     const written = [whole, sent].find((each) => isSamePoint(each?.point, point))?.writes.peek();

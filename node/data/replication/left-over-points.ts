@@ -20,9 +20,9 @@ export type Unwanted = {
   held: KeptPointsRecord | undefined;
   isScheduled: boolean;
   isGivenUp(state: HeldState): boolean;
-  /** Set if the replica's own files have nothing that is wanted: why not. */
+  /** Set if nothing in the replica's own files is wanted any more. The text says why. */
   whole?: string;
-  /** The name of the undo logs of a point that was cut short, and will not be continued. */
+  /** The name of the undo logs of a point that was interrupted, and will not be continued. */
   cutShort?: string;
 };
 
@@ -75,8 +75,8 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
 }
 
 /**
- * Forgets what the replica contains, and deletes its files. Returns those that Sojourn did not create, and leaves. No
- * point may arrive meanwhile.
+ * Forgets what the replica contains, and deletes its files. Files that Sojourn did not create stay, and are returned.
+ * No point may arrive meanwhile.
  */
 export async function discardReplica(deps: LeftOverDeps, domain: string): Promise<string[]> {
   const { kept, self, clock } = deps;

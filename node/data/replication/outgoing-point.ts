@@ -3,7 +3,7 @@
  *
  *    connect ──▶ find what the replica lacks ──▶ copy a snapshot (`snapshot/take.ts`) ──▶ `point` ──▶ `whole`
  *
- * The other host keeps its last complete point until the new one is durable (`point-reception.ts`).
+ * The other host keeps its last complete recovery point until the new one is durable (`point-reception.ts`).
  */
 
 import { randomUUID } from "node:crypto";
@@ -56,7 +56,7 @@ export type PointRequest = {
   domain: DomainRecord;
   protection: ReplicationRecord;
   limiter: RateLimiter;
-  /** All schedules of the domain, for the other host to know. */
+  /** All schedules of the VM, for the other host to know. */
   schedules?: readonly Schedule[];
   /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean;
@@ -64,7 +64,10 @@ export type PointRequest = {
 
 type Accepted = { session: string; copies: readonly CopyAtDestination[] };
 
-/** If the replica lacks more than this, blocks are sent before the snapshot, so that the guest's old blocks stay few. */
+/**
+ * If the replica lacks more than this, blocks are sent before the snapshot, so that the snapshot has to preserve only a
+ * few overwritten blocks.
+ */
 const SNAPSHOT_BYTES_MAX = 2 * 2 ** 30;
 const SHIPMENTS_MAX = 16;
 const REQUESTS_MAX = 4;
@@ -88,7 +91,7 @@ export class OutgoingPoint {
     this.#request = request;
   }
 
-  /** How much the copy lacks; undefined as long as that is not known. */
+  /** How much the replica lacks; undefined as long as that is not known. */
   get leftBytes(): number | undefined {
     return this.#lacking && bytesOf(this.#lacking.blocks);
   }
@@ -106,17 +109,17 @@ export class OutgoingPoint {
   }
 
   /**
-   * Asks whether the other host would keep a copy, which makes that host create the copy's files. Returns the host's
-   * abilities. Throws as `send` does.
+   * Asks whether the other host would keep a replica, which makes that host create the replica's files. Returns the
+   * host's abilities. Throws as `send` does.
    */
   greet(): Promise<readonly string[]> {
     return this.#connected(async ({ abilities }) => abilities);
   }
 
   /**
-   * Sends the point. Resolves with the point and the copy's state when the other host has it durably. `nextNumber` is
-   * called just before the snapshot, so that attempts which do not reach the other host use no numbers.
-   * Throws PointRefused, NetworkError, and errors of the disks.
+   * Sends the point. Resolves with the point and the replica's state when the other host has it durably. `nextNumber`
+   * is called just before the snapshot, so that attempts which do not reach the other host use no numbers. Throws
+   * PointRefused, NetworkError, and errors of the disks.
    */
   async send(
     copies: LackingCopies,
@@ -228,7 +231,7 @@ export class OutgoingPoint {
     const blocks: BlockBitmap[] = [];
     for (const [vbd, copy] of found.entries()) {
       const store = disks.store(vbd);
-      // Ignore `own` if the copy's file is gone: hosts of earlier versions report their own writes even then.
+      // Ignore `own` if the replica's file is gone: hosts of earlier versions report their own writes even then.
       if (own !== undefined && copy.kind !== "none" && untrusted[vbd] === undefined) {
         const either = own.blocks[vbd]!;
         either.union(written[vbd]!);
@@ -236,7 +239,8 @@ export class OutgoingPoint {
         continue;
       }
       if (isOfThisStay && untrusted[vbd] === undefined) {
-        // The copy is at a point of this generation, so only blocks written in this generation can differ. Compare those.
+        // The replica is at a point of this generation, so only blocks written in this generation can differ. Compare
+        // those.
         blocks.push(await this.#compare(talk, vbd, store, written[vbd]!));
         continue;
       }
@@ -255,8 +259,8 @@ export class OutgoingPoint {
   }
 
   /**
-   * Returns the blocks that the other host wrote after some point, while it still owned the domain. Undefined unless this
-   * host adopted the domain from that same point.
+   * Returns the blocks that the other host wrote after some point, while it still owned the VM. Undefined unless this
+   * host adopted the VM from that same point.
    */
   async #ownBlocksOf({ ownBlocks }: PointTalk): Promise<PointTalk["ownBlocks"]> {
     const { domain, protection } = this.#request;
@@ -280,7 +284,7 @@ export class OutgoingPoint {
         const found = this.#differing(talk, vbd, store, question);
         comparing.add(found.then((differing) => descent.compared(level, start, differing)));
       }
-      // Each answer may lead to new questions.
+      // Each answer may lead to new requests.
       await comparing.next();
     }
     if (only !== undefined) descent.differing.intersect(only);

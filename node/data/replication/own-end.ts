@@ -1,7 +1,7 @@
 /**
- * Turns the disks of a protected domain into a copy, because another host has adopted the domain (POINTS.md §22.7). Their
- * present contents become a point, called this host's "own end". The new owner's points overwrite the disks, but undo
- * logs keep the own end for a week.
+ * Turns the disks of a replicated VM into a replica, because another host has adopted the VM (POINTS.md §22.7). Their
+ * present contents, this host's own last state of the VM ("own end" in identifiers), become a recovery point. The new
+ * owner's points overwrite the disks, but undo logs keep that last state for a week.
  */
 
 import { randomUUID } from "node:crypto";
@@ -22,8 +22,8 @@ export type OwnEndDeps = CopyStateDeps & { domains: HostDomains };
 const OWN_BLOCKS_BYTES_MAX = 4 << 20;
 
 /**
- * Stops the domain's writes and closes its vbds. Returns the records that make them a copy for `owner`; undefined if the
- * domain is not protected, or its disks are not complete. The caller holds the domain's lock, and no point is being sent.
+ * Stops the VM's writes and closes its disks. Returns the records that make them a replica for `owner`; undefined if
+ * the VM is not replicated, or its disks are not complete. The caller holds the VM's lock, and no point is being sent.
  */
 export async function ownEndOf(
   deps: OwnEndDeps,
@@ -57,7 +57,7 @@ export async function ownEndOf(
   return { changes, point };
 }
 
-/** Returns the blocks that the domain has written on this host; undefined if they are not known. */
+/** Returns the blocks that the VM has written on this host; undefined if they are not known. */
 async function stopWrites(
   domains: HostDomains,
   record: DomainRecord,

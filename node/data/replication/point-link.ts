@@ -1,4 +1,7 @@
-/** Exchanges the messages about a point with another host (POINTS.md §22). Each point has a connection of its own. */
+/**
+ * Exchanges the messages about a recovery point with another host (POINTS.md §22). Each point has a connection of its
+ * own.
+ */
 
 import { crc32 } from "node:zlib";
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
@@ -18,7 +21,7 @@ export async function say(
   for (const frame of pointCodec.encode(message)) await channel.send(await pack(frame));
 }
 
-/** Returns the messages that the domain's host sends, unpacked. */
+/** Returns the messages that the VM's host sends, unpacked. */
 export async function* senderMessages(
   channel: Channel,
   decoder: Decoder<PointSenderMessage>,

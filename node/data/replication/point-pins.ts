@@ -1,7 +1,7 @@
 /**
- * Pins one state of a copy, so that it can be read while newer points arrive. A block's contents are in the first undo
- * log (segment) that has the block, or else in the copy's file. After reading the file, check the logs again: a point may
- * have saved and overwritten the block meanwhile.
+ * Pins one state of a replica, so that it can be read while newer recovery points arrive. A block's contents are in the
+ * first undo log (segment) that has the block, or else in the replica's file. After reading the file, check the logs
+ * again: a point may have saved and overwritten the block meanwhile.
  */
 
 import { existsSync } from "node:fs";
@@ -14,7 +14,7 @@ import type { OpenUndoLogs, SharedLog } from "../domains/undo-files.ts";
 
 export type PinnedVbd = {
   name: string;
-  /** The copy's file or device. It may become larger than `sizeBytes`. */
+  /** The replica's file or device. It may become larger than `sizeBytes`. */
   path: string;
   sizeBytes: number;
   /** The undo logs from the pinned state to the present one, the oldest first. Call this again after every `await`. */
@@ -28,7 +28,9 @@ export type PinnedPoint = {
   readonly isFrozen: boolean;
   readonly domain: DomainRecord;
   readonly vbds: readonly PinnedVbd[];
-  /** Rises whenever a log is rolled back into the copy. A read of the copy's file during that has to be repeated. */
+  /**
+   * Rises whenever a log is rolled back into the replica. A read of the replica's file during that has to be repeated.
+   */
   readonly rollBacks: number;
   /** What the user must be told: another program has, or may have, changed the point's disks. */
   readonly warning?: string | undefined;
@@ -40,7 +42,7 @@ export type PinnedPoint = {
 export type PinRequest = {
   /** The state's name; by default the newest one. */
   point?: string | undefined;
-  /** Called and awaited when the copy is needed for something else. The pin is released afterwards. */
+  /** Called and awaited when the replica is needed for something else. The pin is released afterwards. */
   onEnd(reason: string): Promise<void>;
 };
 
@@ -85,8 +87,8 @@ export class Pin implements PinnedPoint {
   }
 
   /**
-   * Opens the logs that lead to the pinned state now. `arriving`: the name of the logs of a point that arrives. Returns false
-   * if the copy cannot go back to that state any more, or another program has changed it since it was pinned.
+   * Opens the logs that lead to the pinned state now. `arriving`: the name of the logs of a point that arrives. Returns
+   * false if the replica cannot go back to that state any more, or another program has changed it since it was pinned.
    */
   async follow({ newest, older }: KeptPointsRecord, arriving: string | undefined): Promise<boolean> {
     const depth = [newest, ...older].findIndex((state) => isSameState(state, this.state));

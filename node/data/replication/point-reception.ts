@@ -52,8 +52,8 @@ export type ReceptionDeps = CopiesDeps &
     faults: FaultPoints;
     kept: KeptPoints;
     /**
-     * Awaited before a copy goes from one whole state to the next. `changed`: per vbd, the blocks that may differ. Never
-     * rejects.
+     * Awaited before a replica goes from one complete state to the next. `changed`: per disk, the blocks that may
+     * differ. Never rejects.
      */
     beforeWhole?:
       | ((
@@ -67,11 +67,11 @@ type Begin = Extract<PointSenderMessage, { type: "begin" }>;
 
 type OwnBlocks = Extract<PointKeeperMessage, { type: "own-blocks" }>;
 
-/** Phases in a migration's journal after which the domain's owner does not change any more. */
+/** Phases in a migration's journal after which the VM's owner does not change any more. */
 const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchronised"]);
 
 export class PointReception {
-  /** Set by `open`: the blocks that this host wrote as the domain's former owner, if they are known. */
+  /** Set by `open`: the blocks that this host wrote as the VM's former owner, if they are known. */
   ownBlocks: OwnBlocks | undefined;
   isWhole = false;
   readonly #deps: ReceptionDeps;
@@ -79,7 +79,7 @@ export class PointReception {
   readonly #begin: Begin;
   readonly #isFromFile: boolean;
   readonly #writer: ReplicaWriter;
-  /** The copy's record while the point arrives. */
+  /** The replica's record while the point arrives. */
   #arriving: PointRecord | undefined;
   #state = "";
   /** How many points the source wants kept; undefined if it has not said that. */
@@ -100,7 +100,9 @@ export class PointReception {
     });
   }
 
-  /** Opens the copy. Returns its state, and what it contains of each vbd. Throws the reason if the point is refused. */
+  /**
+   * Opens the replica. Returns its state, and what it contains of each disk. Throws the reason if the point is refused.
+   */
   async open(): Promise<{ session: string; copies: CopyAtDestination[] }> {
     const { metadata, paths, room, kept } = this.#deps;
     const { domain, migration } = this.#begin;
@@ -109,16 +111,17 @@ export class PointReception {
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
     const isExpected = isOwn && isDescribed(known!, domain);
-    // The copy's files exist, so reserve nothing. `ReplicaWriter` checks the free space as they grow.
+    // The replica's files exist, so reserve nothing. `ReplicaWriter` checks the free space as they grow.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
     const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#deps.self));
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
     const end = isReplica ? wholeOf(copies) : undefined;
     let whole = record === undefined ? end : record.whole;
     if (known !== undefined && hasReplacedVbd(known, domain)) whole = undefined;
-    // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the copy.
+    // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the
+    // replica.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
-    // The source does not see an import, so the copy gets a new state, and the source compares it next time.
+    // The source does not see an import, so the replica gets a new state, and the source compares it next time.
     const newState = end === undefined ? randomUUID() : stateFrom(randomUUID(), end);
     this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : newState;
     const held = await kept.held(domain.id);
@@ -128,7 +131,7 @@ export class PointReception {
     );
     this.#writer.open(withFormats(domain, vbds));
     const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
-    // With a damaged log the copy cannot go back any more, so it is like a first copy.
+    // With a damaged log the replica cannot go back any more, so it is treated like a new one.
     if (whole !== undefined && !(await this.#writer.openLogs(kept.logs, logs))) whole = undefined;
     const isAsLeft = record !== undefined && !isTouched && created.length === 0;
     if (isAsLeft && haveSameVbds(known!, domain)) this.ownBlocks = ownBlocksOf(held);
@@ -186,7 +189,9 @@ export class PointReception {
     this.#deps.room.leave(this.#begin.migration);
   }
 
-  /** If the point was cut short, stores the files' identities, so that the next session notices any change to them. */
+  /**
+   * If the point was interrupted, stores the files' identities, so that the next session notices any change to them.
+   */
   async #noteLeft(): Promise<void> {
     const arriving = this.#arriving;
     if (arriving?.arriving === undefined) return;
@@ -197,7 +202,7 @@ export class PointReception {
     await metadata.journal.commit({ point: { ...arriving, arriving: { ...arriving.arriving, left } } });
   }
 
-  /** Throws PEER_REFUSED while a migration in the journal may still change the domain's owner. */
+  /** Throws PEER_REFUSED while a migration in the journal may still change the VM's owner. */
   async #refuseUnsettled({ id }: DomainDescription): Promise<void> {
     const { metadata, hostName: host } = this.#deps;
     const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
@@ -206,8 +211,8 @@ export class PointReception {
   }
 
   /**
-   * Returns the copy's point record; none if the copy never got a point, or another program has written to it. First
-   * undoes an interrupted point, if that came from another source or this host has rebooted since.
+   * Returns the replica's point record; none if the replica never got a point, or another program has written to it.
+   * First undoes an interrupted point, if that came from another source or this host has rebooted since.
    */
   async #presentRecord(known: DomainRecord | undefined): Promise<{ record?: PointRecord; isTouched?: true }> {
     const { metadata, self, kept } = this.#deps;
@@ -215,14 +220,16 @@ export class PointReception {
     const found = await presentPoint(metadata, here);
     if (found === undefined || known === undefined) return {};
     const held = await kept.held(known.id);
-    // Keep this host's last state as owner even if the operator mounted the copy to rescue files: no other host has it.
+    // Keep this host's last state as owner even if the operator mounted the replica to rescue files: no other host has
+    // it.
     const isKept =
       held !== undefined && [held.newest, ...held.older].some(({ ownEndUntilMs }) => ownEndUntilMs);
     if (!(await isUntouched(metadata, known, "unknown"))) return {};
     let isTouched = false;
     if (found.arriving !== undefined) {
       const { bootId, left = "unknown" } = found.arriving;
-      // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair that.
+      // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair
+      // that.
       const isSameBoot = bootId === this.#deps.domains.vbds.bootId;
       isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
       if (isTouched && !isKept && !(await seemsUntouched(metadata, known, left))) return {};
@@ -230,7 +237,7 @@ export class PointReception {
       await kept.goBackToWhole(known.id).catch(unlessDamaged);
     }
     const record = await presentPoint(metadata, here);
-    // A first copy that was cut short has no whole state to go back to.
+    // A replica whose first transfer was interrupted has no complete state to go back to.
     if (record?.whole === undefined || record.arriving !== undefined) return {};
     if (!isTouched && (await isUntouched(metadata, known))) return { record };
     if (isKept) await kept.noteForeignWrite(known.id);
@@ -238,7 +245,7 @@ export class PointReception {
     return isKept || (await seemsUntouched(metadata, known)) ? { record, isTouched: true } : {};
   }
 
-  /** Whether this source has brought the copy to its present state, within the present generation. */
+  /** Whether this source has brought the replica to its present state, within the present generation. */
   #isOwn({ source }: PointRecord, known: DomainRecord | undefined): boolean {
     const { domain, generation } = this.#begin;
     const { peer } = this.#channel;
@@ -250,7 +257,7 @@ export class PointReception {
     );
   }
 
-  /** Examines the copy as for a migration to this host. Throws if the migration would be refused. */
+  /** Examines the replica as for a migration to this host. Throws if the migration would be refused. */
   async #examined(): Promise<CopyAtDestination[]> {
     const { hostName, domains, room } = this.#deps;
     const { domain, generation, dataBytes, migration } = this.#begin;
@@ -259,7 +266,7 @@ export class PointReception {
       generation,
       source: this.#channel.peer,
       bytesNeeded: dataBytes,
-      // A point brings only disks, so treat the domain as off: it needs no memory here.
+      // A point brings only disks, so treat the VM as off: it needs no memory here.
       isOff: true,
       hypervisor: domains.hypervisorFor(domain),
     });
@@ -273,8 +280,8 @@ export class PointReception {
   }
 
   /**
-   * Marks the copy as receiving before a file is enlarged. Otherwise a crash would leave what looks like a foreign
-   * change.
+   * Marks the replica as receiving before a file is enlarged. Otherwise a crash would leave what looks like another
+   * program's change.
    */
   async #markGrowing(
     whole: WholeState | undefined,
@@ -290,7 +297,7 @@ export class PointReception {
     );
   }
 
-  /** Stores that the copy is being written, before anything is. */
+  /** Stores that the replica is being written, before anything is. */
   async #markReceiving({
     known,
     vbds,
@@ -365,7 +372,7 @@ export class PointReception {
     this.isWhole = true;
     await faults.point("destination-point-whole");
     await say(this.#channel, { type: "whole" });
-    // If this fails, for example on a full disk, the points stay until the next one is whole.
+    // If this fails, for example on a full file system, the points stay until the next one is complete.
     await kept
       .prune(domain.id)
       .catch((error: unknown) =>
@@ -374,7 +381,10 @@ export class PointReception {
   }
 }
 
-/** Stores the schedules that the VM's host has sent. A smaller `keep` frees space at once: a full disk gets no next point. */
+/**
+ * Stores the schedules that the VM's host has sent. A smaller `keep` frees space at once: a full file system gets no
+ * next point.
+ */
 export async function takeSchedules(deps: ReceptionDeps, told: Told): Promise<void> {
   const { kept, self, log } = deps;
   const { domain, schedules } = told;
@@ -396,8 +406,8 @@ function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined 
 }
 
 /**
- * Returns `held` without `ownBlocks`, which the next write makes wrong. Also drops the older points that need an undo log
- * of a vbd in `created`, because that log belongs to the vbd's former file.
+ * Returns `held` without `ownBlocks`, which the next write makes wrong. Also drops the older points that need an undo
+ * log of a disk in `created`, because that log belongs to the disk's former file.
  */
 function withoutLogsOf(
   created: readonly string[],
@@ -419,7 +429,10 @@ function copiesOf(
   return vbds.map(() => copy);
 }
 
-/** Returns the whole state if all vbds are replicas of the same generation, as a migration leaves them; else undefined. */
+/**
+ * Returns the complete state if all disks are replicas of the same generation, as a migration leaves them; else
+ * undefined.
+ */
 function wholeOf(copies: readonly CopyAtDestination[]): WholeState | undefined {
   const generations = copies.map((copy) => (copy.kind === "replica" ? copy.generation : 0));
   const [generation = 0] = generations;

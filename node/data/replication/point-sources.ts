@@ -1,6 +1,7 @@
 /**
- * Opens the disks of this host's domains for points, whether they run or are off, and says what was written since a
- * point. The record of what each copy lacks survives the guest's end, as long as nothing writes to the closed files.
+ * Opens the disks of this host's VMs for recovery points, whether they run or are off, and says what was written since
+ * a point. The record of what each replica lacks survives the guest's end, as long as nothing writes to the closed
+ * files.
  */
 
 import { createHash } from "node:crypto";
@@ -35,7 +36,7 @@ export class PointSources {
     this.#deps = deps;
   }
 
-  /** Returns what is known of the copies of a domain whose vbds are open; undefined if they are not. */
+  /** Returns what is known of the replicas of a VM whose disks are open; undefined if they are not. */
   running(id: string): LackingCopies | undefined {
     const attachment = this.#deps.domains.vbds.attachment(id);
     if (attachment?.points === undefined) return undefined;
@@ -46,7 +47,7 @@ export class PointSources {
     return copies;
   }
 
-  /** Call this at once when the domain has started or ended. */
+  /** Call this at once when the VM has started or ended. */
   changed(id: string): void {
     const attachment = this.#deps.domains.vbds.attachment(id);
     if (attachment !== undefined && attachment !== this.#known.get(id)?.attachment) this.#known.delete(id);
@@ -57,7 +58,7 @@ export class PointSources {
   }
 
   /**
-   * Opens the disks of a domain that is off. The caller holds the domain's lock, and closes `copies.disks`. `rest`: what
+   * Opens the disks of a VM that is off. The caller holds the VM's lock, and closes `copies.disks`. `rest`: what
    * `noteRest` needs afterwards.
    */
   async resting(record: DomainRecord): Promise<{ copies: LackingCopies; rest: Omit<Rest, "points"> }> {
@@ -75,7 +76,7 @@ export class PointSources {
     };
   }
 
-  /** Stores that a host got this point while the domain was off. It needs no further point until the domain changes. */
+  /** Stores that a host got this point while the VM was off. It needs no further point until the VM changes. */
   async noteRest(
     record: DomainRecord,
     rest: Omit<Rest, "points">,
@@ -90,13 +91,13 @@ export class PointSources {
     });
   }
 
-  /** Whether the domain is off, and nothing has changed since the host got this point. */
+  /** Whether the VM is off, and nothing has changed since the host got this point. */
   async isLast(record: DomainRecord, host: string, point: Point | undefined): Promise<boolean> {
     const { points = [] } = (await this.#rest(record)) ?? {};
     return points.some((got) => got.host === host && isSamePoint(got.point, point));
   }
 
-  /** As `LackingCopies.since`, also for a domain that is off. */
+  /** As `LackingCopies.since`, also for a VM that is off. */
   async since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
     if (this.#deps.domains.vbds.attachment(record.id) !== undefined)
       return this.running(record.id)?.since(host, point);
@@ -104,7 +105,7 @@ export class PointSources {
     return (await this.#closed(record))?.since(host, point);
   }
 
-  /** Returns what the copies lacked when the guest ended; undefined if the domain's files have changed since. */
+  /** Returns what the replicas lacked when the guest ended; undefined if the VM's files have changed since. */
   async #closed(record: DomainRecord): Promise<LackingCopies | undefined> {
     const known = this.#known.get(record.id);
     const vbds = known && this.#deps.domains.vbds.closedAs(known.attachment);
@@ -132,7 +133,7 @@ export class PointSources {
     return true;
   }
 
-  /** A digest of all that a copy's host is told about the domain. */
+  /** A digest of everything that a replica's host is told about the VM. */
   #described(record: DomainRecord): string {
     const text = JSON.stringify([record.generation, this.#deps.domains.describe(record)]);
     return createHash("sha256").update(text).digest("hex");

@@ -1,4 +1,4 @@
-/** The sender's side of a point's session: sends messages, and matches each answer to its request. */
+/** The sender's side of a recovery point's session: sends messages, and matches each answer to its request. */
 
 import { toError } from "../../../protocol/errors.ts";
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
@@ -56,7 +56,7 @@ export class PointTalk {
     await this.#ask(message, "stored", keyOf({ type: "stored", ticket: message.ticket }));
   }
 
-  /** Resolves when the other host's copy is this point, durably. */
+  /** Resolves when the other host's replica durably equals this point. */
   async point(message: Extract<PointSenderMessage, { type: "point" }>): Promise<void> {
     await this.#ask(message, "whole", "whole");
   }

@@ -51,7 +51,7 @@ export class ReplicaWriter {
   /** By device number. */
   readonly #spaces = new Map<number, Space>();
   readonly #writing = new Set<Promise<void>>();
-  /** Flushes now and then, so that a large point leaves the page cache to this host's guests. */
+  /** Flushes now and then, so that a large recovery point leaves the page cache to this host's guests. */
   readonly #behind = new FlushBehind({
     flush: () => this.#flushFiles(),
     failed: (error) => void this.#fail(error),

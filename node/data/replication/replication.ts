@@ -34,16 +34,18 @@ export type ReplicationDeps = OutgoingPointDeps &
     domains: HostDomains;
     log: Log;
     nameOf(host: string): Promise<string>;
-    /** True while a migration of the domain to or from this host is not over. */
+    /** True while a migration of the VM to or from this host is not over. */
     isMoving(domain: string): boolean;
-    /** Called when another host has got its first point of the domain's present generation. */
+    /** Called when another host has got its first point of the VM's present generation. */
     changed(domain: string): void;
   };
 
 /** Work that reads the VM's disks now: a point for `host`, or a caller of `lend`, which has no `host`. */
 type Running = { host?: string; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
 
-/** While this exists, no point is sent to `host`. Without `host`, nothing may read the VM's disks. */
+/**
+ * A block on new work. While it exists, no point is sent to `host`. Without `host`, nothing may read the VM's disks.
+ */
 type Bar = { host: string | undefined };
 
 /**
@@ -65,9 +67,9 @@ export class Replication {
   readonly #timers = new Map<string, NodeJS.Timeout>();
   /** Per VM: one entry for each `without` call in progress. */
   readonly #bars = new Map<string, Set<Bar>>();
-  /** The highest number that a point of the domain has had. */
+  /** The highest number that a point of the VM has had. */
   readonly #numbers = new Map<string, number>();
-  /** Per domain: the generation whose schedules were read. */
+  /** Per VM: the generation whose schedules were read. */
   readonly #loaded = new Map<string, number>();
   #isStarted = false;
   #isStopped = false;
@@ -77,7 +79,7 @@ export class Replication {
     this.#sources = new PointSources(deps);
   }
 
-  /** Resumes the schedules that this host has stored, or has received with a domain. */
+  /** Resumes the schedules that this host has stored, or has received with a VM. */
   async start(): Promise<void> {
     const { protections, terms } = this.#deps.metadata;
     this.#isStarted = true;
@@ -91,7 +93,7 @@ export class Replication {
     await Promise.all([...this.#running.keys()].map((domain) => this.#end(domain, "this host stops")));
   }
 
-  /** Call this at once when a domain has started, ended, come or gone. Never rejects. */
+  /** Call this at once when a VM has started, ended, come or gone. Never rejects. */
   async changed(domain: string): Promise<void> {
     this.#sources.changed(domain);
     if (!this.#isStarted || this.#isStopped) return;
@@ -101,8 +103,8 @@ export class Replication {
   }
 
   /**
-   * Starts sending points of the domain to another host, or changes that host's schedule. Throws PROTECTION_REFUSED if
-   * the host cannot keep the copy, and GUEST_AGENT.
+   * Starts sending points of the VM to another host, or changes that host's schedule. Throws PROTECTION_REFUSED if the
+   * host cannot keep the replica, and GUEST_AGENT.
    */
   async protect(
     query: string,
@@ -154,7 +156,7 @@ export class Replication {
     return domain;
   }
 
-  /** Ends the protection on one host, or on all. What these hosts have stays there as ordinary copies. */
+  /** Ends the replication to one host, or to all. These hosts keep their replicas, which are no longer updated. */
   async unprotect(query: string, host: string | undefined): Promise<readonly string[]> {
     const { domains, metadata } = this.#deps;
     const domain = await domains.mine(query);
@@ -173,7 +175,7 @@ export class Replication {
     });
   }
 
-  /** What is known of the copies that are kept fresh. Empty for a domain without protection. */
+  /** Returns the status of each scheduled replica. Empty for a VM without replication. */
   look(domain: string): readonly ReplicaStatus[] {
     return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) => {
       const { host } = schedule.record;
@@ -182,7 +184,7 @@ export class Replication {
     });
   }
 
-  /** Tries once to send each point of the domain that is due, and resolves when these attempts have ended. */
+  /** Tries once to send each point of the VM that is due, and resolves when these attempts have ended. */
   async catchUp(domain: string): Promise<void> {
     await this.#load(domain);
     const catchUp = async (host: string): Promise<void> => {
@@ -194,7 +196,7 @@ export class Replication {
     await Promise.all([...(this.#schedules.get(domain)?.keys() ?? [])].map(catchUp));
   }
 
-  /** Runs `remove`, which purges or releases the domain. Then tells the hosts with copies that no more points come. */
+  /** Runs `remove`, which purges or releases the VM. Then tells the hosts with replicas that no more points come. */
   async removing<T>(id: string, remove: () => Promise<T>): Promise<T> {
     const record = await this.#deps.metadata.domains.get(id);
     const hosts = record?.owner === this.#deps.self ? await schedulesOf(this.#deps, id) : [];
@@ -208,7 +210,7 @@ export class Replication {
     return result;
   }
 
-  /** Returns the schedules that go with the domain to another host. */
+  /** Returns the schedules that go with the VM to another host. */
   schedules(domain: string): Promise<ToldSchedule[]> {
     return schedulesOf(this.#deps, domain);
   }
@@ -291,7 +293,7 @@ export class Replication {
     await Promise.all(ending.map(({ ended }) => ended));
   }
 
-  /** Brings the schedules in memory up to date with where the domain is, and whether it runs. */
+  /** Brings the schedules in memory up to date with where the VM is, and whether it runs. */
   #load(id: string): Promise<void> {
     const { metadata, domains, self, clock } = this.#deps;
     return domains.locks.schedules.run(id, async () => {
@@ -309,7 +311,7 @@ export class Replication {
         this.#loaded.set(id, domain.generation);
       }
       for (const schedule of this.#schedules.get(id)?.values() ?? []) {
-        // A domain that is off gets its last point at once, and one that has started needs points again.
+        // A VM that is off gets its last point at once, and one that has started needs points again.
         const isDue = schedule.problem !== undefined || schedule.isLast === true || isOffState(domain.state);
         if (isDue) schedule.dueAtMs = clock.nowMs();
         if (!isOffState(domain.state)) schedule.isLast = false;
@@ -318,14 +320,17 @@ export class Replication {
     });
   }
 
-  /** The domain has left this host, or was purged or released. */
+  /** The VM has left this host, or was purged or released. */
   #forget(id: string): void {
     for (const map of [this.#schedules, this.#loaded, this.#numbers]) map.delete(id);
     this.#sources.forget(id);
     this.#plan(id);
   }
 
-  /** Tells the hosts with copies the present schedules, without waiting for them. `ended` may have half a copy. */
+  /**
+   * Sends the present schedules to the hosts with replicas, without waiting for them. The hosts in `ended` are told
+   * even without a complete point, because they may have an incomplete replica.
+   */
   async #tell({ id, generation }: DomainRecord, ended: readonly string[] = []): Promise<void> {
     const schedules = await schedulesOf(this.#deps, id);
     for (const { host, point } of schedules)
@@ -351,7 +356,7 @@ export class Replication {
     return all.get(host)!;
   }
 
-  /** Sets the timer for the VM's next point. Leaves out hosts that are getting one, or are barred. */
+  /** Sets the timer for the VM's next point. Leaves out hosts that are getting one, or are blocked by a `Bar`. */
   #plan(domain: string): void {
     clearTimeout(this.#timers.get(domain));
     this.#timers.delete(domain);
@@ -377,7 +382,7 @@ export class Replication {
     const { clock, log } = this.#deps;
     const { domain, host } = schedule.record;
     const beganMs = clock.nowMs();
-    // No next point is due during this attempt. If the domain stops meanwhile, `#load` sets a due time.
+    // No next point is due during this attempt. If the VM stops meanwhile, `#load` sets a due time.
     schedule.dueAtMs = Number.POSITIVE_INFINITY;
     try {
       schedule.problem = await this.#send(schedule, running);
@@ -476,13 +481,13 @@ export class Replication {
     return sent.point;
   }
 
-  /** Returns the domain's record with all that another host needs to start it. */
+  /** Returns the VM's record with all that another host needs to start it. */
   #described(id: string): Promise<DomainRecord> {
     const { domains } = this.#deps;
     return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
   }
 
-  /** Returns a number that no point or export of the domain has used. */
+  /** Returns a number that no point or export of the VM has used. */
   async nextNumber(domain: string): Promise<number> {
     const { exports, terms } = this.#deps.metadata;
     const exported = (await exports.list(domain)).map(({ number }) => number);
@@ -506,7 +511,7 @@ export class Replication {
   }
 }
 
-/** Whether the bar holds for the points of `host`; for an undefined `host`, whether it holds for backups. */
+/** Whether the `Bar` blocks the points of `host`; for an undefined `host`, whether it blocks backups. */
 function covers(bar: Bar, host: string | undefined): boolean {
   return bar.host === undefined || (host !== undefined && (bar.host === EVERY_HOST || bar.host === host));
 }

@@ -1,4 +1,4 @@
-/** Checks that decide whether a domain that is off gets a point. */
+/** Checks that decide whether a VM that is off gets a recovery point. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
@@ -20,7 +20,7 @@ const CHECK_MS = 60 * 60_000;
 /** A host that has not answered is asked again after this time. */
 const UNANSWERED_MS = 5 * 60_000;
 
-/** Asks the copy's host, if that is due. Returns true if its copy is not the schedule's point any more. */
+/** Asks the replica's host, if that is due. Returns true if its replica is not the schedule's point any more. */
 export async function hasLostPoint(
   { clock, pointsOf }: CheckDeps,
   schedule: Schedule,
@@ -34,8 +34,8 @@ export async function hasLostPoint(
 }
 
 /**
- * Returns why the host's copy must not be overwritten: a disk was replaced, maybe by an older one. Call this before the
- * vbds are opened, because closing them records their new identities.
+ * Returns why the host's replica must not be overwritten: a disk was replaced, maybe by an older one. Call this before
+ * the disks are opened, because closing them records their new identities.
  */
 export async function replacedProblem(
   { metadata, nameOf }: { metadata: Metadata; nameOf(host: string): Promise<string> },

@@ -1,4 +1,4 @@
-/** The state of one protection in memory, and what users are told about it. */
+/** The state of one replication schedule in memory, and what users are told about it. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -18,17 +18,17 @@ export type Schedule = {
   record: ScheduledRecord;
   more: Pick<ToldSchedule, "keep" | "quiesce">;
   limiter: RateLimiter;
-  /** When the next point is due. */
+  /** When the next recovery point is due. */
   dueAtMs: number;
   /** Why the last attempt failed, or why there was none; undefined if the last one succeeded. */
   problem?: string | undefined;
   /** How many attempts in a row have failed. */
   failures: number;
-  /** The domain is off, and the copy lacks nothing. */
+  /** The VM is off, and the replica lacks nothing. */
   isLast?: boolean;
-  /** While `isLast` is set: when to ask the copy's host again whether it still has that point. */
+  /** While `isLast` is set: when to ask the replica's host again whether it still has that point. */
   checkAtMs?: number;
-  /** The operator has typed `protect` while the domain was off, so even a replaced disk is sent. */
+  /** The operator has typed `protect` while the VM was off, so even a replaced disk is sent. */
   isAsked?: boolean;
   /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
   sentBytesPerSecond?: number | undefined;
@@ -39,7 +39,7 @@ export function isScheduled(record: ReplicationRecord): record is ScheduledRecor
   return record.everyMs !== undefined;
 }
 
-/** `sending`: the schedule's point that is being sent. `copies`: undefined while the domain's vbds are closed. */
+/** `sending`: the schedule's point that is being sent. `copies`: undefined while the VM's disks are closed. */
 export function lookOf(
   schedule: Schedule,
   sending: OutgoingPoint | undefined,

@@ -1,6 +1,6 @@
 /**
- * Keeps a replica's older recovery points when the VM comes to run on it (POINTS.md §22.8). A guest overwrites its disks
- * without undo logs, so the points get a copy of the disks of their own, in a folder beside them:
+ * Keeps a replica's older recovery points when the VM comes to run on it (POINTS.md §22.8). A guest overwrites its
+ * disks without undo logs, so the points get their own copy of the disks, in a folder beside them:
  *
  *    points-ID/root.raw          the disk at the newest point that is set aside
  *    points-ID/root.undo-NAME    the undo logs that lead back to the older ones
@@ -103,7 +103,9 @@ export class SetAsidePoints {
     return shelves.sort((a, b) => b.held.newest.atMs - a.held.newest.atMs);
   }
 
-  /** Throws POINTS_KEPT if the replica has points that a guest would destroy, and there is no room to set them aside. */
+  /**
+   * Throws POINTS_KEPT if the replica has points that a guest would destroy, and there is no room to set them aside.
+   */
   async refuseWithoutRoom(domain: string): Promise<void> {
     const plan = await this.#plan(domain, {});
     if (plan !== undefined) await this.#refuseWithoutRoom(plan);
@@ -140,7 +142,8 @@ export class SetAsidePoints {
         throw this.#refusal(plan, messageOf(error));
       }
       log.info("recovery points were set aside", { domain, folder, points: states.map(nameOfState) });
-      // A VM that moves back and forth must not fill the disk. Only states that exist nowhere else outlast a newer folder.
+      // A VM that moves back and forth must not fill the file system. Only states that exist nowhere else outlast a
+      // newer folder.
       const isReplaced = (state: HeldState): boolean =>
         state.ownEndUntilMs === undefined
           ? options.only === undefined
@@ -152,7 +155,9 @@ export class SetAsidePoints {
     });
   }
 
-  /** Keeps a point readable until it is released; undefined if none of that name was set aside. Throws POINT_CHANGED. */
+  /**
+   * Keeps a point readable until it is released; undefined if none of that name was set aside. Throws POINT_CHANGED.
+   */
   async pin(domain: string, { point, onEnd }: PinRequest): Promise<PinnedPoint | undefined> {
     const { kept, hostName: host } = this.#deps;
     const isMeant = (state: HeldState): boolean => nameOfState(state) === point;
@@ -205,7 +210,7 @@ export class SetAsidePoints {
     });
   }
 
-  /** Deletes the folders whose time is over, and those that a crash has left incomplete. */
+  /** Deletes the folders that have expired, and those that a crash has left incomplete. */
   async sweep(): Promise<void> {
     const { paths, clock } = this.#deps;
     for (const domain of await this.#domains()) {
@@ -236,7 +241,8 @@ export class SetAsidePoints {
     const files = await domains.vbds.filesOf(domain);
     if (!files.every(({ path }) => existsSync(path))) return undefined;
     const all = statesOf(live);
-    // Ordinary points keep the newest one with them. An own end alone becomes plain images, which need no logs.
+    // If ordinary points are set aside, the newest point goes with them. If only this host's own last state as owner
+    // is, it becomes plain images, which need no logs.
     const first = lost.some(({ ownEndUntilMs }) => ownEndUntilMs === undefined) ? 0 : all.indexOf(lost[0]!);
     const needed = live.older.slice(0, all.indexOf(lost.at(-1)!));
     const { undo: _undo, logs: _logs, ...newest } = all[first] as OlderState;

@@ -1,6 +1,6 @@
 /**
- * Lets a domain's protection follow the domain (POINTS.md §22.6). The owner tells its schedules to the hosts with copies, and
- * to the destination of a migration. Whichever host owns the domain next goes on with them.
+ * Lets a VM's replication settings (its "terms") follow the VM (POINTS.md §22.6). The owner sends its schedules to the
+ * hosts with replicas, and to the destination of a migration. Whichever host owns the VM next goes on with them.
  */
 
 import type { Point, Schedule } from "../../../protocol/messages.ts";
@@ -11,10 +11,10 @@ import type { HostDomains } from "../domains/host-domains.ts";
 
 type TermsDeps = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "protections" | "terms"> };
 
-/** The schedules that a domain's owner has sent. */
+/** The schedules that a VM's owner has sent. */
 export type Told = { domain: string; owner: string; generation: number; schedules: readonly Schedule[] };
 
-/** Returns the schedules of a domain of this host, also those that have ended: their hosts still have copies. */
+/** Returns the schedules of a VM of this host, also those that have ended: their hosts still have replicas. */
 export async function schedulesOf({ metadata, self }: TermsDeps, domain: string): Promise<Schedule[]> {
   const terms = await metadata.terms.get(domain);
   return (await metadata.protections.list(domain)).map(({ domain: _domain, state: _state, ...schedule }) => {
@@ -24,7 +24,7 @@ export async function schedulesOf({ metadata, self }: TermsDeps, domain: string)
   });
 }
 
-/** Changes the terms (schedules and related facts, see `TermsRecord`) of a domain that this host owns. */
+/** Changes the terms (schedules and related facts, see `TermsRecord`) of a VM that this host owns. */
 export function changeTerms(
   { metadata, self, domains }: TermsDeps & { domains: Pick<HostDomains, "locks"> },
   { id, generation }: DomainRecord,
@@ -37,18 +37,20 @@ export function changeTerms(
   });
 }
 
-/** Stores the schedules that another host has sent. The caller has checked that this other host owns the domain. */
+/** Stores the schedules that another host has sent. The caller has checked that this other host owns the VM. */
 export async function keepTerms({ metadata, self }: TermsDeps, told: Told): Promise<void> {
   if ((await metadata.domains.get(told.domain))?.owner === self) return;
   const known = await metadata.terms.get(told.domain);
   const terms = { ...told, schedules: [...told.schedules] };
   const isNeeded = known !== undefined || terms.schedules.length > 0;
-  // Store an empty list too if this host once protected the domain, or those schedules would resume when it returns.
+  // Store an empty list too if this host once replicated the VM, or those schedules would resume when it returns.
   if (!isNeeded && (await metadata.protections.list(told.domain)).length === 0) return;
   if (known === undefined || gistOf(known) !== gistOf(terms)) await metadata.journal.commit({ terms });
 }
 
-/** Returns a text by which terms are compared. It leaves out the hosts' last points, which change all the time. */
+/**
+ * Returns a text by which terms are compared. It leaves out the hosts' last recovery points, which change all the time.
+ */
 function gistOf({ owner, generation, schedules }: Told): string {
   const rows = schedules.map(({ host, everyMs, keep, quiesce, bandwidth }) => [
     host,
@@ -61,8 +63,8 @@ function gistOf({ owner, generation, schedules }: Told): string {
 }
 
 /**
- * Makes the former owner's schedules this host's, if this host has just got the domain. The former owner takes this host's
- * place among the hosts with copies. Returns whether there were such schedules. May be repeated after a crash.
+ * Makes the former owner's schedules this host's, if this host has just got the VM. The former owner takes this host's
+ * place among the hosts with replicas. Returns whether there were such schedules. May be repeated after a crash.
  */
 export async function takeOverTerms(
   { metadata, self }: TermsDeps,
@@ -83,8 +85,8 @@ export async function takeOverTerms(
 }
 
 /**
- * Returns the terms to store with an adoption, so that `takeOverTerms` goes on with them. `point`: the point whose blocks
- * the copy has, if that is certain.
+ * Returns the terms to store with an adoption, so that `takeOverTerms` goes on with them. `point`: the point whose
+ * blocks the replica has, if that is certain.
  */
 export async function termsOfAdoption(
   { metadata, self }: TermsDeps,

@@ -20,7 +20,7 @@ export async function* differences(
       const contents = await contentsOf(restored, range);
       for (const { from, to } of differingParts(contents, await contentsOf(present, range)))
         yield { offset: range.offset + from, contents: contents.subarray(from, to) };
-      // Cached data is read at once, so let the guests' requests in between.
+      // Cached data is read at once, so yield to the guests' requests.
       await setImmediate();
     }
   }

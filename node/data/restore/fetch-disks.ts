@@ -19,7 +19,7 @@ import {
   WINDOW_PIECES,
 } from "./restore-source.ts";
 
-/** Enough to keep a far link busy. */
+/** Enough to keep a link with high latency busy. */
 const PIECES_AT_ONCE = 16;
 /** The new file is synced after this many pieces, so that unwritten data does not crowd out the guests' page cache. */
 const SYNC_EVERY_PIECES = 256;

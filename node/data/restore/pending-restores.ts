@@ -2,8 +2,8 @@
  * Notes each restore's files before they are made, and finishes or undoes a restore, also after a crash.
  *
  * One commit of the journal decides a restore: it gives the VM all its new files at once, under their temporary names.
- * Before it, the VM is untouched, and the new files are deleted. After it, the VM is wholly restored, and what remains is
- * to put the old files aside and the new ones in their places. Each of those steps may be repeated.
+ * Before it, the VM is untouched, and the new files are deleted. After it, the VM is wholly restored, and what remains
+ * is to put the old files aside and the new ones in their places. Each of those steps may be repeated.
  */
 
 import { existsSync, statSync } from "node:fs";
@@ -73,7 +73,10 @@ export class PendingRestores {
     await replaceFile(this.#fileOf(pending), JSON.stringify(pending));
   }
 
-  /** Settles the restores that the last daemon has left. Call this before any VM's disks are opened. Never rejects. */
+  /**
+   * Finishes or undoes the restores that the last daemon has left. Call this before any VM's disks are opened. Never
+   * rejects.
+   */
   async settleAll(): Promise<void> {
     const { log } = this.#deps;
     for (const name of await readdir(this.#folder).catch(() => [])) {
@@ -154,7 +157,8 @@ export class PendingRestores {
     const vbds = await Promise.all((await domains.vbds.vbdsOf(record)).map(identified));
     const hypervisor = domains.hypervisor(record.hypervisor);
     try {
-      // The manager forgets the VM as when it leaves this host, and gets the restored definition as when it arrives.
+      // The VM's manager, such as libvirt, forgets the VM as when it leaves this host, and gets the restored definition
+      // as when it arrives.
       if (hypervisor.manager !== undefined && !isNew) await hypervisor.destroy(record.id);
       await hypervisor.manager?.resting.arrives(domains.vbds.spec(record, vbds));
     } catch (error) {

@@ -1,8 +1,8 @@
 /**
  * Reads a recovery point for a restore, on this host or on the host that keeps it (POINTS.md §22.9).
  *
- * A request is one frame of JSON. Requests are answered in order, each with one frame: the byte 0 and the result, or the
- * byte 1 and the reason of a failure. Only the VM's own host is answered.
+ * A request is one frame of JSON. Requests are answered in order, each with one frame: the byte 0 and the result, or
+ * the byte 1 and the reason of a failure. Only the VM's own host is answered.
  */
 
 import { z } from "zod";
@@ -114,7 +114,10 @@ async function answerFrom(source: RestoreSource, request: Request): Promise<Uint
   }
 }
 
-/** Opens a point on another host. Its description has no settings. Rejects with NETWORK_NO_PROTOCOL for an older version. */
+/**
+ * Opens a point on another host. Its description has no settings. Rejects with NETWORK_NO_PROTOCOL for an older
+ * version.
+ */
 export async function openRemotePoint(
   network: Pick<Network, "dial">,
   { address, hostName, ...wanted }: Wanted & { address: string; hostName: string },

@@ -125,7 +125,9 @@ function foldersOf(paths: HostPaths, domain: string): string[] {
   return namesIn(join(topOf(paths), domain)).map((stamp) => replacedFolder(paths, domain, stamp));
 }
 
-/** Returns the files that belong to the state: those in the folder, and those that its restore has renamed elsewhere. */
+/**
+ * Returns the files that belong to the state: those in the folder, and those that its restore has renamed elsewhere.
+ */
 function filesOf(folder: string): string[] {
   const entries = existsSync(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
   return entries.flatMap((entry) => {

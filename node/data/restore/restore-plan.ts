@@ -173,7 +173,10 @@ async function planOver(
   return { record, before: { record: before, vbds }, keepsSettings, disks, stamp, config, losses, notes };
 }
 
-/** Returns the record with the settings that the VM's manager has now. A broken VM must not prevent its own restore. */
+/**
+ * Returns the record with the settings that the VM's manager, such as libvirt, has now. A broken VM must not prevent
+ * its own restore.
+ */
 export async function surveyed(
   { domains }: Pick<PlanDeps, "domains">,
   record: DomainRecord,

@@ -1,6 +1,6 @@
 /**
- * The disks that a restore reads, wherever they are. They are read in pieces of 1 MiB. The reader may send digests of the
- * data that it has already, and then gets only the chunks that differ.
+ * The disks that a restore reads, wherever they are. They are read in pieces of 1 MiB. The reader may send digests of
+ * the data that it has already, and then gets only the chunks that differ.
  */
 
 import { z } from "zod";

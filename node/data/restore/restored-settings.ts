@@ -5,14 +5,17 @@ import { isDeepStrictEqual } from "node:util";
 import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
 import { restoredLibvirtSettings } from "../../hypervisors/libvirt/restored-domain.ts";
 
-/** `present`: the settings of the VM that is overwritten. `isClone`: the new VM may run beside the one that was backed up. */
+/**
+ * `present`: the settings of the VM that is overwritten. `isClone`: the new VM may run beside the one that was backed
+ * up.
+ */
 export type RestoredAs = { name: string; present: string | undefined; isClone: boolean };
 
 type Settings = Record<string, unknown>;
 
 const CHANGES: Record<HypervisorKind, (config: string, as: RestoredAs) => string> = {
   wasm: (config) => config,
-  // These two name the QEMU of another program. Sojourn starts a restored VM itself.
+  // `qmp` and `nodes` name the QEMU of another program. Sojourn starts a restored VM itself.
   qemu: (config) => changed(config, ({ qmp: _qmp, nodes: _nodes, ...settings }) => settings),
   libvirt: restoredLibvirtSettings,
   xen: (config, { isClone }) => (isClone ? changed(config, withoutCardNames) : config),

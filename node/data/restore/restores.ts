@@ -3,8 +3,8 @@
  *
  *    open ──▶ plan ──▶ fetch the disks into new files ──▶ (the VM is shut down) ──▶ commit
  *
- * The VM is untouched until the commit. So it may run while its disks are fetched, and a recovery point is not displaced by
- * the last point that a shutdown sends.
+ * The VM is untouched until the commit. So it may run while its disks are fetched, and a recovery point is not
+ * displaced by the last point that a shutdown sends.
  */
 
 import { existsSync } from "node:fs";

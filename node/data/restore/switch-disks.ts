@@ -1,8 +1,8 @@
 /**
  * Gives a VM that is off the files and settings of a restore, in one commit of the journal.
  *
- * The restore counts as writes of the present generation: each block that it changes is added to the disk's log of written
- * blocks. So the copies on other hosts stay as useful as before, and get just these blocks.
+ * The restore counts as writes of the present generation: each block that it changes is added to the disk's log of
+ * written blocks. So the copies on other hosts stay as useful as before, and get just these blocks.
  */
 
 import { randomBytes } from "node:crypto";
@@ -55,8 +55,8 @@ export async function commitNew(deps: SwitchDeps, { plan, note }: Switch): Promi
 }
 
 /**
- * Replaces the VM's disks and settings. The caller holds the VM's lock, no migration needs the VM, and the caller settles
- * the pending restore afterwards.
+ * Replaces the VM's disks and settings. The caller holds the VM's lock, no migration needs the VM, and the caller
+ * settles the pending restore afterwards.
  */
 export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Switch): Promise<void> {
   const { metadata, domains, paths, clock, faults } = deps;
@@ -88,7 +88,7 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
     switching: { tokens: vbds.map(({ exportToken }) => exportToken), renames },
   });
   const hypervisor = domains.hypervisor(before.hypervisor);
-  // From here on, the VM's manager cannot start it. Before, it may have done so.
+  // From here on, the VM's manager, such as libvirt, cannot start it. Before, it may have done so.
   await hypervisor.manager?.resting.leaves(domains.vbds.spec(before, present));
   await refuseUnlessEnded(deps, before);
   await faults.point("restore-before-commit");

@@ -15,7 +15,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { changeOf, identified } from "../domains/vbd-identity.ts";
 import { WriteTracking } from "./write-tracking.ts";
 
-/** All disks as they were at one instant. See `DomainCut`. */
+/** A snapshot of all disks. See `DomainCut`. */
 export type DisksView = {
   read(vbd: VbdIndex, offset: number, target: Uint8Array): Completion;
   extents(vbd: VbdIndex, offset: number, length: number): Promise<readonly Extent[] | undefined>;

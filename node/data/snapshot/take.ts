@@ -3,8 +3,9 @@
  *
  *    copy blocks as they are ──▶ again, what the guest wrote meanwhile ──▶ take the snapshot ──▶ copy the rest from it
  *
- * The guest never waits for a reader. Before it overwrites a block that a snapshot still needs, the old contents go to a
- * file. That file only gets spare space (`free-space.ts`): when there is none, the snapshot fails and the guest writes on.
+ * The guest never waits for a reader. Before it overwrites a block that a snapshot still needs, the old contents go to
+ * a file. That file only gets spare space (`free-space.ts`): when there is none, the snapshot fails and the guest
+ * writes on.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -33,11 +34,14 @@ export type SnapshotDeps = {
 
 export type SnapshotRequest = {
   domain: DomainRecord;
-  /** Freeze the guest's file systems for the instant. */
+  /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean | undefined;
-  /** Awaited just before the instant. No other snapshot of the VM is taken in between, so numbers rise with time. */
+  /** Awaited just before the snapshot. No other snapshot of the VM is taken in between, so numbers rise with time. */
   before?(): Promise<void>;
-  /** Called at the instant, while no write is in flight. May return the blocks that will be read; by default all. */
+  /**
+   * Called at the moment of the snapshot, while no write is in flight. May return the blocks that will be read; by
+   * default all.
+   */
   atInstant?(atMs: number): readonly BlockBitmap[] | undefined;
 };
 
@@ -80,7 +84,7 @@ export function takeSnapshot(
   let sizes: number[] = [];
   const wanted = (): readonly BlockBitmap[] => {
     atMs = Math.round(clock.wallMs());
-    // Read the sizes at the instant: a disk may grow until then.
+    // Read the sizes at the moment of the snapshot: a disk may grow until then.
     sizes = vbds.map((_, vbd) => disks.store(vbd).sizeBytes);
     return atInstant?.(atMs) ?? sizes.map((sizeBytes) => BlockBitmap.full(blockCountOf(sizeBytes)));
   };
@@ -106,7 +110,10 @@ export function takeSnapshot(
   });
 }
 
-/** Brings the target to one instant of the disks, and returns which. Call this within `disks.hold`. */
+/**
+ * Makes the target equal to one snapshot of the disks, and returns the facts of that snapshot. Call this within
+ * `disks.hold`.
+ */
 export async function copySnapshot(
   deps: SnapshotDeps,
   disks: Disks,

@@ -14,7 +14,10 @@ type Written = readonly BlockBitmap[] | undefined;
 export type WriteTracker = {
   /** Returns the writes, and starts anew. Call this only within `Disks.hold`. */
   take(): Written;
-  /** Returns a copy of the writes. Outside `Disks.hold`, direct writes are included only up to the last harvest. */
+  /**
+   * Returns a copy of the writes. Outside `Disks.hold`, direct writes are included only up to the last
+   * `Attachment.harvest`.
+   */
   peek(): Written;
   stop(): void;
 };
