@@ -1,5 +1,5 @@
 /**
- * Builds the control process's parts, starts them in order and stops them in reverse.
+ * Builds the control process's components, starts them in order and stops them in reverse.
  *
  * The control process holds the database and answers the command line and the other hosts. Its child, the
  * data process, moves disk and memory data (architecture.md), so a running copy never delays an answer.
@@ -65,7 +65,9 @@ import { VERSION } from "./version.ts";
 /** This host's configuration, key, database and cluster, as loaded from its data folder. */
 type Host = {
   config: NodeConfig;
-  /** The data folder's path and this host's name, in an object that can be passed to the daemon's parts as it is. */
+  /**
+   * The data folder's path and this host's name, in an object that can be passed to the daemon's components as it is.
+   */
   names: { dataDir: string; hostName: string };
   paths: HostPaths;
   log: Log;
@@ -135,8 +137,8 @@ async function openHost(config: NodeConfig): Promise<Host> {
 }
 
 /**
- * Builds the daemon's parts, which refer to one another, without starting them. `inOrder` lists them in the
- * order of their start.
+ * Builds the daemon's components, which refer to one another, without starting them. `inOrder` lists them in the order
+ * of their start.
  */
 function buildDeps(host: Host): DaemonDeps {
   const { config, names, paths, log, identity, clock, metadata, cluster, events, past, stopped } = host;
@@ -210,7 +212,10 @@ function buildDeps(host: Host): DaemonDeps {
   return { network, gossip, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
-/** Builds the two parts that take over a lost host's domains: `recovery` for operators, and `guards` by election. */
+/**
+ * Builds the two components that take over a lost host's VMs: `recovery` on an operator's command, and `guards` by
+ * automatic failover.
+ */
 function buildOwnership(
   { config, names, identity, metadata, clock, log, shutdown }: Host,
   { gossip, data }: Pick<DaemonDeps, "gossip" | "data">,
@@ -230,7 +235,7 @@ function tellAddresses(cluster: HostCluster, { membership }: ClusterView): void 
   cluster.announceSoon();
 }
 
-/** `serve` registers the handlers of other hosts' questions and commands. Call it before the network starts. */
+/** `serve` registers the handlers of other hosts' requests and commands. Call it before the network starts. */
 type Api = Part & { serve(): Promise<void> };
 
 /** Builds the servers that carry out commands: the control socket's, HTTP, and the one for other hosts. */
@@ -327,7 +332,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
   };
 }
 
-/** Builds the handlers of other hosts' questions, such as whether a domain would fit on this host. */
+/** Builds the handlers of other hosts' requests, such as whether a VM would fit on this host. */
 function buildAnswers(
   { names: { hostName }, identity: { hostId }, shutdown }: Host,
   { gossip, data, freeBytes, domainCount }: DaemonDeps,
@@ -358,10 +363,7 @@ function buildAnswers(
   };
 }
 
-/**
- * Lists the daemon's parts in the order of their start: each part can already answer when a later one asks
- * it.
- */
+/** Lists the daemon's components in the order of their start: each can already answer when a later one calls it. */
 function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
   const { log, identity, clock, metadata, cluster, audit } = host;
   const { network, gossip, data, recovery, guards } = deps;
@@ -376,7 +378,7 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
         });
       },
       stop: async () => {
-        // Wait until these files are written. Parts that have just stopped may have caused the last changes.
+        // Wait until these files are written. Components that have just stopped may have caused the last changes.
         await Promise.all([host.events.idle(), host.allowed.idle()]);
         await metadata.close();
       },
@@ -447,8 +449,8 @@ async function openMetadata(
 type Part = { start(): Promise<unknown>; stop(): Promise<void> };
 
 /**
- * Starts the parts in order and waits until `stopped` settles. Then stops them in reverse order, including
- * one that failed to start.
+ * Starts the components in order and waits until `stopped` settles. Then stops them in reverse order, including one
+ * that failed to start.
  */
 async function runUntil(stopped: PromiseWithResolvers<void>, parts: readonly Part[]): Promise<void> {
   const onSignal = (): void => stopped.resolve();
@@ -496,14 +498,11 @@ type ControlNetworkDeps = {
 /** Called when mDNS finds a peer on the local network. */
 type OnFound = (peer: string, addresses: readonly string[]) => void;
 
-/** Passes the progress of each domain's migration to the clients that watch it. */
+/** Passes the progress of each VM's migration to the clients that watch it. */
 class ProgressWatchers {
   readonly #listeners = new Map<string, Set<(progress: MigrationSummary) => void>>();
 
-  /**
-   * Calls `listener` whenever the domain's migration makes progress. Returns a function that removes the
-   * listener.
-   */
+  /** Calls `listener` whenever the VM's migration makes progress. Returns a function that removes the listener. */
   add(domain: string, listener: (progress: MigrationSummary) => void): () => void {
     const all = this.#listeners.get(domain) ?? new Set();
     this.#listeners.set(domain, all.add(listener));

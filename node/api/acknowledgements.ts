@@ -1,4 +1,6 @@
-/** Remembers which failovers and failed migrations an operator has acknowledged, so that `status` stops reporting them. */
+/**
+ * Remembers which failovers and failed migrations an operator has acknowledged, so that `status` stops reporting them.
+ */
 
 import { readFile } from "node:fs/promises";
 import { z } from "zod";
@@ -9,7 +11,9 @@ import { replaceFile } from "../system/replace-file.ts";
 
 const FORMAT = "sojourn-acknowledged-v1";
 
-/** `failover`: the generation that began with it. `migration`: the id of the failed one. Only the last of each counts. */
+/**
+ * `failover`: the generation that began with it. `migration`: the id of the failed one. Only the last of each counts.
+ */
 const Acknowledged = z.object({ failover: z.exactOptional(z.int()), migration: z.exactOptional(z.string()) });
 type Acknowledged = z.infer<typeof Acknowledged>;
 
@@ -26,7 +30,7 @@ export class Acknowledgements {
     this.#log = log;
   }
 
-  /** Returns the acknowledgements by domain id. If the file is missing or damaged, there are none. */
+  /** Returns the acknowledgements by VM id. If the file is missing or damaged, there are none. */
   all(): Promise<ReadonlyMap<string, Acknowledged>> {
     this.#all ??= this.#read();
     return this.#all;

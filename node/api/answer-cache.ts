@@ -1,4 +1,4 @@
-/** Keeps each answer for a while, so that many clients with the same question cause the work only once. */
+/** Keeps each answer for a while, so that many clients with the same request cause the work only once. */
 
 export class AnswerCache {
   readonly #forMs: number;

@@ -1,6 +1,6 @@
 /**
- * The parts of this host's daemon that the control API's methods use. Nothing here depends on whether a request came
- * by the unix socket or by HTTP.
+ * The daemon components that the RPC methods depend on. Nothing here depends on whether a request came by the unix
+ * socket or by HTTP.
  */
 
 import type { Metadata } from "../../storage/metadata/metadata.ts";
@@ -31,7 +31,7 @@ export type ApiDeps = {
   hostName: string;
   dataDir: string;
   migrationsAtOnceMax: number;
-  /** The hosts, by name, that get points of each new domain. */
+  /** The default replication of new VMs. `on`: the names of the hosts that get a replica. */
   protectByDefault: { on: readonly string[]; everyMs: number; keep: number };
   startedAtMs: number;
   metadata: Metadata;
@@ -45,11 +45,11 @@ export type ApiDeps = {
   guards: Failover;
   shutdown: HostShutdown;
   audit: Pick<AuditLog, "read">;
-  /** The list of hosts that may command this one. */
+  /** The list of hosts that may run commands on this one. */
   allowed: AllowedHosts;
   /** Sends commands to other hosts. */
   commands: Pick<CommandSender, "send" | "taken">;
-  /** Reads on other hosts what only they know. */
+  /** Calls read-only RPC methods on other hosts. */
   reader: Pick<FarReader, "read">;
   migrations: MigrationBook;
   eventLog: EventLog;
@@ -59,9 +59,9 @@ export type ApiDeps = {
   httpUrl(): string | undefined;
   /** The configured address of the HTTP interface, while another program has its port. */
   httpTaken(): string | undefined;
-  /** Throws KERNELS_UNGUARDED if every user could change the kernel that the new domain boots. */
+  /** Throws KERNELS_UNGUARDED if every user could change the kernel that the new VM boots. */
   checkKernels(domain: { hypervisor: string; config: string }): Promise<void>;
-  /** This host's settings that most likely do not say what the user means. */
+  /** Warnings about settings of this host that are probably mistakes. */
   doubts(): Promise<readonly Doubt[]>;
   /** How often the data process has died since the daemon's start. */
   dataRestarts(): number;
@@ -76,11 +76,9 @@ export type ApiDeps = {
   narrowPaths(): readonly string[];
   domainCount(): Promise<number>;
   freeBytes(): Promise<number>;
-  /** The hypervisors with which this host can run domains now. */
+  /** The hypervisors with which this host can run VMs now. */
   hypervisors(): Promise<readonly string[]>;
-  /**
-   * Calls `listener` whenever the domain's migration makes progress. Returns a function that removes the listener.
-   */
+  /** Calls `listener` whenever the VM's migration makes progress. Returns a function that removes the listener. */
   onProgress(domain: string, listener: (progress: MigrationSummary) => void): () => void;
   stop(): void;
 };

@@ -15,8 +15,8 @@ import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { Log } from "../system/log.ts";
 
 /**
- * Rate limit for the changes that one caller requests over the network. Each change goes into the audit log, so one caller
- * could otherwise push all other entries out of it.
+ * Rate limit for the changes that one caller requests over the network. Each change goes into the audit log, so one
+ * caller could otherwise push all other entries out of it.
  */
 const CHANGES = { burst: 5000, perSecond: 1 };
 

@@ -1,4 +1,4 @@
-/** Finds domains and hosts by the names or ids that users type, and returns the names of hosts for messages. */
+/** Finds VMs and hosts by the names or ids that users type, and returns the names of hosts for messages. */
 
 import type { DomainRow } from "../contract/api.ts";
 import { namedHost } from "../contract/named-host.ts";
@@ -6,7 +6,7 @@ import { refuseOlderState } from "../control/recovery/older-state.ts";
 import { NodeError } from "../errors/errors.ts";
 import type { ApiDeps } from "./deps.ts";
 
-/** The parts of the daemon that `hostNameOf` needs to turn a host's id into its name. */
+/** The daemon components that `hostNameOf` needs to turn a host's id into its name. */
 export type Names = Pick<ApiDeps, "self" | "hostName"> & { peers: Pick<ApiDeps["peers"], "nameOf"> };
 
 export function hostNameOf({ self, hostName, peers }: Names, host: string): string {
@@ -25,9 +25,9 @@ export function hostCalled(
 }
 
 /**
- * Returns the id of a domain on this host. Throws DOMAIN_UNKNOWN, and DOMAIN_ELSEWHERE with the other host's name.
- * The caller may also name a generation, a number that grows with each move of the domain. If the domain has moved
- * since, throws GENERATION_PASSED.
+ * Returns the id of a VM on this host. Throws DOMAIN_UNKNOWN, and DOMAIN_ELSEWHERE with the other host's name. The
+ * caller may also name a generation, a number that grows with each move of the VM. If the VM has moved since, throws
+ * GENERATION_PASSED.
  */
 export async function domainHere(
   { metadata, peers, placements, self }: ApiDeps,
@@ -57,8 +57,8 @@ export async function domainHere(
 }
 
 /**
- * Finds a domain in a list by its id or name. This host's own domain comes first, and a removed one last. Throws
- * DOMAIN_UNKNOWN, and DOMAIN_AMBIGUOUS if two other hosts have domains of this name.
+ * Finds a VM in a list by its id or name. This host's own VM comes first, and a removed one last. Throws
+ * DOMAIN_UNKNOWN, and DOMAIN_AMBIGUOUS if two other hosts have VMs of this name.
  */
 export function rowCalled(rows: readonly DomainRow[], query: string, self: string): DomainRow {
   const named = rows.filter(({ name }) => name === query);
@@ -75,13 +75,13 @@ export function rowCalled(rows: readonly DomainRow[], query: string, self: strin
   throw new NodeError("DOMAIN_AMBIGUOUS", { query, matches });
 }
 
-/** A domain on another host. `host` is the id of that host. */
+/** A VM on another host. `host` is the id of that host. */
 export type DomainElsewhere = { id: string; name: string; host: string };
 
 /**
- * Finds a domain that another member has, according to the latest news. Returns undefined if the domain is on this
- * host or was removed, if no host is known to have it, or if several hosts claim it. Throws DOMAIN_AMBIGUOUS if two
- * domains have this name.
+ * Finds a VM that another member has, according to the latest news. Returns undefined if the VM is on this host or was
+ * removed, if no host is known to have it, or if several hosts claim it. Throws DOMAIN_AMBIGUOUS if two VMs have this
+ * name.
  */
 export async function domainElsewhere(
   { metadata, peers, placements, self }: ApiDeps,
@@ -89,7 +89,7 @@ export async function domainElsewhere(
 ): Promise<DomainElsewhere | undefined> {
   const found = await metadata.domains.find(query);
   if (found?.owner === self) return undefined;
-  // Ignore the record of a removed domain, because another domain may have the same name now.
+  // Ignore the record of a removed VM, because another VM may have the same name now.
   const record = found?.state === "gone" ? undefined : found;
   const views = placements.views().filter(({ claim }) => claim.state !== "gone");
   const byId = views.filter(({ claim }) => claim.domain === query);

@@ -87,7 +87,7 @@ export class ControlServer {
 
   /**
    * Stops the server. Clients that wait for an answer get CONTROL_STOPPING. Handlers may have started work in other
-   * parts of the daemon. Those parts end that work when they are stopped.
+   * components of the daemon. Those components end that work when they are stopped.
    */
   stop(): Promise<void> {
     this.#stopping ??= this.#stop();

@@ -1,6 +1,6 @@
 /**
- * Guards against mistyped names of domains, vbds and hosts, for every method of the control API. A command does nothing
- * for a name that does not exist, and its error names the most similar one.
+ * Catches mistyped names of VMs, disks and hosts, for every method of the control API. A command does nothing for a
+ * name that does not exist, and its error names the most similar one.
  */
 
 import type { ApiHandlers, ApiMethod } from "../contract/api.ts";
@@ -14,11 +14,11 @@ import type { ApiDeps } from "./deps.ts";
 type Deps = Pick<ApiDeps, "metadata" | "placements" | "peers" | "hostName"> & Partial<Pick<ApiDeps, "clock">>;
 
 /**
- * A command that changes something needs at least this many characters of an id, as many as our own texts print. A shorter
- * text could be a mistyped name: `destroy d8` would end a domain whose id happens to begin so.
+ * A command that changes something needs at least this many characters of an id, as many as our own texts print. A
+ * shorter text could be a mistyped name: `destroy d8` would end a VM whose id happens to begin so.
  */
 const ID_BEGINNING_MIN = 8;
-/** The letters of which ids of domains consist. Other texts can only be names. */
+/** The characters that occur in VM ids. Any other text can only be a name. */
 const ID_BEGINNING = /^[0-9a-f-]{1,35}$/;
 
 export function withTypedNames(deps: Deps, handlers: ApiHandlers): ApiHandlers {
@@ -45,8 +45,8 @@ export function withTypedNames(deps: Deps, handlers: ApiHandlers): ApiHandlers {
 }
 
 /**
- * Decides whether a text such as `db` is a name or the beginning of an id. A name comes first, also that of a domain
- * on another host. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS.
+ * Decides whether a text such as `db` is a name or the beginning of an id. A name comes first, also that of a VM on
+ * another host. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS.
  */
 async function meantDomain(
   { metadata, placements }: Deps,
@@ -69,8 +69,8 @@ async function meantDomain(
 }
 
 /**
- * Handles reused and changed names. Returns the id of a domain on another host if `query` is its name there, and this host's
- * records have that name for a removed domain, or have the domain under its former name. Otherwise returns `query`.
+ * Handles reused and changed names. Returns the id of a VM on another host if `query` is its name there, and this
+ * host's records have that name for a removed VM, or have the VM under its former name. Otherwise returns `query`.
  */
 export async function presentDomain(
   { metadata, placements }: Pick<Deps, "metadata" | "placements">,
@@ -89,7 +89,7 @@ export async function presentDomain(
 }
 
 /**
- * Adds hints to an error about an unknown name: the most similar name, and the hosts whose domains are hidden by a wrong
+ * Adds hints to an error about an unknown name: the most similar name, and the hosts whose VMs are hidden by a wrong
  * clock. Returns undefined if there is no hint.
  */
 async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<NodeError | undefined> {
@@ -98,7 +98,7 @@ async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<
   if (typed === undefined || facts?.nearest !== undefined) return undefined;
   const names = await namesFor(code, deps, facts?.domain);
   const nearest = names && nearestName(typed, names);
-  // The domain may be on a host whose records are refused, because the clocks differ.
+  // The VM may be on a host whose records are refused, because the clocks differ.
   const unseen = code === "DOMAIN_UNKNOWN" ? (deps.clock?.ahead() ?? []) : [];
   if (nearest === undefined && unseen.length === 0) return undefined;
   const more = {
@@ -108,7 +108,7 @@ async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<
   return new NodeError(code as NodeErrorCode, { ...facts, ...more } as NodeErrorFacts<NodeErrorCode>);
 }
 
-/** Returns the existing names of hosts, domains or vbds, depending on the error's code. */
+/** Returns the existing names of hosts, VMs or disks, depending on the error's code. */
 async function namesFor(
   code: string,
   { metadata, placements, peers, hostName }: Deps,

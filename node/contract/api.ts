@@ -2,7 +2,7 @@
  * The control API: every method of the daemon's local socket, with its parameters, result and events. The command line,
  * the HTTP interface and the tests are its clients.
  *
- * The schemas are in `questions/` and `schemas/`; this file has their types, and loads none of them.
+ * The schemas are in `methods/` and `schemas/`; this file has their types, and loads none of them.
  */
 
 import type { z } from "zod";

@@ -37,7 +37,7 @@ export function changeOf(
   };
 }
 
-/** If the caller named the domain by its id, adds the domain's name to the description of the change. */
+/** If the caller named the VM by its id, adds the VM's name to the description of the change. */
 export function withDomainName(
   asked: AskedChange,
   nameOf: (domain: string) => string | undefined,
@@ -48,8 +48,8 @@ export function withDomainName(
 }
 
 /**
- * Takes the domain's name and id from the method's result, if the result has them. The caller may have given either
- * of the two, and the audit log records both.
+ * Takes the VM's name and id from the method's result, if the result has them. The caller may have given either of the
+ * two, and the audit log records both.
  */
 export function doneEnding(result: unknown): ChangeEnding {
   const { name, domain } = fieldsOf(result) as Partial<Api["start"]["result"]>;

@@ -7,7 +7,7 @@ import { ApiError, controlError } from "../errors/control-errors.ts";
 import { LineSplitter } from "../system/lines.ts";
 import type { Api, ApiEvent, ApiMethod, ApiResponse } from "./api.ts";
 
-/** Longest line that is read from the daemon. A list of a thousand domains takes about 1 MiB. */
+/** Longest line that is read from the daemon. A list of a thousand VMs takes about 1 MiB. */
 const RESPONSE_LINE_SIZE_MAX = 64 << 20;
 
 export type CallOptions<M extends ApiMethod> = {

@@ -1,10 +1,10 @@
 /**
- * Empties a host, for `sojourn drain` and for `POST /drains`. It only calls RPC methods, so it runs in the command and in
- * the daemon alike.
+ * Empties a host, for `sojourn drain` and for `POST /drains`. It only calls RPC methods, so it runs in the command and
+ * in the daemon alike.
  *
- * Each running VM is migrated or shut down. The daemon notes the VMs that it has shut down, and `undrain` starts them again.
- * If no destination is named, a VM with automatic failover moves to the host that would take it over: once it is shut down,
- * no other host restarts it. Every VM that does not end as the caller asked gets a `reason`.
+ * Each running VM is migrated or shut down. The daemon notes the VMs that it has shut down, and `undrain` starts them
+ * again. If no destination is named, a VM with automatic failover moves to the host that would take it over: once it is
+ * shut down, no other host restarts it. Every VM that does not end as the caller asked gets a `reason`.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -29,7 +29,7 @@ export type DrainPlan = {
   from: DrainedHost;
   /** The destination of all VMs: as the user named it, and its name. */
   to: { query: string; hostName: string } | undefined;
-  /** Each VM goes to the host that lacks least of it. */
+  /** Each VM goes to the host to which the least data has to be sent. */
   nearest: boolean;
   /** The VMs that are off move, too. */
   all: boolean;
@@ -49,15 +49,21 @@ export type DrainedVm = Drain["domains"][number];
 
 const POLL_MS = 500;
 /**
- * Most VMs that are shut down at a time. One after the other, they would take longer than systemd lets a shutdown of the
- * host last. All at once, they would write to the host's disks at the same moment.
+ * Most VMs that are shut down at a time. One after the other, they would take longer than systemd lets a shutdown of
+ * the host last. All at once, they would write to the host's disks at the same moment.
  */
 const STOPS_AT_ONCE = 16;
-/** A drain that gives a migration up does so when its link has been down for this long. */
+/** A drain that does not wait indefinitely cancels a migration when its link has been down for this long. */
 const LINK_DOWN_MS = 60_000;
-/** The same for a VM with failover. Its destination is a voter, and the guest must shut down before its lease is over. */
+/**
+ * Like `LINK_DOWN_MS`, for a VM with failover. Its destination is a voter, and the guest must shut down before its
+ * lease expires.
+ */
 const LEASED_LINK_DOWN_MS = 3_000;
-/** How long a migration without a link may take to be cancelled. After its handover it cannot be. */
+/**
+ * How long the cancellation of a migration without a link may take. After the handover, a migration cannot be
+ * cancelled.
+ */
 const CANCEL_MS = 30_000;
 /** VMs may arrive during a drain, so it lists the host's VMs again. After this many rounds it only reports new ones. */
 const ROUNDS_MAX = 3;
@@ -65,7 +71,9 @@ const ROUNDS_MAX = 3;
 const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", "MIGRATION_TO_SELF"]);
 /** With these errors the daemon says that the user has named no host that it knows. */
 const NO_SUCH_HOST = new Set(["HOST_UNKNOWN", "HOST_AMBIGUOUS"]);
-/** Exit codes of a failed migration. 3: the VM has arrived, but still needs its old host. 4: its host is not known yet. */
+/**
+ * Exit codes of a failed migration. 3: the VM has arrived, but still needs its old host. 4: its host is not known yet.
+ */
 const [EXIT_UNFINISHED, EXIT_UNDECIDED] = [3, 4];
 
 type Job = { row: DomainRow; vm: DrainedVm; hasArrived: boolean };
@@ -100,7 +108,7 @@ export class HostDrain {
     for (const job of jobs) finish(job, failed("it has arrived during the drain, and runs on"));
   }
 
-  /** Begins no further migration or shutdown, and cancels the migrations that can be. */
+  /** Starts no further migration or shutdown, and cancels the migrations that can still be cancelled. */
   async cancel(): Promise<void> {
     this.#isCancelled = true;
     const moving = this.#jobs.filter(({ vm }) => vm.outcome === "waiting" && vm.migration !== undefined);
@@ -135,7 +143,7 @@ export class HostDrain {
       return this.#untilLeft(job).catch((error: unknown) => failed(nodeErrorOf(error).message));
     const obstacle = this.#obstacleOf(row);
     if (obstacle !== undefined) return failed(obstacle);
-    // Hosts that shut down together must not pass a VM round and round.
+    // Hosts that shut down together must not pass a VM back and forth.
     if (job.hasArrived && isHostStopping && !isOff(row))
       return this.#stop(job, "it arrived while this host was shutting down");
     if (!nearest && this.#destinationOf(row) === undefined) return this.#stop(job, row.restart?.says);
@@ -177,8 +185,8 @@ export class HostDrain {
   }
 
   /**
-   * Whether to shut down a VM whose migration has failed. Never if it runs at the destination already. Unless the host is
-   * shutting down, also not if the user has named a wrong destination or the VM's host is undecided.
+   * Whether to shut down a VM whose migration has failed. Never if it runs at the destination already. Unless the host
+   * is shutting down, also not if the user has named a wrong destination or the VM's host is undecided.
    */
   #mayStop({ code, exitCode }: ApiError): boolean {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
@@ -199,7 +207,9 @@ export class HostDrain {
     }
   }
 
-  /** Moves the VM away, or waits for a migration that an earlier command has begun. Returns a remark on where it went. */
+  /**
+   * Moves the VM away, or waits for a migration that an earlier command has begun. Returns a remark on where it went.
+   */
   async #moveAway(job: Job): Promise<string | undefined> {
     const { call, from, to } = this.#plan;
     const { row } = job;
@@ -257,8 +267,8 @@ export class HostDrain {
   }
 
   /**
-   * Migrates the VM. A migration waits for a lost link without a limit. That is right only if the user has asked for the
-   * migration and the host stays up. Otherwise the drain cancels it: the destination may have shut down, too.
+   * Migrates the VM. A migration waits for a lost link without a limit. That is right only if the user has asked for
+   * the migration and the host stays up. Otherwise the drain cancels it: the destination may have shut down, too.
    */
   async #migrate({ vm }: Job, row: DomainRow, to: NonNullable<DrainPlan["to"]>): Promise<void> {
     const { call, isHostStopping } = this.#plan;
@@ -274,8 +284,8 @@ export class HostDrain {
   }
 
   /**
-   * Waits until no migration of the VM needs this host any more, and returns where the VM is then. Throws MIGRATION_BUSY or
-   * MIGRATION_UNFINISHED if the link to the destination stays down.
+   * Waits until no migration of the VM needs this host any more, and returns where the VM is then. Throws
+   * MIGRATION_BUSY or MIGRATION_UNFINISHED if the link to the destination stays down.
    */
   async #untilSettled(before: DomainRow): Promise<DomainRow> {
     const limitMs = this.#plan.isHostStopping ? linkDownMsOf(before) : LINK_DOWN_MS;
@@ -338,8 +348,8 @@ export class HostDrain {
     } catch (error) {
       if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS" || !from.self || noteStopped === undefined)
         throw error;
-      // Write the note before the shutdown, so that no VM is forgotten. If the drain is interrupted in between, `undrain`
-      // tries to start a VM that still runs, which does no harm.
+      // Write the note before the shutdown, so that no VM is forgotten. If the drain is interrupted in between,
+      // `undrain` tries to start a VM that still runs, which does no harm.
       await noteStopped(row);
       await call("stop", { domain: row.id });
       return [];
@@ -386,7 +396,7 @@ class LinkWatch {
 
   #giveUp(): void {
     this.#hasCancelled = true;
-    // A failure shows in the migration's own result, or in its silence.
+    // Ignore a failed cancellation: it shows in the migration's own result, or the timer below ends the wait.
     this.#cancel().catch(() => undefined);
     const facts = { domain: this.#row.name, host: this.#destination, reason: "the link is down" };
     this.#timer = setTimeout(

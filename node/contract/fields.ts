@@ -1,4 +1,4 @@
-/** The fields that many questions share. `domain` is a domain's id or name; `host` and `to` are a host's id or name. */
+/** The fields that many RPC methods share. `domain` is a VM's id or name; `host` and `to` are a host's id or name. */
 
 import { z } from "zod";
 import { NAME_LENGTH_MAX } from "../../protocol/limits.ts";
@@ -21,16 +21,15 @@ export const noParams = z.strictObject({});
 export const domainParams = z.strictObject({ domain: reference });
 
 /**
- * The domain's generation, a number that grows with each move between hosts. A client that sends it makes sure that a
- * repeated request does not move the domain a second time: the command is refused if the domain has another
- * generation by then.
+ * The VM's generation, a number that grows with each move between hosts. A client that sends it makes sure that a
+ * repeated request does not move the VM a second time: the command is refused if the VM has another generation by then.
  */
 export const generation = z.int().min(1).exactOptional();
 export const commandParams = z.strictObject({ domain: reference, generation });
 
 /**
- * Allows a command to reach a domain on another host. Without this parameter, it reaches only domains of the host
- * that is asked.
+ * Allows a command to reach a VM on another host. Without this parameter, it reaches only VMs of the host that is
+ * asked.
  */
 export const anywhere = z
   .boolean()

@@ -1,4 +1,4 @@
-/** All questions to the daemon. Each subject has a file in `questions/`. */
+/** All RPC methods of the daemon. Each subject has a file in `methods/`. */
 
 import type { z } from "zod";
 import type { MethodDefinition } from "./method.ts";
@@ -34,7 +34,7 @@ export function isApiMethod(method: string): method is Method {
   return Object.hasOwn(METHODS, method);
 }
 
-/** Returns a question with all its optional fields, for code that treats all questions alike. */
+/** Returns an RPC method's definition with all optional fields in its type, for code that treats all methods alike. */
 export function methodOf(method: Method): MethodDefinition {
   return METHODS[method];
 }

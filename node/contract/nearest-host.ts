@@ -1,14 +1,14 @@
-/** When a host is emptied, chooses to which other host each of its domains goes. */
+/** When a host is emptied, chooses to which other host each of its VMs goes. */
 
 import type { Api, HostDifference, PlanRow } from "./api.ts";
 
 /**
- * At most this many hosts are asked to take a domain. A single host may refuse because its disk is full. If this many
+ * At most this many hosts are asked to take a VM. A single host may refuse because its disk is full. If this many
  * refuse, the reason is probably another one, and further hosts would refuse, too.
  */
 export const HOSTS_ASKED_MAX = 5;
 
-/** Errors that are caused by the destination, so that another host may still accept the domain. */
+/** Errors that are caused by the destination, so that another host may still accept the VM. */
 const OF_ONE_HOST: ReadonlySet<string> = new Set([
   "DESTINATION_FULL",
   "HOST_DEAD",
@@ -21,14 +21,14 @@ export function isOfOneHost(code: string | undefined): boolean {
   return code !== undefined && OF_ONE_HOST.has(code);
 }
 
-/** Whether one of the differences between two hosts keeps the domain from running at the destination. */
+/** Whether one of the differences between two hosts keeps the VM from running at the destination. */
 export function isUnfit(differences: readonly HostDifference[] = []): boolean {
   return differences.some(({ isFatal }) => isFatal);
 }
 
 /**
- * Returns the hosts that would accept a domain. The host to which least has to be sent comes first. If two are equal,
- * the one that has got fewer domains of this drain comes first.
+ * Returns the hosts that would accept a VM. The host that needs the least data comes first. If two are equal, the one
+ * that has got fewer VMs of this drain comes first.
  */
 export function nearestFirst(plan: readonly PlanRow[], given: ReadonlyMap<string, number>): PlanRow[] {
   return plan

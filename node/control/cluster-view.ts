@@ -1,7 +1,6 @@
 /**
- * Tells this host which hosts of the cluster are alive and where the domains (virtual machines) are; hosts
- * learn both by gossip. This file builds and starts the parts that do it, and the rest of the daemon uses
- * those parts directly.
+ * Tracks which hosts of the cluster are alive and where the VMs are; hosts learn both by gossip. This file builds and
+ * starts the components that do so, and the rest of the daemon uses them directly.
  */
 
 import { join } from "node:path";

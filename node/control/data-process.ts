@@ -108,8 +108,8 @@ export class DataProcess {
   }
 
   /**
-   * Starts the data process. Resolves when it listens for other hosts and serves its domains' disks. Rejects
-   * with the data process's own error message.
+   * Starts the data process. Resolves when it listens for other hosts and serves its VMs' disks. Rejects with the data
+   * process's own error message.
    */
   async start(): Promise<void> {
     // In the build, main.js lies beside this file.

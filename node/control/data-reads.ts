@@ -1,7 +1,7 @@
 /**
- * Gives questions about domains a time limit, because the data process may wait for a disk. A snapshot, for example,
- * freezes the file system for a minute, and a guest's write then blocks the whole process. The callers answer from the
- * journal instead.
+ * Puts a time limit on status requests to the data process, because that process may be blocked on a disk. A file
+ * system snapshot, for example, freezes the file system for a minute, and a guest's write then blocks the whole
+ * process. The callers answer from the journal instead.
  */
 
 import { NodeError } from "../errors/errors.ts";
@@ -10,12 +10,12 @@ import type { DataSide, StatusSide } from "../ipc/data-side.ts";
 type Read = (...args: readonly unknown[]) => Promise<unknown>;
 
 const WITHIN_MS = 5_000;
-/** Extra time for each domain in a question about many. */
+/** Extra time for each VM in a request about many. */
 const EACH_MS = 10;
 
 export class DataReads {
   readonly #withinMs: number;
-  /** Questions that are overdue. While there is one, new questions fail at once, because they would wait as well. */
+  /** Requests that are overdue. While there is one, new requests fail at once, because they would wait as well. */
   readonly #late = new Set<object>();
 
   constructor({ withinMs = WITHIN_MS } = {}) {

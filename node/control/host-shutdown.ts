@@ -1,4 +1,7 @@
-/** Knows whether this host is shutting down. It then takes no VM from other hosts, because the guest would lose its power. */
+/**
+ * Tracks whether this host is shutting down. It then accepts no VM from other hosts, because the guest would lose
+ * power.
+ */
 
 export class HostShutdown {
   readonly #drains = new Set<AbortSignal>();
@@ -9,8 +12,8 @@ export class HostShutdown {
   }
 
   /**
-   * The shutdown lasts until `signal` aborts, when its `drain` has ended. The daemon is stopped next. If only the unit of
-   * the VMs was stopped, the host takes VMs again.
+   * Marks this host as shutting down until `signal` aborts, which happens when the `drain` has ended. Normally the
+   * daemon is stopped next. If only the VMs' systemd unit was stopped, the host accepts VMs again.
    */
   lastsUntil(signal: AbortSignal): void {
     if (signal.aborted) return;

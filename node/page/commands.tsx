@@ -1,7 +1,7 @@
 /**
  * The buttons that change something, and the dialog that asks the user before it is done. Each dialog also shows the
- * same command for the command line. Each command contains the domain's generation, which changes when the domain
- * moves. So the daemon refuses a command if the domain has moved since.
+ * same command for the command line. Each command contains the VM's generation, which changes when the VM moves. So the
+ * daemon refuses a command if the VM has moved since.
  */
 
 import { signal } from "@preact/signals";
@@ -100,7 +100,7 @@ export function Dialog() {
   );
 }
 
-/** Returns the reason why the user cannot change anything now; undefined if he can. */
+/** Returns the reason why the user cannot change anything now; undefined if changes are possible. */
 function obstacle(): string | undefined {
   if (contact.value.lostSinceMs !== undefined) return "The host does not answer.";
   if (session.value?.role !== "operate")
@@ -145,7 +145,7 @@ type MoveProps = {
   refusal?: string | undefined;
 };
 
-/** True if the domain runs or is off, and does not migrate yet. */
+/** True if the VM runs or is off, and does not migrate yet. */
 export function isMovable({ state, migration }: Pick<DomainRow, "state" | "migration">): boolean {
   return migration === undefined && ["running", "shutoff", "crashed"].includes(state);
 }
@@ -191,7 +191,7 @@ export function CancelButton({ migration, isSmall = false }: { migration: Migrat
   return <AskingButton label="Cancel" about={`the move of ${name}`} isSmall={isSmall} asks={asks} />;
 }
 
-/** A button that hides the warning that a domain has no copy on a second host, or shows the warning again. */
+/** A button that hides the warning that a VM has no copy on a second host, or shows the warning again. */
 export function CopyHintButton({ name, isShown }: { name: string; isShown: boolean }) {
   const run = async (): Promise<undefined> => {
     await ask(`/domains/${part(name)}/copy-hint`, { method: "PUT", body: { shown: !isShown } });
@@ -225,7 +225,7 @@ export function CopyHintButton({ name, isShown }: { name: string; isShown: boole
   );
 }
 
-/** A button that ends the notices about a domain's last failover and its last failed migration. */
+/** A button that ends the notices about a VM's last failover and its last failed migration. */
 export function AcknowledgeButton({ name }: { name: string }) {
   const asks = (): Question => ({
     title: `End the notice about ${name}?`,

@@ -22,7 +22,7 @@ type DiskProps = {
   domain: DomainDetail;
   vbd: { name: string; sizeBytes: number };
   stays: readonly HistoryRow[];
-  /** Whether the domain is on the host that serves this page. If not, the serving host forwards the requests. */
+  /** Whether the VM is on the host that serves this page. If not, the serving host forwards the requests. */
   isHere: boolean;
 };
 
@@ -258,7 +258,7 @@ type DestinationProps = Part & {
   row: PlanRow;
   domain: DomainDetail;
   last: HopReport | undefined;
-  /** Why the domain's host does not let this host move the domain; undefined if it does. */
+  /** Why the VM's host does not let this host move the VM; undefined if it does. */
   notAllowed: string | undefined;
 };
 
@@ -335,8 +335,8 @@ function rangeOf({ lowMs, highMs }: NonNullable<PlanRow["forecast"]>["total"]): 
 }
 
 /**
- * Returns the colour of one generation (one stay of the domain on a host) in the map. The present generation has a
- * colour of its own; earlier ones are lighter the older they are.
+ * Returns the colour of one generation (the VM's time on one host) in the map. The present generation has a colour of
+ * its own; earlier ones are lighter the older they are.
  */
 function colourOf({ lanes }: VbdMap, index: number): string {
   if (lanes[index]?.open) return "gen-open";

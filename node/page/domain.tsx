@@ -1,6 +1,6 @@
 /**
- * The view of one domain: where it is, what a migration to each host would take, its replication, on which hosts it has been, and its
- * details.
+ * The view of one VM: where it is, what a migration to each host would take, its replication, on which hosts it has
+ * been, and its details.
  */
 
 import { useState } from "preact/hooks";

@@ -1,4 +1,4 @@
-/** Empties this host before maintenance: the button, the choice where its domains go, and the progress. */
+/** Empties this host before maintenance: the button, the choice where its VMs go, and the progress. */
 
 import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
@@ -13,12 +13,12 @@ import { count, when } from "./words.ts";
 const DAY_MS = 24 * 60 * 60_000;
 
 /**
- * Where the domains go. `nearest`: each to the host that already has most of its data. `host`: all to the host with
- * this name. `nowhere`: they are shut down.
+ * Where the VMs go. `nearest`: each to the host that already has most of its data. `host`: all to the host with this
+ * name. `nowhere`: they are shut down.
  */
 type Way = { to: "nearest" | "nowhere" } | { to: "host"; name: string };
 
-/** `others` lists the hosts to which the domains could move. */
+/** `others` lists the hosts to which the VMs could move. */
 type DrainButtonProps = { hostName: string; isSelf: boolean; others: readonly string[]; domains: number };
 
 export function DrainButton({ hostName, isSelf, others, domains }: DrainButtonProps) {
@@ -47,8 +47,8 @@ export function DrainButton({ hostName, isSelf, others, domains }: DrainButtonPr
 }
 
 /**
- * Returns the choice that is preselected. `nearest` is possible only for the host that serves the page, because only
- * a domain's own host knows which other host already has most of its data.
+ * Returns the choice that is preselected. `nearest` is possible only for the host that serves the page, because only a
+ * VM's own host knows which other host already has most of its data.
  */
 function firstWay([other]: readonly string[], isSelf: boolean): Way {
   if (other === undefined) return { to: "nowhere" };

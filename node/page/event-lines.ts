@@ -10,13 +10,13 @@ import { clock } from "./words.ts";
 export type Line = Omit<ClusterEvent, "kind"> & { began?: string };
 
 const NAMES_MAX = 5;
-/** If domains leave a host with at most this time between them, they count as one drain. */
+/** If VMs leave a host with at most this time between them, they count as one drain. */
 const GAP_MS = 10 * 60_000;
 const DRAIN_MIN = 3;
 
 /**
- * Leaves out two kinds of events about a completed migration: that it began, and that the domain is now on another
- * host. The event about its end says both.
+ * Leaves out two kinds of events about a completed migration: that it began, and that the VM is now on another host.
+ * The event about its end says both.
  */
 export function outcomes(items: readonly ClusterEvent[]): readonly ClusterEvent[] {
   const ended = new Set<string>();

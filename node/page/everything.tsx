@@ -1,6 +1,6 @@
 /**
- * Shows where every domain is. In a small cluster this is a table with all domains; in a large one, a list that the
- * user can search.
+ * Shows where every VM is. In a small cluster this is a table with all VMs; in a large one, a list that the user can
+ * search.
  */
 
 import type { DomainRow, MemberRow, Status } from "../contract/api.ts";
@@ -12,8 +12,8 @@ import { Waiting } from "./states.tsx";
 import { AsText, agedHosts, ROWS_MAX, Where } from "./where.tsx";
 
 /**
- * If the cluster has more domains or hosts than these, the daemon does the search. Loading the whole list would take
- * too long.
+ * If the cluster has more VMs or hosts than these, the daemon does the search. Loading the whole list would take too
+ * long.
  */
 const DOMAINS_MAX = 500;
 const HOSTS_MAX = 64;

@@ -1,6 +1,6 @@
 /**
- * Buttons with commands for a domain on another host. They are disabled if that host does not allow this one to
- * command it.
+ * Buttons with commands for a VM on another host. They are disabled if that host does not accept commands from this
+ * one.
  */
 
 import { commandLine } from "../../protocol/command-text.ts";
@@ -14,7 +14,7 @@ const ASK_AGAIN_MS = 10_000;
 
 /**
  * Returns the reason why another host does not accept the command from this one. Returns undefined if it accepts the
- * command, or if the domain is on this host.
+ * command, or if the VM is on this host.
  */
 export function useRefusal(hostName: string | undefined, command: HostCommand): string | undefined {
   const path = hostName === undefined ? undefined : `/hosts/${part(hostName)}/commands`;
@@ -33,10 +33,7 @@ export function FarPower({ domain }: { domain: DomainDetail }) {
 
 type FarMovesProps = { domain: DomainDetail; problem?: Refused };
 
-/**
- * A button for each host to which the domain could move. Shown if the domain's host did not say what a move would
- * send.
- */
+/** A button for each host to which the VM could move. Shown if the VM's host did not say what a move would send. */
 export function FarMoves({ domain, problem }: FarMovesProps) {
   const { hostName, name } = domain;
   const refusal = useRefusal(hostName, "migrate");

@@ -1,10 +1,10 @@
-/** The field at the top of the page in which the user types the name of a domain or a host. */
+/** The field at the top of the page in which the user types the name of a VM or a host. */
 
 import { computed, signal } from "@preact/signals";
 
 const wanted = signal("");
 
-/** What the user is looking for. It is updated when he stops typing for a moment. */
+/** What the user is looking for. It is updated when the typing pauses. */
 export const sought = signal("");
 const PAUSE_MS = 200;
 let typing: ReturnType<typeof setTimeout> | undefined;

@@ -81,7 +81,7 @@ function Cell({ heard, isWhole }: { heard: Heard | undefined; isWhole: boolean }
   const { status, roundTripMs, heardSecondsAgo } = heard;
   if (status !== "alive")
     return <span class="warn">{heardSecondsAgo === undefined ? "silent" : ago(heardSecondsAgo)}</span>;
-  // The two hosts know of each other only through other hosts, so a domain cannot move directly between them.
+  // The two hosts know of each other only through other hosts, so a VM cannot move directly between them.
   if (heardSecondsAgo === undefined) return <span class="warn">by others</span>;
   return (
     <span class="here">

@@ -1,4 +1,4 @@
-/** The view of one host: which domains would be lost if it died, which copies it keeps, and its details. */
+/** The view of one host: which VMs would be lost if it died, which copies it keeps, and its details. */
 
 import { commandLine } from "../../protocol/command-text.ts";
 import type { HostDetail, HostHears, MemberRow, Migration } from "../contract/api.ts";

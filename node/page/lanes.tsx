@@ -1,8 +1,8 @@
 /**
- * Draws a disk as several lines (lanes) below one another, all with the same scale. The upper lanes are for the
- * domain's generations (its stays on hosts): each shows the blocks that were last written in one generation. The
- * lower lanes are for the hosts to which the domain could move: each shows the blocks that one host's copy lacks,
- * which are all blocks that were written since that copy was made.
+ * Draws a disk as several lines (lanes) below one another, all with the same scale. The upper lanes are for the VM's
+ * generations (one for each time that it was on a host): each shows the blocks that were last written in one
+ * generation. The lower lanes are for the hosts to which the VM could move: each shows the blocks that one host's copy
+ * lacks, which are all blocks that were written since that copy was made.
  */
 
 import { useEffect, useRef } from "preact/hooks";
@@ -87,8 +87,8 @@ function draw(canvas: HTMLCanvasElement, shares: Shares): void {
 }
 
 /**
- * Describes one place on the disk, and in which generations (stays of the domain on a host) it was written: "1.2 GiB
- * to 1.3 GiB: 42 % in 4, under 1 % in 5".
+ * Describes one place on the disk, and in which of the VM's generations it was written: "1.2 GiB to 1.3 GiB: 42 % in 4,
+ * under 1 % in 5".
  */
 export function readOut(map: VbdMap, shares: readonly Shares[], cell: number): string {
   const from = map.from + cell * map.cellBytes;

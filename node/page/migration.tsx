@@ -182,7 +182,7 @@ function sentWith(sentBytes: number, contentBytes = 0): string {
   return contentBytes > sentBytes ? `${size(sentBytes)}, ${size(contentBytes)} of content` : size(sentBytes);
 }
 
-/** Compares a migration's forecast with its result, and with the domain's previous migration to the same host. */
+/** Compares a migration's forecast with its result, and with the VM's previous migration to the same host. */
 function Outcome({ migration: { id, domain, toName, report, progress } }: { migration: Row }) {
   const stays = useResource<List<HistoryRow>>(`/domains/${part(domain)}/stays`, CURVE_EVERY_MS);
   const hops = (stays.value?.items ?? []).flatMap(({ hop }) => (hop && hop.migration !== id ? [hop] : []));

@@ -51,7 +51,7 @@ export function leftOf(progress: Progress): string {
   return leftSeconds === undefined ? `${left} of disk left` : `${span(Math.max(1, leftSeconds))} left`;
 }
 
-/** Returns a sentence that says where the domain is now, and whether the migration can still be cancelled. */
+/** Returns a sentence that says where the VM is now, and whether the migration can still be cancelled. */
 export function standing({ state, name, fromName, toName, progress, problem, domainIs }: Migration): string {
   if (state === "completed") return `${name} runs on ${toName}. ${fromName} keeps a copy.`;
   if (state === "cancelled") return `Cancelled. ${name} is on ${fromName}, and what was sent is kept.`;

@@ -12,7 +12,7 @@ import { span } from "./words.ts";
 /** At most this many migrations are shown. More would push the rest of the page out of sight. */
 const SHOWN_MAX = 12;
 
-/** The running migrations, by the id of their domain. */
+/** The running migrations, by the id of their VM. */
 export type Moves = ReadonlyMap<string, Migration>;
 
 export function useMoves(): Moves {

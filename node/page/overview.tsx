@@ -1,6 +1,6 @@
 /**
- * The first view of the page: whether all is fine, what needs attention, which migrations run, where all domains are,
- * and what has happened.
+ * The first view of the page: whether all is fine, what needs attention, which migrations run, where all VMs are, and
+ * what has happened.
  */
 
 import type { Status } from "../contract/api.ts";

@@ -62,7 +62,7 @@ function Act({ want: { code, domain, host } }: { want: Want }) {
   );
 }
 
-/** Lists the domains without a copy on a second host. For each one, the user can say that this is intended. */
+/** Lists the VMs without a copy on a second host. For each one, the user can say that this is intended. */
 function Alone({ names }: { names: readonly string[] }) {
   return (
     <details>

@@ -1,4 +1,6 @@
-/** The part of a domain's view that shows and changes its replication and failover, with its recovery points and test boots. */
+/**
+ * The part of a VM's view that shows and changes its replication and failover, with its recovery points and test boots.
+ */
 
 import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
@@ -12,7 +14,7 @@ import { ago, asSentence, clock, count, size, span, when } from "./words.ts";
 const ASK_AGAIN_MS = 10_000;
 const INTERVALS = [10, 60, 300, 900, 3600, 6 * 3600, 86_400];
 
-/** `refusal`: why this page cannot change the domain's replication; undefined if it can. */
+/** `refusal`: why this page cannot change the VM's replication; undefined if it can. */
 type Props = { domain: DomainDetail; refusal: string | undefined };
 
 export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
@@ -249,7 +251,8 @@ function ScheduleForm({ name, hosts, schedule, isChange }: FormProps) {
 
 function EndButton({ domain, refusal, host }: Props & { host: string }) {
   const { id, name, restart, protection = [] } = domain;
-  // Failover without a replica would only suspend the guest when its lease is lost, so it ends with the last replication.
+  // Failover without a replica would only suspend the guest when its lease is lost, so it ends with the last
+  // replication.
   const endsFailover = restart !== undefined && protection.length === 1;
   const asks = () => ({
     title: `End the replication of ${name} to ${host}?`,
@@ -307,7 +310,7 @@ function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
   );
 }
 
-/** The lines about automatic failover in a domain's list of facts. */
+/** The lines about automatic failover in a VM's list of facts. */
 export function FailoverFacts({ domain: { restart } }: { domain: DomainDetail }) {
   if (restart === undefined) return null;
   const { state, says, remedy, voters } = restart;

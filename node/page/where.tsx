@@ -1,6 +1,6 @@
 /**
- * A table that shows where every domain is: its rows are domains, its columns hosts. If there are too many hosts for
- * columns, their names are shown as text.
+ * A table that shows where every VM is: its rows are VMs, its columns hosts. If there are too many hosts for columns,
+ * their names are shown as text.
  */
 
 import type { DomainRow, MemberRow, Migration, ReplicaSummary } from "../contract/api.ts";
@@ -192,7 +192,7 @@ const STATES = {
 /** `isLong`: if true, the state is also written as a word on a narrow screen. */
 type StateProps = { row: DomainRow; silentSeconds?: number; isLong?: boolean };
 
-/** Shows a domain's state as a symbol and a word. If its host is silent, the word is in the past tense. */
+/** Shows a VM's state as a symbol and a word. If its host is silent, the word is in the past tense. */
 export function State({ row, silentSeconds, isLong }: StateProps) {
   const { state, lastState = "running", conflict } = row;
   const [mark, word] = conflict === undefined ? STATES[state] : (["warn", "two claim it"] as const);
@@ -210,7 +210,7 @@ export function State({ row, silentSeconds, isLong }: StateProps) {
   );
 }
 
-/** The states of domains that do not run, and so cannot stop. */
+/** The states of VMs that do not run, and so cannot stop. */
 const OFF: ReadonlySet<string> = new Set(["shutoff", "crashed", "gone"]);
 
 function hasCopyBeside({ replicas, protection = [], restart }: DomainRow, hostName: string): boolean {
@@ -218,7 +218,7 @@ function hasCopyBeside({ replicas, protection = [], restart }: DomainRow, hostNa
   return isFresh || replicas.some((copy) => copy.hostName !== hostName);
 }
 
-/** Says how many domains would stop if the host died, and which of them have no other copy and would be lost. */
+/** Says how many VMs would stop if the host died, and which of them have no other copy and would be lost. */
 function Death({ domains, hostName }: { domains: readonly DomainRow[]; hostName: string }) {
   const lost = domains.filter((row) => !hasCopyBeside(row, hostName));
   const running = domains.filter(({ state, lastState }) => !OFF.has(lastState ?? state));

@@ -20,8 +20,8 @@ export function accessHandlers({ visitors, httpUrl, httpTaken }: ApiDeps): Pick<
           : new NodeError("HTTP_PORT_TAKEN", { address });
       }
       const { code, expiresAtMs } = visitors.code({ caller, role });
-      // The sign-in code comes after the #, because a browser never sends that part of a link. So the code appears in no
-      // server's or proxy's log.
+      // The sign-in code comes after the #, because a browser never sends that part of a link. So the code appears in
+      // no server's or proxy's log.
       return { url: `${url}#code=${code}`, role, expiresAt: new Date(expiresAtMs).toISOString() };
     },
     "token-create": async ({ name, role = "view" }) => {

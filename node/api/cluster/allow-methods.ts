@@ -1,6 +1,6 @@
 /**
- * The control API's methods with which a user decides which other hosts may command this one. `allow`, `allowed` and
- * `disallow` can be called on the unix socket only, neither by HTTP nor by another host.
+ * The control API's methods with which a user decides which other hosts may run commands on this one. `allow`,
+ * `allowed` and `disallow` can be called on the unix socket only, neither by HTTP nor by another host.
  */
 
 import type { AllowedHost, ApiHandlers, TakenCommands } from "../../contract/api.ts";

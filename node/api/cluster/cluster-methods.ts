@@ -112,7 +112,7 @@ function revokedAs(cluster: Cluster, query: string) {
   return revoked.find(({ host, name }) => host === query || name === query);
 }
 
-/** Returns the domains that a host says it has, each with the names of the other hosts that have a copy. */
+/** Returns the VMs that a host says it has, each with the names of the other hosts that have a copy. */
 function domainsOf(deps: ApiDeps, host: string): { name: string; copies: string[] }[] {
   const claims = deps.placements.views().flatMap(({ claim }) => (claim.host === host ? [claim] : []));
   return claims.map(({ name, replicas }) => ({

@@ -1,6 +1,6 @@
 /**
- * Shows which hosts receive each other's messages: asks every member how well it hears the others. If A hears B but B
- * does not hear A, the network is broken in one direction.
+ * Builds the connectivity map of the cluster: asks every member whose messages it receives. If A hears B but B does not
+ * hear A, the network is broken in one direction.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";

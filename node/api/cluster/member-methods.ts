@@ -39,8 +39,8 @@ async function watch(deps: ApiDeps, { emit, signal }: ApiCall<"watch">): Promise
   const { membership, placements, peers, migrations } = deps;
   const at = (): string => new Date().toISOString();
   /**
-   * The last event that was sent about each domain and migration. A domain's record also changes in fields that
-   * events do not contain, so a new event is sent only if it differs from the last one.
+   * The last event that was sent about each VM and migration. A VM's record also changes in fields that events do not
+   * contain, so a new event is sent only if it differs from the last one.
    */
   const told = new Map<string, string>();
   const tellDomain = (domain: string): void => {

@@ -1,6 +1,6 @@
 /**
- * Lists the hosts of the cluster in the form that the control API returns: their states, their conflicts over
- * domains, and revoked hosts.
+ * Lists the hosts of the cluster in the form that the control API returns: their states, their conflicts over VMs, and
+ * revoked hosts.
  */
 
 import type { MemberRow, Revocation, WatchEvent } from "../../contract/api.ts";
@@ -76,7 +76,7 @@ export function listedMembers(deps: ApiDeps, members: readonly MemberRow[]): Mem
   return [...rows, ...revokedRows(deps).filter(({ host }) => !listed.has(host))];
 }
 
-/** Adds to each host's row the names of the domains that both this host and another one say they own. */
+/** Adds to each host's row the names of the VMs that both this host and another one say they own. */
 function withConflicts({ placements }: ApiDeps, rows: readonly MemberRow[]): MemberRow[] {
   const quarrels = placements.views().filter(({ others }) => others.length > 0);
   return rows.map((row) => {
@@ -88,8 +88,8 @@ function withConflicts({ placements }: ApiDeps, rows: readonly MemberRow[]): Mem
 }
 
 /**
- * Returns an event for each present conflict over a domain. A client gets these when it begins to watch: a conflict
- * may never change again, so no later event would report it.
+ * Returns an event for each present conflict over a VM. A client gets these when it begins to watch: a conflict may
+ * never change again, so no later event would report it.
  */
 export function quarrelEvents({
   placements,

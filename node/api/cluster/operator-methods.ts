@@ -1,6 +1,6 @@
 /**
- * The control API's methods for the operator's key, which is stored on no host. If a cluster uses one, only this key can
- * admit and revoke hosts.
+ * The control API's methods for the operator's key, which is stored on no host. If a cluster uses one, only this key
+ * can admit and revoke hosts.
  */
 
 import type { Member } from "../../../protocol/members/member-list.ts";

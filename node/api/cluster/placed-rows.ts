@@ -1,7 +1,4 @@
-/**
- * Shows domains on other hosts in the form that the control API returns. The data comes from what these hosts
- * publish.
- */
+/** Shows VMs on other hosts in the form that the control API returns. The data comes from what these hosts publish. */
 
 import type { Placement } from "../../../protocol/placement.ts";
 import type { DomainRow, DomainRowState, ReplicaSummary } from "../../contract/api.ts";
@@ -11,7 +8,7 @@ import { hostNameOf, type Names } from "../names.ts";
 
 type Twins = Names & { membership: Pick<HostMembership, "isTwice"> };
 
-/** The state that the domain's host last reported; `unknown` if that host is dead or no longer a member. */
+/** The state that the VM's host last reported; `unknown` if that host is dead or no longer a member. */
 export function placedState(
   { membership }: { membership: Pick<HostMembership, "statusOf" | "isMember"> },
   { host, state }: Placement,
@@ -28,7 +25,7 @@ export function placedState(
   }
 }
 
-/** Returns the row's field `lastState` if the domain's host is silent. */
+/** Returns the row's field `lastState` if the VM's host is silent. */
 export function lastStateOf(
   parts: { membership: Pick<HostMembership, "statusOf" | "isMember"> },
   placement: Placement,
@@ -40,7 +37,7 @@ export function lastStateOf(
 }
 
 /**
- * Returns how old the last news of a domain from its host is. A host publishes each change at once. So if the host is
+ * Returns how old the last news of a VM from its host is. A host publishes each change at once. So if the host is
  * alive, its last news was still true when this host last received a message from it.
  */
 export function placedAgeSeconds(
@@ -56,7 +53,8 @@ export function placedAgeSeconds(
 export function placedReplicas(names: Names, { replicas, generation: present }: Placement): ReplicaSummary[] {
   return replicas.map(({ host, generation, atMs, dirtyBlocks }) => ({
     hostName: hostNameOf(names, host),
-    // Only a recovery point can be of the present generation, and the domain's host counts blocks only for other copies.
+    // Only a recovery point can be of the current generation, so such a copy is a replica. The VM's host counts dirty
+    // blocks only for left-over copies.
     ...(generation === present ? { kind: "replica" } : dirtyBlocks !== undefined && { kind: "left-over" }),
     generation,
     ageSeconds: Math.max(0, (Date.now() - atMs) / 1000),
@@ -65,8 +63,8 @@ export function placedReplicas(names: Names, { replicas, generation: present }: 
 }
 
 /**
- * Lists the hosts that say they have the domain, if there are several. Two daemons that run with the same host's key
- * count as two, because both have the domain.
+ * Lists the hosts that say they have the VM, if there are several. Two daemons that run with the same host's key count
+ * as two, because both have the VM.
  */
 export function conflictOf(names: Twins, { claim, others }: DomainView): Pick<DomainRow, "conflict"> {
   const twin = names.membership.isTwice(claim.host) ? [claim] : [];

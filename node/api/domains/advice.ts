@@ -1,4 +1,4 @@
-/** The advice that `show` gives about a domain: what is safe to do now, and what is not. */
+/** The advice that `show` gives about a VM: what is safe to do now, and what is not. */
 
 import { existsSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
@@ -10,8 +10,8 @@ import type { DomainReport } from "../../ipc/data-side.ts";
 import { olderText } from "./older-rows.ts";
 
 /**
- * Returns a warning about the domain that the user must not overlook, such as a conflict over who owns it; undefined
- * if there is none.
+ * Returns a warning about the VM that the user must not overlook, such as a conflict over who owns it; undefined if
+ * there is none.
  */
 export function alarmOf(
   row: DomainRow,
@@ -27,7 +27,8 @@ export function alarmOf(
       .join(", ");
     return `CONFLICT: ${claims}; neither copy is changed; ${toType`sojourn recover ${name}`} says how to settle it`;
   }
-  // A migration back to this host leaves no record in its history, so the fence is still the newest one there.
+  // A migration back to this host adds no record to this host's history, so the `fenced` record may still be the
+  // newest. Ignore it if this host owns the VM again.
   if (newest?.outcome !== "fenced" || isMine) return undefined;
   const { files, point } = JSON.parse(newest.figures) as { files: readonly string[]; point?: string };
   if (point !== undefined) {
@@ -39,7 +40,7 @@ export function alarmOf(
   return `FENCED: another host adopted the domain while it was here; what this host wrote since is kept as ${kept.join(", ")}`;
 }
 
-/** Tells the user where the domain's only valid copy is, and which step is safe next. */
+/** Tells the user where the VM's only valid copy is, and which step is safe next. */
 export function adviceOf(
   row: DomainRow,
   {
@@ -53,7 +54,7 @@ export function adviceOf(
     hypervisor: string;
     seen: DomainReport | undefined;
     ownerName: string;
-    /** The domain was off when it left this host. */
+    /** The VM was off when it left this host. */
     wasOff: boolean;
   },
 ): string {

@@ -1,4 +1,4 @@
-/** Implements `set`: the control process checks the new name and kernel, then the data process changes the domain. */
+/** Implements `set`: the control process checks the new name and kernel, then the data process changes the VM. */
 
 import type { Api } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -20,7 +20,7 @@ export async function changeDomain(
   return { domain, name: changed.name, notes };
 }
 
-/** Throws DOMAIN_EXISTS if another domain has this name, in the cluster or as an old copy on this host. */
+/** Throws DOMAIN_EXISTS if another VM has this name, in the cluster or as an old copy on this host. */
 export async function refuseNamesake(
   { metadata, placements }: Pick<ApiDeps, "metadata" | "placements">,
   domain: string,

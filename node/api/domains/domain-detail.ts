@@ -1,4 +1,4 @@
-/** Collects everything that this host knows of one domain, for `show`. */
+/** Collects everything that this host knows of one VM, for `show`. */
 
 import { existsSync } from "node:fs";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
@@ -82,7 +82,7 @@ async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
   };
 }
 
-/** Leaves out old copies of vbds that the domain no longer has. */
+/** Leaves out old copies of disks that the VM no longer has. */
 export function filesOf({ vbds }: Pick<DomainRecord, "vbds">, files: readonly VbdRecord[]): VbdRecord[] {
   return files.filter(({ name }) => vbds.some((vbd) => vbd.name === name));
 }
@@ -93,8 +93,7 @@ async function keptCopies(deps: ApiDeps, { id }: DomainRecord): Promise<LeftOver
 }
 
 /**
- * Returns from which host the domain came, according to its chain of custody (the signed record of its moves);
- * undefined if the domain was created here.
+ * Returns from which host the VM came, according to its signed ownership history; undefined if the VM was created here.
  */
 async function lastMoveOf(
   { recovery }: ApiDeps,
@@ -105,7 +104,8 @@ async function lastMoveOf(
 }
 
 /**
- * Returns the size of the disk in a qcow2 image. Returns no size for a copy that is still arriving and has no header yet.
+ * Returns the size of the disk in a qcow2 image. Returns no size for a copy that is still arriving and has no header
+ * yet.
  */
 function guestSizeOf(path: string): { qcow2Bytes?: number } {
   const layout = existsSync(path) ? readLayout(path) : undefined;

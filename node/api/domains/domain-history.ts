@@ -1,5 +1,5 @@
 /**
- * Builds a domain's history: the hosts that it was on, and the cost of each move. Only the source of a migration knows its
+ * Builds a VM's history: the hosts that it was on, and the cost of each move. Only the source of a migration knows its
  * cost, or why it failed. So this asks all these hosts.
  */
 
@@ -11,12 +11,12 @@ import { domainRows } from "./domain-rows.ts";
 import { historyRows, withFailures } from "./history-rows.ts";
 
 const ANSWER_TIMEOUT_MS = 3_000;
-/** At most this many hosts are asked: those that the domain was on last. */
+/** At most this many hosts are asked: those that the VM was on last. */
 const ASKED_MAX = 16;
 
 type Told = ReadonlyMap<string, readonly HistoryRow[]>;
 
-/** Returns the domain's history, merged from all its hosts. Hosts that do not answer are skipped. */
+/** Returns the VM's history, merged from all its hosts. Hosts that do not answer are skipped. */
 export async function wholeHistory(deps: ApiDeps, query: string): Promise<readonly HistoryRow[]> {
   const { metadata, self, membership } = deps;
   const nameOf = (host: string): string => hostNameOf(deps, host);
@@ -34,8 +34,8 @@ export async function wholeHistory(deps: ApiDeps, query: string): Promise<readon
 }
 
 /**
- * Returns the part of a domain's history that only this host knows: its moves from here to other hosts, and the
- * migrations from here that failed.
+ * Returns the part of a VM's history that only this host knows: its moves from here to other hosts, and the migrations
+ * from here that failed.
  */
 export async function historyHere(deps: ApiDeps, domain: string): Promise<readonly HistoryRow[]> {
   const { metadata, self, hostName } = deps;
@@ -48,7 +48,7 @@ export async function historyHere(deps: ApiDeps, domain: string): Promise<readon
 }
 
 /**
- * Returns the only row of a domain that never moved. It has no certificate, so its host is taken from the list of domains.
+ * Returns the only row of a VM that has never moved. It has no certificate, so its host is taken from the list of VMs.
  */
 async function onlyStay(deps: ApiDeps, domain: string): Promise<HistoryRow[]> {
   const stay = (await domainRows(deps)).find(({ id }) => id === domain);
@@ -67,8 +67,8 @@ async function ask({ reader, log }: ApiDeps, host: string, domain: string): Prom
 }
 
 /**
- * Merges the other hosts' answers into the rows. From each host it takes only the cost of moves away from that host, and
- * the migrations that failed there.
+ * Merges the other hosts' answers into the rows. From each host it takes only the cost of moves away from that host,
+ * and the migrations that failed there.
  */
 export function withTold(rows: readonly HistoryRow[], told: Told): HistoryRow[] {
   return rows.map((row, index) => {

@@ -1,6 +1,4 @@
-/**
- * The control API's methods that act on a domain on its present host, such as `create`, `start` and `stop`.
- */
+/** The control API's methods that act on a VM on its present host, such as `create`, `start` and `stop`. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -54,7 +52,7 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       const unheard = await deps.recovery.mayRun(id);
       const notes = await replacedDisks(deps, id);
       await deps.guards.beforeStart(id);
-      // Look the domain up again: it may have moved to another host meanwhile.
+      // Look the VM up again: it may have moved to another host meanwhile.
       const started = done(
         await deps.data().domains.start(await domainHere(deps, domain, generation)),
         "running",

@@ -1,6 +1,6 @@
 /**
- * Collects what this host knows of its domains, for the lists that people see. The queries to the database and to the data
- * process are batched: a thousand domains need no more of them than one.
+ * Collects what this host knows of its VMs, for the lists that users see. The queries to the database and to the data
+ * process are batched: a thousand VMs need no more of them than one.
  */
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
@@ -14,21 +14,21 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { olderRow } from "./older-rows.ts";
 
-/** A domain of which this host has a record, and what this host knows of it. */
+/** A VM of which this host has a record, and what this host knows of it. */
 export type SeenDomain = {
   record: DomainRecord;
-  /** The data process's answer about the domain; undefined if it gave none. */
+  /** The data process's answer about the VM; undefined if it gave none. */
   look: DomainReport | undefined;
-  /** The copies that this host knows of, except the one that the domain runs on. `host` is the id of the copy's host. */
+  /** The copies that this host knows of, except the one that the VM runs on. `host` is the id of the copy's host. */
   copies: readonly { host: string; summary: ReplicaSummary; isPoint: boolean }[];
-  /** Set if the domain's state on this host went back in time, for example because a backup was restored. */
+  /** Set if the VM's state on this host went back in time, for example because a backup was restored. */
   older: Pick<DomainRow, "older">;
-  /** How many blocks the guest has written since the domain came to this host; undefined if that is not known. */
+  /** How many blocks the guest has written since the VM came to this host; undefined if that is not known. */
   writtenBlocks: number | undefined;
 };
 
 /**
- * Collects what this host knows of each domain in `records`. With `guest`, adds the hypervisor's figures about the guest.
+ * Collects what this host knows of each VM in `records`. With `guest`, adds the hypervisor's figures about the guest.
  */
 export async function reportsOf(
   deps: ApiDeps,
@@ -45,7 +45,7 @@ export async function reportsOf(
   const withPoints = new Set((await metadata.points.list()).map(({ domain }) => domain));
   const asked = records.map((record, index) => {
     const generations = known[index]!.map(({ generation }) => generation);
-    // Ask what the copies lack only for this host's own domains: no other host can tell.
+    // Ask for the replicas' missing blocks only for this host's own VMs: only the owner can count them.
     return {
       record,
       guest,
@@ -58,7 +58,7 @@ export async function reportsOf(
     const left = known[index]!.map((copy, at) => {
       const { host, isPoint = false } = copy;
       const summary = summaryOf(deps, copy, isPoint ? undefined : look?.lacking[at]);
-      // Without the data process's answer, a recovery point may belong to a replication that goes on.
+      // Without the data process's answer, a recovery point may belong to a replication that is still active.
       const isLeftOver = !isPoint || (look !== undefined && !look.restarting && !look.waitsForDisk);
       return { host, isPoint, summary: isLeftOver ? { ...summary, kind: "left-over" as const } : summary };
     });
@@ -74,7 +74,9 @@ export async function reportsOf(
   return Promise.all(seen);
 }
 
-/** Returns the copies that `protect` keeps fresh on other hosts. Leaves out those that have no point yet. */
+/**
+ * Returns the replicas that replication keeps up to date on other hosts. Leaves out those without a recovery point yet.
+ */
 function freshCopies(deps: ApiDeps, look: DomainReport | undefined): SeenDomain["copies"] {
   return (look?.protection ?? []).flatMap(({ host, point, isLast, behindBytes }) => {
     if (point === undefined) return [];
@@ -118,7 +120,7 @@ function summaryOf(
   return {
     hostName: hostNameOf(deps, host),
     generation,
-    // The age is 0 if `dirtyBlocks` is known, because the domain's own host has counted these blocks just now.
+    // The age is 0 if `dirtyBlocks` is known, because the VM's own host has counted these blocks just now.
     ...(dirtyBlocks === undefined
       ? { ageSeconds: Math.max(0, (Date.now() - updatedAt) / 1000) }
       : { ageSeconds: 0, dirtyBlocks }),

@@ -1,4 +1,4 @@
-/** Lists the domains that this host has or has heard of, in the form that the control API returns. */
+/** Lists the VMs that this host has or has heard of, in the form that the control API returns. */
 
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow, DomainRowState, MigrationSummary, ReplicaSummary } from "../../contract/api.ts";
@@ -30,7 +30,7 @@ export async function domainRows(deps: ApiDeps): Promise<DomainRow[]> {
   return rows;
 }
 
-/** Makes the row of a domain of which this host has no record, from what the domain's host publishes. */
+/** Makes the row of a VM of which this host has no record, from what the VM's host publishes. */
 export async function placedRow(deps: ApiDeps, view: DomainView): Promise<DomainRow> {
   const { claim } = view;
   const migration = askedMigration(deps, claim.domain);
@@ -54,7 +54,7 @@ export async function placedRow(deps: ApiDeps, view: DomainView): Promise<Domain
 }
 
 /**
- * Returns the progress of the domain's migration between two other hosts, if this host has asked for that migration;
+ * Returns the progress of the VM's migration between two other hosts, if this host has asked for that migration;
  * undefined otherwise.
  */
 function askedMigration(deps: ApiDeps, domain: string): MigrationSummary | undefined {
@@ -63,8 +63,8 @@ function askedMigration(deps: ApiDeps, domain: string): MigrationSummary | undef
 }
 
 /**
- * Returns the domain's migration from this host. While the data process does not answer, returns what it reported last:
- * `drain` and scripts take a row without a migration for one whose migration has ended.
+ * Returns the VM's migration from this host. While the data process does not answer, returns what it reported last,
+ * because `drain` and scripts read a row without a migration as "the migration has ended".
  */
 function ownMigration(deps: ApiDeps, domain: string, seen?: DomainReport): MigrationSummary | undefined {
   if (seen !== undefined && !seen.restarting && !seen.waitsForDisk) return seen.outgoing;
@@ -86,8 +86,8 @@ export function withRevocation<Row extends DomainRow>(deps: ApiDeps, row: Row): 
 }
 
 /**
- * Makes the row of a domain of which this host has a record. That may be a domain which was handed over to another host:
- * a frozen guest and an unfinished migration may be left here.
+ * Makes the row of a VM of which this host has a record. That may be a VM which was handed over to another host: a
+ * frozen guest and an unfinished migration may be left here.
  */
 export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: SeenDomain): DomainRow {
   const { self, hostName } = deps;
@@ -96,7 +96,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
   const placement = isMine ? undefined : view?.claim;
   const isPlaced = placement !== undefined && placement.generation >= record.generation;
   const host = isPlaced ? placement.host : record.owner;
-  // This host's record describes the domain as it was when it left, or at its last recovery point.
+  // This host's record describes the VM as it was when it left, or at its last recovery point.
   const { name, memoryBytes, vbds } = isPlaced ? placement : record;
   const outgoing = ownMigration(deps, record.id, seen);
   const migration = outgoing ?? (isMine ? undefined : askedMigration(deps, record.id));
@@ -112,8 +112,8 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     ...(isPlaced && lastStateOf(deps, placement)),
     memoryBytes,
     vbds,
-    // Only the domain's host knows how many writes each replica (copy on another host) lacks. If the domain is on
-    // another host, use the record that this other host has published.
+    // Only the VM's host knows how many writes each replica (copy on another host) lacks. If the VM is on another host,
+    // use the record that this other host has published.
     replicas: isPlaced
       ? withOwnPoint(placedReplicas(deps, placement), copies, self)
       : copies.map(({ summary }) => summary),
@@ -150,7 +150,7 @@ function ownState(record: DomainRecord, seen: DomainReport | undefined): DomainR
 }
 
 function awayState(outgoing: MigrationSummary | undefined, placed: string): DomainRowState {
-  // The domain was handed over to another host, which has not confirmed yet that it runs there.
+  // The VM was handed over to another host, which has not confirmed yet that it runs there.
   if (outgoing?.phase === "handing-over") return "undecided";
   return stateOfText(placed);
 }

@@ -1,4 +1,7 @@
-/** The control API's methods of `protect --restart`: chooses the voters, and a host for a copy if there is none. */
+/**
+ * The RPC methods that turn automatic failover on (`guard`) and off (`unguard`), for `protect --restart`. They choose
+ * the voters, and a host for a replica if there is none.
+ */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { VOTERS_MAX } from "../../../protocol/guard/claim.ts";
@@ -69,8 +72,9 @@ async function guard(
 }
 
 /**
- * Returns a host that gets points and could take over. If the domain is not protected yet, protects it on a suitable host.
- * A host with too little free memory is the last choice: it can take over only when some of its guests have ended.
+ * Returns a host that has a replica and could take over. If the VM is not replicated yet, starts replication to a
+ * suitable host. A host with too little free memory is the last choice: it can take over only when some of its guests
+ * have ended.
  */
 async function copyHost(
   deps: ApiDeps,
@@ -111,8 +115,8 @@ async function copyHost(
 }
 
 /**
- * Chooses the voters: the `needed` hosts, plus other living hosts. There are three voters in all, or five if `needed` has
- * more than three hosts or `least` is above three.
+ * Chooses the voters: the `needed` hosts, plus other living hosts. There are three voters in all, or five if `needed`
+ * has more than three hosts or `least` is above three.
  */
 async function votersOf(
   deps: ApiDeps,

@@ -1,6 +1,7 @@
 /**
- * Makes the rows of `history`. Certificates of custody (one for each move of the domain, signed by both hosts) say
- * which host had the domain when. This host's own records say how long each migration took and how much it sent.
+ * Makes the rows of `history`. The certificates of the signed ownership history (one for each move of the VM, signed by
+ * both hosts) say which host had the VM when. This host's own records say how long each migration took and how much it
+ * sent.
  */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -15,8 +16,8 @@ export async function historyRows(
 ): Promise<HistoryRow[]> {
   const rows = new Map<number, HistoryRow>();
   const [first] = certificates;
-  // Each certificate records a move from one host to another, so there is none for the domain's first stay. The first
-  // certificate names the host of that stay as the one that the domain came from.
+  // Each certificate records a move from one host to another, so there is none for the VM's first generation. The first
+  // certificate names that generation's host as the one that the VM came from.
   if (first?.generation === 2) rows.set(1, { generation: 1, host: first.from, hostName: first.fromName });
   for (const { generation, to, toName, fromName, kind, timeMs, signedBy } of certificates) {
     const startedAt = new Date(timeMs).toISOString();
@@ -31,7 +32,7 @@ export async function historyRows(
   return [...rows.values()].sort((a, b) => a.generation - b.generation);
 }
 
-/** Adds to each stay of a domain on a host the migrations that were tried from there and failed. */
+/** Adds to each generation's row the migrations that were tried during that generation and failed. */
 export function withFailures(
   rows: readonly HistoryRow[],
   failures: readonly FailureRecord[],

@@ -1,4 +1,4 @@
-/** Lists the copies of a domain on other hosts: those that migrations have left, and those that have got points. */
+/** Lists the copies of a VM on other hosts: those that migrations left behind, and replicas with recovery points. */
 
 import { copiesOf, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
 import type { ApiDeps } from "../deps.ts";

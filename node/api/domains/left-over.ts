@@ -1,6 +1,5 @@
 /**
- * Lists and deletes left-over files: files of domains that are still on this host, although it does not use them any
- * more.
+ * Lists and deletes left-over files: files of VMs that are still on this host, although it does not use them any more.
  */
 
 import type { Api, LeftOver } from "../../contract/api.ts";
@@ -11,7 +10,7 @@ import { hostNameOf, type Names } from "../names.ts";
 
 type Deps = Names & Pick<ApiDeps, "metadata" | "placements" | "data">;
 
-/** Lists the left-over files of one domain, or of all domains. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS. */
+/** Lists the left-over files of one VM, or of all VMs. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS. */
 export async function leftOver(deps: Deps, query?: string): Promise<LeftOver[]> {
   const { metadata, placements, data } = deps;
   const rows: LeftOver[] = [];
@@ -24,7 +23,7 @@ export async function leftOver(deps: Deps, query?: string): Promise<LeftOver[]> 
   const found = named.length > 0 ? named : rows.filter(({ domain }) => domain.startsWith(query));
   const ids = [...new Set(found.map(({ domain }) => domain))];
   if (ids.length > 1) throw new NodeError("DOMAIN_AMBIGUOUS", { query, matches: ids });
-  // If the domain exists and has no left-over files, return an empty list, not an error.
+  // If the VM exists and has no left-over files, return an empty list, not an error.
   if (ids.length === 0 && (await metadata.domains.find(query)) === undefined) {
     throw new NodeError("DOMAIN_UNKNOWN", { query });
   }

@@ -1,4 +1,4 @@
-/** Chooses a QEMU machine type for a new domain that the other hosts support, too. Otherwise it could not move to them. */
+/** Chooses a QEMU machine type for a new VM that the other hosts support, too. Otherwise it could not move to them. */
 
 import type { CreateParams } from "../../contract/api.ts";
 import { aborted } from "../cluster/host-map.ts";
@@ -9,7 +9,7 @@ const ANSWER_MS = 3_000;
 const ASKED_MAX = 64;
 
 /**
- * Returns a new domain's settings. For QEMU, adds a machine type that the other hosts support, too. `note` tells the user
+ * Returns a new VM's settings. For QEMU, adds a machine type that the other hosts support, too. `note` tells the user
  * of hosts whose types are not known.
  */
 export async function settingsOfNew(
@@ -35,7 +35,7 @@ export async function settingsOfNew(
 
 /**
  * Asks the living hosts for their machine types. `machines` is absent for a host that does not answer in time, and for
- * a version that does not know the request.
+ * a version that lacks this RPC method.
  */
 function machinesElsewhere({
   peers,

@@ -1,5 +1,5 @@
 /**
- * Reports a domain whose state on this host went back in time, as after a restored backup, and the newer copies elsewhere.
+ * Reports a VM whose state on this host went back in time, as after a restored backup, and the newer copies elsewhere.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -9,8 +9,8 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 
 /**
- * Returns the row's field `older` if this host's state of the domain went back in time. `generation`: the domain's
- * generation in this host's journal; 0 if the journal does not know the domain.
+ * Returns the row's field `older` if this host's state of the VM went back in time. `generation`: the VM's generation
+ * in this host's journal; 0 if the journal does not know the VM.
  */
 export async function olderRow(
   deps: ApiDeps,
@@ -35,7 +35,9 @@ export async function olderRow(
   };
 }
 
-/** Describes this host's outdated state and the newer copies, with their times; undefined if the state is not outdated. */
+/**
+ * Describes this host's outdated state and the newer copies, with their times; undefined if the state is not outdated.
+ */
 export function olderText({ older }: DomainRow): string | undefined {
   if (older === undefined) return undefined;
   const writtenAtMs = older.writtenAt === undefined ? undefined : Date.parse(older.writtenAt);

@@ -1,7 +1,7 @@
 /**
- * Implements `destroy --purge` and `release`. `destroy --purge` removes a domain, or a copy of one, from this host
- * for good. Before that, it checks that no data would be lost, and that no other host would bring the domain back.
- * `release` lets the domain run on this host without Sojourn.
+ * Implements `destroy --purge` and `release`. `destroy --purge` removes a VM, or a copy of one, from this host for
+ * good. Before that, it checks that no data would be lost, and that no other host would bring the VM back. `release`
+ * lets the VM run on this host without Sojourn.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -29,10 +29,7 @@ export type PurgeDeps = {
   data(): Pick<DataSide, "domains">;
 };
 
-/**
- * Removes the domain, or this host's replica of it. Throws DOMAIN_UNKNOWN, PURGE_REFUSED, DOMAIN_STATE,
- * MIGRATION_BUSY.
- */
+/** Removes the VM, or this host's replica of it. Throws DOMAIN_UNKNOWN, PURGE_REFUSED, DOMAIN_STATE, MIGRATION_BUSY. */
 export async function purge(
   deps: PurgeDeps,
   { domain: query, onlyCopy = false }: Api["purge"]["params"],
@@ -48,14 +45,14 @@ export async function purge(
   }
   if (record.owner === self) await refuseStray(deps, record);
   const replicas = await replicasOf(deps, record);
-  // Turn automatic restarts off only if the domain is off: the purge of a running domain is refused below.
+  // Turn automatic failover off only if the VM is off: the purge of a running VM is refused below.
   if (record.owner === self && isOffState(record.state)) await deps.guards.end(id);
   const left = await deps.data().domains.purge(id);
   return { domain: id, name, left, replicas };
 }
 
 /**
- * Gives the domain back to the tool that managed it before, such as xl. Throws RELEASE_REFUSED, PURGE_REFUSED,
+ * Gives the VM back to the tool that managed it before, such as xl. Throws RELEASE_REFUSED, PURGE_REFUSED,
  * DOMAIN_STATE, MIGRATION_BUSY.
  */
 export async function release(deps: PurgeDeps, id: string): Promise<Released> {
@@ -75,8 +72,7 @@ export async function release(deps: PurgeDeps, id: string): Promise<Released> {
 }
 
 /**
- * Checks that no other host would run the domain again after this host has removed it. Throws PURGE_REFUSED if one
- * would.
+ * Checks that no other host would run the VM again after this host has removed it. Throws PURGE_REFUSED if one would.
  */
 async function refuseStray({ recovery }: PurgeDeps, { id, name: domain }: DomainRecord): Promise<void> {
   const stray = await recovery.unfenced(id);
@@ -86,16 +82,13 @@ async function refuseStray({ recovery }: PurgeDeps, { id, name: domain }: Domain
   throw new NodeError("PURGE_REFUSED", { domain, reason, remedy });
 }
 
-/** Returns the names of the other hosts that have a copy of the domain. */
+/** Returns the names of the other hosts that have a copy of the VM. */
 async function replicasOf(deps: PurgeDeps, record: DomainRecord): Promise<string[]> {
   const copies = await knownCopies(deps, record.id);
   return copies.filter(({ host }) => host !== record.owner).map(({ host }) => deps.peers.nameOf(host));
 }
 
-/**
- * Returns a reason why this host may have the domain's only complete copy; undefined if another host certainly has
- * one.
- */
+/** Returns a reason why this host may have the VM's only complete copy; undefined if another host certainly has one. */
 function lossOf({ self, placements, membership }: PurgeDeps, record: DomainRecord): string | undefined {
   if (record.owner === self)
     return "this host has the domain itself, and copies on other hosts may lack its last writes";

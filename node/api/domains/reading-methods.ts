@@ -1,7 +1,7 @@
 /**
- * Answers questions that only a domain's host can answer, wherever the user asks them. If the domain is on another
- * host, this host asks there. It also answers such questions of other hosts, but only about its own domains: so no
- * question is passed on.
+ * The read-only RPC methods that only a VM's owner can answer, on whichever host the user calls them. If the VM is on
+ * another host, this host forwards the request there. It answers other hosts only about its own VMs, so no request is
+ * forwarded twice.
  */
 
 import type { Api, ApiHandlers, PlanRow } from "../../contract/api.ts";
@@ -14,13 +14,13 @@ import { historyHere, wholeHistory } from "./domain-history.ts";
 
 type Methods = "plan" | "map" | "history";
 
-/** Time limit for a plan. It is long because the domain's host asks all other hosts, but below an HTTP request's 30 s. */
+/** Time limit for a plan. It is long because the VM's host asks all other hosts, but below an HTTP request's 30 s. */
 const PLAN_TIMEOUT_MS = 25_000;
 const MAP_TIMEOUT_MS = 5_000;
 /** How long a plan is cached when another host asks for it. Many hosts may ask for the same one. */
 const PLAN_KEPT_MS = 10_000;
 
-/** Returns the handlers of `plan`, `map` and `history` for any domain. `own` are those for domains on this host. */
+/** Returns the handlers of `plan`, `map` and `history` for any VM. `own` are those for VMs on this host. */
 export function readingHandlers(
   deps: ApiDeps,
   own: Pick<ApiHandlers, "plan" | "map">,
@@ -37,7 +37,7 @@ export function readingHandlers(
       }
       const there = await domainElsewhere(deps, domain);
       if (there === undefined) return own.plan(params, call);
-      // A measurement sends data from the domain's host to all others. Only a user of that host may cause this.
+      // A measurement sends data from the VM's host to all others. Only a user of that host may cause this.
       if (measure) throw elsewhere(deps, there);
       const question = { method: "plan", params: {}, timeoutMs: PLAN_TIMEOUT_MS } as const;
       if (nearest === undefined) return ask(deps, there, question);

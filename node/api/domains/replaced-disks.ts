@@ -1,7 +1,7 @@
 /**
- * Notices that another program replaced a domain's disk while the domain was off, as a restored backup does. The domain
- * may start: that is how a disk is restored on purpose. But if an older disk came back by itself, the user has to learn
- * that another host has a newer copy.
+ * Notices that another program replaced a VM's disk while the VM was off, as a restored backup does. The VM may start:
+ * that is how a disk is restored on purpose. But if an older disk came back by itself, the user has to learn that
+ * another host has a newer copy.
  */
 
 import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
@@ -9,7 +9,7 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { knownCopies } from "./known-copies.ts";
 
-/** Returns a text for the user for each replaced disk. Call it before the domain starts. */
+/** Returns a text for the user for each replaced disk. Call it before the VM starts. */
 export async function replacedDisks(
   deps: Pick<ApiDeps, "self" | "hostName" | "peers" | "metadata">,
   domain: string,

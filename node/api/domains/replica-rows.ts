@@ -1,4 +1,4 @@
-/** Lists the replicas of domains (older copies on other hosts), and how many writes each one lacks. */
+/** Lists the replicas of VMs (older copies on other hosts), and how many writes each one lacks. */
 
 import type { ReplicaRow } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";

@@ -1,5 +1,5 @@
 /**
- * Makes the warnings of `show` about nearly full disks: the one with the journal, and those with the domain's virtual
+ * Makes the warnings of `show` about nearly full disks: the one with the journal, and those with the VM's virtual
  * disks.
  */
 

@@ -1,7 +1,7 @@
 /**
- * Carries out commands for a domain wherever the domain is. If the domain is on another host, this host sends the
- * command there. The other host carries the command out if it allows this host to command it. This host does not pass
- * on a command that came from another host. Otherwise that host could use rights that only this host has.
+ * Carries out commands for a VM wherever the VM is. If the VM is on another host, this host sends the command there.
+ * The other host carries the command out if it accepts commands from this host. This host does not pass on a command
+ * that came from another host. Otherwise that host could use rights that only this host has.
  */
 
 import { commandLine } from "../../../protocol/command-text.ts";
@@ -29,8 +29,8 @@ type Own = Pick<ApiHandlers, FarMethod>;
 type Asked<M extends FarMethod> = { method: M; params: Api[M]["params"]; call: ApiCall<M> };
 
 /**
- * Returns the handlers of the commands that also work for a domain on another host. `own` are the handlers for
- * domains that are on this host.
+ * Returns the handlers of the commands that also work for a VM on another host. `own` are the handlers for VMs that are
+ * on this host.
  */
 export function travellingHandlers(deps: ApiDeps, own: Own): Own & Pick<ApiHandlers, "drained"> {
   const at = <M extends FarMethod>(asked: Asked<M>): Promise<Api[M]["result"]> =>
@@ -54,7 +54,7 @@ async function atItsHost<M extends FarMethod>(
   if (params.anywhere !== true || call.caller.kind === "host") return here();
   const there = await domainElsewhere(deps, params.domain);
   if (there === undefined) return here();
-  // A mistyped destination is refused here, before the domain's host is asked.
+  // A mistyped destination is refused here, before the VM's host is asked.
   if ("to" in params) hostCalled(deps, params.to);
   const isAboutMigration = method === "cancel" || method === "bandwidth";
   if (isAboutMigration && (await isLeaving(deps, there))) return here();
@@ -67,8 +67,8 @@ async function atItsHost<M extends FarMethod>(
 }
 
 /**
- * Whether this host has handed the domain over but has not finished the migration yet. Until the migration is
- * finished, only this host knows how it ends.
+ * Whether this host has handed the VM over but has not finished the migration yet. Until the migration is finished,
+ * only this host knows how it ends.
  */
 async function isLeaving({ metadata, data }: ApiDeps, { id }: DomainElsewhere): Promise<boolean> {
   const record = await metadata.domains.get(id);

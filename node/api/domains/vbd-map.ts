@@ -1,6 +1,4 @@
-/**
- * Draws a map of a virtual disk, with the names of the hosts that the domain was on and of those that keep a copy.
- */
+/** Draws a map of a virtual disk, with the names of the hosts that the VM was on and of those that keep a copy. */
 
 import type { Api } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";

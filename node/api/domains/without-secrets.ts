@@ -1,6 +1,6 @@
 import { traitsOf } from "../../hypervisors/kinds.ts";
 
-/** Returns a domain's settings without keys and passwords, for `show` and for requests to other hosts. */
+/** Returns a VM's settings without keys and passwords, for `show` and for requests to other hosts. */
 export function withoutSecrets({ hypervisor, config }: { hypervisor: string; config: string }): string {
   return traitsOf(hypervisor).withoutSecrets(config);
 }

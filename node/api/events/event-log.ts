@@ -18,7 +18,7 @@ export type EventLogDeps = {
   placements: Pick<HostPlacements, "onChange" | "views" | "view">;
   peers: Pick<Peers, "nameOf">;
   migrations: MigrationBook;
-  /** Fetches a domain's chain of custody. Without it, every change of a domain's host counts as a move. */
+  /** Fetches a VM's signed ownership history. Without it, every change of a VM's host counts as a move. */
   custody?(domain: string): Promise<CustodyReport>;
   now(): number;
 };
@@ -34,15 +34,15 @@ const KEPT_MAX = 5000;
 const KEPT_OF_HOST_MAX = KEPT_MAX / 2;
 
 /**
- * An event's number is the milliseconds since this date, or the last event's number plus one if that is higher. So an event
- * that another host reports late can be numbered between the earlier and the later events.
+ * An event's number is the milliseconds since this date, or the last event's number plus one if that is higher. So an
+ * event that another host reports late can be numbered between the earlier and the later events.
  */
 const EPOCH_MS = Date.UTC(2025, 0);
 
 /** Two hosts' events with the same text count as one event if their times differ by less than this. */
 const SAME_MS = 2 * 60_000;
 
-/** The last known facts of a domain. An event is added when one of them changes. */
+/** The last known facts of a VM. An event is added when one of them changes. */
 type Known = { name: string; hostName: string; generation: number; state: string; isContested: boolean };
 
 export class EventLog {
@@ -65,7 +65,7 @@ export class EventLog {
     this.#count = this.#events.at(-1)?.number ?? 0;
   }
 
-  /** Starts to collect events. The present state of hosts and domains causes no event, only later changes do. */
+  /** Starts to collect events. The present state of hosts and VMs causes no event, only later changes do. */
   start(): void {
     const { hostName, membership, placements, migrations } = this.#deps;
     const last = this.#events.at(-1);
@@ -82,7 +82,7 @@ export class EventLog {
     migrations.onChange((migration) => this.#migration(migration));
   }
 
-  /** Returns the domain's name; undefined if no host is known to have the domain. */
+  /** Returns the VM's name; undefined if no host is known to have the VM. */
   nameOf(domain: string): string | undefined {
     return this.#domains.get(domain)?.name;
   }
@@ -131,8 +131,9 @@ export class EventLog {
   }
 
   /**
-   * Whether the event's time may be later than the change itself: after an absence, this host notices changes to domains
-   * only when it reconnects. If another host reports the same event with its real time, this host's own event is dropped.
+   * Whether the event's time may be later than the change itself: after an absence, this host notices changes to VMs
+   * only when it reconnects. If another host reports the same event with its real time, this host's own event is
+   * dropped.
    */
   #isLate({ at, kind, toldBy }: Pick<ClusterEvent, "at" | "kind" | "toldBy">): boolean {
     const sinceMs = Date.parse(at) - (this.#missed?.toMs ?? Number.POSITIVE_INFINITY);
@@ -202,7 +203,7 @@ export class EventLog {
     });
   }
 
-  /** Returns an event for each failover and adoption between two known states of a domain. */
+  /** Returns an event for each failover and adoption between two known states of a VM. */
   async #takeovers(
     id: string,
     before: Known,

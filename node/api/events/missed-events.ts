@@ -1,6 +1,6 @@
 /**
- * Asks the other hosts what happened while this daemon did not run, or while the network was parted, and adds it to this
- * host's events. Asks each host as soon as it is heard again.
+ * Asks the other hosts what happened while this daemon did not run, or while the network was partitioned, and adds it
+ * to this host's events. Asks each host as soon as it is reachable again.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -32,8 +32,8 @@ const SAME_MS = 2 * 60_000;
 /** How many answered periods are remembered. */
 const TOLD_MAX = 256;
 /**
- * Most hosts asked at once. After a long partition half of a cluster comes back within seconds, and each host may answer
- * with all its events.
+ * Most hosts asked at once. After a long partition half of a cluster comes back within seconds, and each host may
+ * answer with all its events.
  */
 const AT_ONCE_MAX = 4;
 
@@ -123,7 +123,7 @@ async function askFor(deps: MissedEventsDeps, host: string, time: Absence): Prom
   }
 }
 
-/** Whether the event's host and domain names are valid. A correct host sends no other names. */
+/** Whether the event's host and VM names are valid. A correct host sends no other names. */
 function hasHonestNames({ host, from, domain }: ClusterEvent): boolean {
   const hosts = [host, from].filter((name) => name !== undefined);
   return hosts.every(isName) && (domain === undefined || isPlainName(domain));

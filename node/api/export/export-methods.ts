@@ -1,6 +1,6 @@
 /**
- * `export` and `import`. The caller has the file open, so it gets a socket on which it exchanges the data with the data
- * process.
+ * The RPC methods `export` and `import`, for offline seeding. The caller has the file open, so it gets a socket on
+ * which it exchanges the data with the data process.
  */
 
 import type { ApiHandlers } from "../../contract/api.ts";

@@ -1,4 +1,4 @@
-/** Extends other commands with the checks and steps for a domain that restarts by itself. */
+/** Extends other commands with the checks and steps for a VM with automatic failover. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { majorityOf } from "../../../protocol/guard/claim.ts";
@@ -9,13 +9,15 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { withRestart } from "./failover-rows.ts";
 
-/** Tells the voters that the domain was shut down. Returns a warning if no majority has heard that. */
+/** Tells the voters that the VM was shut down. Returns a warning if no majority has heard that. */
 export async function toldOff({ guards }: ApiDeps, id: string): Promise<{ notes?: string[] }> {
   if (await guards.told(id)) return {};
   return { notes: ["no majority of its voters has heard that yet, so another host may still restart it"] };
 }
 
-/** Throws HOST_UNFIT if the domain restarts by itself, and the destination of a migration could not run it with a lease. */
+/**
+ * Throws HOST_UNFIT if the VM has automatic failover, and the migration's destination could not run it under a lease.
+ */
 export async function refuseLeaseless(
   deps: ApiDeps,
   id: string,
@@ -30,8 +32,8 @@ export async function refuseLeaseless(
 }
 
 /**
- * Throws DOMAIN_GUARDED if a guest here needs a lease: once the daemon has left, the lease expires and the fuse ends the
- * guest.
+ * Throws DOMAIN_GUARDED if a guest here needs a lease: once the daemon has left, the lease expires and the fencing
+ * process ends the guest.
  */
 export async function refuseLeaving({ guards, metadata, self }: ApiDeps): Promise<void> {
   for (const id of guards.domains) {
@@ -46,7 +48,7 @@ export async function refuseLeaving({ guards, metadata, self }: ApiDeps): Promis
   }
 }
 
-/** Throws DOMAIN_GUARDED if a domain would have no majority of living voters without the host. */
+/** Throws DOMAIN_GUARDED if a VM would have no majority of living voters without the host. */
 export function refuseLastVoter(deps: ApiDeps, host: string): void {
   const { guards, membership, placements, self } = deps;
   for (const id of guards.domains) {
@@ -63,7 +65,7 @@ export function refuseLastVoter(deps: ApiDeps, host: string): void {
   }
 }
 
-/** Runs `recover` without `--adopt`. If it cannot decide, the advice says whether the voters will restart the domain. */
+/** Runs `recover` without `--adopt`. If it cannot decide, the advice says whether the voters will fail the VM over. */
 export async function recoverGuarded(deps: ApiDeps, query: string): Promise<RecoverReport> {
   const record = await deps.metadata.domains.find(query);
   const look = record && deps.guards.look(record.id);

@@ -1,6 +1,6 @@
 /**
- * Finds the failovers that no operator has acknowledged yet. A domain's host, its voters and the hosts with a replica report
- * them. They ask each other for acknowledgements, so one on any of them counts for all.
+ * Finds the failovers that no operator has acknowledged yet. A VM's host, its voters and the hosts with a replica
+ * report them. They ask each other for acknowledgements, so one on any of them counts for all.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -17,7 +17,7 @@ type Deps = Pick<ApiDeps, "self" | "guards" | "placements" | "membership" | "rec
 /** `status` is asked often, and must not wait long for other hosts. */
 const ANSWER_MS = 2_000;
 const ANSWERS_KEPT_MS = 2_000;
-/** A chain of custody is fetched again after this long if the domain's host did not answer. */
+/** A signed ownership history is fetched again after this long if the VM's host did not answer. */
 const RETRY_MS = 30_000;
 /** Earlier versions know no acknowledgements. Their failovers are reported for this long. */
 const EARLIER_SHOWN_MS = 7 * 24 * 3_600_000;
@@ -35,9 +35,10 @@ export class FailoverNotices {
     this.#acknowledgements = acknowledgements;
   }
 
-  /** Returns the last failover of each domain, unless it is acknowledged. */
+  /** Returns the last failover of each VM, unless it is acknowledged. */
   async open(): Promise<Failover[]> {
-    // Only an election raises the term, and only a later guard resets it.
+    // Skip VMs that cannot have failed over: only an election raises the term, and only a later failover group resets
+    // it.
     const claims = [...this.#deps.guards.claims].filter(
       ([, { term, guard }]) => term > 1 || guard.number > 1,
     );
@@ -61,7 +62,7 @@ export class FailoverNotices {
     );
   }
 
-  /** Takes over the acknowledgements that another host has for the failovers in `open`. */
+  /** Copies another host's acknowledgements of the failovers in `open`. */
   async #learnFrom(host: string, open: readonly Failover[]): Promise<void> {
     const { self, membership, reader } = this.#deps;
     if (host === self || membership.statusOf(host) !== "alive") return;
@@ -73,7 +74,7 @@ export class FailoverNotices {
     }
   }
 
-  /** Returns the domain's last failover. Fetches its chain of custody once in each generation. */
+  /** Returns the VM's last failover. Fetches its signed ownership history once in each generation. */
   async #last(domain: string): Promise<Failover | undefined> {
     const { placements, recovery } = this.#deps;
     const generation = placements.view(domain)?.claim.generation;

@@ -1,4 +1,4 @@
-/** Finds the problems of domains that restart by themselves, for `status`. */
+/** Finds the problems of VMs with automatic failover, for `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";
@@ -7,7 +7,7 @@ import { named } from "../words.ts";
 
 type Facts = { domains: readonly DomainRow[] };
 
-/** Reports domains that do not run and cannot be restarted automatically now. */
+/** Reports VMs that are down and cannot fail over now. */
 export function stuckRestarts({ domains }: Facts): Want[] {
   return domains.flatMap(({ name, hostName, restart }): Want[] => {
     if (restart === undefined || !["cut-off", "waits", "gave-up"].includes(restart.state)) return [];
@@ -25,7 +25,7 @@ export function stuckRestarts({ domains }: Facts): Want[] {
   });
 }
 
-/** Reports running domains that would stop if one more host were lost. */
+/** Reports running VMs that would stop if one more host were lost. */
 export function unreadyRestarts({ domains }: Facts): Want[] {
   return [...domains.flatMap(unready), ...withoutRoom(domains)];
 }
@@ -53,7 +53,7 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
 
 type MemoryNeed = { host: string; names: string[]; neededBytes: number; freeBytes: number };
 
-/** Returns, for each host that would take domains over, the memory for all of them: they restart at the same time. */
+/** Returns, for each host that would take VMs over, the memory for all of them: they restart at the same time. */
 export function memoryNeeds(domains: readonly DomainRow[]): MemoryNeed[] {
   const measured = domains.filter(({ restart }) => restart?.freeMemoryBytes !== undefined);
   return [...Map.groupBy(measured, ({ restart }) => restart!.takesOver!)].map(([host, all]) => ({
@@ -64,7 +64,7 @@ export function memoryNeeds(domains: readonly DomainRow[]): MemoryNeed[] {
   }));
 }
 
-/** Reports hosts with too little memory for all domains that they would take over. */
+/** Reports hosts with too little memory for all VMs that they would take over. */
 function withoutRoom(domains: readonly DomainRow[]): Want[] {
   return memoryNeeds(domains).flatMap(({ host, names, neededBytes, freeBytes }): Want[] => {
     if (neededBytes <= freeBytes) return [];

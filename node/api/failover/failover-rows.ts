@@ -1,4 +1,4 @@
-/** Says for a domain that restarts by itself who votes, who would take over, what would be lost, and what it waits for. */
+/** Builds a VM's failover summary: who votes, who would take over, what would be lost, and what the VM waits for. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { type Claim, successorsOf } from "../../../protocol/guard/claim.ts";
@@ -22,7 +22,8 @@ const PAUSED: Told = {
 };
 
 /**
- * Adds `restart` to the row of a domain that restarts by itself, if this host is a voter or has a copy; others cannot tell.
+ * Adds the failover summary (`restart`) to the row of a VM with automatic failover. Only a voter or a host with a
+ * replica has this information.
  */
 export function withRestart<R extends Row>(deps: Deps, row: R): R & Pick<DomainRow, "restart"> {
   const look = deps.guards.look(row.id);

@@ -1,4 +1,4 @@
-/** Reads from a domain's chain of custody that it has restarted on another host, and says so in words. */
+/** Reads past failovers from a VM's signed ownership history, and describes them for the user. */
 
 import { z } from "zod";
 import type { CustodyReport } from "../../contract/api.ts";
@@ -9,7 +9,7 @@ export type Failover = {
   /** The generation that began with the failover. */
   generation: number;
   atMs: number;
-  /** The id of the host that had the domain before. */
+  /** The id of the host that had the VM before. */
   from: string;
   fromName: string;
   toName: string;
@@ -17,9 +17,12 @@ export type Failover = {
 
 const Ms = z.exactOptional(z.number().min(0).max(8e15));
 
-/** The members of a certificate's `word` that say what the failover has cost. Earlier versions write only `from`. */
+/**
+ * The fields of a certificate's `word` (its JSON text) that say what the failover lost. Earlier versions write only
+ * `from`.
+ */
 const FailoverFacts = z.object({
-  /** `replica`, or the guest of an interrupted migration. */
+  /** What the new owner started from: `replica`, or the guest of an interrupted migration. */
   from: z.string(),
   pointAtMs: Ms,
   /** When the former host's next request for a lease was due, and did not come. */

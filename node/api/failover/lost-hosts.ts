@@ -1,6 +1,6 @@
 /**
- * Finds the hosts of the cluster that do not answer or were shut out, and the domains that were there. No host runs
- * these domains now, so `status` names them until they run again or are given up.
+ * Finds the hosts of the cluster that do not answer or are no longer members, and the VMs that were there. No host runs
+ * these VMs now, so `status` names them until they run again or are given up.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -8,11 +8,14 @@ import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
 import { named, roughly } from "../words.ts";
 
 /**
- * A host that this daemon has never heard counts as silent only after this time: when a daemon starts, it has heard
- * none.
+ * A host that this daemon has never heard from counts as silent only after this time, because a daemon that has just
+ * started has heard from no host.
  */
 const FIRST_WORD_WITHIN_SECONDS = 60;
-/** Maximum number of names in the list that comes with the sentence, for programs that show all names. */
+/**
+ * Maximum number of VM names in a problem's list. The list is for programs that show more names than the problem's
+ * sentence does.
+ */
 export const NAMED_MAX = 100;
 
 /** Whether the host is believed dead, or has not been heard since this daemon started. */
@@ -27,7 +30,7 @@ export function lostAmong(members: readonly MemberRow[]): ReadonlySet<string> {
 }
 
 /**
- * Counts the domains of silent hosts, and those of revoked or departed hosts that have a copy elsewhere. Unless this is
+ * Counts the VMs of silent hosts, and those of revoked or departed hosts that have a copy elsewhere. Unless this is
  * zero, `status` is not fine and the alert fires.
  */
 export function lostDomains(
@@ -62,7 +65,7 @@ export function lostHosts({
   const wants = members.filter(isLost).flatMap((member): Want[] => {
     const all = there.get(member.host) ?? [];
     if (isSilent(member)) return [silent(member, all)];
-    // The host was revoked or has left. Do not report its domains that have no copy and are meant to have none.
+    // The host was revoked or has left. Do not report its VMs that have no copy and are meant to have none.
     const lost = all.filter(({ id, replicas }) => replicas.length > 0 || !isPutAway(id));
     return lost.length === 0 ? [] : [shutOut(member, lost)];
   });
@@ -99,7 +102,10 @@ function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]):
   };
 }
 
-/** Says which domains restart by themselves, and how to recover the others. `condition` precedes the latter. */
+/**
+ * Says which VMs fail over automatically, and how to recover the others. `condition` is printed before the recovery
+ * advice.
+ */
 function prospectsOf(domains: readonly DomainRow[], condition: string): string[] {
   const sentences: string[] = [];
   for (const [host, rows] of Map.groupBy(domains, ({ restart }) => restart?.takesOver)) {
@@ -113,7 +119,7 @@ function prospectsOf(domains: readonly DomainRow[], condition: string): string[]
   return sentences;
 }
 
-/** Returns the command that recovers a domain. It names only one domain, because it is the same for the others. */
+/** Returns the command that recovers a VM. It names only one VM, because it is the same for the others. */
 function whatIsLeft(domains: readonly DomainRow[]): string {
   const first = domains.find(hasCopy);
   const others = domains.length === 1 ? "" : ", and so for each domain that was there";

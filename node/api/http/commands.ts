@@ -125,10 +125,9 @@ async function power(domain: string, request: z.infer<typeof Power>, call: Asked
 type Wish = z.infer<typeof METHODS.migrate.params>;
 
 /**
- * Looks for a running migration of the domain. Returns it if it goes to the requested host. Throws MIGRATION_BUSY if
- * it goes to another host. Returns undefined if no migration runs. Also returns undefined if the request names a
- * generation (a number that grows with each move) that is not the domain's present one: `migrate` then refuses the
- * request.
+ * Looks for a running migration of the VM. Returns it if it goes to the requested host. Throws MIGRATION_BUSY if it
+ * goes to another host. Returns undefined if no migration runs. Also returns undefined if the request names a
+ * generation (a number that grows with each move) that is not the VM's present one: `migrate` then refuses the request.
  */
 async function runningMigration({ domain, to, generation: asked }: Wish, call: Asked["call"]) {
   const running = (await call("migrations", {})).find((migration) => {

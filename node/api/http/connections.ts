@@ -1,7 +1,7 @@
 /**
  * Limits the connections of the HTTP server. Anyone who reaches the port can open connections and send nothing, or only
- * half a request. At the limit, an idle connection is closed for each new one, starting with the address that has the most.
- * Event streams and connections whose request is being answered are never closed.
+ * half a request. At the limit, an idle connection is closed for each new one, starting with the address that has the
+ * most. Event streams and connections whose request is being answered are never closed.
  */
 
 import type { IncomingMessage, Server, ServerResponse } from "node:http";
@@ -75,8 +75,8 @@ class Connections {
 }
 
 /**
- * Whether the server has nothing to do for the connection: it waits for a request or for the rest of one, or for the client to
- * read its answer.
+ * Whether the server has nothing to do for the connection: it waits for a request or for the rest of one, or for the
+ * client to read its answer.
  */
 function isIdle({ request, response }: Connection): boolean {
   return request?.complete !== true || response === undefined || response.writableEnded;

@@ -97,7 +97,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
 }
 
 /**
- * Prepares a drain, which empties a host: finds the hosts that the request names, and the domains that have to leave.
+ * Prepares a drain, which empties a host: finds the hosts that the request names, and the VMs that have to leave.
  * Throws HOST_UNKNOWN, HOST_AMBIGUOUS.
  */
 async function drainFor(
@@ -106,8 +106,8 @@ async function drainFor(
 ): Promise<Begun> {
   const members = (await call("members", {})).filter(({ state }) => state !== "revoked");
   const drained = host === undefined ? members.find(({ self }) => self)! : memberCalled(members, host);
-  // With `nearest`, each domain goes to the host that already has most of its data. Only the domain's present host
-  // knows which host that is, so refuse `nearest` if another host is to be emptied.
+  // With `nearest`, each VM goes to the host that already has most of its data. Only the VM's present host knows which
+  // host that is, so refuse `nearest` if another host is to be emptied.
   if (nearest && (to !== undefined || !drained.self))
     throw new HttpError("HTTP_REQUEST", "`nearest` is for the host that is asked, and without `to`");
   if (to !== undefined && memberCalled(members, to).host === drained.host)

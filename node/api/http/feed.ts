@@ -1,7 +1,7 @@
 /**
- * The event stream of the HTTP interface. Each event contains the new state of a changed domain, host or migration,
- * in the same form as a GET request would return it. So a client that has missed an event only needs the next one.
- * While no client listens, nothing is computed.
+ * The event stream of the HTTP interface. Each event contains the new state of a changed VM, host or migration, in the
+ * same form as a GET request would return it. So a client that has missed an event only needs the next one. While no
+ * client listens, nothing is computed.
  */
 
 import { randomBytes } from "node:crypto";
@@ -39,8 +39,8 @@ const STEP_MS = 500;
  */
 const STATUS_EVERY_MS = 10_000;
 /**
- * After reading changed domains and hosts, wait 20 times as long as the reading took, so that reading takes only a
- * small part of the time. With 10,000 domains, one reading takes a tenth of a second.
+ * After reading changed VMs and hosts, wait 20 times as long as the reading took, so that reading takes only a small
+ * part of the time. With 10,000 VMs, one reading takes a tenth of a second.
  */
 const REST_PER_LOOK = 20;
 const COMMENT_EVERY_MS = 15_000;
@@ -52,7 +52,7 @@ const LINGER_MS = 60_000;
  */
 const UNREAD_MAX = 256 << 10;
 const UNREAD_END = 1 << 20;
-/** If more domains than this change at once, clients get one `reset` event, and read the whole list again. */
+/** If more VMs than this change at once, clients get one `reset` event, and read the whole list again. */
 const DOMAINS_AT_ONCE = 100;
 
 export class Feed {
@@ -63,7 +63,7 @@ export class Feed {
   #told: Told[] = [];
   #running: { stop(): void } | undefined;
   #lingering: NodeJS.Timeout | undefined;
-  /** Domains, hosts and migrations that have changed since the last events were sent. */
+  /** VMs, hosts and migrations that have changed since the last events were sent. */
   readonly #changed = {
     domains: new Set<string>(),
     hosts: new Set<string>(),
@@ -141,8 +141,8 @@ export class Feed {
         this.#changed.hosts.add(event.host);
         return;
       }
-      // Most events about a migration only report its progress, for which the stream has events of their own. The
-      // domain itself changes only when the migration's state changes, for example at its beginning and its end.
+      // Most events about a migration only report its progress, for which the stream has events of their own. The VM
+      // itself changes only when the migration's state changes, for example at its beginning and its end.
       if (event.kind === "migration") {
         if (moves.get(event.domain) === event.state) return;
         moves.set(event.domain, event.state);

@@ -1,4 +1,6 @@
-/** Serves the files of the page, which `npm run build` puts into `dist/page`. They hold no secrets, and need no token. */
+/**
+ * Serves the files of the page, which `npm run build` puts into `dist/page`. They hold no secrets, and need no token.
+ */
 
 import { existsSync } from "node:fs";
 import { readFile } from "node:fs/promises";

@@ -1,4 +1,4 @@
-/** The routes that only read: status, hosts, domains, migrations and events. */
+/** The routes that only read: status, hosts, VMs, migrations and events. */
 
 import { z } from "zod";
 import { API_METHODS, methodOf } from "../../contract/methods.ts";
@@ -116,7 +116,7 @@ function isHeardBadly({ status, heardSecondsAgo }: HostHears["hears"][number]): 
   return status === "alive" ? heardSecondsAgo === undefined : status !== "left";
 }
 
-/** The routes for domains: the list, one domain, its history and what a migration would cost. */
+/** The routes for VMs: the list, one VM, its history and what a migration would cost. */
 function domainRoutes(list: List, plans: AnswerCache): Route[] {
   return [
     route({

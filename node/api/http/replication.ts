@@ -1,6 +1,6 @@
 /**
- * The routes for replication and automatic failover. The VM's own host carries them out. `recover --adopt` has no route: it
- * needs a person who has made sure that the old host is off.
+ * The routes for replication and automatic failover. The VM's own host carries them out. `recover --adopt` has no
+ * route: it needs a person who has made sure that the old host is off.
  */
 
 import { z } from "zod";

@@ -67,7 +67,7 @@ export function route<Query extends z.ZodObject = typeof NONE, Body extends z.Zo
   return line as unknown as Route;
 }
 
-/** The part of a path that names a domain, a host or a migration, by its id or its name. */
+/** The part of a path that names a VM, a host or a migration, by its id or its name. */
 export const PathPart = z
   .string()
   .min(1)

@@ -146,9 +146,9 @@ export class HttpServer {
   }
 
   /**
-   * Listens on the configured port. If another program has that port, the daemon still starts, and the server listens on
-   * any free port. But if tokens exist, clients would go on sending them to that program, which may be another user's. So
-   * in that case the server stays off until its port is free, which makes people notice.
+   * Listens on the configured port. If another program has that port, the daemon still starts, and the server listens
+   * on any free port. But if tokens exist, clients would go on sending them to that program, which may be another
+   * user's. So in that case the server stays off until its port is free, which makes people notice.
    */
   async start(): Promise<void> {
     const { host, port } = this.#options;

@@ -1,6 +1,6 @@
 /**
- * Keeps the sessions of people who signed in with a browser, and the codes with which they can do so. Both are in memory
- * only, so they end with the daemon. Ages are measured with the clock that never goes back.
+ * Keeps the sessions of people who signed in with a browser, and the codes with which they can do so. Both are in
+ * memory only, so they end with the daemon. Ages are measured with the clock that never goes back.
  */
 
 import { createHash, randomBytes } from "node:crypto";
@@ -120,7 +120,7 @@ export class Sessions {
   }
 }
 
-/** Returns 32 random octets in base64url, which needs no escaping in a URL or a shell. */
+/** Returns 32 random bytes in base64url, which needs no escaping in a URL or a shell. */
 export function secret(): string {
   return randomBytes(32).toString("base64url");
 }

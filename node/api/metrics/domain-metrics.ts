@@ -1,6 +1,6 @@
 /**
- * Metrics about the domains that this host has. Each domain is reported by one host only, so a sum over all hosts
- * counts nothing twice.
+ * Metrics about the VMs that this host owns. Each VM is reported by one host only, so a sum over all hosts counts
+ * nothing twice.
  */
 
 import type { DomainRow, MetricFamily, Protection, Restart } from "../../contract/api.ts";

@@ -1,4 +1,7 @@
-/** Metrics about restarts that depend on other hosts: their memory, the trials of their copies, and their silence. */
+/**
+ * Failover metrics that depend on other hosts: their free memory, the test boots of their replicas, and whether they
+ * answer.
+ */
 
 import type { DomainRow, MetricFamily, Want } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -8,7 +11,7 @@ import { withRestart } from "../failover/failover-rows.ts";
 import { gauge } from "../metric-family.ts";
 import { type TriedCopies, untriedRestarts } from "../trials/tried-copies.ts";
 
-/** `domains` are this host's own. */
+/** `domains` are this host's own VMs. */
 export async function takeoverFamilies(
   parts: ApiDeps,
   {
@@ -46,12 +49,12 @@ export async function takeoverFamilies(
 }
 
 async function untried(parts: ApiDeps, domains: readonly DomainRow[], tried: TriedCopies): Promise<Want[]> {
-  // Listing the trials means asking other hosts, so do it only if a domain is ready to restart elsewhere.
+  // Listing the test boots means asking other hosts, so do it only if a VM is ready to fail over.
   if (!domains.some(({ restart }) => restart?.state === "ready")) return [];
   return untriedRestarts({ domains, tried: await tried.all(), self: parts.self });
 }
 
-/** Returns the names of the domains that wait for a silent host. That host cannot report them itself. */
+/** Returns the names of the VMs that wait for a silent host. That host cannot report them itself. */
 function waitingNames(parts: ApiDeps): Set<string> {
   const names = new Set<string>();
   for (const id of parts.guards.domains) {

@@ -117,7 +117,7 @@ export class Metrics {
 
   #links(peers: readonly MemberRow[]): MetricFamily[] {
     const { rates } = this.#migrations;
-    // The metrics can show only some of the hosts. Put the hosts first to which domains have migrated from here.
+    // The metrics can show only some of the hosts. Put the hosts first to which VMs have migrated from here.
     const shown = peers.toSorted((a, b) => Number(rates.has(b.hostName)) - Number(rates.has(a.hostName)));
     const named = shown.slice(0, PEERS_MAX).map((peer) => ({ ...peer, labels: { peer: peer.hostName } }));
     return [

@@ -118,7 +118,7 @@ export class MigrationCounts {
 
   #measure({ totalMs, downtimeMs, disruptionMs, rung, ...report }: HopReport): void {
     this.#duration.add(totalMs / 1000);
-    // A domain that was off has no downtime, so do not count one.
+    // A VM that was off has no downtime, so do not count one.
     if (report.wasOff !== true) {
       this.#downtime.add(downtimeMs / 1000);
       this.#disruption.add(disruptionMs / 1000);

@@ -61,7 +61,7 @@ export class AskedMigrations {
       else this.#unknownSince.delete(entry.id);
     } catch (error) {
       log.debug("a migration's end was not told", { migration: entry.id, reason: messageOf(error) });
-      // The source may be lost for ever. If the domain is at the destination, the migration has certainly ended.
+      // The source may be lost for ever. If the VM is at the destination, the migration has certainly ended.
       if (this.#isAtDestination(entry))
         migrations.settled(entry.id, { state: "completed", domainIs: "at-destination" });
     }

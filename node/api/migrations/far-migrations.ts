@@ -1,6 +1,6 @@
 /**
- * Learns which domains are moving between other hosts. Only the source of a migration knows its progress, so this host
- * asks the others while a user watches the cluster, here or in a browser. One question serves all who watch.
+ * Learns which VMs are moving between other hosts. Only the source of a migration knows its progress, so this host asks
+ * the others while a user watches the cluster, here or in a browser. One request serves all who watch.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -68,8 +68,8 @@ export class FarMigrations {
   }
 
   /**
-   * Asks the hosts with a running migration and, every LOOK_EVERY_MS, some others. Returns whether a migration runs on one
-   * of them. Never rejects.
+   * Asks the hosts with a running migration and, every POLL_EVERY_MS, some others. Returns whether a migration runs on
+   * one of them. Never rejects.
    */
   async ask(): Promise<boolean> {
     const views = this.#deps.membership.views();
@@ -86,7 +86,7 @@ export class FarMigrations {
     return this.#moving.size > 0;
   }
 
-  /** Returns the next hosts to poll for new migrations; none if the last poll was less than LOOK_EVERY_MS ago. */
+  /** Returns the next hosts to poll for new migrations; none if the last poll was less than POLL_EVERY_MS ago. */
   #look(alive: readonly string[]): readonly string[] {
     const now = this.#now();
     if (now < this.#lookAtMs) return [];
@@ -115,7 +115,7 @@ export class FarMigrations {
     }
   }
 
-  /** Whether the host has the domain, or had it until the last move. No other host can be the source of a migration. */
+  /** Whether the host has the VM, or had it until the last move. No other host can be the source of a migration. */
   #isSource(host: string, { domain }: Migration): boolean {
     const view = this.#deps.placements.view(domain);
     const claims = view === undefined ? [] : [view.claim, ...view.others];

@@ -1,6 +1,6 @@
 /**
- * Asks another host what it lacks to run a domain, for example processor features or networks. This is done before
- * anything is copied.
+ * Asks another host what it lacks to run a VM, for example processor features or networks. This is done before anything
+ * is copied.
  */
 
 import type { HostAsker } from "../../control/peers/host-requests.ts";
@@ -11,9 +11,9 @@ import { withoutSecrets } from "../domains/without-secrets.ts";
 const ANSWER_MS = 30_000;
 
 /**
- * Returns a function that asks one host what it lacks to run the domain. `asked`: the answer of `peers.ask`, if the
- * caller has it already. If the host cannot be asked, because it is
- * away or runs an earlier version, the function returns an empty list.
+ * Returns a function that asks one host what it lacks to run the VM. `asked`: the answer of `peers.ask`, if the caller
+ * has it already. If the host cannot be asked, because it is away or runs an earlier version, the function returns an
+ * empty list.
  */
 export async function differencesOf(
   { data, metadata, peers }: Pick<ApiDeps, "data" | "metadata" | "peers">,

@@ -1,6 +1,6 @@
 /**
- * Sorts the other hosts by how little a migration to each would probably send. No host is asked: this host's records say
- * which hosts have a copy, and gossip says which have free space.
+ * Sorts the other hosts by how little a migration to each would probably send. No host is asked: this host's records
+ * say which hosts have a copy, and gossip says which have free space.
  */
 
 import { createHash } from "node:crypto";
@@ -9,8 +9,8 @@ import type { PeerView } from "../../control/peers/peers.ts";
 import type { ApiDeps } from "../deps.ts";
 
 /**
- * Returns the hosts to which the domain could go, the likeliest first: those with a copy, the newest copy first; then
- * those with room for it. Leaves out hosts that are dead or have left, unless there are no others.
+ * Returns the hosts to which the VM could go, the likeliest first: those with a copy, the newest copy first; then those
+ * with room for it. Leaves out hosts that are dead or have left, unless there are no others.
  */
 export async function likelyFirst(
   { metadata, membership, peers }: Pick<ApiDeps, "metadata" | "membership" | "peers">,
@@ -36,8 +36,8 @@ export async function likelyFirst(
 }
 
 /**
- * A pseudo-random score for a host and a domain, weighted by the host's free space (rendezvous hashing). It spreads the
- * domains of a drained host over many hosts.
+ * A pseudo-random score for a host and a VM, weighted by the host's free space (rendezvous hashing). It spreads the VMs
+ * of a drained host over many hosts.
  */
 function shareOf(host: string, { id, freeBytes }: { id: string; freeBytes: number }): number {
   const drawn = createHash("sha256").update(`${id} ${host}`).digest().readUInt32BE();

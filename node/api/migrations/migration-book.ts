@@ -1,19 +1,18 @@
 /**
- * Keeps a list of the migrations of this host's domains since the daemon's start, with their progress and results.
- * The list also has migrations between other hosts that a user of this host has requested or watched.
- * The list is needed because a migration continues when its client has gone, and the journal does not record
- * failures.
+ * Keeps a list of the migrations of this host's VMs since the daemon's start, with their progress and results. The list
+ * also has migrations between other hosts that a user of this host has requested or watched. The list is needed because
+ * a migration continues when its client has gone, and the journal does not record failures.
  */
 
 import type { HopReport, Migration, MigrationSummary } from "../../contract/api.ts";
 import { MigrationRates } from "./migration-rates.ts";
 
-/** How many ended migrations are kept. Those that were completed are in the domains' history as well. */
+/** How many ended migrations are kept. Those that were completed are in the VMs' history as well. */
 const ENDED_MAX = 1000;
 /** Most migrations kept for each other host, besides those that this host has requested. */
 const WATCHED_MAX = 32;
 
-/** A migration as it is kept here. The domain's name is missing, because the journal has it. */
+/** A migration as it is kept here. The VM's name is missing, because the journal has it. */
 export type BookedMigration = Omit<Migration, "name"> & { changedAtMs: number };
 type Failure = { code: string; message: string; remedy?: string | undefined; exitCode: number };
 
@@ -52,7 +51,7 @@ export class MigrationBook {
   /** Notes the progress or the result of a migration between other hosts, as reported by its source `by`. */
   told({ id, domain, fromName, toName, progress, ...result }: Migration, by: string): void {
     if (!this.#entries.has(id)) {
-      // Skip a migration that has ended already: the domain's published record shows the result.
+      // Skip a migration that has ended already: the VM's published record shows the result.
       if (result.endedAt !== undefined || progress === undefined || !this.#makeRoomFor(by)) return;
       this.#tellers.set(id, { host: by, isAskedFor: false });
     } else if (!this.#mayTell(id, by)) return;
@@ -61,8 +60,8 @@ export class MigrationBook {
   }
 
   /**
-   * Forgets the migrations between other hosts that still run. Call this when nobody watches them any more: this host would
-   * not hear of their end, and `list` would show them for ever.
+   * Forgets the migrations between other hosts that still run. Call this when nobody watches them any more: this host
+   * would not hear of their end, and `list` would show them for ever.
    */
   forgetWatched(): void {
     for (const entry of this.all())
@@ -80,7 +79,8 @@ export class MigrationBook {
   }
 
   /**
-   * Whether to accept a report from `by` (undefined: this host). Otherwise any member could mark the migration as ended.
+   * Whether to accept a report from `by` (undefined: this host). Otherwise any member could mark the migration as
+   * ended.
    */
   #mayTell(migration: string, by: string | undefined): boolean {
     return by === undefined || !this.#entries.has(migration) || this.tellerOf(migration) === by;
@@ -132,8 +132,8 @@ export class MigrationBook {
 
   /**
    * Call this when waiting for a migration has failed. The migration itself may still run: for example, if a second
-   * migration of the domain is refused, the first one continues. So this marks the migration as ended only if the
-   * error proves that. `by`: the other host that was asked for the migration, if one was.
+   * migration of the VM is refused, the first one continues. So this marks the migration as ended only if the error
+   * proves that. `by`: the other host that was asked for the migration, if one was.
    */
   failed(domain: string, { code, message, remedy, exitCode }: Failure, by?: string): void {
     const entry = this.newest(domain);
@@ -180,7 +180,7 @@ export class MigrationBook {
   #set(changed: Omit<BookedMigration, "changedAtMs">): void {
     const entry = { ...changed, changedAtMs: this.#now() };
     this.#entries.set(entry.id, entry);
-    // The end of an earlier migration may become known when the domain's next one runs already.
+    // The end of an earlier migration may become known when the VM's next one runs already.
     const newest = this.newest(entry.domain);
     if (newest === undefined || newest.startedAt! <= entry.startedAt!)
       this.#newest.set(entry.domain, entry.id);
@@ -192,7 +192,7 @@ export class MigrationBook {
   }
 }
 
-/** Errors after which a migration has certainly ended, with the domain still at its source. */
+/** Errors after which a migration has certainly ended, with the VM still at its source. */
 const ENDS: ReadonlySet<string> = new Set(["MIGRATION_CANCELLED", "MIGRATION_FAILED", "MIGRATION_REFUSED"]);
 
 function placeIn(phase: string): Migration["domainIs"] {

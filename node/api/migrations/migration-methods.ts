@@ -1,4 +1,4 @@
-/** The control API's methods for moving a domain to another host. */
+/** The control API's methods for moving a VM to another host. */
 
 import type { Api, ApiCall, ApiHandlers, HopReport } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
@@ -62,8 +62,8 @@ async function migrate(
 }
 
 /**
- * Finds out whether the domain could run at the destination. Throws HOST_UNFIT if not; without this check, the
- * destination would notice it only when everything was copied.
+ * Finds out whether the VM could run at the destination. Throws HOST_UNFIT if not; without this check, the destination
+ * would notice it only when everything was copied.
  */
 async function refuseUnfit(
   deps: ApiDeps,
@@ -79,7 +79,7 @@ async function refuseUnfit(
 /**
  * Finds the destination of a migration. Accepts a host that is only suspected to be dead, because it may be alive. If
  * it is dead, the migration waits or ends. Throws HOST_UNKNOWN, HOST_AMBIGUOUS, HOST_DEAD, and HOST_TWICE, because the
- * domain could arrive at either of two machines.
+ * VM could arrive at either of two machines.
  */
 function targetOf(deps: ApiDeps, to: string): { host: string; hostName: string } {
   const { self, membership, log } = deps;
@@ -98,8 +98,8 @@ function targetOf(deps: ApiDeps, to: string): { host: string; hostName: string }
 }
 
 /**
- * Finds the domain of a migration. Also finds one that has just been handed over, because this host still knows its
- * migration. `domainHere` would refuse such a domain.
+ * Finds the VM of a migration. Also finds one that has just been handed over, because this host still knows its
+ * migration. `domainHere` would refuse such a VM.
  */
 async function domainOfMigration(
   deps: ApiDeps,

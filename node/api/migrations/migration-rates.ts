@@ -1,6 +1,6 @@
 /**
  * Keeps, for each migration, how fast it sent data and how fast its guest wrote at the same time. The values are kept
- * as a limited number of points, which are spread over the migration's whole time.
+ * as a limited number of samples, which are spread over the migration's whole time.
  */
 
 import type { Progress, RatePoint } from "../../contract/api.ts";
@@ -27,12 +27,12 @@ export class MigrationRates {
     const { rateBytesPerSecond: sent, dirtyRateBytesPerSecond: written } = progress;
     points.push({ atMs, sent, written });
     if (points.length < POINTS_MAX) return;
-    // There are too many points. Remove every second one, and from now on add one only half as often.
+    // There are too many samples. Remove every second one, and from now on add one only half as often.
     curve.points = points.filter((_, index) => index % 2 === 0);
     curve.everyMs = (atMs - points[0]!.atMs) / curve.points.length;
   }
 
-  /** Returns the migration's points, the oldest first. Empty if there are none. */
+  /** Returns the migration's rate samples, the oldest first. Empty if there are none. */
   of(migration: string): readonly RatePoint[] {
     return this.#curves.get(migration)?.points ?? [];
   }

@@ -1,6 +1,6 @@
 /**
- * Lists migrations in the form that the control API returns: those of this host's domains, and those that this host
- * has asked other hosts for. The older ones come from the database.
+ * Lists migrations in the form that the control API returns: those of this host's VMs, and those that this host has
+ * asked other hosts for. The older ones come from the database.
  */
 
 import type { FailureRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
@@ -44,7 +44,7 @@ export function latelyMoving({ migrations, placements, hostName }: ApiDeps): Mig
     .map((entry) => named(entry, placements.view(entry.domain)?.claim.name));
 }
 
-/** Returns the newest migration of each of this host's domains, if it began or ended since the daemon's start. */
+/** Returns the newest migration of each of this host's VMs, if it began or ended since the daemon's start. */
 export function newestMigrations(
   { migrations }: Pick<ApiDeps, "migrations">,
   domains: readonly { id: string; name: string }[],
@@ -56,8 +56,8 @@ export function newestMigrations(
 }
 
 /**
- * Returns the last migration of each of this host's domains. If a domain has not migrated since the daemon's start,
- * returns its last failed migration from before, unless the domain has moved to another host since.
+ * Returns the last migration of each of this host's VMs. If a VM has not migrated since the daemon's start, returns its
+ * last failed migration from before, unless the VM has moved to another host since.
  */
 export async function lastMigrations(
   deps: ApiDeps,
@@ -65,7 +65,7 @@ export async function lastMigrations(
 ): Promise<Migration[]> {
   const booked = newestMigrations(deps, domains);
   const known = new Set(booked.map(({ domain }) => domain));
-  // The newest failure of a domain comes first.
+  // The newest failure of a VM comes first.
   const failed = Map.groupBy(await deps.metadata.failures.list(), ({ domain }) => domain);
   const failures = domains.flatMap(({ id, name, generation }) => {
     const newest = known.has(id) ? undefined : failed.get(id)?.[0];

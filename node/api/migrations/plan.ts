@@ -1,6 +1,6 @@
 /**
- * Finds out, for each host, how much a migration of a domain to it would send, how long it would take, and whether
- * the host would refuse.
+ * Finds out, for each host, how much a migration of a VM to it would send, how long it would take, and whether the host
+ * would refuse.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -30,7 +30,7 @@ type Answer = {
   protectionLost?: true;
 };
 
-/** Matches the error with which earlier versions refuse the `qcow2` setting of a domain. */
+/** Matches the error with which earlier versions refuse the `qcow2` setting of a VM. */
 const UNKNOWN_QCOW2 = /unrecognized key[^;]*qcow2/i;
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
@@ -39,13 +39,13 @@ export type PlanOptions = {
   /** First measures how fast the links to these hosts are. */
   measure?: boolean | undefined;
   /**
-   * Asks the hosts that are likely to lack least of the domain, until this many of them would take it. By default all
-   * hosts are asked.
+   * Asks the hosts that probably need the least data, until this many of them would accept the VM. By default all hosts
+   * are asked.
    */
   nearest?: number | undefined;
 };
 
-/** Forecasts a migration of the domain to each host, or to the nearest ones. */
+/** Forecasts a migration of the VM to each host, or to the nearest ones. */
 export async function plan(
   deps: ApiDeps,
   id: string,
@@ -104,8 +104,8 @@ export async function plan(
 }
 
 /**
- * For a domain that is or was protected: adds the point of the host's copy to the answer. Sets `protectionLost` if the
- * host's version is too old to continue the protection.
+ * For a VM that is or was replicated: adds the recovery point of the host's replica to the answer. Sets
+ * `protectionLost` if the host's version is too old to continue the replication.
  */
 async function withPoints(
   answer: Answer,
@@ -118,7 +118,7 @@ async function withPoints(
     const isThere = probe.copies.every(({ kind }) => kind !== "none");
     return point && isThere ? { ...answer, probe: { ...probe, exact: { host, point } } } : answer;
   } catch (error) {
-    // Hosts of earlier versions refuse the question.
+    // Hosts of earlier versions lack this RPC method.
     return error instanceof HostRefusal && protections.some(({ everyMs }) => everyMs !== undefined)
       ? { ...answer, protectionLost: true }
       : answer;
@@ -129,7 +129,7 @@ type Compared = Answer & { differences: readonly HostDifference[] };
 
 /**
  * Asks all hosts at once. With `nearest`, asks them in batches of that size, the likeliest first, until `nearest` hosts
- * would take the domain. Returns the answers sorted by host name.
+ * would take the VM. Returns the answers sorted by host name.
  */
 async function askInTurn(
   deps: ApiDeps,
@@ -164,8 +164,8 @@ async function ask(
 }
 
 /**
- * Asks whether the host would take the domain. Earlier versions take only running domains, and refuse a stopped one with an
- * error about its settings. To detect that, this asks again as if the domain were running.
+ * Asks whether the host would take the VM. Earlier versions take only running VMs, and refuse a stopped one with an
+ * error about its settings. To detect that, this asks again as if the VM were running.
  */
 async function probeOf(
   asker: Pick<HostAsker, "probe">,

@@ -1,4 +1,4 @@
-/** Reports the points that this host keeps because their domain's host went back to an earlier state. */
+/** Reports the recovery points that this host keeps because the VM's owner went back to an earlier state. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
@@ -18,7 +18,7 @@ export async function laterStates({
       const { isLaterState, atMs, ownEndUntilMs: untilMs = 0 } = state;
       if (!isLaterState || untilMs <= Date.now()) continue;
       const record = await metadata.domains.get(domain);
-      // Skip the point if a migration to this host, or an adoption, has overwritten the copy since.
+      // Skip the recovery point if a migration to this host, or an adoption, has overwritten the copy since.
       if (record === undefined || (await presentPoint(metadata, { domain, self })) === undefined) continue;
       found.push({ name: record.name, point: nameOfState(state), atMs, untilMs });
     }

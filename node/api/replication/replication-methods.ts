@@ -1,4 +1,7 @@
-/** Begins and ends the protection of a domain, and lists its points on all hosts. */
+/**
+ * The RPC methods that start (`protect`) and end (`unprotect`) a VM's replication, and list its recovery points on all
+ * hosts.
+ */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -22,7 +25,7 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
       const domain = await domainHere(deps, query);
       const { name } = (await deps.metadata.domains.get(domain))!;
       const one = host === undefined ? undefined : await keeperCalled(deps, domain, host);
-      // If no host gets points any more, turn automatic restarts off: a lost lease would only stop the domain.
+      // If all replication ends, turn automatic failover off: without a replica, a lost lease would only stop the VM.
       if (one === undefined) await deps.guards.end(domain);
       const ended = await deps.data().replication.unprotect(domain, one?.host);
       if (one !== undefined && ended.length === 0)
@@ -34,8 +37,7 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
 }
 
 /**
- * Finds a host by its name or id. Looks first among the hosts that get points of the domain, which may have left the
- * cluster.
+ * Finds a host by its name or id. Searches the VM's replication targets first, because they may have left the cluster.
  */
 async function keeperCalled(
   deps: ApiDeps,
@@ -77,7 +79,10 @@ async function protect(
   return { domain, name, protection: await protectionOf(deps, domain), ...(notes.length > 0 && { notes }) };
 }
 
-/** Protects a new domain on the hosts in `protect.on` of config.json. Returns a note for each failure. Never rejects. */
+/**
+ * Starts the replication of a new VM to the hosts in `protect.on` of config.json. Returns a note for each failure.
+ * Never rejects.
+ */
 export async function protectNew(deps: ApiDeps, { id, name }: DomainRecord): Promise<string[]> {
   const { on, ...schedule } = deps.protectByDefault;
   const notes: string[] = [];
@@ -95,7 +100,7 @@ export async function protectNew(deps: ApiDeps, { id, name }: DomainRecord): Pro
   return notes;
 }
 
-/** Lists the domain's points by host: first the hosts that this one sends points to, then any other host with points. */
+/** Lists the VM's recovery points by host: first this host's replication targets, then any other host that has some. */
 async function points(deps: ApiDeps, query: string): Promise<Api["points"]["result"]> {
   const { metadata, self } = deps;
   const record = await metadata.domains.find(query);
@@ -128,7 +133,7 @@ async function points(deps: ApiDeps, query: string): Promise<Api["points"]["resu
 }
 
 /**
- * Asks a host which points of the domain it keeps. Returns undefined if it does not answer, or runs an earlier
+ * Asks a host which recovery points of the VM it keeps. Returns undefined if it does not answer, or runs an earlier
  * version.
  */
 async function heldBy(deps: ApiDeps, host: string, domain: string): Promise<HeldPoints | undefined> {
@@ -159,7 +164,7 @@ function keptOf({
   };
 }
 
-/** For a domain of this host: returns the state of each copy that this host sends points to. */
+/** For a VM of this host: returns the replication state of each of its replicas. */
 export async function protectionOf(deps: ApiDeps, domain: string): Promise<readonly Protection[]> {
   const record = await deps.metadata.domains.get(domain);
   if (record === undefined) return [];

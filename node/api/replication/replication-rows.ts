@@ -1,4 +1,4 @@
-/** Says how fresh the copies of a domain are on other hosts, and why one is late. */
+/** Says how up to date a VM's replicas on other hosts are, and why one lags. */
 
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import type { Protection } from "../../contract/api.ts";
@@ -33,7 +33,10 @@ export function ratesText(writtenBytesPerSecond: number, sentBytesPerSecond: num
   return `it writes ${megabits(writtenBytesPerSecond)} Mbit/s, the link takes ${megabits(sentBytesPerSecond)}`;
 }
 
-/** Returns why the copy is late, if it is. Sending a point takes time, so an age of up to two intervals is not late. */
+/**
+ * Returns why the replica is late, if it is. Sending a recovery point takes time, so an age of up to two intervals is
+ * not late.
+ */
 function lateText(look: ReplicaStatus): string | undefined {
   const { everyMs, point, problem, isLast, leftBytes, behindBytes, sentBytesPerSecond } = look;
   const ageMs = Date.now() - (point?.atMs ?? 0);

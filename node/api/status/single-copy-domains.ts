@@ -1,6 +1,6 @@
 /**
- * Remembers which domains are meant to have a single copy, so that `status` does not warn about that. Each host
- * remembers this for itself.
+ * Remembers which VMs are meant to have a single copy, so that `status` does not warn about that. Each host remembers
+ * this for itself.
  */
 
 import { readFile } from "node:fs/promises";
@@ -40,7 +40,7 @@ export class SingleCopyDomains {
     return this.#domains.has(domain);
   }
 
-  /** Adds the domain to the list, or removes it. The change is safely on the disk when this resolves. */
+  /** Adds the VM to the list, or removes it. The change is safely on the disk when this resolves. */
   set(domain: string, isAway: boolean): Promise<void> {
     return this.#turns.run(async () => {
       if (this.#domains.has(domain) === isAway) return;

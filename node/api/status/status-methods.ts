@@ -41,7 +41,7 @@ export function statusHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandl
     events: (params) => events(deps, params),
     migrations: async ({ migration, lately }, { caller }) => {
       if (lately) return latelyMoving(deps);
-      // Ask other hosts for missing results only for a local caller: another host's question is never passed on.
+      // Ask other hosts for missing results only for a local caller: another host's request is never passed on.
       if (caller.kind !== "host") await asked.settle();
       const rows = await migrationRows(deps);
       return migration === undefined ? rows : rows.filter(({ id }) => id === migration);
@@ -77,7 +77,7 @@ async function status(
   });
 }
 
-/** Returns the last migration of each of this host's domains, unless it has failed and is acknowledged. */
+/** Returns the last migration of each of this host's VMs, unless it has failed and is acknowledged. */
 async function unacknowledgedMigrations(
   deps: ApiDeps,
   { acknowledgements }: Notices,
@@ -142,8 +142,8 @@ function events({ eventLog }: ApiDeps, params: Api["events"]["params"]): readonl
 }
 
 /**
- * Remembers how long domains have been in a state that may need attention: suspended, or without a certain owner
- * after an interrupted migration.
+ * Remembers how long VMs have been in a state that may need attention: suspended, or without a certain owner after an
+ * interrupted migration.
  */
 class StateClock {
   readonly #deps: Pick<ApiDeps, "placements" | "membership">;
@@ -153,7 +153,7 @@ class StateClock {
     this.#deps = deps;
   }
 
-  /** Compares the domains with those of the last call. Returns how long each of them has been in its state. */
+  /** Compares the VMs with those of the last call. Returns how long each of them has been in its state. */
   of(domains: readonly DomainRow[]): (domain: string) => number {
     const now = Date.now();
     const since = new Map<string, { state: string; atMs: number }>();
@@ -166,7 +166,7 @@ class StateClock {
     return (domain) => (now - (since.get(domain)?.atMs ?? now)) / 1000;
   }
 
-  /** Returns when the domain's host published this state; undefined if the last published state is another one. */
+  /** Returns when the VM's host published this state; undefined if the last published state is another one. */
   #publishedAt(domain: string, state: string): number | undefined {
     const claim = this.#deps.placements.view(domain)?.claim;
     if (claim === undefined || placedState(this.#deps, claim) !== state) return undefined;

@@ -21,13 +21,13 @@ export type StatusFacts = {
   now: Date;
   members: readonly MemberRow[];
   domains: readonly DomainRow[];
-  /** The newest migration of each of this host's domains. */
+  /** The newest migration of each of this host's VMs. */
   migrations: readonly Migration[];
   /** The failovers that no operator has acknowledged. */
   failovers?: readonly Failover[];
-  /** How many seconds the domain has been in its present state, as far as this daemon knows. */
+  /** How many seconds the VM has been in its present state, as far as this daemon knows. */
   stateSeconds(domain: string): number;
-  /** True if the user has said that the domain is meant to have a single copy. */
+  /** True if the user has said that the VM is meant to have a single copy. */
   isPutAway(domain: string): boolean;
   /** This host's HTTP interface. `takenAddress`: its configured address, while another program has that port. */
   http?: { url: string | undefined; takenAddress: string | undefined };
@@ -36,11 +36,11 @@ export type StatusFacts = {
   clock?: ClockFacts;
   /** The IP addresses to which large packets get lost on the way. */
   narrowPaths?: readonly string[];
-  /** This host's settings that most likely do not say what the user means. */
+  /** Warnings about settings of this host that are probably mistakes. */
   doubts?: readonly Doubt[];
-  /** The points on this host that are later than their domain's own state. */
+  /** The recovery points on this host that are newer than the state that the VM's owner has. */
   later?: readonly LaterState[];
-  /** The copies that were booted as a trial. */
+  /** The replicas' test boots: schedules and last results. */
   tried?: readonly TriedCopy[];
   /** This host's id. */
   self?: string;
@@ -78,8 +78,8 @@ export function statusOf(facts: StatusFacts): Status {
 }
 
 /**
- * Each rule finds one kind of problem. Problems are reported in the order of these rules, so the most urgent come
- * first.
+ * Each rule finds one kind of problem (`Want`). Problems are reported in the order of these rules, so the most urgent
+ * come first.
  */
 const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   ({ domains }) =>
@@ -227,11 +227,12 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   },
 ];
 
-/** Reports protected copies that are late. */
+/** Reports replicas that lag behind their schedule. */
 function lateCopies({ domains }: StatusFacts): Want[] {
   return domains.flatMap(({ name, state, hostName, protection = [] }) =>
     protection.flatMap(({ hostName: copyHost, point, late, isFailing }): Want[] => {
-      // Do not report a slow first copy, or the slow last point of a domain that is off, unless sending has failed.
+      // Do not report a slow first copy, or the slow last recovery point of a VM that is off, unless sending has
+      // failed.
       if (late === undefined || (!isFailing && (point === undefined || state !== "running"))) return [];
       const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
       return [
@@ -259,7 +260,7 @@ function takenPort({ hostName, http }: StatusFacts): Want[] {
 }
 
 /**
- * Reports domains whose QEMU exits when the guest reboots, because of a bug in the earlier version that moved them here.
+ * Reports VMs whose QEMU exits when the guest reboots, because of a bug in the earlier version that moved them here.
  */
 function endingAtReboot({ domains, members, hostName }: StatusFacts): Want[] {
   const names = domains.flatMap(({ name, endsAtReboot }) => (endsAtReboot ? [name] : []));

@@ -1,4 +1,4 @@
-/** Serves a point of a domain to backup programs on this host. */
+/** Serves a snapshot or a recovery point of a VM to backup programs on this host. */
 
 import type { ApiHandlers, Backup } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -49,7 +49,7 @@ export async function endingWith<T>(
   signal: AbortSignal,
   { end, work }: { end(): Promise<unknown>; work(): Promise<T> },
 ): Promise<T> {
-  // Ignore a failure of `end`: the work ends anyway, with the data process or at a remote trial's time limit.
+  // Ignore a failure of `end`: the work ends anyway, when the data process does or at a remote test boot's time limit.
   const onAbort = (): void => void end().catch(() => undefined);
   if (signal.aborted) onAbort();
   signal.addEventListener("abort", onAbort, { once: true });
@@ -60,7 +60,7 @@ export async function endingWith<T>(
   }
 }
 
-/** Splits `POINT@TIME`. Any other text is the name of a point. */
+/** Splits `POINT@TIME`. Any other text is the name of a recovery point. */
 function baseOf(since: string): Pick<BackupRequest, "since" | "sinceAtMs"> {
   const [name = "", time = ""] = since.split("@");
   const sinceAtMs = Date.parse(time);

@@ -1,4 +1,4 @@
-/** Remembers each VM's last backups in a file: those made on this host, and those that other hosts have told of. */
+/** Remembers each VM's last backups in a file: those made on this host, and those that other hosts have reported. */
 
 import { readFile } from "node:fs/promises";
 import { isDeepStrictEqual } from "node:util";
@@ -17,7 +17,7 @@ const TIMES_MAX = 16;
 /** A backup is overdue after this many times the longest recent gap, but never sooner than `OVERDUE_MS_MIN`. */
 const OVERDUE_GAPS = 1.5;
 const OVERDUE_MS_MIN = 36 * HOUR_MS;
-/** The limit while there is no gap to go by. It allows for weekly backups. */
+/** The overdue limit while no gap between backups is known yet. It allows for weekly backups. */
 const OVERDUE_MS_FIRST = 8 * 24 * HOUR_MS;
 
 const Stored = z.object({ format: z.literal("sojourn-backups-v1"), records: z.array(BackupRecord) });
@@ -37,7 +37,10 @@ export class BackupRecords {
     return this.#loaded();
   }
 
-  /** Merges the news into the records. Drops the records of VMs for which `exists` is false. Durable when it resolves. */
+  /**
+   * Merges `news` into the records. Drops the records of VMs for which `exists` is false. The change is on disk when
+   * this resolves.
+   */
   add(news: readonly BackupRecord[], exists: (domain: string) => Promise<boolean>): Promise<void> {
     return this.#turns.run(async () => {
       const records = await this.#loaded();
@@ -66,7 +69,10 @@ export class BackupRecords {
   }
 }
 
-/** Takes the newer of each fact. At equal times `known` wins, because only it may have the folder. */
+/**
+ * Merges two records, taking the newer value of each field. At equal times `known` wins, because only it may have the
+ * backup folder's path.
+ */
 export function merged(known: BackupRecord | undefined, news: BackupRecord): BackupRecord {
   const newer = <T>(one: T | undefined, other: T | undefined, timeOf: (each: T) => string): T | undefined =>
     one === undefined || (other !== undefined && msOf(timeOf(other)) > msOf(timeOf(one))) ? other : one;
@@ -88,7 +94,7 @@ export function merged(known: BackupRecord | undefined, news: BackupRecord): Bac
   };
 }
 
-/** Returns what users are told of the record; undefined if it has no backup. */
+/** Summarizes the record for users; undefined if it has no backup. */
 export function lastBackupOf(
   record: BackupRecord,
   { name, nowMs }: { name: string; nowMs: number },

@@ -1,6 +1,6 @@
 /**
- * Reports each VM's last good backup in `show`, `status` and the metrics. A backup is made on the VM's host or on one with a
- * replica, so those hosts are asked. Their answers are stored, and outlast them.
+ * Reports each VM's last good backup in `show`, `status` and the metrics. A backup is made on the VM's host or on one
+ * with a replica, so those hosts are asked. Their answers are stored, so they survive the loss of those hosts.
  */
 
 import { join } from "node:path";
@@ -20,7 +20,7 @@ type KnownVm = { id: string; name: string; host: string; hosts: readonly string[
 
 /** One call asks at most this many hosts. Those with replicas of this host's own VMs come first. */
 const HOSTS_MAX = 32;
-/** An answer is reused for this long, times the number of hosts to ask. That bounds the rate of questions. */
+/** An answer is reused for this long, times the number of hosts to ask. That bounds the rate of requests. */
 const KEPT_MS = 1_000;
 /** A caller waits this long for the answers. Later ones serve the next caller. */
 const WAIT_MS = 500;

@@ -1,4 +1,4 @@
-/** Decides whether the newest recovery point of this host's replica may pass for a backup of the VM. */
+/** Decides whether the newest recovery point of this host's replica is recent enough to serve as a backup of the VM. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -9,12 +9,14 @@ import { hostNameOf } from "../names.ts";
 import { roughly } from "../words.ts";
 
 const ANSWER_MS = 5_000;
-/** A late replica is backed up with a warning until it is this old: that is better than no backup. Then it is refused. */
+/**
+ * A late replica is backed up with a warning until it is this old: that is better than no backup. Then it is refused.
+ */
 const LATE_MS_MAX = 60 * 60_000;
 
 /**
- * Returns what the user has to know about the age of the newest point. Throws BACKUP_REFUSED if the replica gets no more
- * points, or is far behind.
+ * Returns what the user has to know about the age of the newest recovery point. Throws BACKUP_REFUSED if the replica
+ * gets no more points, or is far behind.
  */
 export async function replicaAge(
   deps: ApiDeps,
@@ -23,7 +25,7 @@ export async function replicaAge(
   const { self, hostName: host, placements, membership } = deps;
   const { id, name } = record;
   const [newest] = (await deps.data().replication.heldPoints(id)).points;
-  // The backup itself reports that there is no point.
+  // The backup itself reports that there is no recovery point.
   if (newest === undefined) return {};
   const claim = placements.view(id)?.claim;
   const owner = claim !== undefined && claim.generation >= record.generation ? claim.host : record.owner;
@@ -52,7 +54,7 @@ export async function replicaAge(
   const isUp = membership.statusOf(owner) === "alive";
   const why = own?.late ?? (isUp ? `${ownerName} has sent no newer one` : `${ownerName} does not answer`);
   const late = `the replica's newest point is ${age}: ${why}`;
-  // An earlier version does not say whether a VM that is off has changed since its last point.
+  // An earlier version does not say whether a VM that is off has changed since its last recovery point.
   const mayBeCurrent = told === undefined && isUp && claim?.state === "stopped";
   if (ageMs > LATE_MS_MAX && !mayBeCurrent) refuse(late, `back it up on ${ownerName}; or ${anyway}`);
   return { notes: [`this backup may lack later writes; ${late}`] };
@@ -69,7 +71,7 @@ async function askOwner(
     .catch(() => undefined);
 }
 
-/** Returns how often `owner` last said that it sends points here; 0 if it sends none. */
+/** Returns the replication interval that `owner` last announced for this host; 0 if it does not replicate here. */
 async function storedInterval(
   { metadata, self }: ApiDeps,
   { owner, id }: { owner: string; id: string },

@@ -122,7 +122,9 @@ async function isRunning({ metadata, data }: ApiDeps, domain: string): Promise<b
   return look !== undefined && look.hypervisorState !== "shutoff" && look.hypervisorState !== "crashed";
 }
 
-/** Ends the guest, and tells the voters of automatic failover that it is meant to be off. Returns notes for the user. */
+/**
+ * Ends the guest, and tells the voters of automatic failover that it is meant to be off. Returns notes for the user.
+ */
 async function stop(
   deps: ApiDeps,
   { domain, name, force }: { domain: string; name: string; force: boolean },
@@ -140,11 +142,11 @@ async function stop(
   return (await toldOff(deps, domain)).notes ?? [];
 }
 
-/** Finds the host that keeps the point. Throws RESTORE_REFUSED. */
+/** Finds the host that keeps the recovery point. Throws RESTORE_REFUSED. */
 async function pointOrigin(deps: ApiDeps, { params, pointsOf }: Run, point: string): Promise<RestoreOrigin> {
   const { self, metadata } = deps;
   const replica = params.as === undefined ? undefined : await metadata.domains.find(params.domain);
-  // A new VM may be made of this host's replica. Other hosts give their points only to the VM's own host.
+  // A new VM may be created from this host's replica. Other hosts send their recovery points only to the VM's owner.
   if (replica !== undefined && replica.owner !== self && params.host === undefined)
     return { host: self, domain: replica.id, point };
   const wanted = params.host === undefined ? undefined : hostCalled(deps, params.host).host;
@@ -172,7 +174,7 @@ async function pointOrigin(deps: ApiDeps, { params, pointsOf }: Run, point: stri
   return { host: first.host, domain, point };
 }
 
-/** Decides which VM the state is restored to. `doubts` are for the user. */
+/** Decides which VM the state is restored to. `doubts` are warnings for the user. */
 async function targetOf(
   deps: ApiDeps,
   { domain: query, as }: Params,

@@ -1,6 +1,6 @@
 /**
- * Boots throw-away guests from copies, on this host or on another one. The other host must allow this one `start` and
- * `migrate` (`sojourn allow`).
+ * Runs test boots of replicas, on this host or on another one. The other host must allow this one `start` and `migrate`
+ * (`sojourn allow`).
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -18,7 +18,9 @@ import { type TriedCopies, triedHere } from "./tried-copies.ts";
 type Far = "try" | "end-try" | "try-every";
 type Host = { host: string; hostName: string };
 
-/** Default time limit of a trial that another host requested. That host may disappear without ending the trial. */
+/**
+ * Default time limit of a test boot that another host requested. That host may disappear without ending the test boot.
+ */
 const FAR_TRIAL_MS = 60 * 60_000;
 
 export function trialHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandlers, Far | "tried"> {
@@ -69,7 +71,10 @@ function otherHost(deps: ApiDeps, query: string | undefined, caller: Caller): Ho
   return found.host === deps.self ? undefined : found;
 }
 
-/** Returns the domain's id. Throws DOMAIN_UNKNOWN, and TRIAL_REFUSED if the trial is to be here, where there is no copy. */
+/**
+ * Returns the VM's id. Throws DOMAIN_UNKNOWN, and TRIAL_REFUSED if the test boot is to run on this host, which has no
+ * copy.
+ */
 async function copiedDomain(deps: ApiDeps, query: string, there: Host | undefined): Promise<string> {
   const { metadata, placements, hostName: host } = deps;
   const record = await metadata.domains.find(query);

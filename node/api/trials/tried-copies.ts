@@ -1,15 +1,20 @@
-/** Says when copies were last booted as a trial, and names those that did not boot for `status`. */
+/** Lists the last test boots of replicas, and reports for `status` those that did not boot. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, TriedCopy, Want } from "../../contract/api.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";
 
-/** How long other hosts' answers about trials are cached. `status` is asked often, and must not wait long for them. */
+/**
+ * How long other hosts' answers about test boots are cached. `status` is asked often, and must not wait long for them.
+ */
 const KEPT_MS = 30_000;
 const ANSWER_MS = 2_000;
 
-/** Lists the copies on this host that were tried, or will be, and the schedules of domains that have moved here. */
+/**
+ * Lists the replicas on this host that had a test boot or have one scheduled, and the schedules of VMs that have moved
+ * here.
+ */
 export async function triedHere({ metadata, self, hostName }: ApiDeps): Promise<TriedCopy[]> {
   const rows: TriedCopy[] = [];
   for (const { domain, schedule, ...stored } of await metadata.trials.list()) {
@@ -44,7 +49,7 @@ export class TriedCopies {
     this.#deps = deps;
   }
 
-  /** Lists the trials of the copies on this host, and of the copies of this host's domains on other hosts. */
+  /** Lists the test boots of the replicas on this host, and of the replicas of this host's VMs on other hosts. */
   async all({ isFresh = false } = {}): Promise<TriedCopy[]> {
     const now = performance.now();
     if (isFresh || this.#far === undefined || now - this.#far.atMs > KEPT_MS)
@@ -82,7 +87,7 @@ export class TriedCopies {
   }
 }
 
-/** Copies that did not boot at their last trial, and those whose scheduled trial could not be made. */
+/** Reports replicas whose last test boot failed, and those whose scheduled test boot could not run. */
 export function untrustedCopies({ domains, tried = [] }: GuardedFacts): Want[] {
   const rows = new Map(tried.length === 0 ? [] : domains.map((row) => [row.id, row]));
   return tried.flatMap(({ domain, name, hostName: host, schedule, last, problem }): Want[] => {
@@ -110,7 +115,8 @@ export function untrustedCopies({ domains, tried = [] }: GuardedFacts): Want[] {
 }
 
 /**
- * Reports that trials have ended because the domain moved to the host that ran them, unless another host runs trials, too.
+ * Reports that scheduled test boots have ended because the VM moved to the host that ran them, unless another host runs
+ * them, too.
  */
 function endedTrials(
   { id, name, hostName: host, protection = [], replicas }: DomainRow,
@@ -128,11 +134,11 @@ function endedTrials(
 type GuardedFacts = {
   domains: readonly DomainRow[];
   tried?: readonly TriedCopy[];
-  /** This host's id. Only a domain's own host is told of its copies' trials. */
+  /** This host's id. Only a VM's owner learns of the test boots of its replicas. */
   self?: string;
 };
 
-/** This host's domains that would restart from a copy which was never tried. */
+/** Reports this host's VMs that would fail over to a replica that never had a test boot. */
 export function untriedRestarts({ domains, tried = [], self }: GuardedFacts): Want[] {
   return domains.flatMap(({ id, name, host: owner, restart }): Want[] => {
     const host = restart?.state === "ready" ? restart.takesOver : undefined;

@@ -14,7 +14,7 @@ export const backupMethods = {
     audited: false,
     isOpenToMembers: true,
   }),
-  /** Records how a backup has ended. Only its caller knows whether the data reached its place. */
+  /** Records how a backup has ended. Only its caller knows whether the data was stored. */
   "note-backup": method({
     params: z.strictObject({
       domain: reference,
@@ -33,8 +33,8 @@ export const backupMethods = {
     isOpenToMembers: true,
   }),
   /**
-   * Restores a VM of this host, or creates one. Sends what it is going to do as an event, and waits for `confirm-restore`.
-   * The caller has the folder `from`, and offers it as `sojourn restore` does.
+   * Restores a VM of this host, or creates one. Sends what it is going to do as an event, and waits for
+   * `confirm-restore`. The caller has the backup folder `from`, and serves its files as `sojourn restore` does.
    */
   restore: method({
     params: z

@@ -1,4 +1,4 @@
-/** The questions about the cluster and its members. */
+/** The RPC methods for the cluster and its members. */
 
 import { z } from "zod";
 import { DAY_MS, noParams, reference } from "../fields.ts";
@@ -74,7 +74,7 @@ export const clusterMethods = {
     event: WatchEvent,
     audited: false,
   }),
-  /** Tells the cluster that this host leaves, and stops the daemon. The host's domains keep running. */
+  /** Tells the cluster that this host leaves, and stops the daemon. The host's VMs keep running. */
   leave: method({
     params: noParams,
     result: Left,
@@ -108,7 +108,7 @@ export const clusterMethods = {
     result: z.array(AdmittedRow).readonly(),
     audited: false,
   }),
-  /** Excludes a host from the cluster for ever. `force`: even if the host has domains. */
+  /** Excludes a host from the cluster for ever. `force`: even if the host has VMs. */
   revoke: method({
     params: revoke,
     result: Revoked,

@@ -1,4 +1,4 @@
-/** The questions about domains, their disks and their copies. */
+/** The RPC methods for VMs, their disks and their copies. */
 
 import { z } from "zod";
 import { VBD_SIZE_BYTES_MAX, VBDS_MAX } from "../../../protocol/limits.ts";
@@ -35,10 +35,10 @@ const CONFIG_LENGTH_MAX = 64 << 10;
 const vbdSizeBytes = sizeBytes.max(VBD_SIZE_BYTES_MAX, `a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
 
 /**
- * A virtual disk (vbd) of a new domain. `sizeBytes` alone: a new, empty disk. `path`: this file or device becomes the
- * disk and is not copied. `image`: a new disk that starts as a copy of this file and has at least `sizeBytes`.
- * `flatten`: `image` may be in a format such as qcow2; the copy gets what a guest would see in it. `overwrite`: the
- * test guest (`wasm`) may write to `path`; otherwise it only reads it.
+ * A disk of a new VM. `sizeBytes` alone: a new, empty disk. `path`: this file or device becomes the disk and is not
+ * copied. `image`: a new disk that starts as a copy of this file and has at least `sizeBytes`. `flatten`: `image` may
+ * be in a format such as qcow2; the copy gets what a guest would see in it. `overwrite`: the test guest (`wasm`) may
+ * write to `path`; otherwise it only reads it.
  */
 const vbd = z
   .strictObject({
@@ -145,8 +145,8 @@ export const domainMethods = {
     audited: [],
   }),
   /**
-   * Stops a domain. `drain`: only because the host is shutting down. `undrain` later starts it again, unless a user
-   * has started or stopped it since.
+   * Stops a VM. `drain`: only because the host is shutting down. `undrain` later starts it again, unless a user has
+   * started or stopped it since.
    */
   stop: method({
     params: z.strictObject({ ...travellingParams.shape, drain: z.boolean().exactOptional() }),
@@ -172,7 +172,7 @@ export const domainMethods = {
     }),
     audited: ["vbd", "sizeBytes"],
   }),
-  /** Changes a domain: its name, and while it is off also its memory, processors, disks and network cards. */
+  /** Changes a VM: its name, and while it is off also its memory, processors, disks and network cards. */
   set: method({
     params: set,
     result: z.strictObject({
@@ -192,27 +192,27 @@ export const domainMethods = {
       "removedNics",
     ],
   }),
-  /** Removes the domain, or this host's replica of it, from this host for good. */
+  /** Removes the VM, or this host's replica of it, from this host for good. */
   purge: method({
     params: z.strictObject({ domain: reference, onlyCopy: z.boolean().exactOptional() }),
     result: Purged,
     audited: ["onlyCopy"],
     findsRemovedDomains: true,
   }),
-  /** Ends Sojourn's management of a domain. From its next start on, the domain runs on this host without Sojourn. */
+  /** Ends Sojourn's management of a VM. From its next start on, the VM runs on this host without Sojourn. */
   release: method({
     params: domainParams,
     result: Released,
     audited: [],
   }),
-  /** Lists left-over files: files of domains that are still on this host, although it does not use them any more. */
+  /** Lists left-over files: files of VMs that are still on this host, although it does not use them any more. */
   "left-over": method({
     params: z.strictObject({ domain: reference.exactOptional() }),
     result: z.array(LeftOver).readonly(),
     audited: false,
     findsRemovedDomains: true,
   }),
-  /** Deletes the left-over files of one domain. */
+  /** Deletes the left-over files of one VM. */
   "remove-left-over": method({
     params: domainParams,
     result: z.strictObject({

@@ -1,4 +1,4 @@
-/** The questions about domains that restart by themselves when their host is lost. */
+/** The RPC methods for automatic failover. */
 
 import { z } from "zod";
 import { PATIENCE_MAX, VOTERS_MAX } from "../../../protocol/guard/claim.ts";
@@ -10,8 +10,8 @@ const PATIENCE = `patience is a whole number from 1 to ${PATIENCE_MAX}`;
 
 export const failoverMethods = {
   /**
-   * Turns on automatic restarts: the domain boots on another host when its own is lost. Chooses a host for a fresh copy if
-   * there is none. If restarts are on already, absent parameters keep their values.
+   * Turns automatic failover on: the VM boots on another host when its own is lost. Chooses a host for a replica if
+   * there is none. If failover is on already, absent parameters keep their values.
    */
   guard: method({
     params: z.strictObject({
@@ -25,6 +25,6 @@ export const failoverMethods = {
     result: Restarting,
     audited: ["witnesses", "patience"],
   }),
-  /** Turns automatic restarts off. The copies still get points. */
+  /** Turns automatic failover off. Replication continues. */
   unguard: method({ params: domainParams, result: Restarting, audited: [] }),
 };

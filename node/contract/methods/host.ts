@@ -1,4 +1,4 @@
-/** The questions about the daemon of this host, and who may use it. */
+/** The RPC methods for this host's daemon, and for who may use it. */
 
 import { z } from "zod";
 import { name, noParams, reference } from "../fields.ts";
@@ -24,7 +24,7 @@ export const hostMethods = {
     audited: false,
     findsRemovedDomains: true,
   }),
-  /** Tests only: the daemon does `action` when it next reaches `point`. */
+  /** Tests only: the daemon does `action` when it next reaches the fault point `point`. */
   "arm-fault": method({
     params: z.strictObject({ point: z.string().min(1).max(256), action: z.string().min(1).max(256) }),
     result: z.strictObject({ armed: z.literal(true) }),
@@ -37,13 +37,15 @@ export const hostMethods = {
   }),
   /** Says that the host is shutting down. It takes no VM from other hosts until the caller disconnects. */
   "host-stopping": method({ params: noParams, result: z.strictObject({}), audited: [] }),
-  /** Allows another host to command this one. `only` lists the allowed commands; without it, all are allowed. */
+  /**
+   * Allows another host to run commands on this one. `only` lists the allowed commands; without it, all are allowed.
+   */
   allow: method({
     params: z.strictObject({ host: reference, only: z.array(HostCommand).min(1).exactOptional() }),
     result: AllowedHost,
     audited: ["host", "only"],
   }),
-  /** Lists the hosts that may command this one. */
+  /** Lists the hosts that may run commands on this one. */
   allowed: method({
     params: noParams,
     result: z.array(AllowedHost).readonly(),
@@ -88,7 +90,9 @@ export const hostMethods = {
     result: z.array(BrowserSession).readonly(),
     audited: false,
   }),
-  /** Signs out the browser with this session. `all` signs out every browser, and invalidates the unused sign-in links. */
+  /**
+   * Signs out the browser with this session. `all` signs out every browser, and invalidates the unused sign-in links.
+   */
   "session-end": method({
     params: z.strictObject({ session: z.string().min(1).max(64) }),
     result: z.strictObject({ ended: z.int().min(0) }),

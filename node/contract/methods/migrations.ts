@@ -1,4 +1,4 @@
-/** The questions about migrations. */
+/** The RPC methods for migrations. */
 
 import { z } from "zod";
 import { anywhere, bandwidth, generation, reference, travellingParams } from "../fields.ts";
@@ -64,8 +64,8 @@ export type MigrateOptions = z.output<typeof migrateOptions>;
 export const migrationMethods = {
   /**
    * Forecasts a migration to each host. `measure`: first measures the links that were not measured within the last
-   * hour. `nearest`: asks the hosts that are likely to lack least of the domain, until this many would take it.
-   * Daemons of earlier versions refuse these two parameters.
+   * hour. `nearest`: asks the hosts that probably need the least data, until this many would accept the VM. Daemons of
+   * earlier versions refuse these two parameters.
    */
   plan: method({
     params: z.strictObject({
@@ -80,15 +80,15 @@ export const migrationMethods = {
   differences: method({
     params: z.strictObject({ domain: reference, to: reference }),
     /**
-     * The differences between the two hosts that matter to the domain. Empty if there are none, or if the other host
-     * cannot be asked.
+     * The differences between the two hosts that matter to the VM. Empty if there are none, or if the other host cannot
+     * be asked.
      */
     result: z.array(HostDifference).readonly(),
     audited: false,
   }),
   /**
-   * Moves a domain. The migration continues when the client disconnects. `cancel` can end it until the destination
-   * takes the domain over.
+   * Moves a VM. The migration continues when the client disconnects. `cancel` can end it until the destination takes
+   * the VM over.
    */
   migrate: method({
     params: migrate,
@@ -96,7 +96,7 @@ export const migrationMethods = {
     event: MigrationSummary,
     audited: ["to", "first", "options"],
   }),
-  /** Cancels a migration. Answers when it is certain that the domain stays on this host. */
+  /** Cancels a migration. Answers when it is certain that the VM stays on this host. */
   cancel: method({
     params: travellingParams,
     result: z.strictObject({
@@ -107,7 +107,7 @@ export const migrationMethods = {
     }),
     audited: [],
   }),
-  /** Lists the domains that `drain` has shut down on a host, by default on this one. */
+  /** Lists the VMs that `drain` has shut down on a host, by default on this one. */
   drained: method({
     params: z.strictObject({ host: reference.exactOptional() }),
     result: z.array(DrainedDomain).readonly(),
@@ -120,8 +120,8 @@ export const migrationMethods = {
     audited: ["bandwidth"],
   }),
   /**
-   * Lists the migrations of this host's domains, the newest first. `migration`: only the one with this id. `lately`:
-   * only those from this host that run, or ended within the last minute.
+   * Lists the migrations of this host's VMs, the newest first. `migration`: only the one with this id. `lately`: only
+   * those from this host that run, or ended within the last minute.
    */
   migrations: method({
     params: z.strictObject({

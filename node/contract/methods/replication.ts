@@ -1,4 +1,4 @@
-/** The questions about fresh copies of a running domain on other hosts. */
+/** The RPC methods for asynchronous replication of a running VM to other hosts. */
 
 import { z } from "zod";
 import { KEEP_MAX } from "../../../protocol/limits.ts";
@@ -8,7 +8,7 @@ import { Protected, Protection } from "../schemas/replication.ts";
 
 export const replicationMethods = {
   /**
-   * Keeps a fresh copy of the running domain on another host. That host gets a point (all disks at one instant) every
+   * Starts to replicate the running VM to another host. That host gets a recovery point (a snapshot of all disks) every
    * `everyMs`. If the host has a schedule already, this replaces it.
    */
   protect: method({
@@ -28,17 +28,17 @@ export const replicationMethods = {
         .exactOptional(),
       quiesce: z.boolean().describe("freeze the guest's file systems for each point").exactOptional(),
     }),
-    /** How fresh the domain's copies are now. */
+    /** The current state of the VM's replicas. */
     result: Protected,
     audited: ["host", "everyMs", "bandwidth", "keep", "quiesce"],
   }),
-  /** Stops sending points to `host`, or to all hosts if it is absent. The copies stay. */
+  /** Ends the replication to `host`, or to all hosts if it is absent. The replicas stay. */
   unprotect: method({
     params: z.strictObject({ domain: reference, host: reference.exactOptional() }),
     result: Protected,
     audited: ["host"],
   }),
-  /** Lists the points of the domain on all hosts that answer. */
+  /** Lists the recovery points of the VM on all hosts that answer. */
   points: method({
     params: domainParams,
     result: z.array(Protection).readonly(),

@@ -1,4 +1,4 @@
-/** The questions about what needs attention, and what has happened. */
+/** The RPC methods for the cluster's status, its events and its metrics. */
 
 import { z } from "zod";
 import { noParams, reference } from "../fields.ts";
@@ -26,15 +26,15 @@ export const statusMethods = {
     http: { path: "/status", summary: "Whether all is fine, and what needs attention" },
   }),
   /**
-   * Tells `status` that the domain is meant to have a single copy, so that it stops warning about that. `back`: it
-   * warns again.
+   * Tells `status` that the VM is meant to have a single copy, so that it stops warning about that. `back`: it warns
+   * again.
    */
   "put-away": method({
     params: z.strictObject({ domain: reference, back: z.boolean().exactOptional() }),
     result: z.strictObject({ domain: z.string(), name: z.string(), isPutAway: z.boolean() }),
     audited: ["back"],
   }),
-  /** Ends the notices about the domain's last failover and its last failed migration. */
+  /** Ends the notices about the VM's last failover and its last failed migration. */
   acknowledge: method({
     params: z.strictObject({ domain: reference }),
     result: z.strictObject({
@@ -47,7 +47,7 @@ export const statusMethods = {
     }),
     audited: [],
   }),
-  /** Lists the last acknowledged failover of each domain, by the generation that began with it. */
+  /** Lists the last acknowledged failover of each VM, by the generation that began with it. */
   acknowledged: method({
     params: noParams,
     result: z.array(z.strictObject({ domain: z.string(), generation: GenerationNumber })).readonly(),

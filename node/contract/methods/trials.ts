@@ -1,11 +1,11 @@
-/** The questions that read a point of a domain: for a backup, or to boot a throw-away guest. */
+/** The RPC methods that read a snapshot or a recovery point of a VM: for a backup, or for a test boot. */
 
 import { z } from "zod";
 import { DAY_MS, noParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
 import { Backup, TrialNews, TrialReport, TriedCopy } from "../schemas/trials.ts";
 
-/** The caller chooses the id of a backup or trial, so that it can end one that has not answered yet. */
+/** The caller chooses the id of a backup or test boot, so that it can end one that has not answered yet. */
 const id = z.uuid();
 const expect = z.string().min(1).max(1000);
 const forMs = z
@@ -18,7 +18,7 @@ const Nothing = z.strictObject({});
 
 export const trialMethods = {
   /**
-   * Serves the domain's disks over NBD, and sends one event when they can be read. Answers after `end-backup`. The data
+   * Serves the VM's disks over NBD, and sends one event when they can be read. Answers after `end-backup`. The data
    * read is valid only if this call succeeds. The backup also ends when the client disconnects.
    */
   backup: method({
@@ -33,7 +33,9 @@ export const trialMethods = {
     audited: ["point", "since"],
   }),
   "end-backup": method({ params: z.strictObject({ id }), result: Nothing, audited: [] }),
-  /** Boots a throw-away guest from a copy. Answers when that guest is gone. Throws TRIAL_FAILED if it did not boot. */
+  /**
+   * Runs a test boot of a replica. Answers when its temporary guest is gone. Throws TRIAL_FAILED if it did not boot.
+   */
   try: method({
     params: z.strictObject({
       id,
@@ -52,7 +54,7 @@ export const trialMethods = {
     audited: ["host", "point", "expect", "bridge"],
   }),
   "end-try": method({ params: z.strictObject({ id, host }), result: Nothing, audited: ["host"] }),
-  /** Sets the schedule on which a host boots its copy as a trial. Without `schedule`, removes it. */
+  /** Sets the schedule on which a host runs test boots of its replica. Without `schedule`, removes it. */
   "try-every": method({
     params: z.strictObject({
       domain: reference,
@@ -71,7 +73,7 @@ export const trialMethods = {
     result: TriedCopy,
     audited: ["host", "schedule"],
   }),
-  /** Lists the last trials of the copies on this host, and of the copies of this host's domains on other hosts. */
+  /** Lists the last test boots of the replicas on this host, and of the replicas of this host's VMs on other hosts. */
   tried: method({
     params: noParams,
     result: z.array(TriedCopy).readonly(),

@@ -9,12 +9,12 @@ export const HostCommand = z.enum(HOST_COMMANDS);
 export type HostCommand = z.infer<typeof HostCommand>;
 
 /**
- * The methods of the control API that also work for a domain on another host. A host that may migrate a domain may
- * also limit the speed of its migration.
+ * The methods of the control API that also work for a VM on another host. A host that may migrate a VM may also limit
+ * the speed of its migration.
  */
 export type FarMethod = HostCommand | "bandwidth";
 
-/** A host that may command this one, with the commands that it may give. */
+/** A host that may run commands on this one, with the commands that it may give. */
 export const AllowedHost = z.strictObject({
   host: z.string(),
   hostName: z.string(),
@@ -34,7 +34,7 @@ export const TakenCommands = z.strictObject({
 });
 export type TakenCommands = z.infer<typeof TakenCommands>;
 
-/** A domain that `drain` has shut down. `undrain` will start it again. */
+/** A VM that `drain` has shut down. `undrain` will start it again. */
 export const DrainedDomain = z.strictObject({
   domain: z.string(),
   name: z.string(),

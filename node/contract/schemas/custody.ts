@@ -1,4 +1,4 @@
-/** Schemas for which host had a domain when, and for the result of `recover`. */
+/** Schemas for which host had a VM when, and for the result of `recover`. */
 
 import { z } from "zod";
 import { GenerationNumber, Seen } from "./values.ts";
@@ -30,8 +30,8 @@ const Certificate = z.strictObject({
 });
 
 /**
- * A domain's chain of custody: the signed record of its moves between hosts, the oldest first, and the result of its
- * check.
+ * A VM's signed ownership history (chain of custody): its moves between hosts, the oldest first, and the result of
+ * their check.
  */
 export const CustodyChain = z.strictObject({
   certificates: z.array(Certificate).readonly(),
@@ -50,10 +50,7 @@ export const CustodyChain = z.strictObject({
 });
 export type CustodyChain = z.infer<typeof CustodyChain>;
 
-/**
- * A domain's chain of custody (the signed record of its moves), as the domain's host has it. If that host does not
- * answer, this host's own copy.
- */
+/** A VM's signed ownership history, as the VM's host has it. If that host does not answer, this host's own copy. */
 export const CustodyReport = z.strictObject({
   ...CustodyChain.shape,
   domain: z.string(),
@@ -66,7 +63,7 @@ export const CustodyReport = z.strictObject({
 });
 export type CustodyReport = z.infer<typeof CustodyReport>;
 
-/** The result of `recover`: what the hosts said about the domain, and what was done. */
+/** The result of `recover`: what the hosts said about the VM, and what was done. */
 export const RecoverReport = z.strictObject({
   domain: z.string(),
   name: z.string(),

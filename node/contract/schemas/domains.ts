@@ -1,4 +1,4 @@
-/** Schemas of domains and of their copies on other hosts. */
+/** Schemas of VMs and of their copies on other hosts. */
 
 import { z } from "zod";
 import { LastBackup } from "./backups.ts";
@@ -142,9 +142,7 @@ export const VbdFile = z.strictObject({
 });
 export type VbdFile = z.infer<typeof VbdFile>;
 
-/**
- * A left-over file: one of a domain's files that is still on this host, although the host does not use it any more.
- */
+/** A left-over file: one of a VM's files that is still on this host, although the host does not use it any more. */
 export const LeftOver = z.strictObject({
   domain: z.string(),
   name: z.string().describe("the domain's name, or its id if no host names it"),
@@ -210,7 +208,7 @@ export const ReplicaRow = z.strictObject({
 });
 export type ReplicaRow = z.infer<typeof ReplicaRow>;
 
-/** The result of a command that changes a domain's state: the state that it has now. */
+/** The result of a command that changes a VM's state: the state that it has now. */
 export const Done = z.strictObject({ domain: z.string(), name: z.string(), state: DomainRowState });
 
 export const Purged = z.strictObject({

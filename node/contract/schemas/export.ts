@@ -1,4 +1,4 @@
-/** Schemas of copies that travel in a file. */
+/** Schemas of offline seeding, in which a replica travels in a file. */
 
 import { z } from "zod";
 import { Bytes, GenerationNumber, Time } from "./values.ts";

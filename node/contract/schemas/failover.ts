@@ -1,4 +1,4 @@
-/** Schemas of domains that restart by themselves when their host is lost. */
+/** Schemas of automatic failover. */
 
 import { z } from "zod";
 import { Bytes, Count, Seconds } from "./values.ts";

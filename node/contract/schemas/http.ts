@@ -6,8 +6,8 @@ import { MemberRow } from "./hosts.ts";
 import { Count, GenerationNumber, Seconds } from "./values.ts";
 
 /**
- * The fields of a domain that readers of the HTTP interface may see. The NBD addresses of its disks are missing, and
- * so are settings that may hold passwords.
+ * The fields of a VM that readers of the HTTP interface may see. The NBD addresses of its disks are missing, and so are
+ * settings that may hold passwords.
  */
 export const SeenDomain = z.strictObject({
   ...DomainDetail.omit({ config: true }).shape,

@@ -159,7 +159,7 @@ export const PlanVbd = z.strictObject({
 });
 export type PlanVbd = z.infer<typeof PlanVbd>;
 
-/** Something that a host lacks to run a domain. */
+/** Something that a host lacks to run a VM. */
 export const HostDifference = z.strictObject({
   text: z.string(),
   isFatal: z.boolean().describe("the domain cannot run there, so it is not moved there"),
@@ -197,7 +197,7 @@ export const PlanRow = z.strictObject({
 });
 export type PlanRow = z.infer<typeof PlanRow>;
 
-/** A failed migration. The domain stayed on its host. */
+/** A failed migration. The VM stayed on its host. */
 export const FailedMigration = z.strictObject({
   migration: z.string(),
   toName: z.string(),
@@ -208,7 +208,7 @@ export const FailedMigration = z.strictObject({
 });
 export type FailedMigration = z.infer<typeof FailedMigration>;
 
-/** One stay of a domain on a host, and the migration that brought it there. */
+/** One generation of a VM (its time on one host), and the migration that began it. */
 export const HistoryRow = z.strictObject({
   generation: GenerationNumber,
   host: z.string(),

@@ -1,10 +1,10 @@
-/** Schemas of what has happened: migrations with their results, and changes of hosts and domains. */
+/** Schemas of what has happened: migrations with their results, and changes of hosts and VMs. */
 
 import { z } from "zod";
 import { HopReport, Progress } from "./migrations.ts";
 import { Count, Time } from "./values.ts";
 
-/** A migration of one of this host's domains. It may still be running. */
+/** A migration of one of this host's VMs. It may still be running. */
 export const Migration = z.strictObject({
   id: z.string(),
   domain: z.string().describe("the domain's id"),

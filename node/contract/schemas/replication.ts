@@ -1,4 +1,4 @@
-/** Schemas of copies that are kept fresh while their domain runs. */
+/** Schemas of replication: replicas and their recovery points. */
 
 import { z } from "zod";
 import { Bytes, Count, Seconds, Time } from "./values.ts";

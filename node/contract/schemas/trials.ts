@@ -1,4 +1,4 @@
-/** Schemas of backups and trials. Both read a domain's disks as they were at one point. */
+/** Schemas of backups and test boots. Both read a VM's disks from a snapshot or a recovery point. */
 
 import { z } from "zod";
 import { Count, Time } from "./values.ts";
@@ -43,7 +43,7 @@ export type Backup = z.infer<typeof Backup>;
 
 const BegunTrial = z.strictObject({ ...ReadPoint.shape, hostName: z.string() });
 
-/** An event of a trial. It is sent when the guest has started, and whenever its console has new text. */
+/** An event of a test boot. It is sent when the guest has started, and whenever its console has new text. */
 export const TrialNews = z.strictObject({
   ...BegunTrial.shape,
   text: z.string(),
@@ -62,7 +62,7 @@ export const TrialReport = z.strictObject({
 });
 export type TrialReport = z.infer<typeof TrialReport>;
 
-/** The schedule and the last result of the trials of one host's copy of a domain. */
+/** The schedule and the last result of the test boots of one host's replica of a VM. */
 export const TriedCopy = z.strictObject({
   domain: z.string(),
   name: z.string(),

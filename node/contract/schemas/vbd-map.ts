@@ -1,6 +1,6 @@
 /**
- * Schema of a map of a virtual disk: which generation last wrote each part of it. (A domain's generation grows by one
- * with each move between hosts.)
+ * Schema of a map of a virtual disk: which generation last wrote each part of it. (A VM's generation grows by one with
+ * each move between hosts.)
  */
 
 import { z } from "zod";

@@ -94,8 +94,8 @@ export class AuditLog {
   }
 
   /**
-   * Returns the latest changes, the oldest first. `domain` is a domain's name or id; without it, the changes of all
-   * domains count.
+   * Returns the latest changes, the oldest first. `domain` is a VM's name or id; without it, the changes of all VMs
+   * count.
    */
   async read({ domain, last }: { domain?: string; last: number }): Promise<AuditEntry[]> {
     await this.#writeSoon();
@@ -110,8 +110,8 @@ export class AuditLog {
   }
 
   /**
-   * Calls `look` with each entry of this kind of change, the newest file first, until `look` returns true. The other entries
-   * are not parsed, so this is fast enough for the whole log.
+   * Calls the callback `look` with each entry of this kind of change, the newest file first, until `look` returns true.
+   * The other entries are not parsed, so this is fast enough for the whole log.
    */
   async search(change: string, look: (entry: AuditEntry) => boolean): Promise<void> {
     await this.#writeSoon();

@@ -1,6 +1,6 @@
 /**
- * Records in the audit log which domains other hosts have moved to this host, and which domains of this host they
- * have taken over (adopted). If a user of this host has requested the move, the log already has a line about it.
+ * Records in the audit log which VMs other hosts have moved to this host, and which VMs of this host they have taken
+ * over (adopted). If a user of this host has requested the move, the log already has a line about it.
  */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -14,22 +14,20 @@ export type DomainMovesDeps = {
   metadata: Pick<Metadata, "domains" | "replicas" | "history" | "custody" | "journal">;
   audit: Pick<AuditLog, "add" | "search">;
   nameOf(host: string): string;
-  /** True if a user of this host has requested the migration that brought the domain here. */
+  /** True if a user of this host has requested the migration that brought the VM here. */
   isAskedFor(domain: string): boolean;
 };
 
-/** The arrival of a domain whose entry in the audit log has not been found yet. */
+/** The arrival of a VM whose entry in the audit log has not been found yet. */
 type Arrival = {
   generation: number;
-  /** When this host was ready for the domain's handover, by its own clock. */
+  /** When this host was ready for the VM's handover, by its own clock. */
   preparedAtMs: number;
 };
 
 export class DomainMoves {
   readonly #deps: DomainMovesDeps;
-  /**
-   * The domains that this host owns, with the generation of each (a number that grows with each move between hosts).
-   */
+  /** The VMs that this host owns, with the generation of each (a number that grows with each migration). */
   readonly #owned = new Map<string, number>();
   #finding: Promise<void> | undefined;
   #isStopped = false;
@@ -38,7 +36,7 @@ export class DomainMoves {
     this.#deps = deps;
   }
 
-  /** Reads which domains are here. Call it before a domain can arrive. */
+  /** Reads which VMs are here. Call it before a VM can arrive. */
   async load(): Promise<void> {
     const { self, metadata } = this.#deps;
     for (const record of await metadata.domains.list()) {
@@ -47,8 +45,8 @@ export class DomainMoves {
   }
 
   /**
-   * Records the domains whose arrival is missing in the audit log, because the daemon ended just then. Reads the log, which
-   * may take seconds if the log is full, so call it when the domains' disks are served.
+   * Records the VMs whose arrival is missing in the audit log, because the daemon ended just then. Reads the log, which
+   * may take seconds if the log is full, so call it when the VMs' disks are served.
    */
   findMissing(): Promise<void> {
     this.#finding = this.#findMissing();
@@ -87,7 +85,7 @@ export class DomainMoves {
     await this.#finding?.catch(() => undefined);
   }
 
-  /** Checks whether the domain has arrived or left since the last call, and records it. */
+  /** Checks whether the VM has arrived or left since the last call, and records it. */
   async changed(domain: string): Promise<void> {
     const { self, metadata } = this.#deps;
     const record = await metadata.domains.get(domain);
@@ -105,8 +103,8 @@ export class DomainMoves {
     const source = replicas.find((replica) => replica.host !== self && replica.generation === generation - 1);
     const certificates = await metadata.custody.list(id);
     const last = certificates.find(({ certificate }) => certificate.generation === generation)?.certificate;
-    // Record only migrations that another host has started. If the domain has no source, it was created here. If its
-    // last certificate is not about a handover, a user of this host has recovered the domain.
+    // Record only migrations that another host has started. If the VM has no source, it was created here. If its last
+    // certificate is not about a handover, a user of this host has recovered the VM.
     if (source === undefined || (last !== undefined && last.kind !== "handover") || isAskedFor(id)) return;
     this.#record(record, source.host, { change: "migrate", parameters: { to: hostName, generation } });
   }
@@ -132,8 +130,8 @@ export class DomainMoves {
 }
 
 /**
- * Whether the entry is about this arrival. It has the generation, or it is a command of a user of this host that was being
- * carried out when the domain arrived.
+ * Whether the audit entry is about this arrival: it names the same generation, or it is a local user's command that was
+ * running when the VM arrived.
  */
 function isEntryOf({ generation, preparedAtMs }: Arrival, entry: AuditEntry): boolean {
   if (entry.caller.kind === "host") return entry.parameters?.generation === generation;

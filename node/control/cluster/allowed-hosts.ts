@@ -1,6 +1,6 @@
 /**
- * The list of hosts that may command this one, with the commands that each may give. At first the list is empty. Only
- * a user of this host can add a host to it. A host is removed from the list when it leaves the cluster or is no
+ * The list of hosts that may run commands on this one, with the commands that each may run. At first the list is empty.
+ * Only a user of this host can add a host to it. A host is removed from the list when it leaves the cluster or is no
  * longer a member.
  *
  *     {"format": "sojourn-allowed-hosts-v1", "hosts": [{"host": "ID", "commands": ["migrate"], "since": "…", "by": "root"}]}
@@ -38,7 +38,7 @@ export class AllowedHosts {
     this.#hosts = hosts;
   }
 
-  /** Reads the file, if there is one. If it cannot be read, no host may command this one. */
+  /** Reads the file, if there is one. If it cannot be read, no other host may run commands on this one. */
   static async load(path: string, log: Pick<Log, "error">): Promise<AllowedHosts> {
     try {
       return new AllowedHosts(path, AllowedFile.parse(JSON.parse(await readFile(path, "utf8"))).hosts);
@@ -73,8 +73,8 @@ export class AllowedHosts {
   }
 
   /**
-   * Removes the hosts for which `isGone` returns true. From then on they may command nothing, even if the file cannot
-   * be written.
+   * Removes the hosts for which `isGone` returns true. From then on they may run no command here, even if the file
+   * cannot be written.
    */
   withdraw(isGone: (host: string) => boolean): Promise<void> {
     return this.#turns.run(async () => {

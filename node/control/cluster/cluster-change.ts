@@ -1,4 +1,4 @@
-/** The types with which `Cluster` describes its changes to other parts of the daemon. */
+/** The types with which `Cluster` describes its changes to other components of the daemon. */
 
 /** Describes a change of the cluster's members or secrets, for the code that tells the other hosts. */
 export type ClusterChange = {

@@ -1,6 +1,6 @@
 /**
  * The file in which a host keeps the members and secrets of its cluster. It holds the cluster's secrets and the open
- * invitations, so it is guarded like the host's key.
+ * invitations, so it is kept private, like the host's key.
  *
  *     {"format": "sojourn-cluster-v1", "genesis": …, "statements": […], "secrets": […], "invitations": […]}
  *

@@ -27,10 +27,10 @@ type Change = Pick<ClusterChange, "operator">;
 
 const RETRY_MS = 1000;
 
-/** Call `write` and `writeOrRetry` only within `turns`. */
+/** Call `write` and `writeOrRetry` only from a task of the queue `turns`. */
 export class ClusterWriter {
   readonly #deps: WriterDeps;
-  /** The state that is in force but could not be written yet; undefined if the files are up to date. */
+  /** The state that has taken effect but could not be written yet; undefined if the files are up to date. */
   #unwritten: { state: ClusterState; operator: boolean } | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isClosed = false;
@@ -58,7 +58,9 @@ export class ClusterWriter {
     this.#unwritten = undefined;
   }
 
-  /** Like `write`, but returns STORAGE_FAILED instead of throwing, and retries in the background until a write succeeds. */
+  /**
+   * Like `write`, but returns STORAGE_FAILED instead of throwing, and retries in the background until a write succeeds.
+   */
   async writeOrRetry(state: ClusterState, change: Change): Promise<NodeError | undefined> {
     const { file, log } = this.#deps;
     try {

@@ -26,7 +26,8 @@ const COMPARE_EVERY_MS = 30_000;
 /** How long a revoked host keeps its connections, to learn that it was revoked. */
 const FAREWELL_TIMEOUT_MS = 1_000;
 /**
- * Maximum number of bytes in one gossip message about members. The statement that admits a host takes at most a kilobyte.
+ * Maximum number of bytes in one gossip message about members. The statement that admits a host takes at most a
+ * kilobyte.
  */
 const NEWS_SIZE_MAX = 32 << 10;
 

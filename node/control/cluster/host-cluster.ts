@@ -29,7 +29,7 @@ export type HostClusterDeps = {
   audit: Pick<AuditLog, "add">;
 };
 
-/** The parts of the daemon that must learn of changes in the cluster. */
+/** The daemon components that must learn of changes in the cluster. */
 export type Attached = {
   network: KeyedNetwork;
   peers: Peers;
@@ -94,8 +94,8 @@ export class HostCluster {
   }
 
   /**
-   * Connects the cluster to the daemon's other parts, so that they follow its changes. Call it before the
-   * network starts.
+   * Connects the cluster to the daemon's other components, so that they follow its changes. Call it before the network
+   * starts.
    */
   async attach(attached: Attached): Promise<void> {
     const { network, peers } = attached;

@@ -9,7 +9,7 @@ import { keyIdOf } from "../../network/key-ring.ts";
 /** `madeAtMs` and `madeBy` are absent if an earlier version made the invitation. */
 export type Invitation = InvitationKey & {
   readonly madeAtMs?: number;
-  /** The user who ran `sojourn invite`, as the kernel reported him. */
+  /** The user who ran `sojourn invite`, as reported by the kernel. */
   readonly madeBy?: string;
 };
 

@@ -12,8 +12,8 @@ type Facts = Pick<Token, "inviter" | "expiresAtMs" | "addresses">;
 type Explanation = { reason: string; remedy: string };
 
 /**
- * Turns the error of a failed join into one for the user. A refusal in the handshake gives no reason, so the message names
- * the possible ones.
+ * Turns the error of a failed join into one for the user. A refusal in the handshake gives no reason, so the message
+ * names the possible ones.
  */
 export function joinFailure(cause: unknown, token: Facts): unknown {
   if (cause instanceof NodeError) return cause;

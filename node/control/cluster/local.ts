@@ -63,7 +63,7 @@ export async function joinLocally(host: LocalHost, text: string): Promise<LocalC
   return summary(cluster);
 }
 
-/** Allows a member to command this host, while no daemon runs. Throws HOST_UNKNOWN, HOST_AMBIGUOUS. */
+/** Allows a member to run commands on this host, while no daemon runs. Throws HOST_UNKNOWN, HOST_AMBIGUOUS. */
 export async function allowLocally(
   dataDir: string,
   { host: query, by }: { host: string; by: string },

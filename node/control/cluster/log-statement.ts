@@ -1,4 +1,4 @@
-/** Logs what members say about each other: who was admitted, and who was revoked. */
+/** Logs the members' signed statements: which host was admitted, and which was revoked. */
 
 import type { MemberList } from "../../../protocol/members/member-list.ts";
 import type { Statement } from "../../../protocol/members/statement.ts";

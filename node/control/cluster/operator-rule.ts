@@ -1,6 +1,6 @@
 /**
- * Clusters may have an operator's key, which no host has. This file decides which key a host follows, and refuses
- * changes that this key has not signed.
+ * A cluster may have an operator's key, which is stored on no host. This file decides which such key a host follows
+ * (trusts), and refuses membership changes that this key has not signed.
  */
 
 import { toType } from "../../../protocol/command-text.ts";

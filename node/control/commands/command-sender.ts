@@ -33,7 +33,7 @@ export class TakesNoCommands extends Error {
   override readonly name = "TakesNoCommands";
 }
 
-/** Thrown if the domain is not on the host that was asked. `movedTo` is the host that has it now. */
+/** Thrown if the VM is not on the host that was asked. `movedTo` is the host that has it now. */
 export class MovedOn extends ApiError {
   readonly movedTo: string;
 
@@ -107,7 +107,7 @@ export class CommandSender {
     }
   }
 
-  /** Sends a question that changes nothing, and returns the answer. Throws TakesNoCommands, PEER_UNREACHABLE. */
+  /** Sends a read-only request, and returns the answer. Throws TakesNoCommands, PEER_UNREACHABLE. */
   async #askOnce(host: string, asked: Asked): Promise<Said> {
     const signal = AbortSignal.any([AbortSignal.timeout(ANSWER_TIMEOUT_MS), this.#stopping.signal]);
     try {

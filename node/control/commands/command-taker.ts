@@ -22,7 +22,7 @@ export type CommandTakerDeps = {
   allowed: Pick<AllowedHosts, "allows" | "all">;
   dispatcher: Answerer;
   nameOf(host: string): string;
-  /** Returns the other host that has the domain; undefined if none is known to have it. */
+  /** Returns the other host that has the VM; undefined if none is known to have it. */
   hostOf(domain: string): Promise<string | undefined>;
   nowMs(): number;
 };
@@ -54,9 +54,9 @@ const TICKETS_MAX = 1000;
 const RECORDED_REFUSALS = { burst: 20, perSecond: 1 / 60 };
 
 /**
- * The rights that a host needs for each method. `drained` lists the domains that `drain` has stopped, and `undrain`
- * asks for this list before it starts them. A trial starts a guest and shows its console, so it is only for hosts that may
- * also take a domain's data away.
+ * The rights that a host needs for each method. `drained` lists the VMs that `drain` has stopped, and `undrain` asks
+ * for this list before it starts them. A test boot starts a guest and shows its console, so it is only for hosts that
+ * may also take a VM's data away.
  */
 const RIGHTS: Readonly<Record<TravellingMethod, readonly HostCommand[]>> = {
   start: ["start"],

@@ -1,7 +1,7 @@
 /**
- * Reads on another host what only that host knows, for example what a migration of its domain would send
- * (CLUSTER.md §21). The other host answers with the same handlers as for a question that is typed there. Every member
- * may read, because nothing is changed by it.
+ * Calls read-only RPC methods on another host, for data that only that host has: for example, what a migration of its
+ * VM would send (CLUSTER.md §21). The other host answers with the same handlers as for a local request. Every member
+ * may call these methods, because they change nothing.
  */
 
 import { z } from "zod";
@@ -27,9 +27,9 @@ const Question = z.strictObject({
 
 const Answer = z.union([z.strictObject({ result: z.unknown() }), z.strictObject({ error: ErrorBody })]);
 
-/** Rate limit for the questions of one host. A browser that shows Sojourn's page asks less than once a second. */
+/** Rate limit for the requests of one host. A browser that shows Sojourn's page asks less than once a second. */
 const METHODS = { burst: 100, perSecond: 5 };
-/** A request for a migration plan counts as this many questions, because this host must ask all others to answer it. */
+/** A request for a migration plan counts as this many requests, because this host must ask all others to answer it. */
 const PLAN_COST = 5;
 
 export type ReadingAnswerDeps = {
@@ -39,7 +39,7 @@ export type ReadingAnswerDeps = {
   signal: AbortSignal;
 };
 
-/** Answers other hosts' questions. Call it before the network starts, like `CommandTaker.serve`. */
+/** Answers other hosts' requests. Call it before the network starts, like `CommandTaker.serve`. */
 export function answerReading(network: Pick<Network, "handle">, deps: ReadingAnswerDeps): Promise<void> {
   const { dispatcher, nameOf, signal } = deps;
   const allowance = new Allowance(METHODS);
@@ -66,7 +66,7 @@ export function isShort(row: unknown): boolean {
   return JSON.stringify(row).length <= ROW_LENGTH_MAX;
 }
 
-/** Thrown if the other host runs an earlier version, which does not answer such questions. */
+/** Thrown if the other host runs an earlier version, which does not answer such requests. */
 export class TellsNothing extends Error {
   override readonly name = "TellsNothing";
 }

@@ -2,15 +2,15 @@
  * The messages with which one host has another one carry out a command (CLUSTER.md §20). Each frame contains one
  * JSON object.
  *
- *    asker                                             the domain's host
+ *    asker                                              the VM's host
  *      │ ask: ticket ───────────────────────────────────▶ │
  *      │ ◀───────────────────────────── say: ticket, 5f0c │
  *      │ ask: do, 5f0c, migrate, {…}, by anna ──────────▶ │ does it, once for each ticket
  *      │ ◀───────────────────── say: event {…}, any times │
  *      │ ◀─────────────────── say: result {…} or error {…}│
  *
- * If the connection is lost, the asker sends the second question again. The other host knows the ticket, so nothing
- * is done twice. If it does not know the ticket any more, for example after a restart, it says `forgotten` and does
+ * If the connection is lost, the asker sends the `do` request again. The other host knows the ticket, so nothing is
+ * done twice. If it does not know the ticket any more, for example after a restart, it says `forgotten` and does
  * nothing.
  */
 
@@ -26,7 +26,7 @@ const Text = z.string().max(TEXT_LENGTH_MAX);
 export const TRAVELLING = [...HOST_COMMANDS, "bandwidth", "drained", "try", "end-try", "try-every"] as const;
 export type TravellingMethod = (typeof TRAVELLING)[number];
 
-/** The question that carries a command. `by` is the user who gave the command on the asking host. */
+/** The request that carries a command. `by` is the user who gave the command on the asking host. */
 const Do = z.object({
   ask: z.literal("do"),
   ticket: z.string().min(1).max(64),
@@ -52,8 +52,8 @@ export const ErrorBody = z.object({
 });
 
 /**
- * The other host's answers. If the domain is not there, the answer is an error, and `movedTo` names the host that has
- * the domain now.
+ * The other host's answers. If the VM is not there, the answer is an error, and `movedTo` names the host that has the
+ * VM now.
  */
 export const Said = z.discriminatedUnion("say", [
   z.object({ say: z.literal("taken"), commands: z.array(z.string().max(64)).max(64) }),

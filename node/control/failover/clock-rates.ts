@@ -1,13 +1,17 @@
 /**
- * Measures how fast the voters' clocks run beside this host's. A voter with a faster clock ends its promise earlier than
- * this host expects, and could vote for another owner while the guest still runs (GUARD.md §23.2).
+ * Measures how fast the voters' clocks run relative to this host's. A voter that grants a lease promises not to elect
+ * another owner for some time. With a faster clock it ends that promise earlier than this host expects, and could vote
+ * for another owner while the guest still runs (GUARD.md §23.2).
  */
 
-/** The voter's clock showed `theirsMs` at some instant between `sentAtMs` and `answeredAtMs` of this host's clock. */
+/**
+ * One sample of a voter's clock: it showed `theirsMs` at some moment between `sentAtMs` and `answeredAtMs` on this
+ * host's clock.
+ */
 export type Reading = { sentAtMs: number; answeredAtMs: number; theirsMs: number };
 
 const MEASURE_FOR_MS = 10_000;
-/** The times of a lease leave room for this rate. */
+/** The lease timings have enough margin for a clock that runs this much faster. */
 const TOLERATED_RATE = 1.01;
 
 export class ClockRates {
@@ -24,15 +28,16 @@ export class ClockRates {
   }
 
   /**
-   * How many times as fast as this host's the voter's clock runs at least; 1 if it is not too fast. Two measurements in a
-   * row have to show that, because a single one also shows a jump, as after the pause of a virtual machine.
+   * A lower bound for the rate of the voter's clock relative to this host's; 1 if it is not too fast. Two measurements
+   * in a row must show the rate, because a single one may be a clock jump, as on a host that is itself a VM and was
+   * paused.
    */
   of(host: string): number {
     const rate = Math.min(...(this.#voters.get(host)?.rates ?? [1]));
     return rate > TOLERATED_RATE ? rate : 1;
   }
 
-  /** How much earlier than `promiseMs` the voter's promise ends on this host's clock. */
+  /** How much earlier than `promiseMs`, on this host's clock, the voter's promise not to elect another owner ends. */
   earlierMs(host: string, promiseMs: number): number {
     return Math.ceil(promiseMs - promiseMs / this.of(host));
   }

@@ -1,4 +1,7 @@
-/** Begins, replaces and ends the guards of this host's domains. */
+/**
+ * Turns automatic failover on and off for this host's VMs, and changes its settings. A `Guard` is a VM's failover
+ * group: its voters and their timing.
+ */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -16,7 +19,10 @@ import type { LeaseFeed } from "./lease-feed.ts";
 export type ChangeDeps = FailoverDeps & { link: FailoverLink; feed: LeaseFeed };
 export type FailoverRequest = Pick<Guard, "voters" | "patience">;
 
-/** Begins or replaces a guard. The caller runs one change at a time. Throws RESTART_REFUSED, DOMAIN_GUARDED. */
+/**
+ * Creates or replaces the VM's failover group; `wish` is the requested one. The caller runs one change at a time.
+ * Throws RESTART_REFUSED, DOMAIN_GUARDED.
+ */
 export async function beginGuard(
   deps: ChangeDeps,
   domain: FailoverDomain,
@@ -31,7 +37,8 @@ export async function beginGuard(
     present?.patience === wish.patience && present.voters.toSorted().join() === wish.voters.toSorted().join();
   if (isSame && domain.state.record?.claim.wish !== "ended") return;
   if (present !== undefined) {
-    // Wait until a majority has confirmed the present guard: they need its invitations, which the new ones overwrite.
+    // Wait until a majority has confirmed the current failover group: the voters need its invitations for that, and the
+    // new invitations overwrite them.
     const isHeard = await domain.until(
       () => isGuarded(domain.state) && isConfirmed(domain.state),
       TIMES.renewMs,
@@ -44,7 +51,8 @@ export async function beginGuard(
   await Promise.all(
     guard.voters.filter((host) => host !== self).map((host) => invite(deps, { host, record, guard })),
   );
-  // Another `patience` changes the lease's length. End the old guard first, so that the fuse learns that before the voters.
+  // A different `patience` (the factor on all timeouts) changes the length of the lease. End the old failover group
+  // first, so that the fencing process learns the new length before the voters do.
   if (present !== undefined && present.patience !== wish.patience) await endGuard(deps, domain);
   const { suspendMs, endMs } = timesOf(guard);
   await feed.leavingAlone(record.id, async () => {
@@ -60,7 +68,7 @@ export async function beginGuard(
     throw unanswered(record, "its new voters have not confirmed that yet");
 }
 
-/** Does nothing if the domain has no guard. Throws DOMAIN_GUARDED. */
+/** Turns automatic failover off. Does nothing if it is not on for this VM. Throws DOMAIN_GUARDED. */
 export async function endGuard(deps: ChangeDeps, domain: FailoverDomain): Promise<void> {
   const record = await ownRecord(deps, domain);
   const present = presentGuard(domain);
@@ -72,13 +80,16 @@ export async function endGuard(deps: ChangeDeps, domain: FailoverDomain): Promis
   await deps.feed.feed();
 }
 
-/** Returns the domain's current guard; undefined if it has none, or the guard has ended and this host needs no lease. */
+/**
+ * Returns the VM's current failover group; undefined if it has none, or if failover has ended and this host needs no
+ * lease.
+ */
 export function presentGuard({ state, read }: FailoverDomain): Guard | undefined {
   if (!isGuarded(state) || (read !== undefined && isOver(state, read))) return undefined;
   return state.record.claim.guard;
 }
 
-/** Asks whether the host could run the domain under a lease. If the host does not answer, `obstacle` says so. */
+/** Asks whether the host could run the VM under a lease. If the host does not answer, `obstacle` says so. */
 export async function fitnessOf(
   { link, nameOf }: ChangeDeps,
   host: string,
@@ -140,7 +151,7 @@ async function invite(
   }
 }
 
-/** Turns the error of a failed question to the host `name` into a sentence for the user. */
+/** Turns the error of a failed request to the host `name` into a sentence for the user. */
 export function silenceOf(error: unknown, name: string): string {
   if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
     return `${name} runs an earlier version of Sojourn, which knows no leases; install this version there, too`;

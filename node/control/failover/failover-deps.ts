@@ -1,4 +1,4 @@
-/** The parts of a running daemon that the guard uses. */
+/** The daemon components that automatic failover depends on. */
 
 import type { Published } from "../../../protocol/guard/trust.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -21,23 +21,23 @@ export type FailoverDeps = PointsDeps & {
   links: Pick<Links, "connect" | "revive" | "watch">;
   log: Log;
   sign: HostSigner;
-  /** The clock of leases: the time since this host has booted. */
+  /** The clock for leases: the time since this host booted. */
   nowMs(): number;
-  /** This host takes over no domain until it has been up for so long. */
+  /** This host takes over no VM until it has been up for this long. */
   afterBootMs: number;
   shutdown: Pick<HostShutdown, "obstacle">;
   data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
   leases(): LeaseSide;
   nameOf(host: string): string;
-  /** Asks another host for the generation of its complete copy of the domain; undefined if it has none. */
+  /** Asks another host for the generation of its complete copy of the VM; undefined if it has none. */
   replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
   /** The other members that are alive. */
   living(): readonly string[];
-  /** Returns the hosts that announce to the cluster that they own the domain. */
+  /** Returns the hosts that announce to the cluster that they own the VM. */
   claimants(domain: string): readonly { host: string; generation: number }[];
-  /** Returns the domain's host by the cluster's placement records; undefined if no host has published the domain. */
+  /** Returns the VM's host by the cluster's placement records; undefined if no host has published the VM. */
   published(domain: string): Published | undefined;
-  /** Throws if another host has adopted the domain. */
+  /** Throws if another host has adopted the VM. */
   mayRun(domain: string): Promise<unknown>;
 };
 

@@ -1,4 +1,7 @@
-/** Drives the state machine of one guarded domain: gives it facts and time, syncs its record, and sends its requests. */
+/**
+ * Drives the failover state machine of one VM: feeds it journal facts and the time, stores its record durably, and
+ * sends its requests.
+ */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { type Claim, compareGuards, isMajority, timesOf } from "../../../protocol/guard/claim.ts";
@@ -53,7 +56,7 @@ export class FailoverDomain {
   #wantsPause = false;
   /** The last request for a lease from another host, and when its next one is due by the wall clock. */
   #lastAsk: { host: string; nextAtMs: number } | undefined;
-  /** The hosts that have told this owner of a guard that it does not know. */
+  /** The hosts that have told this host, the VM's owner, about a failover group that it has no record of. */
   #vouchers: { guard: Claim["guard"]; hosts: Set<string> } | undefined;
   #state: GuardState;
   #read: JournalFacts | undefined;
@@ -61,7 +64,7 @@ export class FailoverDomain {
   #isTicking = false;
   #isStopped = false;
   invitation: Invitation | undefined;
-  /** The destination of the domain's migration, while the migration waits for that host to get a lease. */
+  /** The destination of the VM's migration, while the migration waits for that host to get a lease. */
   lendingTo: string | undefined;
 
   constructor(deps: FailoverDomainDeps, id: string, state: GuardState) {
@@ -91,12 +94,18 @@ export class FailoverDomain {
     return this.#state.record?.claim.heir === this.#deps.self;
   }
 
-  /** The guest runs without its voters, because they have shut down. No host would take over (GUARD.md §23.11). */
+  /**
+   * Failover is paused: the guest runs without a lease because its voters have shut down, and no host would take over
+   * (GUARD.md §23.11).
+   */
   get isPaused(): boolean {
     return this.#wantsPause && this.#state.isDisarmed;
   }
 
-  /** The journal still gives the domain to this host, but another host has got it by an election or an adoption. */
+  /**
+   * The journal still names this host as the VM's owner, but another host has taken the VM over by an election or an
+   * adoption.
+   */
   get isDeposed(): boolean {
     const { self } = this.#deps;
     const [claim, journal] = [this.#state.record?.claim, this.#read?.journal];
@@ -124,12 +133,15 @@ export class FailoverDomain {
     await this.until(() => this.isPaused, FAREWELL_MS);
   }
 
-  /** Since when `owner` has missed its requests for a lease, by the wall clock; undefined if this process got none. */
+  /**
+   * The wall-clock time at which the next lease request of `owner` was due; undefined if this process has received
+   * none.
+   */
   silentSinceMs(owner: string): number | undefined {
     return this.#lastAsk?.host === owner ? this.#lastAsk.nextAtMs : undefined;
   }
 
-  /** Whether `host` may invite this host to vote in a new guard. */
+  /** Whether `host` may invite this host to vote in a new failover group. */
   async mayInvite(host: string): Promise<boolean> {
     return this.#turns.run(async () =>
       mayBeginGuard(this.#state, host, this.#knowledge(await this.#facts())),
@@ -148,7 +160,9 @@ export class FailoverDomain {
     });
   }
 
-  /** Reads the journal again, and passes `event` to the state machine. Rejects if the guard's record cannot be stored. */
+  /**
+   * Reads the journal again, and passes `event` to the state machine. Rejects if the failover record cannot be stored.
+   */
   async act(event: GuardEvent = { type: "tick" }): Promise<void> {
     await this.#turns.run(() => {
       this.#readAtMs = -Infinity;
@@ -235,8 +249,8 @@ export class FailoverDomain {
   }
 
   /**
-   * Whether this host answers the request. If it has missed that a host joined the guard, it learns that from the answers
-   * to its own polls.
+   * Whether this host may answer the request. If it has missed that a host joined the failover group, it learns that
+   * from the answers to its own polls.
    */
   #mayTell(from: string, claim: Claim, facts: Facts): boolean {
     const [state, knows] = [this.#state, this.#knowledge(facts)];
@@ -304,7 +318,8 @@ export class FailoverDomain {
     const vote = { host: to, signature: answer.signature ?? "" };
     if (answer.isYes && request.type === "stand" && !isVote(this.#ballot(request, self), vote))
       return log.warn("a vote has a false signature", { domain: this.id, peer: to });
-    // A lease counts from the sending of its request. Count it from earlier if the voter's promise ends earlier.
+    // A lease counts from the time its request was sent. Backdate that time if the voter's clock is fast, because its
+    // promise then ends early.
     const earlierMs = request.type === "ask" ? link.clocks.earlierMs(to, timesIn(state).promiseMs) : 0;
     const dated = { ...request, sentAtMs: request.sentAtMs - earlierMs };
     await this.#quietly({ type: "answered", from: to, request: dated, answer });

@@ -1,4 +1,4 @@
-/** The messages about guarded domains, on the control network (GUARD.md §23.7). */
+/** The failover messages between hosts, on the control network (GUARD.md §23.7). */
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -14,7 +14,7 @@ import { ClockRates } from "./clock-rates.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import { FreshLinks } from "./fresh-links.ts";
 
-/** Most requests in one message. This many fit into a frame, and so do their answers. */
+/** Maximum number of requests in one message. This many fit into a frame, and so do their answers. */
 const REQUESTS_MAX = 256;
 /** While this many messages to a host are unanswered, further ones are dropped. */
 const UNANSWERED_MAX = 32;
@@ -52,7 +52,9 @@ const Question = z.discriminatedUnion("ask", [
   z.strictObject({ ask: z.literal("farewell") }),
 ]);
 
-/** `obstacle`: why the host could not run the domain under a lease. `freeMemoryBytes` is absent if the host sets no limit. */
+/**
+ * `obstacle`: why the host could not run the VM under a lease. `freeMemoryBytes` is absent if the host sets no limit.
+ */
 const Fitness = z.object({
   obstacle: z.exactOptional(z.string().max(4096)),
   freeMemoryBytes: z.exactOptional(z.number().min(0)),
@@ -60,9 +62,9 @@ const Fitness = z.object({
 export type Fitness = z.infer<typeof Fitness>;
 
 /**
- * A host's view of a guarded domain. `isBound`: the host has granted a lease lately, and may not vote for another owner
- * yet. `mayTakeOver`: it will ask for votes when that lease is over. `isLeaseless`: it owns the domain, and would run it
- * without a lease.
+ * A host's view of a VM with failover. `isBound`: the host has granted a lease lately, and may not vote for another
+ * owner yet. `mayTakeOver`: it will ask for votes when that lease is over. `isLeaseless`: it owns the VM, and would run
+ * it without a lease.
  */
 const Outlook = z.object({
   isBound: z.boolean(),
@@ -77,7 +79,10 @@ export type FailoverAnswers = {
   request(peer: string, domain: string, request: Request): Promise<Answer | undefined>;
   invite(peer: string, domain: string, guard: GuardName): Promise<void>;
   fitness(domain: FailoverCandidate): Promise<Fitness>;
-  /** Resolves when this host, the destination of the domain's migration, has got a lease and passed it to its fuse. */
+  /**
+   * Resolves when this host, the destination of the VM's migration, has got a lease and passed it to its fencing
+   * process.
+   */
   leased(domain: string): Promise<void>;
   outlook(domain: string): Promise<Outlook>;
   /** `peer` shuts down. Resolves when this host's guests can run on without its vote. */
@@ -157,7 +162,7 @@ export class FailoverLink {
     return Outlook.parse(await this.#ask(host, { ask: "outlook", domain }, timeoutMs));
   }
 
-  /** Rejects if the host runs an earlier version, which refuses this question. */
+  /** Rejects if the host runs an earlier version, which lacks this RPC method. */
   async farewell(host: string, timeoutMs: number): Promise<void> {
     await this.#ask(host, { ask: "farewell" }, timeoutMs);
   }

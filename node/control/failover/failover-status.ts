@@ -1,4 +1,4 @@
-/** Describes a guarded domain for users, as this host sees it now. */
+/** Builds the failover status of a VM for users, as this host sees it now. */
 
 import type { Claim } from "../../../protocol/guard/claim.ts";
 import { isOwnerSilent } from "../../../protocol/guard/election.ts";
@@ -21,11 +21,11 @@ export type HolderStatus = {
   isHeld: boolean;
   /** The guest runs without its voters, which have shut down. */
   isPaused: boolean;
-  /** This host was elected, and has not adopted the domain yet. */
+  /** This host was elected, and has not adopted the VM yet. */
   isElected: boolean;
-  /** The domain has been booted too often to be booted again now. */
+  /** The VM has been booted too often to be booted again now. */
   isExhausted: boolean;
-  /** The host that should take over, because this host cannot boot the domain. */
+  /** The host that should take over, because this host cannot boot the VM. */
   givesWayTo: string | undefined;
   problem: string | undefined;
   /** The voters whose clocks run faster than this host's, and by which factor. */
@@ -39,7 +39,7 @@ export type WatcherStatus = {
   silentMs: number | undefined;
   /** Time until this host may vote for another owner. */
   freeInMs: number;
-  /** Whether this host could start its copy of the domain. Undefined unless the owner is silent. */
+  /** Whether this host could start its copy of the VM. Undefined unless the owner is silent. */
   copy: OwnCopy | undefined;
   /** A majority of the voters has answered the last polls. */
   reachesVoters: boolean;
@@ -56,7 +56,7 @@ type LookDeps = {
   upkeep: FailoverUpkeep;
 };
 
-/** Describes the domain's guard; undefined if it has none, or this host has no part in it. */
+/** Returns the VM's failover status; undefined if it has no failover group, or this host has no role in it. */
 export function lookAt(
   { nowMs, feed, link, copies, restarts, upkeep }: LookDeps,
   domain: FailoverDomain,

@@ -1,4 +1,7 @@
-/** The owner regularly asks whether the copies of its guarded domains could start, and replaces lost voters. */
+/**
+ * Periodic failover maintenance on a VM's owner: asks whether the hosts with a replica could start the VM, and replaces
+ * lost voters.
+ */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Guard } from "../../../protocol/guard/claim.ts";
@@ -22,7 +25,7 @@ export class FailoverUpkeep {
     this.#deps = deps;
   }
 
-  /** Returns the host's last answer to the question whether it could run the domain. */
+  /** Returns the host's last answer on whether it could run the VM. */
   fitness(domain: string, host: string): Fitness | undefined {
     return this.#kept.get(domain)?.fitness.get(host);
   }
@@ -36,7 +39,7 @@ export class FailoverUpkeep {
     void this.ask(domain).then(() => this.#replaceLost(domain));
   }
 
-  /** Asks each host with a copy whether it could run the domain, and keeps the answers. Never rejects. */
+  /** Asks each host with a copy whether it could run the VM, and keeps the answers. Never rejects. */
   async ask({ id, state, read }: FailoverDomain): Promise<void> {
     const { nowMs } = this.#deps;
     const record = read?.record;
@@ -74,7 +77,8 @@ export class FailoverUpkeep {
 }
 
 /**
- * Returns the voters, with each lost one replaced from `spare`; undefined if none is lost, or `spare` has too few hosts.
+ * Returns the voters, with each lost one replaced from `spare`; undefined if none is lost, or `spare` has too few
+ * hosts.
  */
 export function withoutLost(
   { voters }: Pick<Guard, "voters">,

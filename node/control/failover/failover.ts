@@ -1,6 +1,6 @@
 /**
- * This host's part in all guarded domains: those that restart by themselves when their host is lost (GUARD.md). While it
- * has no such part, it sends nothing, writes nothing and has no timer.
+ * This host's role in automatic failover, which restarts a VM on another host when its owner is lost (GUARD.md). While
+ * this host is in no VM's failover group, it sends nothing, writes nothing and runs no timer.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -37,16 +37,19 @@ import { OBJECTION_MS } from "./published-owners.ts";
 import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
 
 const TICK_MS = 500;
-/** A guard's `patience` stretches the time between ticks, but only up to this limit: commands have fixed timeouts. */
+/**
+ * A failover group's `patience` (the factor on its timeouts) stretches the time between ticks, but only up to this
+ * limit, because commands have fixed timeouts.
+ */
 const TICK_MAX_MS = 2_000;
 /** How long a command waits for the voters. */
 const ANSWER_WITHIN_MS = 8_000;
 const OUTLOOK_WITHIN_MS = 3_000;
 const INVITER_CHECK_MS = 250;
-/** Most domains for which this host stores a guard's record at the request of other members. */
+/** Maximum number of VMs for which this host stores a failover record at the request of other members. */
 const DOMAINS_MAX = 50_000;
 
-/** Returns the time between two ticks, given the `patience` of each guard that this host has a part in. */
+/** Returns the time between two ticks, given the `patience` of each failover group that this host is in. */
 export function tickMsOf(patiences: readonly number[]): number {
   if (patiences.length === 0) return TICK_MS;
   return patiences.reduce((ms, patience) => Math.min(ms, TICK_MS * patience), TICK_MAX_MS);
@@ -55,9 +58,9 @@ export function tickMsOf(patiences: readonly number[]): number {
 export class Failover {
   readonly #deps: ChangeDeps & { copies: OwnCopies; restarts: Restarts; upkeep: FailoverUpkeep };
   readonly #domains = new Map<string, FailoverDomain>();
-  /** Guards change one at a time. */
+  /** Serializes the changes of failover groups. */
   readonly #changes = new Turns();
-  /** The domains whose guard is being changed. */
+  /** The VMs whose failover group is being changed. */
   readonly #changing = new Set<string>();
   #startedAtMs = 0;
   #timer: NodeJS.Timeout | undefined;
@@ -116,12 +119,12 @@ export class Failover {
     return known && lookAt(this.#deps, known);
   }
 
-  /** The domains in whose guards this host has a part. */
+  /** The VMs in whose failover this host has a role. */
   get domains(): string[] {
     return this.#active.map(({ id }) => id);
   }
 
-  /** The newest claim of each domain whose guard this host knows, also if that guard has ended. */
+  /** The newest ownership claim of each VM whose failover group this host knows, even if that group has ended. */
   get claims(): ReadonlyMap<string, Claim> {
     return new Map(
       [...this.#domains].flatMap(([id, { state }]) =>
@@ -130,27 +133,30 @@ export class Failover {
     );
   }
 
-  /** Call this when the domain's record has changed. */
+  /** Call this when the VM's record has changed. */
   changed(domain: string): void {
     const known = this.#domains.get(domain);
     // The next tick reports a failure.
     if (known?.isActive && this.#isRunning) known.act().catch(() => undefined);
   }
 
-  /** Guards a domain of this host, or changes its guard. Throws RESTART_REFUSED, DOMAIN_GUARDED, FUSE_FAILED. */
+  /**
+   * Turns automatic failover on for a VM of this host, or changes its voters or timing as `wish` requests. Throws
+   * RESTART_REFUSED, DOMAIN_GUARDED, FUSE_FAILED.
+   */
   async begin(id: string, wish: FailoverRequest): Promise<void> {
     const domain = this.#of(id);
     await this.#change(id, () => beginGuard(this.#deps, domain, wish));
     await this.#deps.upkeep.ask(domain);
   }
 
-  /** Ends the guard of a domain of this host, if it has one. Throws DOMAIN_GUARDED. */
+  /** Turns automatic failover off for a VM of this host, if it is on. Throws DOMAIN_GUARDED. */
   async end(id: string): Promise<void> {
     const domain = this.#domains.get(id);
     if (domain?.isActive) await this.#change(id, () => endGuard(this.#deps, domain));
   }
 
-  /** Asks whether the host could run the domain under a lease. */
+  /** Asks whether the host could run the VM under a lease. */
   fitness(host: string, record: DomainRecord): Promise<Fitness> {
     const { self, copies } = this.#deps;
     return host === self ? copies.fitness(record) : fitnessOf(this.#deps, host, record);
@@ -166,9 +172,9 @@ export class Failover {
   }
 
   /**
-   * Waits briefly for a lease before an operator starts the domain. If none comes, it throws DOMAIN_GUARDED, and the domain
-   * boots later with the next lease. `undrain` needs that: after a shutdown of all hosts it runs before the other voters
-   * are up.
+   * Waits briefly for a lease before an operator starts the VM. If none comes, it throws DOMAIN_GUARDED, and the VM
+   * boots later with the next lease. `undrain` needs that: after a shutdown of all hosts it runs before the other
+   * voters are up.
    */
   async beforeStart(id: string): Promise<void> {
     const { feed, restarts } = this.#deps;
@@ -187,7 +193,7 @@ export class Failover {
     });
   }
 
-  /** Tells the voters that an operator has started or stopped the domain. Returns false if no majority has heard that. */
+  /** Tells the voters that an operator has started or stopped the VM. Returns false if no majority has heard that. */
   async told(id: string): Promise<boolean> {
     const domain = this.#domains.get(id);
     if (!domain?.isHolder) return true;
@@ -198,7 +204,7 @@ export class Failover {
     return domain.until(isHeard, ANSWER_WITHIN_MS);
   }
 
-  /** Resolves when the destination of the domain's migration has a lease of its own. */
+  /** Resolves when the destination of the VM's migration has a lease of its own. */
   async lendLease(id: string, destination: string): Promise<void> {
     const { link, nameOf } = this.#deps;
     if (this.#changing.has(id)) throw new Error("its guard is being changed");
@@ -222,8 +228,9 @@ export class Failover {
   }
 
   /**
-   * Returns the generation that an operator's adoption has to exceed; 0 if the domain has no guard. Throws DOMAIN_GUARDED
-   * if a majority of the voters answers, and either a lease still lasts or a host is about to be elected.
+   * Returns the generation that an operator's adoption has to exceed; 0 if the VM has no failover. Throws
+   * DOMAIN_GUARDED if a majority of the voters answers, and either a lease still lasts or a host is about to be
+   * elected.
    */
   async beforeAdoption(id: string): Promise<number> {
     const { self, link, nameOf, feed, metadata } = this.#deps;
@@ -266,7 +273,7 @@ export class Failover {
     });
   }
 
-  /** Runs `adopt`, in which an operator makes this host the domain's owner. That ends the guard. */
+  /** Runs `adopt`, in which an operator makes this host the VM's owner. That ends the VM's failover. */
   async adopting<T>(id: string, adopt: () => Promise<T>): Promise<T> {
     const { feed, data } = this.#deps;
     if (!this.#domains.get(id)?.isActive && feed.look(id) === undefined) return adopt();
@@ -303,7 +310,10 @@ export class Failover {
     );
   }
 
-  /** Tells the owners for which this host votes that it shuts down, so that their guests are not suspended for that. */
+  /**
+   * Tells the owners for which this host votes that it is shutting down, so that their guests are not suspended for
+   * lack of a quorum.
+   */
   async #sayFarewell(): Promise<void> {
     const { self, link, living } = this.#deps;
     const claims = this.#active.flatMap(({ state }) => state.record?.claim ?? []);
@@ -315,7 +325,8 @@ export class Failover {
   }
 
   /**
-   * Renews the lease before this daemon stops, so that the next one has as long as possible to start. Waits only briefly.
+   * Renews the lease before this daemon stops, so that the next daemon has as long as possible to start. Waits only
+   * briefly.
    */
   async #renewLast(domain: FailoverDomain): Promise<void> {
     const { feed, nowMs } = this.#deps;
@@ -323,7 +334,7 @@ export class Failover {
     if (!isGuarded(state) || !domain.isHolder || !feed.hasLease(id, 0)) return;
     const { renewMs, suspendMs } = timesIn(state);
     const wantedMs = nowMs() + suspendMs;
-    // The `leased` callback (see `#add`) passes the new lease to the fuse.
+    // The `leased` callback (see `#add`) passes the new lease to the fencing process.
     domain.askNow().catch(() => undefined);
     await domain.until(() => (feed.look(id)?.lease.suspendAtMs ?? 0) >= wantedMs, renewMs / 2);
   }
@@ -383,8 +394,9 @@ export class Failover {
   }
 
   /**
-   * Ends the guard if an operator has adopted the domain on a host that has no part in the guard. Two conditions apply:
-   * this host's journal names that host as the owner, and a majority of the voters has just answered without a newer claim.
+   * Ends the VM's failover if an operator has adopted the VM on a host outside its failover group. Two conditions
+   * apply: this host's journal names that host as the owner, and a majority of the voters has just answered without a
+   * newer claim.
    */
   #yieldToOperator(domain: FailoverDomain): void {
     const { id, state, read } = domain;
@@ -414,7 +426,7 @@ export class Failover {
     if (isOwn || isOthers)
       throw new Error(`it knows that ${nameOf(isOwn ? self : claimant!.host)} has the domain`);
     const [domain, invitation] = [this.#of(id), { domain: id, guard, by }];
-    // The domain may have come to the inviting host a moment ago.
+    // The VM may have come to the inviting host a moment ago.
     const endMs = nowMs() + OBJECTION_MS + OUTLOOK_WITHIN_MS;
     while (!(await domain.mayInvite(by))) {
       if (!this.#isRunning || nowMs() >= endMs)

@@ -1,11 +1,11 @@
-/** A host that cannot boot its guarded domain asks for no more leases, so that another host is elected. */
+/** An owner that cannot boot its VM stops renewing the failover lease, so that another host is elected. */
 
 import type { FailoverDomain } from "./failover-domain.ts";
 import type { FailoverUpkeep } from "./failover-upkeep.ts";
 import type { Restarts } from "./restarts.ts";
 
 /**
- * Returns the host that should boot the domain instead of this one; undefined if this host keeps its lease. If no host
+ * Returns the host that should boot the VM instead of this one; undefined if this host keeps its lease. If no host
  * takes over, this host asks for leases again as soon as it may retry the boot.
  */
 export function givesWayTo(

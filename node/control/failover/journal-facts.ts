@@ -1,4 +1,4 @@
-/** Reads what the guard's state machine has to know of a domain from this host's journal. */
+/** Reads from this host's journal what the failover state machine needs to know about a VM. */
 
 import type { Facts } from "../../../protocol/guard/state.ts";
 import { COPIES_MAX } from "../../../storage/metadata/guard-repository.ts";
@@ -7,19 +7,27 @@ import type { FailoverDeps } from "./failover-deps.ts";
 
 export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
   record: DomainRecord | undefined;
-  /** The destination of the domain's unfinished migration from this host. */
+  /** The destination of the VM's unfinished migration from this host. */
   leavingFor: string | undefined;
-  /** For each host that keeps a copy of the domain: the generation of the last complete point that it has received. */
+  /**
+   * For each host that keeps a copy of the VM: the generation of the last complete recovery point that it has received.
+   */
   pointsOf: ReadonlyMap<string, number | undefined>;
 };
 
-/** A host whose copy is more than this many points behind the newest copy comes last in the order of takeover. */
+/**
+ * A host whose replica is more than this many recovery points behind the newest replica comes last in the takeover
+ * order.
+ */
 const MISSED_MAX = 3;
-/** Intervals up to this length count as equally short, so a host without older points is preferred among them. */
+/**
+ * Replication intervals up to this length count as equally short. Among them, a host that keeps no older recovery
+ * points is preferred.
+ */
 const SHORT_INTERVAL_MS = 60_000;
 
 export async function readFacts({ metadata, self }: FailoverDeps, domain: string): Promise<JournalFacts> {
-  // Read the migrations first: if one ends between the two reads, the domain's record already shows its result.
+  // Read the migrations first: if one ends between the two reads, the VM's record already shows its result.
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
   const record = await metadata.domains.get(domain);
   const protections = record?.owner === self ? await metadata.protections.list(domain) : [];
@@ -48,10 +56,10 @@ export async function readFacts({ metadata, self }: FailoverDeps, domain: string
 }
 
 /**
- * Sorts the hosts with a copy in the order in which they take over: the shortest interval first. Hosts in `archives` keep
- * older points, which a takeover may destroy, so they come after others that lose about as few writes. The order ignores
- * which host has the newest point, because every change of the order costs a synced write on all voters. `OwnCopies`
- * compares the points when the owner is lost.
+ * Sorts the hosts with a replica into takeover order: the shortest replication interval first. Hosts in `archives` keep
+ * older recovery points, which a takeover may destroy, so they come after others that would lose about as few writes.
+ * The order ignores which host has the newest point, because every change of the order costs a synced write on all
+ * voters. `OwnCopies` compares the points when the owner is lost.
  */
 export function bestFirst(protections: readonly ReplicationRecord[], archives: readonly string[]): string[] {
   const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));

@@ -1,6 +1,6 @@
 /**
- * Passes this host's leases to the data process, which passes them to the fuse. Also has the data process write or remove
- * each domain's mark: the file that says that the domain needs a lease on this host.
+ * Passes this host's leases to the data process, which passes them to the fencing process. Also has the data process
+ * write or remove each VM's lease mark: the file that says that the VM needs a lease on this host.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -19,13 +19,13 @@ export class LeaseFeed {
   readonly #deps: LeaseFeedDeps;
   readonly #turns = new Turns();
   /**
-   * Changes of marks have their own queue, because they wait for disks and hypervisors. If renewals waited behind them, the
-   * leases could expire, and all guarded guests of this host would be suspended.
+   * Changes of lease marks have their own queue, because they wait for disks and hypervisors. If renewals waited behind
+   * them, the leases could expire, and all of this host's VMs with failover would be suspended.
    */
   readonly #markTurns = new Turns();
-  /** The lease state of each domain that needs a lease here; undefined until the data process has first answered. */
+  /** The lease state of each VM that needs a lease here; undefined until the data process has first answered. */
   #looks: ReadonlyMap<string, LeaseStatus> | undefined;
-  /** `feed` does not change the marks of these domains, because a command is doing that (see `leavingAlone`). */
+  /** `feed` does not change the marks of these VMs, because a command is doing that (see `leavingAlone`). */
   readonly #leftAlone = new Set<string>();
   #answeredAtMs: number;
   #next: Promise<void> | undefined;
@@ -36,7 +36,7 @@ export class LeaseFeed {
     this.#answeredAtMs = deps.nowMs();
   }
 
-  /** True if any domain needs a lease on this host, or if the data process has not answered yet. */
+  /** True if any VM needs a lease on this host, or if the data process has not answered yet. */
   get hasMarks(): boolean {
     return this.#looks === undefined || this.#looks.size > 0;
   }
@@ -45,12 +45,15 @@ export class LeaseFeed {
     return this.#looks?.get(domain);
   }
 
-  /** Whether the fuse has a lease for the domain that lasts for at least `forMs`. */
+  /** Whether the fencing process has a lease for the VM that lasts for at least `forMs`. */
   hasLease(domain: string, forMs: number): boolean {
     return (this.look(domain)?.lease.suspendAtMs ?? 0) - this.#deps.nowMs() >= forMs;
   }
 
-  /** False if leases do not reach the fuse any more. The guest does not run then, and another host should take over. */
+  /**
+   * False if leases do not reach the fencing process any more. The guest does not run then, and another host should
+   * take over.
+   */
   isFit({ id, state }: FailoverDomain): boolean {
     if (!isGuarded(state)) return true;
     const look = this.look(id);
@@ -80,7 +83,7 @@ export class LeaseFeed {
   }
 
   /**
-   * Runs `work`, which changes the domain's mark, and keeps `feed` from changing that mark meanwhile. Calls `feed`
+   * Runs `work`, which changes the VM's mark, and keeps `feed` from changing that mark meanwhile. Calls `feed`
    * afterwards.
    */
   async leavingAlone<T>(domain: string, work: () => Promise<T>): Promise<T> {
@@ -101,8 +104,9 @@ export class LeaseFeed {
   }
 
   /**
-   * Sends the leases to the data process, and revokes those of domains that another host has taken over. A revoked lease
-   * has normally expired already, but not if this host's clock stood still, as in a paused virtual machine.
+   * Sends the leases to the data process, and revokes those of VMs that another host has taken over. A revoked lease
+   * has normally expired already, but not if this host's clock stood still, as on a host that is itself a VM and was
+   * paused.
    */
   async #renew(): Promise<void> {
     const { domains, leases, nowMs } = this.#deps;
@@ -118,7 +122,7 @@ export class LeaseFeed {
     this.#answeredAtMs = nowMs();
   }
 
-  /** Marks the domains that need a lease here, and unmarks the others. */
+  /** Writes the lease marks of the VMs that need a lease here, and removes the others. */
   async #fitMarks(): Promise<void> {
     const { log } = this.#deps;
     const [leased, looks] = [this.#leased, [...(this.#looks?.values() ?? [])]];
@@ -150,14 +154,15 @@ export class LeaseFeed {
     if (lease !== undefined) await leases().guard(found.description, lease);
   }
 
-  /** Removes the domain's mark. If another host was elected, the mark stays until this host has given the domain up. */
+  /** Removes the VM's lease mark. If another host was elected, the mark stays until this host has given the VM up. */
   async #unmark(id: string): Promise<void> {
     const { domains, leases, metadata, self } = this.#deps;
     const journal = await metadata.domains.get(id);
     const domain = domains.get(id);
     if (domain?.isHolder || domain?.isHeir || this.#leftAlone.has(id)) return;
     const state = domain?.state;
-    // A mark without a guard's record means that the daemon died while it began the guard, before it told any voter.
+    // A lease mark without a failover record means that the daemon died while it turned failover on, before it told any
+    // voter.
     const isFree =
       state !== undefined && isGuarded(state) ? isOver(state, { journal }) : journal?.owner === self;
     await (isFree ? leases().unguard(id) : leases().forget(id));

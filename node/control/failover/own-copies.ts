@@ -1,4 +1,4 @@
-/** Finds out whether this host could start a domain whose owner is silent. A voter's answers never wait for that. */
+/** Finds out whether this host could start a VM whose owner is silent. A voter's answers never wait for that. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { type Claim, timesOf } from "../../../protocol/guard/claim.ts";
@@ -10,8 +10,8 @@ import type { FailoverDeps } from "./failover-deps.ts";
 import type { FailoverLink, Fitness } from "./failover-link.ts";
 
 /**
- * The generation of the state that this host would start, or why it would start none. `yieldsTo`: the host that takes over
- * instead.
+ * The generation of the state that this host would start, or why it would start none. `yieldsTo`: the host that takes
+ * over instead.
  */
 export type OwnCopy = { generation: number } | { obstacle: string; yieldsTo?: string };
 
@@ -23,7 +23,7 @@ type OwnCopiesDeps = FailoverDeps & {
 const OWNER_WITHIN_MS = 1_500;
 const OTHER_WITHIN_MS = 2_000;
 const POLL_EVERY_MS = 2_000;
-/** A check of the copy is valid for this long. A data process that takes longer to answer could not start the domain. */
+/** A check of the copy is valid for this long. A data process that takes longer to answer could not start the VM. */
 const VALID_MS = 10_000;
 /**
  * A host lets another one take over if that one's recovery point is newer by more than this. Smaller differences are
@@ -35,7 +35,7 @@ export class OwnCopies {
   readonly #deps: OwnCopiesDeps;
   readonly #found = new Map<string, { copy: OwnCopy; atMs: number }>();
   readonly #looking = new Set<string>();
-  /** Since when, and in which term, this host has left each domain to a host with a newer replica. */
+  /** Since when, and in which term, this host has left each VM to a host with a newer replica. */
   readonly #yielding = new Map<string, { term: number; sinceMs: number; atMs: number }>();
 
   constructor(deps: OwnCopiesDeps) {
@@ -54,7 +54,7 @@ export class OwnCopies {
     return ageMs < VALID_MS ? found?.copy : undefined;
   }
 
-  /** Checks whether this host could start its copy of the domain, and caches the result. Never rejects. */
+  /** Checks whether this host could start its copy of the VM, and caches the result. Never rejects. */
   async now(domain: string, claim: Claim): Promise<OwnCopy> {
     const copy = await this.#look(domain, claim).catch((error: unknown) => ({ obstacle: messageOf(error) }));
     this.#found.set(domain, { copy, atMs: this.#deps.nowMs() });
@@ -71,7 +71,7 @@ export class OwnCopies {
   }
 
   /**
-   * Whether the owner is up and would run the domain without a lease. If so, its silence does not prove that the guest is
+   * Whether the owner is up and would run the VM without a lease. If so, its silence does not prove that the guest is
    * off.
    */
   async #isLeaseless(domain: string, owner: string): Promise<boolean> {
@@ -99,7 +99,8 @@ export class OwnCopies {
       const why = "it runs an earlier version of Sojourn, or its data folder came from a backup";
       return { obstacle: `${nameOf(claim.owner)} is up, and may run the domain without a lease: ${why}` };
     }
-    // After a power cut of all hosts the owner may only be slower to boot, and it has the last minute's writes.
+    // After a power cut on all hosts, the owner may just be slower to boot. Wait for it, because it has the latest
+    // writes.
     if (nowMs() < afterBootMs)
       return {
         obstacle: `it has just booted, and waits ${Math.ceil((afterBootMs - nowMs()) / 1000)} s more`,
@@ -118,8 +119,8 @@ export class OwnCopies {
   }
 
   /**
-   * Returns a host that would take over from a much newer recovery point than `own`. This host yields to such a host for
-   * twice as long as a voter's promise lasts. If no election has taken place by then, that host cannot win one.
+   * Returns a host that would take over from a much newer recovery point than `own`. This host yields to such a host
+   * for twice as long as a voter's promise lasts. If no election has taken place by then, that host cannot win one.
    */
   async #betterHost(domain: string, claim: Claim, own: Copy): Promise<string | undefined> {
     const { link, living, nowMs, replicaOn } = this.#deps;
@@ -129,7 +130,7 @@ export class OwnCopies {
       const copy =
         generation === undefined ? undefined : await datedCopy(this.#deps, domain, { host, generation });
       if (copy === undefined || !isMuchNewer(copy, own)) return false;
-      // That host makes the same check, but never asks back: each question goes to a newer replica.
+      // That host makes the same check, but never asks back: a host only asks those with a newer replica.
       return (await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined))?.mayTakeOver === true;
     };
     const others = claim.copies.filter((host) => host !== own.host && living().includes(host));
@@ -150,7 +151,10 @@ function isMuchNewer(other: Copy, own: Copy): boolean {
   return compareCopies({ ...other, ...earlier }, own) > 0;
 }
 
-/** Returns the words that follow a host's name if it has too little memory to boot the domain; undefined if it has enough. */
+/**
+ * Returns the reason, to be printed after the host's name, if the host has too little memory to boot the VM; undefined
+ * if it has enough.
+ */
 export function lackOfMemory(
   { freeMemoryBytes = Infinity }: Fitness,
   { memoryBytes }: { memoryBytes: number },
@@ -159,7 +163,10 @@ export function lackOfMemory(
   return `has ${formatSize(freeMemoryBytes)} of memory free, and the domain needs ${formatSize(memoryBytes)}`;
 }
 
-/** Returns a host that publishes a later generation than the claim's, and is neither the claim's owner nor its heir. */
+/**
+ * Returns a host that publishes a later generation than the claim's, and is neither the claim's owner nor its heir (the
+ * destination of a migration).
+ */
 export function adopterOf(
   { claimants }: Pick<FailoverDeps, "claimants">,
   domain: string,

@@ -1,15 +1,18 @@
-/** Says which host has a domain according to the cluster's placement records, and whether that can be relied on. */
+/** Says which host has a VM according to the cluster's placement records, and whether that can be relied on. */
 
 import type { Published } from "../../../protocol/guard/trust.ts";
 import type { HostPlacements } from "../placement/host-placements.ts";
 
-/** A host objects to a false claim of its domain after 3 s (`disputes.ts`). The rest is for gossip. */
+/**
+ * An owner disputes a false claim to its VM after 3 s (`disputes.ts`). The remaining time lets gossip spread the
+ * dispute.
+ */
 export const OBJECTION_MS = 5_000;
 
 export class PublishedOwners {
   readonly #placements: Pick<HostPlacements, "view">;
   readonly #nowMs: () => number;
-  /** For each domain whose record has changed since the daemon started: its host, and since when that one has it. */
+  /** For each VM whose record has changed since the daemon started: its host, and since when that host has had it. */
   readonly #seen = new Map<string, { host: string; sinceMs: number }>();
 
   constructor(placements: Pick<HostPlacements, "view" | "onChange">, nowMs: () => number) {

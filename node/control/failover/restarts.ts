@@ -1,4 +1,4 @@
-/** Boots guarded domains: on the host that was elected, and again on their own host after a crash or a power cut. */
+/** Boots VMs with failover: on the host that was elected, and again on their own host after a crash or a power cut. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { electionDue, isGuarded } from "../../../protocol/guard/guard.ts";
@@ -11,7 +11,10 @@ import type { LeaseFeed } from "./lease-feed.ts";
 export const BOOTS_MAX = 3;
 export const BOOTS_WITHIN_MS = 10 * 60_000;
 const RETRY_MS = 5_000;
-/** A host that could not boot a domain does not take it over for this long. Otherwise hosts would pass it round and round. */
+/**
+ * A host that could not boot a VM does not take it over for this long. Otherwise hosts would pass it back and forth
+ * forever.
+ */
 const UNABLE_FOR_MS = 60 * 60_000;
 /** A boot begins only if the lease lasts at least this much longer. */
 export const LEASE_LEFT_MS = 3_000;
@@ -22,7 +25,7 @@ type Attempts = {
   bootsAtMs: number[];
   /** The times of the latest boots that failed before the guest ran. A successful boot clears them. */
   failedAtMs: number[];
-  /** The domain has to boot, although its record does not say `crashed`. */
+  /** The VM has to boot, although its record does not say `crashed`. */
   isOwed: boolean;
   problem: string | undefined;
 };
@@ -38,7 +41,7 @@ export class Restarts {
   }
 
   /**
-   * `problem`: why the last attempt has failed. `isExhausted`: the domain has been booted too often to try again now.
+   * `problem`: why the last attempt has failed. `isExhausted`: the VM has been booted too often to try again now.
    * `isUnable`: its guest did not even start here, so another host may do better.
    */
   look(domain: string): { problem: string | undefined; isExhausted: boolean; isUnable: boolean } {
@@ -52,11 +55,11 @@ export class Restarts {
     };
   }
 
-  /** Starts to adopt the domain if this host was elected, or to boot it if it is down here. Does not wait for either. */
+  /** Starts to adopt the VM if this host was elected, or to boot it if it is down here. Does not wait for either. */
   tend(domain: FailoverDomain): void {
     const { nowMs, log } = this.#deps;
     const { id } = domain;
-    // Forget the failed boots once the domain runs here, for example after a migration to this host.
+    // Forget the failed boots once the VM runs here, for example after a migration to this host.
     if (domain.isHolder && domain.read?.record?.state === "running")
       this.#attempts.get(id)?.failedAtMs.splice(0);
     if (this.#due(domain) === undefined) return;
@@ -81,7 +84,7 @@ export class Restarts {
     });
   }
 
-  /** Forgets the domain's earlier boots. Call it when an operator starts or stops the domain. */
+  /** Forgets the VM's earlier boots. Call it when an operator starts or stops the VM. */
   reset(domain: string, { isOwed = false } = {}): void {
     Object.assign(this.#of(domain), { bootsAtMs: [], failedAtMs: [], isOwed, problem: undefined });
   }

@@ -13,7 +13,9 @@ const BEGINNING_MS = Date.UTC(2025, 2, 1);
 /** How long a host's clock counts as ahead after its last refused record. Each exchange of records renews that. */
 const DIFFERENCE_KEPT_MS = 5 * 60_000;
 
-/** The clock that membership and placement use. `heard` and `refused` are optional, so tests can pass a plain `Clock`. */
+/**
+ * The clock that membership and placement use. `heard` and `refused` are optional, so tests can pass a plain `Clock`.
+ */
 export type GossipClock = Clock & Partial<Pick<ClusterClock, "heard" | "refused">>;
 
 export function isPossibleTime(wallMs: number): boolean {
@@ -38,7 +40,8 @@ export class ClusterClock implements Clock {
   }
 
   /**
-   * When this daemon started. If the machine's clock was not set then, the start time is computed once the clock is set.
+   * When this daemon started. If the machine's clock was not set then, the start time is computed once the clock is
+   * set.
    */
   get startedAtMs(): number {
     if (!isPossibleTime(this.#startedAtMs))
@@ -75,7 +78,8 @@ export class ClusterClock implements Clock {
   }
 
   /**
-   * Returns the hosts whose records are refused as future-dated, each with a lower bound for how far its clock is ahead.
+   * Returns the hosts whose records are refused as future-dated, each with a lower bound for how far its clock is
+   * ahead.
    */
   ahead(): readonly AheadOfUs[] {
     const [nowMs, wallMs] = [this.nowMs(), this.wallMs()];

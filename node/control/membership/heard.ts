@@ -1,6 +1,6 @@
 /**
- * Lists how well this host hears each other member. Any member may ask for this list, to find broken links in the
- * cluster.
+ * Lists this host's view of each other member: status, round-trip time and last contact. Any member may ask for this
+ * list, to find broken links in the cluster.
  */
 
 import type { Heard } from "../peers/host-requests.ts";

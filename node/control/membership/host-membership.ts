@@ -1,9 +1,8 @@
 /**
- * Finds out which members of the cluster are alive: connects the state machine of `protocol/membership` to
- * the network, the clock and this host's key, and reports its beliefs to the rest of the daemon.
+ * Finds out which members of the cluster are alive: connects the state machine of `protocol/membership` to the network,
+ * the clock and this host's key, and reports its view to the rest of the daemon.
  *
- * These beliefs never start a domain. Users see that a host is *suspect*, and no domain can be migrated to a
- * *dead* one.
+ * This view never starts a VM. Users see that a host is *suspect*, and no VM can be migrated to a *dead* one.
  */
 
 import { randomBytes } from "node:crypto";
@@ -64,8 +63,8 @@ export type MemberView = {
   /** The hosts that claim that this member is suspect or dead. */
   accusers: readonly string[];
   /**
-   * `sinceMs`: when this host began to believe the member's present status. `heardAtMs`: when it last received a
-   * message from the member itself. Both in the time of `clock.nowMs()`.
+   * `sinceMs`: when the member got its current status in this host's view. `heardAtMs`: when it last received a message
+   * from the member itself. Both in the time of `clock.nowMs()`.
    */
   sinceMs: number;
   heardAtMs: number | undefined;
@@ -238,8 +237,8 @@ export class HostMembership {
   }
 
   /**
-   * Whether two daemons run with the key of `host`, for example on copies of one data folder. Both then
-   * believe that they own the same domains. `host` may be this host.
+   * Whether two daemons run with the key of `host`, for example on copies of one data folder. Both then believe that
+   * they own the same VMs. `host` may be this host.
    */
   isTwice(host: string): boolean {
     const { table, lives } = this.#state;

@@ -21,7 +21,9 @@ export class TwinAddresses {
     this.#seen.delete(host);
   }
 
-  /** Returns the first address of each of the two daemons with this host id. If this daemon is one, pass it as `own`. */
+  /**
+   * Returns the first address of each of the two daemons with this host id. If this daemon is one, pass it as `own`.
+   */
   of(host: string, own?: Seen): readonly string[] {
     const seen = (this.#seen.get(host) ?? []).filter((each) => each.life !== own?.life);
     return [...(own === undefined ? [] : [own]), ...seen]

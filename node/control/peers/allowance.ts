@@ -1,6 +1,6 @@
 /**
- * Limits how much work each other host may cause here, for example by signatures that this host has to check. A host
- * may cause a certain amount at once (the burst), and after that a certain amount per second.
+ * A token bucket per host. It limits how much work each other host may cause here, for example by signatures that this
+ * host has to check: a certain amount at once (the burst), and after that a certain amount per second.
  */
 
 export type AllowanceLimits = { readonly burst: number; readonly perSecond: number };

@@ -1,7 +1,6 @@
 /**
- * Questions between hosts before a migration, such as whether a domain would fit on the other host, and at
- * which address that host takes disk data. The answers are advice only; none gives a host the right to run a
- * domain.
+ * RPC methods that hosts call on each other before a migration, for example to ask whether a VM would fit, and at which
+ * address the other host accepts disk data. The answers are advice only; none gives a host the right to run a VM.
  */
 
 import { z } from "zod";
@@ -43,7 +42,7 @@ export type DialBack = z.infer<typeof DialBack>;
 const HEARD_MAX = 1000;
 const NEEDS_LENGTH_MAX = 16 << 10;
 
-/** How well the asked host hears one other member, as the asked host reports it. */
+/** The asked host's view of its link to one other member. */
 const Heard = z.strictObject({
   host: IdText,
   status: z.enum(["alive", "suspect", "dead", "left"]),
@@ -73,7 +72,7 @@ const Question = z.discriminatedUnion("ask", [
     generation: z.int().min(0),
     bytesNeeded: z.int().min(0),
   }),
-  /** Asks what the other host lacks to run a domain that runs on this one. */
+  /** Asks what the other host lacks to run a VM that runs on this one. */
   z.strictObject({
     ask: z.literal("differences"),
     domain: DomainDescribed,
@@ -81,7 +80,7 @@ const Question = z.discriminatedUnion("ask", [
   }),
   /** Asks which machine types the other host's QEMU supports. */
   z.strictObject({ ask: z.literal("machines") }),
-  /** Asks which points (past states of the domain's disks) the other host's copy can be started from. */
+  /** Asks which recovery points of the VM the other host's replica can be started from. */
   z.strictObject({ ask: z.literal("points"), domain: IdText }),
   DialBack,
 ]);
@@ -119,7 +118,7 @@ export type HostAnswers = {
   dialBack(peer: string, request: DialBack): Promise<void>;
 };
 
-/** Answers other hosts' questions. An invalid question gets an error as its answer. */
+/** Answers other hosts' requests. An invalid request gets an error as its answer. */
 export function serveRequests(network: Network, answers: HostAnswers): Promise<void> {
   return answerOn(network, { protocol: HOSTS_PROTOCOL, question: Question }, async (peer, question) => {
     switch (question.ask) {
@@ -143,7 +142,7 @@ export function serveRequests(network: Network, answers: HostAnswers): Promise<v
   });
 }
 
-/** Sends questions to one peer, over the control connection that gossip uses, too. */
+/** Sends requests to one peer, over the control connection that gossip uses, too. */
 export class HostAsker {
   readonly host: string;
   readonly #links: Links;
@@ -168,8 +167,8 @@ export class HostAsker {
   }
 
   /**
-   * Returns how well the peer hears each member. Rejects if the peer runs an earlier version, which refuses this
-   * question.
+   * Returns the peer's view of its link to each member. Rejects if the peer runs an earlier version, which lacks this
+   * RPC method.
    */
   async hears(signal: AbortSignal): Promise<readonly Heard[]> {
     return z
@@ -179,8 +178,8 @@ export class HostAsker {
   }
 
   /**
-   * Returns the peer's latest migrations to this host. Rejects if the peer runs an earlier version, which refuses
-   * this question.
+   * Returns the peer's latest migrations to this host. Rejects if the peer runs an earlier version, which lacks this
+   * RPC method.
    */
   async moves(signal: AbortSignal): Promise<readonly ToldMove[]> {
     return z
@@ -195,8 +194,8 @@ export class HostAsker {
   }
 
   /**
-   * Returns what the peer lacks to run the domain. Rejects if the peer runs an earlier version, which refuses this
-   * question.
+   * Returns what the peer lacks to run the VM. Rejects if the peer runs an earlier version, which lacks this RPC
+   * method.
    */
   async differences({ domain, needs }: Needy, signal: AbortSignal): Promise<readonly HostDifference[]> {
     const copy = { ...domain, vbds: domain.vbds.map((vbd) => ({ ...vbd })) };
@@ -204,14 +203,17 @@ export class HostAsker {
   }
 
   /**
-   * Returns the machine types that the peer's QEMU supports; none if it has no QEMU. Rejects if the peer runs an earlier
-   * version, which refuses this question.
+   * Returns the machine types that the peer's QEMU supports; none if it has no QEMU. Rejects if the peer runs an
+   * earlier version, which lacks this RPC method.
    */
   async machines(signal: AbortSignal): Promise<readonly string[]> {
     return Machines.parse(await this.#ask({ ask: "machines" }, signal));
   }
 
-  /** Returns the peer's points of the domain. Rejects if the peer runs an earlier version, which refuses this question. */
+  /**
+   * Returns the peer's recovery points of the VM. Rejects if the peer runs an earlier version, which lacks this RPC
+   * method.
+   */
   async points(domain: string, signal: AbortSignal): Promise<HeldPoints> {
     return HeldPoints.parse(await this.#ask({ ask: "points", domain }, signal));
   }

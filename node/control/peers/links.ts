@@ -2,9 +2,9 @@
  * Keeps one control connection with each host, for everything but disk and memory data; it does not matter
  * which host dialled.
  *
- * A connection is made when this host has something to send, and again after it was lost. Each host is
- * dialled once at a time, and less and less often while it does not answer. A host without any address is
- * summoned: a member that has a connection with it asks it to dial this host.
+ * A connection is made when this host has something to send, and again after it was lost. Only one dial per host runs
+ * at a time, with a growing back-off while the host does not answer. A host without any address is "summoned": a member
+ * that is connected to it asks it to dial this host.
  */
 
 import { backOffMs } from "../../../protocol/back-off.ts";
@@ -23,8 +23,8 @@ export type LinkOptions = {
 const RETRY_MIN_MS = 400;
 const RETRY_MAX_MS = 8_000;
 /**
- * Maximum number of addresses of one host that are kept from the configuration and from mDNS, beside those that the host
- * itself announces.
+ * Maximum number of addresses of one host that are kept from the configuration and from mDNS, beside those that the
+ * host itself announces.
  */
 const HINTS_MAX = 8;
 
@@ -163,8 +163,8 @@ export class Links {
   }
 
   /**
-   * Dials the host if it has no connection, or only stalled ones. If that works, cuts those that are still stalled. Returns
-   * whether the host has a connection that works.
+   * Dials the host if it has no connection, or only stalled ones. If that works, cuts those that are still stalled.
+   * Returns whether the host has a connection that works.
    */
   async revive(host: string, isStalled: (connection: Connection) => boolean): Promise<boolean> {
     const open = (): Connection[] =>

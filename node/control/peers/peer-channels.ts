@@ -27,7 +27,9 @@ export type PeerChannelsOptions = {
   openTimeoutMs: number;
   /** Maximum number of frames accepted from one host in a second; the rest is dropped. */
   framesPerSecondMax: number;
-  /** Maximum number of frames that wait for a host that is being dialled or does not read. The oldest is dropped first. */
+  /**
+   * Maximum number of frames that wait for a host that is being dialled or does not read. The oldest is dropped first.
+   */
   queueFramesMax: number;
   queueSizeMax: number;
 };

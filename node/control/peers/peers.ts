@@ -1,6 +1,6 @@
 /**
- * The other members of the cluster: their names, their addresses, and a way to ask them questions.
- * Membership, not this class, says which of them are alive.
+ * The other members of the cluster: their names, their addresses, and a way to send them requests. Membership, not this
+ * class, says which of them are alive.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -52,8 +52,8 @@ const FACTS_FRESH_MS = 5_000;
 export class Peers {
   readonly #peers = new Map<string, Peer>();
   /**
-   * The name of each host, by its id. Former members are included, because domains and certificates (signed records
-   * of their moves) still refer to them.
+   * The name of each host, by its id. Former members are included, because VMs and certificates (signed records of
+   * their moves) still refer to them.
    */
   readonly #names = new Map<string, string>();
   readonly #links: Links;
@@ -138,7 +138,10 @@ export class Peers {
     return waysToData(peer, { isHidden: this.#links.isHidden(host) }).join(",");
   }
 
-  /** Asks the host for the points of its copy of the domain; undefined if it does not say. Throws HOST_UNKNOWN. */
+  /**
+   * Asks the host for the recovery points of its replica of the VM; undefined if it does not answer. Throws
+   * HOST_UNKNOWN.
+   */
   async pointsOf(host: string, domain: string): Promise<HeldPoints | undefined> {
     const peer = this.#peers.get(host);
     if (peer === undefined) throw new NodeError("HOST_UNKNOWN", { query: host });
@@ -180,7 +183,7 @@ export class Peers {
     }
   }
 
-  /** Asks the host what it says of itself now. Throws PEER_UNREACHABLE, PEER_VERSION. */
+  /** Asks the host for its current description of itself. Throws PEER_UNREACHABLE, PEER_VERSION. */
   async factsOf(host: string): Promise<HostFacts> {
     await this.ask(host);
     return this.#peers.get(host)!.facts!;

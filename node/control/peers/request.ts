@@ -1,7 +1,4 @@
-/**
- * A question between hosts on the control connection: one JSON request and one JSON answer, both limited in
- * size.
- */
+/** RPC between hosts on the control connection: one JSON request and one JSON answer, both limited in size. */
 
 import { z } from "zod";
 import { messageOf, toError } from "../../../protocol/errors.ts";
@@ -12,13 +9,13 @@ import type { Links } from "./links.ts";
 
 const ERROR_LENGTH_MAX = 4096;
 
-/** The id of a host or a domain. */
+/** The id of a host or a VM. */
 export const IdText = z.string().min(1).max(256);
 
-/** The name of a domain or a vbd. It becomes a part of paths and of command lines. */
+/** The name of a VM or a disk. It becomes a part of paths and of command lines. */
 const Name = z.string().max(NAME_LENGTH_MAX).regex(PLAIN_NAME);
 
-/** The description of a domain that hosts send each other. */
+/** The description of a VM that hosts send each other. */
 export const DomainDescribed = z.strictObject({
   id: Name,
   name: Name,
@@ -37,7 +34,7 @@ const Answer = z
   .strictObject({ answer: z.unknown() })
   .or(z.strictObject({ error: z.string().max(ERROR_LENGTH_MAX) }));
 
-/** Answers other hosts' questions on `protocol`. An invalid question gets an error as its answer. */
+/** Answers other hosts' requests on `protocol`. An invalid request gets an error as its answer. */
 export async function answerOn<Question>(
   network: Pick<Network, "handle">,
   { protocol, question }: { protocol: string; question: z.ZodType<Question> },
@@ -57,8 +54,8 @@ export async function answerOn<Question>(
 }
 
 /**
- * Sends a question to the host and returns its answer, which the caller must check. Rejects with a
- * HostRefusal, or when the host cannot be reached.
+ * Sends a request to the host and returns its answer, which the caller must check. Rejects with a HostRefusal, or when
+ * the host cannot be reached.
  */
 export async function askHost(
   links: Pick<Links, "connect">,

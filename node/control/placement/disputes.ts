@@ -1,6 +1,6 @@
 /**
- * This host may own a domain according to its own journal, while another host says that it owns the same domain. Then
- * this host publishes that it disputes the other one's claim, and repeats that as long as the claim stands.
+ * This host may own a VM according to its own journal, while another host says that it owns the same VM. Then this host
+ * publishes that it disputes the other one's claim, and repeats that as long as the claim stands.
  */
 
 import type { Placement } from "../../../protocol/placement.ts";
@@ -8,8 +8,8 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Log } from "../../system/log.ts";
 
 /**
- * How long this host waits before it contradicts another host that claims its domain. The domain may just
- * have been handed over, and this host's own journal may not say so yet.
+ * How long this host waits before it contradicts another host that claims its VM. The VM may just have been handed
+ * over, and this host's own journal may not say so yet.
  */
 const DISPUTE_AFTER_MS = 3_000;
 const DISPUTE_RENEW_MS = 10 * 60_000;
@@ -19,13 +19,13 @@ export type DisputesDeps = {
   metadata: Pick<Metadata, "domains">;
   log: Log;
   /**
-   * Returns the hosts' claims to a domain, the one with the highest generation first. (A domain's generation grows by
-   * one with each migration.)
+   * Returns the hosts' claims to a VM, the one with the highest generation first. (A VM's generation grows by one with
+   * each migration.)
    */
   claims(domain: string): readonly Placement[];
   /** Runs `work` after the updates of this host's records that have already begun. */
   afterUpdates(work: () => Promise<void>): Promise<void>;
-  /** Publishes this host's record of the domain again. The record says which claim of another host it disputes. */
+  /** Publishes this host's record of the VM again. The record says which claim of another host it disputes. */
   renew(domain: string): Promise<void>;
 };
 
@@ -38,14 +38,14 @@ export class Disputes {
     this.#deps = deps;
   }
 
-  /** True while this host disputes another host's claim to the domain, or waits a moment before it does so. */
+  /** True while this host disputes another host's claim to the VM, or waits a moment before it does so. */
   has(domain: string): boolean {
     return this.#timers.has(domain);
   }
 
   /**
-   * Call this when another host says that it owns the domain. `generation` is the number of that host's stay: it
-   * grows with each move of the domain.
+   * Call this when another host says that it owns the VM. `generation` is the generation that it claims, a number that
+   * grows with each move of the VM.
    */
   claimed(domain: string, generation: number): void {
     if (!this.has(domain)) this.#lookLater(domain, generation, DISPUTE_AFTER_MS);

@@ -1,21 +1,23 @@
 /**
  * After a start of the daemon, asks other hosts for this host's own placement records. If the data folder came back
- * from a backup, these records are newer than the journal. No domain starts before some hosts have answered.
+ * from a backup, these records are newer than the journal. No VM starts before some hosts have answered.
  */
 
 export type FirstAnswersDeps = {
-  /** All other members, those known to be alive first. The rest is included because a host that just started knows few. */
+  /**
+   * All other members, those known to be alive first. The rest is included because a host that just started knows few.
+   */
   members(): readonly string[];
-  /** Sends the question. The question or its answer may be lost, so it is repeated. */
+  /** Sends the request. The request or its answer may be lost, so it is repeated. */
   ask(host: string): void;
 };
 
 /** Number of hosts that must answer. Two are enough: all hosts have the same records, unless one of them was down. */
 const ENOUGH = 2;
 const ASKED_MAX = 8;
-/** How long the first start of a domain waits, if no host answers. */
+/** How long the first start of a VM waits, if no host answers. */
 const WITHIN_MS = 3_000;
-/** Delay before the question is repeated. It is just over a second, because a host answers at most once a second. */
+/** Delay before the request is repeated. It is just over a second, because a host answers at most once a second. */
 const AGAIN_MS = 1_100;
 
 export class FirstAnswers {

@@ -1,4 +1,7 @@
-/** Finds the sizes of a VM's qcow2 disks as its guest sees them. Their records have only the room that the files may take. */
+/**
+ * Finds the sizes of a VM's qcow2 disks as its guest sees them. The disks' records hold only the maximum size of the
+ * image files.
+ */
 
 import { VBD_SIZE_BYTES_MAX } from "../../../protocol/limits.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";

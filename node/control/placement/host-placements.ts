@@ -1,8 +1,7 @@
 /**
- * Where the cluster's domains are, as this host knows it. This host signs records about its own domains and
- * gossips them when they change. It checks other hosts' records before gossip forwards them, and regular
- * comparisons (digests) find what gossip lost. The records are kept in the metadata, so a restarted host can
- * answer at once.
+ * Where the cluster's VMs are, as this host knows it. This host signs records about its own VMs and gossips them when
+ * they change. It checks other hosts' records before gossip forwards them, and regular comparisons (digests) find what
+ * gossip lost. The records are kept in the metadata, so a restarted host can answer at once.
  */
 
 import {
@@ -55,14 +54,14 @@ export type HostPlacementsDeps = {
 export type HostPlacementsOptions = { exchangeEveryMs: number; openTimeoutMs: number };
 
 /**
- * The records of all hosts that say they have one domain. `claim` is the record with the highest generation, a number
- * that grows with each move. `others` has the rest of the records, and is normally empty.
+ * The records of all hosts that say they have one VM. `claim` is the record with the highest generation, a number that
+ * grows with each move. `others` has the rest of the records, and is normally empty.
  */
 export type DomainView = { claim: Placement; others: readonly Placement[] };
 
 /**
- * Least time between two full answers to the same host. Without this limit, a host could cause much work with short
- * questions.
+ * Minimum time between two full answers to the same host. Without this limit, a host could cause much work with short
+ * requests.
  */
 const ANSWER_EVERY_MS = 1_000;
 
@@ -81,7 +80,7 @@ export class HostPlacements {
   readonly #stored: StoredPlacements;
   /** This host's own records that other hosts sent back with a future date, because this host's clock was set back. */
   readonly #early = new Map<string, Placement>();
-  /** Domains for which other hosts have sent back a record of this host. This host's journal may not know them. */
+  /** VMs for which other hosts have sent back a record of this host. This host's journal may not know them. */
   readonly #returned = new Set<string>();
   #answered: (host: string) => void = () => {};
   #exchange: NodeJS.Timeout | undefined;
@@ -140,7 +139,7 @@ export class HostPlacements {
     });
   }
 
-  /** Loads the stored records, and publishes where this host's domains are. */
+  /** Loads the stored records, and publishes where this host's VMs are. */
   async start(): Promise<void> {
     await this.#load();
     await this.updateAll();
@@ -157,7 +156,7 @@ export class HostPlacements {
     await this.#stored.idle();
   }
 
-  /** Returns the records of all domains that some host says it has. */
+  /** Returns the records of all VMs that some host says it has. */
   views(): DomainView[] {
     const domains = new Set([...this.#table.domains(), ...this.#stranded.domains()]);
     return [...domains].flatMap((domain) => this.view(domain) ?? []);
@@ -168,20 +167,20 @@ export class HostPlacements {
     return claim === undefined || claim.state === "gone" ? undefined : { claim, others };
   }
 
-  /** Returns this host's own record of the domain, if it is of a later generation than the given one. */
+  /** Returns this host's own record of the VM, if it is of a later generation than the given one. */
   laterStay(domain: string, generation: number): Placement | undefined {
     const said = [this.#table.claimOf(domain, this.#deps.self), this.#early.get(domain)];
     return said.find((record) => record !== undefined && record.generation > generation);
   }
 
-  /** Finds a domain by id or name. */
+  /** Finds a VM by id or name. */
   find(query: string): DomainView | undefined {
     return this.view(query) ?? this.views().find(({ claim }) => claim.name === query);
   }
 
   /**
-   * Returns a short text that two hosts can compare: if they have the same records of where domains are, the texts
-   * are equal.
+   * Returns a short text that two hosts can compare: if they have the same records of where VMs are, the texts are
+   * equal.
    */
   summary(): string {
     return summaryOf(this.#table.digest())
@@ -189,7 +188,7 @@ export class HostPlacements {
       .join("");
   }
 
-  /** Calls `listener` with a domain when its records change. Returns a function that removes the listener. */
+  /** Calls `listener` with a VM when its records change. Returns a function that removes the listener. */
   onChange(listener: (domain: string) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
@@ -201,8 +200,8 @@ export class HostPlacements {
   }
 
   /**
-   * Removes a former member's records. But if no other host claims one of its domains, keeps the member's last record
-   * of that domain, so that users can find out where the domain was.
+   * Removes a former member's records. But if no other host claims one of its VMs, keeps the member's last record of
+   * that VM, so that users can find out where the VM was.
    */
   forget(host: string): void {
     this.#channels.drop(host);
@@ -229,22 +228,22 @@ export class HostPlacements {
   }
 
   /**
-   * Measures regularly how many writes the replicas (copies on other hosts) lack. This number changes with every
-   * write of a guest, and no event reports that. Leaves out domains that several hosts claim, because their records
-   * are renewed by a timer of their own.
+   * Measures regularly how many writes the replicas (copies on other hosts) lack. This number changes with every write
+   * of a guest, and no event reports that. Leaves out VMs that several hosts claim, because their records are renewed
+   * by a timer of their own.
    */
   async #measureAgain(): Promise<void> {
     const { self } = this.#deps;
     const mine = [...this.#table.all()].filter(({ placement: { host, replicas, domain, state } }) => {
-      // Measure only running domains: the others write nothing.
+      // Measure only running VMs: the others write nothing.
       return host === self && state === "running" && replicas.length > 0 && !this.#disputes.has(domain);
     });
     for (const { placement } of mine) await this.update(placement.domain);
   }
 
   /**
-   * Publishes this host's record of the domain, if the domain is here and the record has changed. Updates run
-   * one at a time, because each record needs its own number.
+   * Publishes this host's record of the VM, if the VM is here and the record has changed. Updates run one at a time,
+   * because each record needs its own number.
    */
   update(domain: string): Promise<void> {
     return this.#turns.run(() => this.#update(domain));
@@ -264,7 +263,7 @@ export class HostPlacements {
     this.#answered = listener;
   }
 
-  /** `isRenewed`: publishes the record even if it is unchanged. `read`: what the journal has on the domain, if known. */
+  /** `isRenewed`: publishes the record even if it is unchanged. `read`: what the journal has on the VM, if known. */
   async #update(
     domain: string,
     { isRenewed = false, read }: { isRenewed?: boolean; read?: OwnRecords } = {},
@@ -275,18 +274,18 @@ export class HostPlacements {
     const known = this.#table.claimOf(domain, self);
     const { record, replicas } = read ?? (await ownRecords(metadata, domain));
     if (record !== undefined) this.#returned.delete(domain);
-    // A second machine with this host's key may have the domain. Leave it to that machine to publish the record.
+    // A second machine with this host's key may have the VM. Leave it to that machine to publish the record.
     else if (membership.isTwice(self)) return;
     const lost = lostPlacement(record, { known, self, isReturned: this.#returned.has(domain) });
     if (lost !== undefined) return isSameWord(lost, known!) ? undefined : this.#publish(lost);
-    // According to this host's journal, the domain belongs to another host now. That host publishes where the domain
-    // is, so this host only withdraws its dispute of that host's claim, if it has published one.
+    // According to this host's journal, the VM belongs to another host now. That host publishes where the VM is, so
+    // this host only withdraws its dispute of that host's claim, if it has published one.
     if (record !== undefined && record.owner !== self) return this.#giveIn(known);
     if (record === undefined && (known === undefined || known.state === "gone")) return;
     const rival = this.#rivalOf(domain, record?.generation);
     const generations = [...new Set(replicas.map(({ generation }) => generation))];
     const isOff = record === undefined || record.state === "stopped" || record.state === "crashed";
-    // While the domain is off, this host does not count what its copies lack.
+    // While the VM is off, this host does not count what its copies lack.
     const dirtyBlocks = await lackingBlocks(isOff ? [] : generations, (all) => this.#measure(domain, all));
     const said = ownPlacement({ self, hostName, record, replicas, dirtyBlocks, known, rival });
     if (said === undefined) return;
@@ -295,7 +294,7 @@ export class HostPlacements {
   }
 
   /**
-   * Call this when this host's journal has given the domain up. This host may have published that it disputes the new
+   * Call this when this host's journal has given the VM up. This host may have published that it disputes the new
    * owner's claim. If so, withdraws the dispute. Otherwise all hosts would show a conflict for a while.
    */
   #giveIn(known: Placement | undefined): void {
@@ -321,8 +320,8 @@ export class HostPlacements {
   }
 
   /**
-   * Finds another host that says it owns a domain of this host, under a higher generation (a number that grows with
-   * each move). Returns that host's record; undefined if there is none.
+   * Finds another host that says it owns a VM of this host, under a higher generation (a number that grows with each
+   * move). Returns that host's record; undefined if there is none.
    */
   #rivalOf(domain: string, generation: number | undefined): Placement | undefined {
     if (generation === undefined || !this.#disputes.has(domain)) return undefined;
@@ -379,7 +378,7 @@ export class HostPlacements {
     for (const claim of dropped) this.#stored.remove(claim);
     const stranded = this.#stranded.take(placement.domain);
     if (stranded !== undefined && stranded.host !== placement.host) this.#stored.remove(stranded);
-    // If a second machine has that host's key, the domain may be gone on one of the two only.
+    // If a second machine has that host's key, the VM may be gone on one of the two only.
     const isTwice = this.#deps.membership.isTwice(placement.host);
     if (placement.state === "gone" && !isTwice) this.#stored.bury(placement);
     else if (this.#table.claims(placement.domain).length === 1) this.#stored.rename(placement);

@@ -1,13 +1,13 @@
 /**
- * Limits how many records about domains are forwarded for one host, and how many invalid ones a host may send
- * before it is cut off.
+ * Limits how many records about VMs are forwarded for one host, and how many invalid ones a host may send before it is
+ * cut off.
  */
 
 import { Allowance } from "../peers/allowance.ts";
 
 /**
- * How many records of one host are forwarded: at first enough for all its domains to change twice, then this many
- * per second.
+ * How many records of one host are forwarded: at first enough for all its VMs to change twice, then this many per
+ * second.
  */
 const NEWS = { burst: 2048, perSecond: 50 };
 /** Maximum number of invalid records that one host may send in a minute. An honest host stays far below this limit. */

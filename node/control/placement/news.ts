@@ -1,6 +1,6 @@
 /**
- * Gossip about where the domains are: publishes this host's records, and checks other hosts' records before
- * they are forwarded.
+ * Gossip about where the VMs are: publishes this host's records, and checks other hosts' records before they are
+ * forwarded.
  */
 
 import { ProtocolError } from "../../../protocol/errors.ts";
@@ -36,7 +36,7 @@ const GATHER_MS = 10;
 
 export class PlacementNews {
   readonly #deps: PlacementNewsDeps;
-  /** Records to publish, by domain: a newer one replaces an older one. */
+  /** Records to publish, by VM: a newer one replaces an older one. */
   #outbox = new Map<string, SignedPlacement>();
   #gathering: NodeJS.Timeout | undefined;
 
@@ -44,7 +44,7 @@ export class PlacementNews {
     this.#deps = deps;
   }
 
-  /** Starts to listen to other hosts' gossip about domains. Call it before the network starts. */
+  /** Starts to listen to other hosts' gossip about VMs. Call it before the network starts. */
   serve(): void {
     this.#deps.gossip.listen(PLACEMENT_TOPIC, (message) => this.#overhear(message));
   }
@@ -69,8 +69,8 @@ export class PlacementNews {
   }
 
   /**
-   * Handles a gossip message with records about domains. A host gossips only about itself, so all records in the
-   * message must be those of its author.
+   * Handles a gossip message with records about VMs. A host gossips only about itself, so all records in the message
+   * must be those of its author.
    */
   #overhear({ author, from, data }: GossipMessage): GossipVerdict {
     const { membership, offences, budget, judge } = this.#deps;

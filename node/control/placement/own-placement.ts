@@ -1,4 +1,4 @@
-/** Makes the record with which this host tells the others about one of its domains. */
+/** Makes the record with which this host tells the others about one of its VMs. */
 
 import { type Placement, type PlacementState, REPLICAS_MAX } from "../../../protocol/placement.ts";
 import type { KnownCopy } from "../../../storage/metadata/known-copies.ts";
@@ -9,25 +9,25 @@ export type Word = Omit<Placement, "seq" | "timeMs">;
 export type OwnPlacementDeps = {
   self: string;
   hostName: string;
-  /** The domain as this host's journal has it; undefined when it no longer exists. */
+  /** The VM as this host's journal has it; undefined when it no longer exists. */
   record: DomainRecord | undefined;
   replicas: readonly KnownCopy[];
   /**
    * For each replica (a copy on another host), how many blocks a migration to that host would have to send now. The
-   * keys are the replicas' generations: each is the number of the last stay that is complete in the copy. A replica
-   * has no entry if its number of blocks is not known.
+   * keys are the replicas' generations: each is the last generation whose writes the replica has in full. A replica has
+   * no entry if its number of blocks is not known.
    */
   dirtyBlocks: ReadonlyMap<number, number>;
   /** The record that this host published last. */
   known: Placement | undefined;
   /**
-   * Another host's record that says it owns the domain, under a higher generation (a number that grows with each
-   * move) than this host. This host disputes that.
+   * Another host's record that says it owns the VM, under a higher generation (a number that grows with each move) than
+   * this host. This host disputes that.
    */
   rival: Placement | undefined;
 };
 
-/** Makes the record to publish. Returns undefined when this host has nothing to say about the domain. */
+/** Makes the record to publish. Returns undefined when this host has nothing to say about the VM. */
 export function ownPlacement(deps: OwnPlacementDeps): Word | undefined {
   const { self, hostName, record, replicas, dirtyBlocks, known, rival } = deps;
   if (record === undefined) {
@@ -63,12 +63,12 @@ export function ownPlacement(deps: OwnPlacementDeps): Word | undefined {
   };
   if (known === undefined || known.generation <= generation) return said;
   // This host's journal is older than the record that it published last, because the data folder came from a backup.
-  // Other hosts would ignore a record of the older generation, and would show the domain's former state for ever.
+  // Other hosts would ignore a record of the older generation, and would show the VM's former state for ever.
   return { ...said, generation: known.generation, replicas: known.replicas };
 }
 
 /**
- * Makes a `crashed` record for a domain that this host once published as its own, but that its journal does not own,
+ * Makes a `crashed` record for a VM that this host once published as its own, but that its journal does not own,
  * because the journal came from a backup. Returns undefined if the journal is up to date.
  */
 export function lostPlacement(
@@ -82,7 +82,9 @@ export function lostPlacement(
   return { ...said, state: "crashed" };
 }
 
-/** Counts the disk blocks that a copy of each of these generations lacks. Leaves out generations whose count is unknown. */
+/**
+ * Counts the disk blocks that a copy of each of these generations lacks. Leaves out generations whose count is unknown.
+ */
 export async function lackingBlocks(
   generations: readonly number[],
   measure: (generations: readonly number[]) => Promise<readonly (number | undefined)[]>,
@@ -133,7 +135,7 @@ function stateOf({ state }: DomainRecord): PlacementState | undefined {
     case "stopped":
     case "crashed":
       return state;
-    // In these states this host does not own the domain, so it publishes no state for it.
+    // In these states this host does not own the VM, so it publishes no state for it.
     case "prepared":
     case "away":
     case "gone":

@@ -1,4 +1,4 @@
-/** Reads what this host's journal has on its domains, to tell the other hosts where they are. */
+/** Reads what this host's journal has on its VMs, to tell the other hosts where they are. */
 
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -7,8 +7,8 @@ import { guestSizesOf } from "./guest-sizes.ts";
 import type { OwnPlacementDeps } from "./own-placement.ts";
 
 /**
- * Counts how many disk blocks a domain's older copies (replicas) lack now: one number for each generation
- * that such a copy is from, or undefined where that is not known.
+ * Counts how many disk blocks a VM's older copies (replicas) lack now: one number for each generation that such a copy
+ * is from, or undefined where that is not known.
  */
 export type MeasureReplicas = (
   domain: string,
@@ -19,10 +19,13 @@ export type OwnRecords = Pick<OwnPlacementDeps, "record" | "replicas">;
 
 type Journal = Pick<Metadata, "domains" | "vbds" | "replicas" | "protections">;
 
-/** The time of a copy's newest point is rounded down to this unit. Otherwise every point would be gossiped to all hosts. */
+/**
+ * The time of a replica's newest recovery point is rounded down to this unit. Otherwise every point would be gossiped
+ * to all hosts.
+ */
 const FRESH_UNIT_MS = 10 * 60_000;
 
-/** Reads what this host's journal has on a domain. */
+/** Reads what this host's journal has on a VM. */
 export async function ownRecords(journal: Journal, domain: string): Promise<OwnRecords> {
   const { domains, replicas, protections } = journal;
   const record = await domains.get(domain);
@@ -34,8 +37,8 @@ export async function ownRecords(journal: Journal, domain: string): Promise<OwnR
 }
 
 /**
- * Like `ownRecords` for all domains, with three database queries and one for each qcow2 disk. Returns the domains' ids, and a function that
- * returns one domain's records.
+ * Like `ownRecords` for all VMs, with three database queries and one for each qcow2 disk. Returns the VMs' ids, and a
+ * function that returns one VM's records.
  */
 export async function allOwnRecords(
   journal: Journal,

@@ -24,7 +24,7 @@ export class StoredPlacements {
     this.write(() => this.#deps.metadata.placements.remove(domain, { host, sync: false }));
   }
 
-  /** The domain was purged: marks this host's old copy of it, so that no migration uses that copy. */
+  /** Handles a purged VM: marks this host's old copy of it as gone, so that no migration uses that copy. */
   bury({ domain, host, generation }: Placement): void {
     const { domains } = this.#deps.metadata;
     this.write(async () => {
@@ -35,8 +35,8 @@ export class StoredPlacements {
   }
 
   /**
-   * Gives this host's old copy of a domain the name that the domain has now. So the copy is found by that name, and the
-   * former name is free for another domain.
+   * Gives this host's old copy of a VM the name that the VM has now. So the copy is found by that name, and the former
+   * name is free for another VM.
    */
   rename({ domain, name, generation }: Placement): void {
     const { domains } = this.#deps.metadata;

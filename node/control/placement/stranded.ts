@@ -1,6 +1,6 @@
 /**
- * The last records of former members about domains that no other host claims, so that a user who looks for
- * such a domain learns which host had it. They are neither counted as claims nor sent to other hosts.
+ * The last records of former members about VMs that no other host claims, so that a user who looks for such a VM learns
+ * which host had it. They are neither counted as claims nor sent to other hosts.
  */
 
 import type { Placement } from "../../../protocol/placement.ts";
@@ -12,8 +12,8 @@ export class StrandedPlacements {
   readonly #claims = new Map<string, Placement>();
 
   /**
-   * Keeps a former member's last record of a domain. If two former members said that they own the domain, keeps the
-   * record with the higher generation, a number that grows with each move.
+   * Keeps a former member's last record of a VM. If two former members said that they own the VM, keeps the record with
+   * the higher generation, a number that grows with each move.
    */
   add(placement: Placement): void {
     const known = this.#claims.get(placement.domain);
@@ -30,7 +30,7 @@ export class StrandedPlacements {
     return this.#claims.keys();
   }
 
-  /** Removes and returns the record kept for the domain. Call it when a member claims the domain. */
+  /** Removes and returns the record kept for the VM. Call it when a member claims the VM. */
   take(domain: string): Placement | undefined {
     const claim = this.#claims.get(domain);
     this.#claims.delete(domain);

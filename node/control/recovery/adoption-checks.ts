@@ -1,6 +1,6 @@
 /**
- * Checks that refuse to let a user take a domain over (adopt it): the domain may still run elsewhere, or another host
- * may have a newer copy.
+ * Checks that refuse to let a user take a VM over (adopt it): the VM may still run elsewhere, or another host may have
+ * a newer copy.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -23,14 +23,14 @@ const DOUBT_POLL_MS = 100;
 export type AdoptionDeps = CopiesDeps & {
   clock: Clock;
   nameOf(host: string): string;
-  /** Whether the host is alive according to gossip. It may be alive and still not answer this host's questions. */
+  /** Whether the host is alive according to gossip. It may be alive and still not answer this host's requests. */
   isAlive(host: string): boolean;
 };
 
 /**
- * Refuses the adoption while other hosts still receive messages from `peer`, the host that had the domain. If only
- * its data process hangs, `peer` does not answer, but its guests still run. Waits long enough for membership to
- * notice a dead host.
+ * Refuses the adoption while other hosts still receive messages from `peer`, the host that had the VM. If only its data
+ * process hangs, `peer` does not answer, but its guests still run. Waits long enough for membership to notice a dead
+ * host.
  */
 export async function refuseAlive(deps: AdoptionDeps, peer: string): Promise<void> {
   const { nameOf, isAlive } = deps;
@@ -46,9 +46,9 @@ export async function refuseAlive(deps: AdoptionDeps, peer: string): Promise<voi
 }
 
 /**
- * Refuses the adoption if another host has a newer copy of the domain. That copy contains writes that this host's copy
- * lacks, and the next recovery point or migration would overwrite them. With `althoughOlder` it refuses nothing. Returns
- * what the operator has to know: the newer copy that is given up, and the copies that could not be compared.
+ * Refuses the adoption if another host has a newer copy of the VM. That copy contains writes that this host's copy
+ * lacks, and the next recovery point or migration would overwrite them. With `althoughOlder` it refuses nothing.
+ * Returns what the operator has to know: the newer copy that is given up, and the copies that could not be compared.
  */
 export async function refuseOlder(
   deps: AdoptionDeps,
@@ -74,12 +74,12 @@ function unheardText(hosts: readonly string[]): string {
   return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here, and will be overwritten`;
 }
 
-/** Whether this host's journal owns the domain, but is older than a record that this host has published. */
+/** Whether this host's journal owns the VM, but is older than a record that this host has published. */
 function isOlderOwner({ host, claim, had }: Testimony): boolean {
   return had !== undefined && claim?.owner === host;
 }
 
-/** Finds a newer copy on another host, if this host has only an old copy of the domain or none. */
+/** Finds a newer copy on another host, if this host has only an old copy of the VM or none. */
 export async function newerCopy(
   deps: CopiesDeps,
   domain: string,
@@ -88,7 +88,10 @@ export async function newerCopy(
   return (await compareWithOthers(deps, domain, mine)).newer;
 }
 
-/** `newer`: the newest copy elsewhere, if it is newer than `own`. `silent`: the hosts whose copies could not be compared. */
+/**
+ * `newer`: the newest copy elsewhere, if it is newer than `own`. `silent`: the hosts whose copies could not be
+ * compared.
+ */
 type Comparison = { newer: Copy | undefined; own: Copy | undefined; silent: string[] };
 
 async function compareWithOthers(deps: CopiesDeps, domain: string, mine: Testimony): Promise<Comparison> {

@@ -1,6 +1,6 @@
 /**
- * Prepares a chain of custody, the signed record of a domain's moves between hosts, for users and programs:
- * checks it and adds the hosts' names. Also reads a printed chain back.
+ * Prepares a VM's signed ownership history (the "chain of custody") for users and programs: checks it and adds the
+ * hosts' names. Also parses a printed chain.
  */
 
 import { z } from "zod";

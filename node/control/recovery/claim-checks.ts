@@ -1,6 +1,6 @@
 /**
- * Schedules the checks whether another host has taken over one of this host's domains: after each piece of news
- * about the domain, and regularly. A host with a thousand domains has hardly anything to do while there is no news.
+ * Schedules the checks whether another host has taken over one of this host's VMs: after each piece of news about the
+ * VM, and regularly. A host with a thousand VMs has hardly anything to do while there is no news.
  */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -12,24 +12,22 @@ export type ClaimChecksDeps = {
   metadata: Pick<Metadata, "domains">;
   clock: Clock;
   log: Log;
-  /** Checks a domain. Returns after how long it has to be checked again, if there is no news of it before. */
+  /** Checks a VM. Returns the time until it must be checked again, unless there is news of it earlier. */
   check(domain: string): Promise<number>;
-  /**
-   * Like `check` for many domains, with few messages. Leaves out those that have to be checked one by one.
-   */
+  /** Like `check` for many VMs, with few messages. Leaves out those that have to be checked one by one. */
   checkAll(domains: readonly string[]): Promise<ReadonlyMap<string, number>>;
 };
 
 const CHECK_EVERY_MS = 10_000;
-/** Limits concurrent checks: at the daemon's start all domains are due, and users' requests must not wait behind them. */
+/** Limits concurrent checks: at the daemon's start all VMs are due, and users' requests must not wait behind them. */
 const CHECKS_AT_ONCE_MAX = 8;
 
 export class ClaimChecks {
   readonly #deps: ClaimChecksDeps;
   readonly #checking = new Map<string, Promise<void>>();
-  /** For each domain: the time until which it needs no check. */
+  /** For each VM: the time until which it needs no check. */
   readonly #quietUntilMs = new Map<string, number>();
-  /** Domains that wait for a regular check. */
+  /** VMs that wait for a regular check. */
   readonly #due = new Set<string>();
   readonly #lanes = new Lanes(CHECKS_AT_ONCE_MAX);
   #timer: NodeJS.Timeout | undefined;
@@ -50,7 +48,7 @@ export class ClaimChecks {
     await Promise.all(this.#checking.values());
   }
 
-  /** Checks the domain now, because there is news of it. */
+  /** Checks the VM now, because there is news of it. */
   heard(domain: string): void {
     this.#quietUntilMs.delete(domain);
     if (this.#isStopped || this.#checking.has(domain)) return;
@@ -63,13 +61,13 @@ export class ClaimChecks {
   async #check(domain: string): Promise<void> {
     this.#quietUntilMs.set(domain, 0);
     const quietMs = await this.#deps.check(domain);
-    // `heard` deletes the entry. If it did so during this check, the result may be outdated: leave the domain due.
+    // `heard` deletes the entry. If it did so during this check, the result may be outdated: leave the VM due.
     if (this.#quietUntilMs.has(domain)) {
       this.#quietUntilMs.set(domain, this.#deps.clock.nowMs() + quietMs);
     }
   }
 
-  /** Checks the domains that have not been checked lately, or whose last check left a claim open. */
+  /** Checks the VMs that have not been checked lately, or whose last check left a claim open. */
   async checkDue(): Promise<void> {
     const nowMs = this.#deps.clock.nowMs();
     const ids = (await this.#deps.metadata.domains.list()).map(({ id }) => id);
@@ -78,15 +76,13 @@ export class ClaimChecks {
     this.#checkAll(ids.filter((id) => (this.#quietUntilMs.get(id) ?? 0) <= nowMs));
   }
 
-  /** Checks these domains now, because this host has just connected with a host that may have adopted them. */
+  /** Checks these VMs now, because this host has just connected with a host that may have adopted them. */
   met(domains: readonly string[]): void {
     for (const id of domains) this.#quietUntilMs.delete(id);
     this.#checkAll(domains);
   }
 
-  /**
-   * Checks the domains in one batch, and then singly those that the batch left open. Skips domains already being checked.
-   */
+  /** Checks the VMs in one batch, and then singly those that the batch left open. Skips VMs already being checked. */
   #checkAll(domains: readonly string[]): void {
     const free = domains.filter((id) => !this.#due.has(id) && !this.#checking.has(id));
     if (free.length === 0 || this.#isStopped) return;
@@ -101,7 +97,7 @@ export class ClaimChecks {
         if (ms === undefined) void this.#lanes.run(() => this.#checkOne(id));
         else {
           this.#due.delete(id);
-          // If news of the domain came meanwhile, its entry is no longer 0. Then discard the result, which may be outdated.
+          // If news of the VM came meanwhile, its entry is no longer 0. Then discard the result, which may be outdated.
           const isNews = this.#checking.has(id) || this.#quietUntilMs.get(id) !== 0;
           if (!isNews) this.#quietUntilMs.set(id, nowMs + ms);
         }

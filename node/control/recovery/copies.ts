@@ -1,7 +1,7 @@
 /**
- * Finds the hosts that have a copy of a domain, and orders the copies by age. It asks all live members. The domain's last
- * published record is not enough: it may be old, and it does not list copies from before an adoption (when a host took the
- * domain over without a migration).
+ * Finds the hosts that have a copy of a VM, and orders the copies by age. It asks all live members. The VM's last
+ * published record is not enough: it may be old, and it does not list copies from before an adoption (when a host took
+ * the VM over without a migration).
  */
 
 import type { DataSide } from "../../ipc/data-side.ts";
@@ -18,7 +18,7 @@ export type Copy = {
 };
 
 export type PointsDeps = {
-  /** Asks a host, which may be this one, for its recovery points of the domain. */
+  /** Asks a host, which may be this one, for its recovery points of the VM. */
   pointsOf(host: string, domain: string, signal: AbortSignal): Promise<HeldPoints>;
 };
 
@@ -26,7 +26,7 @@ export type CopiesDeps = PointsDeps & {
   asker: Pick<RecoveryAsker, "custody">;
   /** The live members, without this host. */
   living(): readonly string[];
-  /** Returns the hosts with a copy, according to the domain's last published record, the newest copy first. */
+  /** Returns the hosts with a copy, according to the VM's last published record, the newest copy first. */
   copiesOf(domain: string): readonly string[];
 };
 
@@ -87,8 +87,8 @@ export async function datedCopy(deps: PointsDeps, domain: string, copy: Copy): P
 }
 
 /**
- * Positive if `a` is newer than `b`. The points of one generation are ordered by time, and not by number: one host's clock
- * has dated them all, and that host repeats numbers after a restore of its data folder.
+ * Positive if `a` is newer than `b`. The recovery points of one generation are ordered by time, and not by number: one
+ * host's clock has dated them all, and that host repeats numbers after a restore of its data folder.
  */
 export function compareCopies(a: Copy, b: Copy): number {
   if (a.generation !== b.generation) return a.generation - b.generation;

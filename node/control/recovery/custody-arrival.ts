@@ -1,8 +1,8 @@
 /**
- * Before a migration writes to this host's copy of a domain, the source must prove that the domain is its own
- * (OWNERSHIP.md §15.8). The proof is the domain's chain of custody: one certificate for each move between hosts,
- * signed by both. If the source lacks certificates, this host asks the earlier owners, since each of them signed the
- * certificate of its own handover.
+ * Before a migration writes to this host's copy of a VM, the source must prove that it owns the VM (OWNERSHIP.md
+ * §15.8). The proof is the VM's signed ownership history (chain of custody): one certificate for each move between
+ * hosts, signed by both. If the source lacks certificates, this host asks the earlier owners, since each of them signed
+ * the certificate of its own handover.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -22,23 +22,21 @@ export type ArrivalDeps = {
   isMember(host: string): boolean;
 };
 
-/** The source of a migration to this host. `generation` is the number of the domain's stay there. */
+/** The source of a migration to this host. `generation` is the VM's generation there. */
 export type ArrivalSource = { owner: string; generation: number };
 
 /**
- * How long this host repeats its question to the source of a migration. The migration may have begun before the two
+ * How long this host repeats its request to the source of a migration. The migration may have begun before the two
  * hosts have a control connection.
  */
 const SOURCE_WITHIN_MS = 10_000;
 const RETRY_MS = 250;
-/**
- * How many earlier owners are asked for certificates (signed records of the domain's moves) that the source lacks.
- */
+/** How many earlier owners are asked for certificates (signed records of the VM's moves) that the source lacks. */
 const GIVERS_MAX = 4;
 
 const NOTHING_SHOWN: ShownChain = { chain: [], crypto: { ...custodyCrypto, verify: () => false } };
 
-/** Returns the reason why the source has not proved that the domain is its own; undefined if it has proved it. */
+/** Returns the reason why the source has not proved that it owns the VM; undefined if it has proved it. */
 export async function doubtOfArrival(
   deps: ArrivalDeps,
   { domain, source }: { domain: string; source: ArrivalSource },
@@ -47,11 +45,12 @@ export async function doubtOfArrival(
   const record = await metadata.domains.get(domain);
   const recorded = record && { owner: record.owner, generation: record.generation };
   const terms = await metadata.terms.get(domain);
-  // The schedules name the hosts that keep copies. Any source can send some, so trust only those of the recorded owner.
+  // The replication schedules name the hosts that keep replicas. Any source can send schedules, so trust only those of
+  // the recorded owner.
   const keepers = terms?.owner === record?.owner ? (terms?.schedules.map(({ host }) => host) ?? []) : [];
   const facts = { domain, source, self, recorded, keepers, known: await custody.chain(domain) };
-  // First judge without any proof from the source. If this host's own records name the source as the domain's owner,
-  // that is enough.
+  // First judge without any proof from the source. If this host's own records name the source as the VM's owner, that
+  // is enough.
   let doubt = judge(NOTHING_SHOWN, facts);
   if (doubt === undefined) return undefined;
   const shown = await askSource(deps, { domain, host: source.owner });
@@ -90,10 +89,7 @@ async function askSource(
   }
 }
 
-/**
- * Joins two copies of a domain's chain of custody, the signed record of its moves. Returns `one` alone if the two
- * copies contradict each other.
- */
+/** Joins two copies of a VM's signed ownership history. Returns `one` alone if the two copies contradict each other. */
 function joinedChains(one: ShownChain, other: ShownChain, domain: string): ShownChain {
   const crypto: CustodyCrypto = {
     hash: custodyCrypto.hash,

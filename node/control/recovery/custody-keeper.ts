@@ -1,8 +1,8 @@
 /**
- * Completes chains of custody: the certificates, signed by both hosts, that record each move of a domain. The
- * source signs a certificate as part of the handover, so the domain never waits for it. Afterwards the new
- * owner fetches the chain, checks it, adds its own signatures and sends them back. A failed step is repeated
- * at the next check.
+ * Completes each VM's signed ownership history (chain of custody): the certificates, signed by both hosts, that record
+ * each move of a VM. The source signs a certificate as part of the handover, so the VM never waits for it. Afterwards
+ * the new owner fetches the chain, checks it, adds its own signatures and sends them back. A failed step is repeated at
+ * the next check.
  */
 
 import {
@@ -30,10 +30,7 @@ export type CustodyKeeperDeps = {
   log: Log;
 };
 
-/**
- * Another host's copy of a domain's chain of custody (the signed record of its moves). `crypto` knows which of its
- * signatures are valid.
- */
+/** Another host's copy of a VM's signed ownership history. `crypto` knows which of its signatures are valid. */
 export type ShownChain = { chain: readonly SignedCertificate[]; crypto: CustodyCrypto };
 
 const ASK_TIMEOUT_MS = 5_000;
@@ -43,7 +40,7 @@ export class CustodyKeeper {
   readonly #deps: CustodyKeeperDeps;
   readonly #checks: SignatureChecks;
   /**
-   * By domain: the generation up to which its chain of custody is complete and signed by this host. (A domain's
+   * By VM: the generation up to which its signed ownership history is complete and signed by this host. (A VM's
    * generation grows by one with each move.)
    */
   readonly #settled = new Map<string, number>();
@@ -58,8 +55,8 @@ export class CustodyKeeper {
   }
 
   /**
-   * Fetches another host's copy of the domain's chain of custody (the signed record of its moves). Does not decide
-   * whether the copy is valid. Returns undefined if the host does not send it.
+   * Fetches another host's copy of the VM's signed ownership history. Does not decide whether the copy is valid.
+   * Returns undefined if the host does not send it.
    */
   async shownBy(host: string, domain: string): Promise<ShownChain | undefined> {
     try {
@@ -77,7 +74,7 @@ export class CustodyKeeper {
   }
 
   /**
-   * Stores the signatures that `peer` has added to certificates, which are signed records of a domain's moves. A
+   * Stores the signatures that `peer` has added to certificates, which are signed records of a VM's moves. A
    * certificate counts only if it names `peer` as one of its two hosts.
    */
   async signed(peer: string, records: readonly SignedCertificate[]): Promise<void> {
@@ -95,8 +92,8 @@ export class CustodyKeeper {
   }
 
   /**
-   * Makes sure that this host has the certificates of all moves of the domain, and has signed those that name it.
-   * Returns false if a part of this has to be tried again.
+   * Makes sure that this host has the certificates of all moves of the VM, and has signed those that name it. Returns
+   * false if a part of this has to be tried again.
    */
   async complete(domain: string): Promise<boolean> {
     const { metadata, self } = this.#deps;
@@ -116,7 +113,7 @@ export class CustodyKeeper {
   }
 
   /**
-   * Like `complete` for many domains, with few messages. Leaves out domains that need `complete`, because certificates or
+   * Like `complete` for many VMs, with few messages. Leaves out VMs that need `complete`, because certificates or
    * signatures are missing here.
    */
   async completeAll(domains: readonly string[]): Promise<ReadonlyMap<string, boolean>> {
@@ -155,9 +152,9 @@ export class CustodyKeeper {
   }
 
   /**
-   * Returns whether this host has the certificates of all moves of the domain. If some are missing, first asks the
-   * host that the domain came from. Also called before the domain moves on, because the next certificate refers to
-   * the one before it.
+   * Returns whether this host has the certificates of all moves of the VM. If some are missing, first asks the host
+   * that the VM came from. Also called before the VM moves on, because the next certificate refers to the one before
+   * it.
    */
   async reach(domain: string): Promise<boolean> {
     const generation = await this.#generationOf(domain);
@@ -169,8 +166,8 @@ export class CustodyKeeper {
   }
 
   /**
-   * Returns the domain's generation, a number that grows with each move. Returns undefined unless the domain was
-   * handed over to this host or adopted here.
+   * Returns the VM's generation, a number that grows with each move. Returns undefined unless the VM was handed over to
+   * this host or adopted here.
    */
   async #generationOf(domain: string): Promise<number | undefined> {
     return this.#movedGeneration(await this.#deps.metadata.domains.get(domain));
@@ -182,8 +179,8 @@ export class CustodyKeeper {
   }
 
   /**
-   * Fetches the certificates of the domain's moves from `source`, the host that the domain came from. Stores them if
-   * they form a valid chain together with the `known` ones.
+   * Fetches the certificates of the VM's moves from `source`, the host that the VM came from. Stores them if they form
+   * a valid chain together with the `known` ones.
    */
   async #fetch(domain: string, source: string, known: readonly SignedCertificate[]): Promise<boolean> {
     const { metadata, log } = this.#deps;

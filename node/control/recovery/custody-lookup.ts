@@ -1,7 +1,4 @@
-/**
- * Looks up a domain's chain of custody (the signed record of its moves between hosts) on any host. Merges this host's
- * copy with that of the domain's present host.
- */
+/** Looks up a VM's signed ownership history on any host. Merges this host's copy with that of the VM's present host. */
 
 import { merged, type SignedCertificate } from "../../../protocol/custody.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -21,8 +18,8 @@ export type CustodyLookupDeps = {
   asker: Pick<RecoveryAsker, "chain">;
   nameOf(host: string): string;
   /**
-   * Finds a domain that this host has a record of or has heard of. `owner`: the host that has the domain, according
-   * to the newest record.
+   * Finds a VM that this host has a record of or has heard of. `owner`: the host that has the VM, according to the
+   * newest record.
    */
   find(query: string): Promise<{ id: string; name: string; owner: string | undefined } | undefined>;
 };
@@ -30,8 +27,8 @@ export type CustodyLookupDeps = {
 const ASK_TIMEOUT_MS = 5_000;
 
 /**
- * Returns the domain's chain of custody, the signed record of its moves, as the domain's present host has it. If that
- * copy is not valid, returns this host's own copy and the problems of the other one. Throws DOMAIN_UNKNOWN.
+ * Returns the VM's signed ownership history as the VM's present host has it. If that copy is not valid, returns this
+ * host's own copy and the problems of the other one. Throws DOMAIN_UNKNOWN.
  */
 export async function lookUpCustody(deps: CustodyLookupDeps, query: string): Promise<CustodyReport> {
   const { self, hostName, custody, nameOf } = deps;

@@ -1,6 +1,6 @@
 /**
- * `recover` on a host that has no copy of the domain: asks the domain's host to recover it. If that host does
- * not answer, the result names the hosts with a copy, because only they can continue the domain.
+ * `recover` on a host that has no copy of the VM: asks the VM's host to recover it. If that host does not answer, the
+ * result names the hosts with a copy, because only they can run the VM again.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -21,8 +21,8 @@ export type ElsewhereDeps = CopiesDeps & {
 const TURN_TIMEOUT_MS = 30_000;
 
 /**
- * Asks the domain's present host to recover the domain. Throws PEER_REFUSED, and NO_COPY_HERE if the user wants to
- * adopt the domain (take it over for this host).
+ * Asks the VM's present host to recover the VM. Throws PEER_REFUSED, and NO_COPY_HERE if the user wants to adopt the VM
+ * (take it over for this host).
  */
 export async function recoverElsewhere(
   deps: ElsewhereDeps,
@@ -31,7 +31,7 @@ export async function recoverElsewhere(
 ): Promise<RecoverReport> {
   const { hostName, asker, nameOf } = deps;
   const host = nameOf(owner);
-  // Only a host with a copy can take the domain over, so the user must run the command on such a host.
+  // Only a host with a copy can take the VM over, so the user must run the command on such a host.
   if (isAdoption) throw new NodeError("NO_COPY_HERE", { domain: name, host, copies: await copies(deps, id) });
   try {
     return await asker.recover(owner, id, AbortSignal.timeout(TURN_TIMEOUT_MS));
@@ -50,8 +50,8 @@ export async function recoverElsewhere(
 }
 
 /**
- * Advises the user if this host had the domain, but its data folder came from a backup that does not know the domain.
- * Throws DOMAIN_UNKNOWN if this host never had it.
+ * Advises the user if this host had the VM, but its data folder came from a backup that does not know the VM. Throws
+ * DOMAIN_UNKNOWN if this host never had it.
  */
 export async function recoverLost(
   deps: ElsewhereDeps & OlderStateDeps,
@@ -72,7 +72,7 @@ export async function recoverLost(
 
 /**
  * Returns the names of the hosts that have a copy, the newest copy first. Asks the hosts for this. If none answers,
- * returns the hosts that have a copy according to the domain's last published record.
+ * returns the hosts that have a copy according to the VM's last published record.
  */
 async function copies(deps: ElsewhereDeps, domain: string): Promise<string[]> {
   const found = await findCopies(deps, domain);

@@ -1,7 +1,7 @@
 /**
  * Handles a data folder whose host has got a new key since the folder's last use: the host was revoked and joined
- * again, or its key file was moved away. The folder's domains belong to the old key, and other hosts may have adopted
- * them since.
+ * again, or its key file was moved away. The folder's VMs belong to the old key, and other hosts may have adopted them
+ * since.
  */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -14,8 +14,8 @@ type Folder = Metadata & { usedBy(): Promise<string | undefined>; useBy(host: st
 const REASON = "this host has a new key";
 
 /**
- * Marks the domains of the old key as owned by no host, and their files here as replicas. Does nothing if the key is
- * the same. Call it when a daemon starts, before any domain runs.
+ * Marks the VMs of the old key as owned by no host, and their files here as replicas. Does nothing if the key is the
+ * same. Call it when a daemon starts, before any VM runs.
  */
 export async function takeOverFolder(metadata: Folder, self: string, log: Log): Promise<void> {
   const before = await metadata.usedBy();

@@ -1,6 +1,6 @@
 /**
- * Notices that this host's journal is out of date. Its data folder may come from a backup, from a snapshot or
- * from a clone, while the domain has been elsewhere since. Other hosts then have copies with later writes.
+ * Notices that this host's journal is out of date. Its data folder may come from a backup, from a snapshot or from a
+ * clone, while the VM has been elsewhere since. Other hosts then have copies with later writes.
  *
  * The proof is this host's own signature: a placement record of a later generation than the journal has. No other host
  * can make one (OWNERSHIP.md §15.9).
@@ -15,7 +15,7 @@ import { timeOf } from "./copies.ts";
 export type OlderStateDeps = {
   self: string;
   metadata: Pick<Metadata, "domains" | "vbds" | "replicas">;
-  /** Returns this host's own record of the domain, if it is of a later generation than the given one. */
+  /** Returns this host's own record of the VM, if it is of a later generation than the given one. */
   laterStay(domain: string, generation: number): Placement | undefined;
 };
 
@@ -25,7 +25,7 @@ export type OlderState = {
   generation: number;
   /** The last generation that this host is known to have had. */
   had: number;
-  /** When the domain's files on this host were last written; undefined if it has devices only. */
+  /** When the VM's files on this host were last written; undefined if it has devices only. */
   writtenAtMs: number | undefined;
   /** Copies on other hosts that contain later writes, the newest first. */
   copies: readonly PlacedReplica[];
@@ -39,7 +39,7 @@ export async function olderStateOf(
   const record = await metadata.domains.get(domain);
   const later = laterStay(domain, record?.generation ?? 0);
   const isMine = record?.owner === self;
-  // The journal is also up to date if it does not own the domain, and this host's last record says `gone`.
+  // The journal is also up to date if it does not own the VM, and this host's last record says `gone`.
   if (later === undefined || (!isMine && later.state === "gone")) return undefined;
   const replica = isMine ? undefined : await metadata.replicas.get(domain, self);
   const generation = isMine ? record.generation : (replica?.generation ?? 0);
@@ -48,8 +48,8 @@ export async function olderStateOf(
     return info?.isFile() ? info.mtimeMs : 0;
   });
   const writtenAtMs = Math.max(0, ...(await Promise.all(times)));
-  // An owner's state is from the middle of a generation that has ended since. So a copy from the end of that generation
-  // contains later writes. A replica is itself from the end of its generation.
+  // The state of an owner is from the middle of a generation that has since ended, so a copy from the end of that
+  // generation contains later writes. A replica is already from the end of its generation.
   const newerFrom = isMine ? generation : generation + 1;
   const copies = later.replicas
     .filter((copy) => copy.host !== self && copy.generation >= newerFrom)
@@ -58,7 +58,7 @@ export async function olderStateOf(
   return { name, generation, had: later.generation, writtenAtMs: writtenAtMs || undefined, copies };
 }
 
-/** Throws DOMAIN_OUTDATED if this host has an older state of the domain. */
+/** Throws DOMAIN_OUTDATED if this host has an older state of the VM. */
 export async function refuseOlderState(
   { nameOf, ...deps }: OlderStateDeps & { nameOf(host: string): string },
   domain: string,

@@ -7,7 +7,7 @@ import { type Copy, describeCopy } from "./copies.ts";
 
 type Names = { self: string; hostName: string; nameOf(host: string): string };
 
-/** Returns a line of text for each asked host, which tells the user what that host said about the domain. */
+/** Returns a line of text for each asked host, which tells the user what that host said about the VM. */
 export function told(
   {
     peer,
@@ -23,8 +23,8 @@ export function told(
 }
 
 /**
- * Returns a text for the user: where the domain is now, and what remains to do. `newer` is another host's copy, if
- * that is newer than this host's.
+ * Returns a text for the user: where the VM is now, and what remains to do. `newer` is another host's copy, if that is
+ * newer than this host's.
  */
 export function outcomeOf(
   {
@@ -71,7 +71,7 @@ export function outcomeOf(
   }
 }
 
-/** Lists the commands to choose from if the domain's host has an outdated state: one for each copy that can run. */
+/** Lists the commands to choose from if the VM's host has an outdated state: one for each copy that can run. */
 function choiceOf(
   adoption: Adoption,
   { name, hostName, newer }: { name: string; hostName: string; newer: string | undefined },
@@ -95,7 +95,7 @@ function adoptionOf({
   return { from, generation };
 }
 
-/** Describes for the user what one host said about the domain. */
+/** Describes for the user what one host said about the VM. */
 function describe(
   { claim, guest, outgoing, incoming, replica }: Testimony,
   nameOf: (host: string) => string,

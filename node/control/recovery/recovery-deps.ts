@@ -1,4 +1,4 @@
-/** Connects `Recovery` with the parts of a running daemon, over which it asks other hosts. */
+/** Wires `Recovery` to the components of a running daemon through which it asks other hosts. */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DataSide, RecoverySide, StatusSide } from "../../ipc/data-side.ts";
@@ -21,7 +21,7 @@ export type RecoveryDeps = AdoptionDeps & {
   custody: CustodyKeeper;
   log: Log;
   data(): { recovery: RecoverySide; status: Pick<StatusSide, "reportAll"> };
-  /** Automatic failover, which has a say in an adoption: see `Failover`. Absent if no domain can fail over here. */
+  /** Automatic failover, which may refuse an adoption: see `Failover`. Absent if no VM can fail over here. */
   guards?(): {
     beforeAdoption(id: string): Promise<number>;
     adopting<T>(id: string, adopt: () => Promise<T>): Promise<T>;
@@ -29,18 +29,18 @@ export type RecoveryDeps = AdoptionDeps & {
   isMember(host: string): boolean;
   isTwice(host: string): boolean;
   /**
-   * Returns the hosts that say they own the domain. The one with the highest generation (a number that grows with
-   * each move) comes first.
+   * Returns the hosts that say they own the VM. The one with the highest generation (a number that grows with each
+   * move) comes first.
    */
   claimants(domain: string): readonly { host: string; generation: number }[];
   members: RivalsDeps["members"];
   ownPast: RivalsDeps["ownPast"];
   laterStay: RivalsDeps["laterStay"];
-  /** Returns the id and name of a domain if some host says that it has the domain. */
+  /** Returns the id and name of a VM if some host says that it has the VM. */
   heardOf(query: string): { id: string; name: string } | undefined;
 };
 
-/** The parts of a running daemon that `Recovery` uses, besides the connections with other hosts. */
+/** The daemon components that `Recovery` depends on, besides the connections with other hosts. */
 export type LocalDeps = Pick<RecoveryDeps, "hostName" | "metadata" | "clock" | "log" | "guards"> & {
   identity: Identity;
   data(): Pick<DataSide, "replication" | "recovery" | "status">;

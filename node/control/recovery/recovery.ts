@@ -2,9 +2,8 @@
  * `sojourn recover` in the control process: asks both hosts of a migration, decides, does this host's part and asks
  * the other host to do its own, until nothing is left to do.
  *
- * It also acts without a user. If another host publishes that it owns one of this host's domains, under a higher
- * generation (a number that grows with each move), this host checks that. If it is true, this host gives the domain
- * up.
+ * It also acts without a user. If another host publishes that it owns one of this host's VMs, under a higher generation
+ * (a number that grows with each move), this host checks that. If it is true, this host gives the VM up.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -56,7 +55,7 @@ type Outcome = {
   found: string[];
   decision: Decision;
   mine: Testimony;
-  /** The domain's owner: the host that claims it under the highest generation, a number that grows with each move. */
+  /** The VM's owner: the host that claims it under the highest generation, a number that grows with each move. */
   claim: Testimony["claim"];
 };
 
@@ -71,10 +70,10 @@ type Ends = {
 
 const ASK_TIMEOUT_MS = 5_000;
 const TURN_TIMEOUT_MS = 30_000;
-/** Maximum number of steps of one recovery. It needs two at most, and a few more if the domain changes meanwhile. */
+/** Maximum number of steps of one recovery. It needs two at most, and a few more if the VM changes meanwhile. */
 const TURNS_MAX = 6;
 
-/** How long this host waits before it asks again for a signature in a chain of custody. */
+/** How long this host waits before it asks again for a signature in a signed ownership history. */
 const SIGNATURE_RETRY_MS = 60_000;
 
 export class Recovery {
@@ -117,7 +116,7 @@ export class Recovery {
     return recovery;
   }
 
-  /** Answers other hosts' questions about domains. Call it before the network starts. */
+  /** Answers other hosts' requests about VMs. Call it before the network starts. */
   async serve(network: KeyedNetwork): Promise<void> {
     await answerRecovery(network, this.#answers);
     network.onConnection(({ peer }) => {
@@ -129,8 +128,8 @@ export class Recovery {
   }
 
   /**
-   * From now on, checks regularly whether other hosts own domains that this host believes to be its own. Call it when
-   * hosts can be asked.
+   * From now on, checks regularly whether other hosts own VMs that this host believes to be its own. Call it when hosts
+   * can be asked.
    */
   async start(): Promise<void> {
     this.#isStarted = true;
@@ -154,8 +153,8 @@ export class Recovery {
       signed: (peer, certificates) => this.#deps.custody.signed(peer, certificates),
       recover: async (domain) => {
         const found = await this.#deps.data().recovery.find(domain);
-        // Another host has asked this one, but there is no copy of the domain here either. Refuse: a request is
-        // forwarded only once.
+        // Another host has asked this one, but there is no copy of the VM here either. Refuse: a request is forwarded
+        // only once.
         if (found === undefined) return recoverLost(this.#deps, domain);
         return this.#recoverHere(found, {});
       },
@@ -163,17 +162,14 @@ export class Recovery {
     };
   }
 
-  /**
-   * Returns the domain's chain of custody (the signed record of its moves) and the problems in it. Throws
-   * DOMAIN_UNKNOWN.
-   */
+  /** Returns the VM's signed ownership history and the problems in it. Throws DOMAIN_UNKNOWN. */
   custody(query: string): Promise<CustodyReport> {
     return lookUpCustody({ ...this.#deps, find: (name) => this.#find(name) }, query);
   }
 
   /**
-   * Fetches the signed records of the domain's moves that this host lacks, if another host has them. Call it before
-   * the domain moves on. Throws DOMAIN_OUTDATED, because a move would replace the newer copy of another host.
+   * Fetches the signed records of the VM's moves that this host lacks, if another host has them. Call it before the VM
+   * moves on. Throws DOMAIN_OUTDATED, because a move would replace the newer copy of another host.
    */
   async knowCustody(domain: string): Promise<void> {
     await refuseOlderState(this.#deps, domain);
@@ -181,8 +177,8 @@ export class Recovery {
   }
 
   /**
-   * Returns the host from which the domain came when `generation` began. The certificates stored here say this;
-   * undefined if none of them does.
+   * Returns the host from which the VM came when `generation` began. The certificates stored here say this; undefined
+   * if none of them does.
    */
   async cameFrom(
     domain: string,
@@ -199,8 +195,8 @@ export class Recovery {
   }
 
   /**
-   * The name of the member from which this host took the domain over with `--adopt`, if that member has not yet given
-   * the domain up.
+   * The name of the member from which this host took the VM over with `--adopt`, if that member has not yet given the
+   * VM up.
    */
   async unfenced(domain: string): Promise<string | undefined> {
     const { custody, self, nameOf, isMember } = this.#deps;
@@ -216,8 +212,8 @@ export class Recovery {
   }
 
   /**
-   * Finishes or undoes an interrupted handover, or adopts the domain (takes it over for this host). Throws
-   * DOMAIN_UNKNOWN, NO_COPY_HERE, PEER_REFUSED, OWNERSHIP_UNCERTAIN, USAGE.
+   * Finishes or undoes an interrupted handover, or adopts the VM (takes it over for this host). Throws DOMAIN_UNKNOWN,
+   * NO_COPY_HERE, PEER_REFUSED, OWNERSHIP_UNCERTAIN, USAGE.
    */
   async recover(query: string, { adopt }: RecoverRequest): Promise<RecoverReport> {
     const { data, nameOf } = this.#deps;
@@ -245,7 +241,7 @@ export class Recovery {
     return { domain: id, name, found, did, decision: decision.do, ...outcome };
   }
 
-  /** Recovers a domain of which this host has no copy, by asking the host that says it has the domain. */
+  /** Recovers a VM of which this host has no copy, by asking the host that says it has the VM. */
   async #elsewhere(
     query: string,
     { adopt }: { adopt?: RecoverRequest["adopt"] | undefined },
@@ -258,9 +254,9 @@ export class Recovery {
   }
 
   /**
-   * Checks whether another host has adopted (taken over) a domain of this host. Call it before this host starts,
-   * boots or thaws the domain. If another host proves that it has adopted the domain, gives the domain up. Returns
-   * the hosts that may have adopted it and do not answer. Throws OWNERSHIP_UNCERTAIN, HOST_TWICE.
+   * Checks whether another host has adopted (taken over) a VM of this host. Call it before this host starts, boots or
+   * thaws the VM. If another host proves that it has adopted the VM, gives the VM up. Returns the hosts that may have
+   * adopted it and do not answer. Throws OWNERSHIP_UNCERTAIN, HOST_TWICE.
    */
   async mayRun(domain: string): Promise<string[]> {
     await this.#started.promise;
@@ -268,24 +264,23 @@ export class Recovery {
   }
 
   /**
-   * Checks whether another host owns this domain of this host. If the other host proves that, this host gives the
-   * domain up.
+   * Checks whether another host owns this VM of this host. If the other host proves that, this host gives the VM up.
    */
   heard(domain: string): void {
-    // Before `start`, do nothing: `start` checks all domains anyway.
+    // Before `start`, do nothing: `start` checks all VMs anyway.
     if (this.#isStarted) this.#checks.heard(domain);
   }
 
-  /** Returns after how long the domain has to be checked again. */
+  /** Checks the VM's ownership, and returns the time until the next check. */
   async #check(domain: string): Promise<number> {
     const { claims } = await this.#rivals.look(domain);
     const isSigned = await this.#deps.custody.complete(domain);
     if (claims.length > 0) return 0;
-    // A host that did not answer needs no early retry: the domain is checked again as soon as that host connects.
+    // A host that did not answer needs no early retry: the VM is checked again as soon as that host connects.
     return isSigned ? FOUND_FOR_MS : SIGNATURE_RETRY_MS;
   }
 
-  /** Like `#check` for many domains. Leaves out those that have to be checked one by one. */
+  /** Like `#check` for many VMs. Leaves out those that have to be checked one by one. */
   async #checkAll(domains: readonly string[]): Promise<ReadonlyMap<string, number>> {
     const open = await this.#rivals.reportAll(domains);
     const signed = await this.#deps.custody.completeAll(domains.filter((domain) => !open.has(domain)));
@@ -295,12 +290,12 @@ export class Recovery {
   }
 
   /**
-   * Finds a domain that this host has a record of or has heard of. `owner`: the host that has the domain, according
-   * to the newest record.
+   * Finds a VM that this host has a record of or has heard of. `owner`: the host that has the VM, according to the
+   * newest record.
    */
   async #find(query: string): Promise<{ id: string; name: string; owner: string | undefined } | undefined> {
     const { metadata, claimants, heardOf } = this.#deps;
-    // The data process also knows domains of unfinished migrations. Ask it last: it may wait for a disk.
+    // The data process also knows VMs of unfinished migrations. Ask it last: it may wait for a disk.
     const found =
       (await metadata.domains.find(query)) ??
       (await this.#deps.data().recovery.find(query)) ??
@@ -330,8 +325,8 @@ export class Recovery {
   }
 
   /**
-   * Asks both hosts of a migration about the domain, and decides what to do. Ignores hosts in `liars`, which said
-   * that they own the domain and did not prove it.
+   * Asks both hosts of a migration about the VM, and decides what to do. Ignores hosts in `liars`, which said that they
+   * own the VM and did not prove it.
    */
   async #ends(id: string, peer: string | undefined, liars: readonly string[]): Promise<Ends> {
     const mine = await this.#testify(id);
@@ -341,8 +336,8 @@ export class Recovery {
     const decision = decide({ mine, theirs: theirs?.testimony ?? "unreachable", heard });
     const known = highest(mine, theirs?.testimony);
     const [said] = others;
-    // If this host owns the domain according to its own journal, it is not enough that another host says the
-    // opposite. The other host has to prove it.
+    // If this host owns the VM according to its own journal, it is not enough that another host says the opposite. The
+    // other host has to prove it.
     const isSaid = theirs === undefined && known?.owner !== mine.host && heard > (known?.generation ?? 0);
     const claim = isSaid ? { owner: said!.host, generation: heard } : known;
     return { peer, mine, theirs, heard, decision, claim };
@@ -386,9 +381,9 @@ export class Recovery {
   }
 
   /**
-   * Adopts the domain (takes it over) because the operator wants it, if the journals of the two hosts do not decide
-   * who owns it. Returns undefined if they do. Throws USAGE when the other host answers or is alive, and when another
-   * host has a newer copy.
+   * Adopts the VM (takes it over) because the operator wants it, if the journals of the two hosts do not decide who
+   * owns it. Returns undefined if they do. Throws USAGE when the other host answers or is alive, and when another host
+   * has a newer copy.
    */
   async #adopt(
     id: string,
@@ -401,7 +396,7 @@ export class Recovery {
     const heard = Math.max(ends.heard, (await guards?.beforeAdoption(id)) ?? 0);
     const rival = theirs?.testimony;
     const isNeeded = adoptionOf({ mine, theirs: rival ?? "unreachable", heard }) !== undefined;
-    // `--adopt` cannot take the domain away from a host that has proved its ownership.
+    // `--adopt` cannot take the VM away from a host that has proved its ownership.
     const isMineToDo = "at" in decision && decision.at === mine.host;
     const isProved = isMineToDo && (await this.#doubt(id, decision, mine)) === undefined;
     if (rival !== undefined && (!isNeeded || isProved)) {
@@ -434,8 +429,8 @@ export class Recovery {
   }
 
   /**
-   * Returns the reason why this host does not give up its own domain, although `decision` says so; undefined if the
-   * other host has proved its claim.
+   * Returns the reason why this host does not give up its own VM, although `decision` says so; undefined if the other
+   * host has proved its claim.
    */
   async #doubt(
     domain: string,
@@ -462,8 +457,8 @@ export class Recovery {
   }
 
   /**
-   * Returns the other host to ask: the other end of an unfinished migration, or else the host that has the domain or
-   * says so.
+   * Returns the other host to ask: the other end of an unfinished migration, or else the host that has the VM or says
+   * so.
    */
   #peerOf(domain: string, { outgoing, incoming, claim }: Testimony): string | undefined {
     const { self } = this.#deps;
@@ -473,8 +468,8 @@ export class Recovery {
     const rival = this.#deps.claimants(domain).find(({ host }) => host !== self);
     if (claim !== undefined && claim.owner !== self) {
       if (claim.owner === NOBODY) return rival?.host;
-      // The owner in this host's journal may be outdated. Prefer a host that claims the domain under a higher
-      // generation, a number that grows with each move.
+      // The owner in this host's journal may be outdated. Prefer a host that claims the VM under a higher generation, a
+      // number that grows with each move.
       return rival !== undefined && rival.generation > claim.generation ? rival.host : claim.owner;
     }
     return rival?.host;

@@ -1,9 +1,9 @@
 /**
  * `sojourn repair`: runs LevelDB's repair on a damaged metadata folder, and makes its result safe.
  *
- * The repaired records may be outdated: a domain that was handed over may look owned. So this host owns no
- * domain after a repair. Frozen and running guests stay as they are. A domain runs here again only after
- * `recover --adopt`, and never if another host claims it.
+ * The repaired records may be outdated: a VM that was handed over may look owned. So this host owns no VM after a
+ * repair. Frozen and running guests stay as they are. A VM runs here again only after `recover --adopt`, and never if
+ * another host claims it.
  */
 
 import { repaired } from "../../../protocol/guard/guard.ts";
@@ -22,7 +22,7 @@ export type RepairReport = {
   /** The folder that holds a copy of the data as it was before the repair. */
   copy: string;
   /**
-   * Names of the domains that this host owned before the repair, and no longer owns. Names that could not be read are
+   * Names of the VMs that this host owned before the repair, and no longer owns. Names that could not be read are
    * missing.
    */
   domains: readonly string[];
@@ -33,9 +33,9 @@ export type RepairReport = {
 const REASON = "the journal was repaired, and may be older than the truth";
 
 /**
- * Repairs the metadata in the data folder. Run it only while no daemon runs. Throws HOST_KEY_…,
- * DATA_FOLDER_…, and USAGE for a folder that holds no host. `beforeDisown` gets each domain that this host gives up, and
- * the paths of its disks.
+ * Repairs the metadata in the data folder. Run it only while no daemon runs. Throws HOST_KEY_…, DATA_FOLDER_…, and
+ * USAGE for a folder that holds no host. `beforeDisown` gets each VM that this host gives up, and the paths of its
+ * disks.
  */
 export async function repairHost(
   dataDir: string,
@@ -57,7 +57,7 @@ export async function repairHost(
       const owned = (await metadata.domains.list()).filter(({ owner }) => owner === identity.hostId);
       const whose = { host: identity.hostId, reason: REASON };
       for (const record of owned) {
-        // A damaged record of a vbd must not stop the repair: `unreadable` names it.
+        // A damaged disk record must not stop the repair: `unreadable` names it.
         const vbds = await metadata.vbds.list(record.id).catch(() => []);
         const disks = vbds.map(({ path }) => path);
         await beforeDisown?.(record, disks);
@@ -73,8 +73,8 @@ export async function repairHost(
 }
 
 /**
- * Marks the domain as owned by no host, and raises its generation, the number that normally grows with each move.
- * This host's copy stays, as a replica of the generation before.
+ * Marks the VM as owned by no host, and raises its generation, the number that normally grows with each move. This
+ * host's copy stays, as a replica of the generation before.
  */
 export async function disown(
   metadata: Metadata,
@@ -87,8 +87,7 @@ export async function disown(
     ({ domain, role }) => domain === id && role === "source",
   );
   await metadata.journal.commit({
-    // Remove the records of unfinished migrations: because of them, the daemon could let the domain run
-    // again.
+    // Remove the records of unfinished migrations: because of them, the daemon could let the VM run again.
     journalRemoved: entries.map(({ record: { migration } }) => migration),
     // `guestGeneration` remembers the old generation: a guest that still runs has that number in the names of its
     // disks.

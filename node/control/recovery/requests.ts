@@ -1,6 +1,6 @@
 /**
- * Questions between hosts about who owns a domain, on a protocol of their own. The connection proves the
- * peer's identity, and a peer can testify only for itself.
+ * RPC methods with which hosts ask each other who owns a VM, on a protocol of their own. The connection proves the
+ * peer's identity, and a peer can report only its own state (its `Testimony`).
  */
 
 import { z } from "zod";
@@ -18,7 +18,7 @@ export const RECOVERY_PROTOCOL = "/sojourn/recovery/1";
 
 const Generation = z.int().min(0);
 
-/** Maximum number of domains in one question. */
+/** Maximum number of VMs in one request. */
 const DOMAINS_AT_ONCE_MAX = 256;
 
 const Claim = z.strictObject({ owner: IdText, generation: Generation }).nullable();
@@ -44,9 +44,12 @@ const Testimonial = z.strictObject({
 });
 
 const Question = z.discriminatedUnion("ask", [
-  /** Asks the other host what its journal and its hypervisor say about the domain. */
+  /** Asks the other host what its journal and its hypervisor say about the VM. */
   z.strictObject({ ask: z.literal("custody"), domain: IdText }),
-  /** Asks who owns each of these domains by the other host's journal. Hosts of earlier versions refuse this question. */
+  /**
+   * Asks who owns each of these VMs according to the other host's journal. Hosts of earlier versions lack this RPC
+   * method.
+   */
   z.strictObject({ ask: z.literal("claims"), domains: z.array(IdText).max(DOMAINS_AT_ONCE_MAX) }),
   /**
    * Tells the other host that it has to do the next step of a recovery. That host then runs `recover`, and asks this
@@ -54,15 +57,15 @@ const Question = z.discriminatedUnion("ask", [
    */
   z.strictObject({ ask: z.literal("your-turn"), domain: IdText }),
   /**
-   * A user typed `recover` on this host, which has no copy of the domain. So this asks the other host, which says
-   * that it has the domain, to recover it.
+   * A user typed `recover` on this host, which has no copy of the VM. So this asks the other host, which says that it
+   * has the VM, to recover it.
    */
   z.strictObject({ ask: z.literal("recover"), domain: IdText }),
-  /** Asks for the domain's chain of custody (the signed record of its moves), as far as the other host has it. */
+  /** Asks for the VM's signed ownership history, as far as the other host has it. */
   z.strictObject({ ask: z.literal("chain"), domain: IdText }),
   /**
-   * Sends certificates to which this host has just added its signature. Each records a domain's move between these
-   * two hosts.
+   * Sends certificates to which this host has just added its signature. Each records a VM's move between these two
+   * hosts.
    */
   z.strictObject({ ask: z.literal("signed"), certificates: z.array(CustodyRecord).max(16) }),
 ]);
@@ -131,7 +134,7 @@ export class RecoveryAsker {
     };
   }
 
-  /** Returns whom the host's journal names as each domain's owner. Rejects if the host runs an earlier version. */
+  /** Returns each VM's owner according to the host's journal. Rejects if the host runs an earlier version. */
   async claims(
     host: string,
     domains: readonly string[],

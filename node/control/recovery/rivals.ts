@@ -1,11 +1,11 @@
 /**
- * Finds out whether another host has adopted (taken over) a domain that this host's journal still owns, for
- * example while this host was cut off. Gossip reports that late, or never if a clock is wrong, so this host
- * asks. Only hosts that had the domain or a copy can adopt it: it asks these, and the hosts that they name.
+ * Finds out whether another host has adopted (taken over) a VM that this host's journal still owns, for example while
+ * this host was cut off. Gossip reports that late, or never if a clock is wrong, so this host asks. Only hosts that had
+ * the VM or a copy can adopt it: it asks these, and the hosts that they name.
  *
- * A rival must prove its claim (`custody-claim.ts`); then this host gives the domain up. If a host claims the
- * domain, or is said to have it, and does not answer, the domain does not start. Mere silence stops no
- * domain, or none would start after a power cut of all hosts (OWNERSHIP.md §15.7).
+ * A rival must prove its claim (`custody-claim.ts`); then this host gives the VM up. If a host claims the VM, or is
+ * said to have it, and does not answer, the VM does not start. Mere silence stops no VM, or none would start after a
+ * power cut of all hosts (OWNERSHIP.md §15.7).
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -31,33 +31,35 @@ export type RivalsDeps = {
   isMember(host: string): boolean;
   /** Returns the other members, also those that are down. */
   members(): readonly string[];
-  /** Whether another daemon runs with this host's key. It believes that it owns the same domains. */
+  /** Whether another daemon runs with this host's key. It believes that it owns the same VMs. */
   isTwice(host: string): boolean;
   /**
-   * Returns the hosts that say they own the domain. The one with the highest generation (a number that grows with
-   * each move) comes first.
+   * Returns the hosts that say they own the VM. The one with the highest generation (a number that grows with each
+   * move) comes first.
    */
   claimants(domain: string): readonly Claim[];
-  /** Resolves when other hosts have sent back the records that this host published earlier, or have failed to answer. */
+  /**
+   * Resolves when other hosts have sent back the records that this host published earlier, or have failed to answer.
+   */
   ownPast(): Promise<void>;
   laterStay: OlderStateDeps["laterStay"];
   testify(domain: string): Promise<Testimony>;
-  /** Returns the ids of those domains that have no running guest here. */
+  /** Returns the ids of those VMs that have no running guest here. */
   idle(domains: readonly DomainRecord[]): Promise<readonly string[]>;
-  /** Gives the domain up to the host `owner`, if that host proves that it owns the domain. */
+  /** Gives the VM up to the host `owner`, if that host proves that it owns the VM. */
   giveUp(domain: string, owner: string): Promise<void>;
 };
 
 export type Claim = { host: string; generation: number };
 /**
- * `claims`: other hosts' claims to the domain that are neither proved nor refuted. Each is for the domain's present
- * generation (a number that grows with each move) or a later one. `silent`: hosts that did not answer.
+ * `claims`: other hosts' claims to the VM that are neither proved nor refuted. Each is for the VM's present generation
+ * (a number that grows with each move) or a later one. `silent`: hosts that did not answer.
  */
 type Found = { claims: Claim[]; silent: string[] };
 
 /**
- * How long the start of a domain waits for another host's answer. If that host is still starting, this host repeats
- * its question during this time.
+ * How long the start of a VM waits for another host's answer. If that host is still starting, this host repeats its
+ * request during this time.
  */
 const ANSWER_WITHIN_MS = 3_000;
 const RETRY_MS = 250;
@@ -67,11 +69,11 @@ const RETRY_MS = 250;
  */
 export const FOUND_FOR_MS = 5 * 60_000;
 /**
- * How long the silence of a host is remembered if it is said to own the domain. Its daemon may just have been starting,
- * and until it has answered, this host cannot give the domain up and become its copy.
+ * How long the silence of a host is remembered if it is said to own the VM. Its daemon may just have been starting, and
+ * until it has answered, this host cannot give the VM up and keep its disks as a replica.
  */
 const CLAIMANT_SILENT_FOR_MS = 5_000;
-/** At most this many hosts are asked about one domain, even if their answers name more. */
+/** At most this many hosts are asked about one VM, even if their answers name more. */
 const ASKED_MAX = 64;
 const UNSHOWN = "it does not show its chain of custody";
 
@@ -79,9 +81,9 @@ export class Rivals {
   readonly #deps: RivalsDeps;
   readonly #answerWithinMs: number;
   /**
-   * When each host last said that it knows of no rival owner of a domain. The outer key is the domain, the inner one
-   * the host. There is also an entry for this host itself: when it last made sure that it runs no guest of the domain
-   * if the domain belongs to another host.
+   * When each host last said that it knows of no rival owner of a VM. The outer key is the VM, the inner one the host.
+   * There is also an entry for this host itself: when it last made sure that it runs no guest of the VM if the VM
+   * belongs to another host.
    */
   readonly #clearedAtMs = new Map<string, Map<string, number>>();
   readonly #silentAtMs = new Map<string, number>();
@@ -93,8 +95,8 @@ export class Rivals {
   }
 
   /**
-   * Notes that there is a new connection with the host. Returns those of this host's domains that the other host may
-   * have adopted (taken over).
+   * Notes that there is a new connection with the host. Returns those of this host's VMs that the other host may have
+   * adopted (taken over).
    */
   async met(host: string): Promise<string[]> {
     const { metadata, self, clock } = this.#deps;
@@ -105,10 +107,10 @@ export class Rivals {
   }
 
   /**
-   * Checks whether another host may own the domain. Call it before the domain runs. Returns the hosts that may have
-   * adopted the domain and do not answer. They do not keep the domain from starting. Throws OWNERSHIP_UNCERTAIN if
-   * another host claims the domain's present generation (a number that grows with each move) or a later one, or is
-   * said to do so and does not answer. Throws DOMAIN_OUTDATED if this host has had a later one. Throws HOST_TWICE.
+   * Checks whether another host may own the VM. Call it before the VM runs. Returns the hosts that may have adopted the
+   * VM and do not answer. They do not keep the VM from starting. Throws OWNERSHIP_UNCERTAIN if another host claims the
+   * VM's present generation (a number that grows with each move) or a later one, or is said to do so and does not
+   * answer. Throws DOMAIN_OUTDATED if this host has had a later one. Throws HOST_TWICE.
    */
   async refuse(domain: string): Promise<string[]> {
     const { metadata, nameOf, log, self, isTwice } = this.#deps;
@@ -129,8 +131,8 @@ export class Rivals {
   }
 
   /**
-   * Gives the domain up if another host proves that it owns it. Returns the claims of other hosts that are still
-   * open, and the hosts that did not answer.
+   * Checks the VM's ownership, and gives the VM up if another host proves that it owns it. Returns the claims of other
+   * hosts that are still open, and the hosts that did not answer.
    */
   async look(domain: string): Promise<Found> {
     const { metadata, self, log, nameOf, giveUp } = this.#deps;
@@ -153,10 +155,11 @@ export class Rivals {
         await giveUp(domain, host);
         const now = await metadata.domains.get(domain);
         if (now?.owner !== self) return nothing;
-        // The domain has come back meanwhile.
+        // The VM has come back meanwhile.
         if (now.generation > generation) continue;
       }
-      // Only a chain that is shown can refute the claim. A busy host may answer one question, and miss the next one.
+      // Only the host's ownership history can refute its claim, so a host that does not send it counts as silent. A
+      // busy host may answer one request and miss the next.
       const doubt = await this.doubt(domain, claim);
       if (doubt === UNSHOWN) silent.push(host);
       if (doubt === UNSHOWN || doubt === undefined) left.push(claim);
@@ -172,8 +175,8 @@ export class Rivals {
   }
 
   /**
-   * Looks at many domains, with one question to each host that may have adopted some of them. Returns the domains that
-   * have to be checked one by one, because the answers do not rule out that another host owns them.
+   * Checks many VMs, with one request to each host that may have adopted some of them. Returns the VMs that have to be
+   * checked one by one, because the answers do not rule out that another host owns them.
    */
   async reportAll(domains: readonly string[]): Promise<ReadonlySet<string>> {
     const { metadata, self, isMember, claimants } = this.#deps;
@@ -201,11 +204,11 @@ export class Rivals {
     return new Set([...open, ...left.flat()]);
   }
 
-  /** Asks the host for the owners of these domains. Returns the domains for which it names a rival, or does not answer. */
+  /** Asks the host for the owners of these VMs. Returns the VMs for which it names a rival, or does not answer. */
   async #clearAt(host: string, records: readonly DomainRecord[]): Promise<string[]> {
     const ids = records.map(({ id }) => id);
     const signal = AbortSignal.timeout(this.#answerWithinMs);
-    // A host of an earlier version refuses the question. It is asked about each domain then.
+    // A host of an earlier version lacks this RPC method. It is then asked about each VM separately.
     const claims = await this.#deps.asker.claims(host, ids, signal).catch(() => undefined);
     if (claims === undefined) return ids;
     return records.flatMap((record, index) => {
@@ -217,7 +220,7 @@ export class Rivals {
     });
   }
 
-  /** `records` are domains that other hosts own. Returns those that may still have a running guest here. */
+  /** `records` are VMs that other hosts own. Returns those that may still have a running guest here. */
   async #clearStrays(records: readonly DomainRecord[]): Promise<string[]> {
     const { self, idle } = this.#deps;
     const unsure = records.filter(({ id }) => !this.#isCleared(id, self));
@@ -227,14 +230,14 @@ export class Rivals {
     return unsure.map(({ id }) => id).filter((id) => !found.has(id));
   }
 
-  /** Whether the claim gives the domain's present generation, or a later one, to another host. */
+  /** Whether the claim gives the VM's present generation, or a later one, to another host. */
   #isRival({ host, generation }: Claim, record: DomainRecord): boolean {
     return host !== this.#deps.self && host !== NOBODY && generation >= record.generation;
   }
 
   /**
-   * Returns the reason why this host does not believe that another host owns the domain. Returns undefined if the
-   * other host proves it by the domain's chain of custody, the signed record of its moves.
+   * Returns the reason why this host does not believe that another host owns the VM. Returns undefined if the other
+   * host proves it by the VM's signed ownership history.
    */
   async doubt(domain: string, { host: owner, generation }: Claim): Promise<string | undefined> {
     const { metadata, self, custody } = this.#deps;
@@ -250,8 +253,8 @@ export class Rivals {
   }
 
   /**
-   * Asks who owns the domain. Asks the hosts that may have adopted it (taken it over), those that say they own it,
-   * and all hosts that these name.
+   * Asks who owns the VM. Asks the hosts that may have adopted it (taken it over), those that say they own it, and all
+   * hosts that these name.
    */
   async #ask(record: DomainRecord): Promise<Found> {
     const { id } = record;
@@ -290,8 +293,8 @@ export class Rivals {
   }
 
   /**
-   * Asks `host` who owns the domain by its journal. Repeats the question until the time is up, because its
-   * daemon may still be starting.
+   * Asks `host` who owns the VM according to its journal. Repeats the request until the time is up, because its daemon
+   * may still be starting.
    */
   async #claimKnownTo(host: string, domain: string): Promise<Claim | "silent" | undefined> {
     const { asker, clock, log } = this.#deps;
@@ -320,7 +323,7 @@ export class Rivals {
     return this.#isRecent(host, this.#silentAtMs.get(host), forMs);
   }
 
-  /** Ends a guest that runs here although this host's journal gives the domain to another host. */
+  /** Ends a guest that runs here although this host's journal gives the VM to another host. */
   async #endStray({ id, owner }: DomainRecord): Promise<void> {
     const { self, testify, giveUp } = this.#deps;
     if (this.#isCleared(id, self)) return;
@@ -330,8 +333,8 @@ export class Rivals {
   }
 
   /**
-   * Finds the host that can prove that it owns a domain. This host's own records name no owner, after a repair or
-   * since the host has a new key.
+   * Finds the host that can prove that it owns a VM. This host's own records name no owner, after a repair or since the
+   * host has a new key.
    */
   async #provenOwner(domain: string): Promise<string | undefined> {
     const { self, claimants } = this.#deps;
@@ -360,8 +363,8 @@ export class Rivals {
   }
 
   /**
-   * Returns the hosts that had the domain or a copy of it, or were going to get it from here. Only these hosts can
-   * have taken the domain over.
+   * Returns the hosts that had the VM or a copy of it, or were going to get it from here. Only these hosts can have
+   * taken the VM over.
    */
   async #hostsThatHad(domain: string): Promise<string[]> {
     const hosts = (await this.#stays(domain))
@@ -370,7 +373,7 @@ export class Rivals {
     return [...new Set(hosts)];
   }
 
-  /** Returns the domains that `#hostsThatHad` names `host` for. Reads the records of all domains at once. */
+  /** Returns the VMs that `#hostsThatHad` names `host` for. Reads the records of all VMs at once. */
   async #domainsOf(host: string): Promise<string[]> {
     return (await this.#stays(undefined)).filter((stay) => stay.host === host).map(({ domain }) => domain);
   }

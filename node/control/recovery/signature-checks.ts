@@ -1,7 +1,7 @@
 /**
- * Checks the signatures of certificates (signed records of a domain's moves) that other hosts show. After that,
- * `protocol/custody.ts` judges the whole chain of them. A chain has up to 2048 signatures, which take some tenths of
- * a second. So they are checked on Node's thread pool, each only once, and with a limit per host.
+ * Checks the signatures of certificates (signed records of a VM's moves) that other hosts show. After that,
+ * `protocol/custody.ts` judges the whole chain of them. A chain has up to 2048 signatures, which take some tenths of a
+ * second. So they are checked on Node's thread pool, each only once, and with a limit per host.
  */
 
 import type { CustodyCrypto, SignedCertificate } from "../../../protocol/custody.ts";

@@ -1,4 +1,6 @@
-/** The signatures of votes, and how a certificate of custody carries them (GUARD.md §23.6). */
+/**
+ * Signs and verifies failover votes, and reads them from the certificates in a VM's ownership history (GUARD.md §23.6).
+ */
 
 import { z } from "zod";
 import { type Certificate, hex } from "../../../protocol/custody.ts";
@@ -7,12 +9,12 @@ import { Ordinal, StoredVotes } from "../../../storage/metadata/guard-repository
 import type { HostSigner } from "../../network/host-signer.ts";
 import { verifyByHost } from "../../network/signing.ts";
 
-/** The fields that a voter signs when it votes to give the domain to the host `to`. */
+/** The fields that a voter signs when it votes to give the VM to the host `to`. */
 export type Ballot = Pick<Election, "term" | "generation" | "from"> & { domain: string; to: string };
 
 const LABEL = "sojourn vote 1";
 
-/** The member that an election adds to `word`, the JSON text in an adoption's certificate. */
+/** The field that an election adds to `word`, the JSON text in an adoption's certificate. */
 const Elected = z.object({
   election: z.object({ term: Ordinal, generation: Ordinal, from: z.string(), votes: StoredVotes }),
 });
