@@ -12,7 +12,7 @@ type AllowOptions = ApiOptions & { only?: HostCommand[]; withdraw?: boolean };
 
 export function addAllow(program: Command): void {
   addApiCommand(program, "allow", {
-    summary: "let another host command this host's domains; without a host, list those that may",
+    summary: "let another host command this host's VMs; without a host, list those that may",
     example: "sojourn allow alpha --only migrate,cancel",
   })
     .argument("[host]", "name or id")

@@ -35,8 +35,14 @@ export function addBackup(program: Command): void {
       "--run <command>",
       "run this with bash for each disk, with $URI, $VBD, $FORMAT, $SIZE, $POINT and $POINT_ID set",
     )
-    .option("--point <point>", "this point of this host's replica, however old it is (default: the newest)")
-    .option("--replace-newer", "with --to: replace the folder's backup even if it is newer than this point")
+    .option(
+      "--point <point>",
+      "this recovery point of this host's replica, however old it is (default: the newest)",
+    )
+    .option(
+      "--replace-newer",
+      "with --to: replace the folder's backup even if it is newer than this recovery point",
+    )
     .option(
       "--since <point>",
       "the $POINT_ID of an earlier backup: NBD's context x-sojourn:changed has what was written since",

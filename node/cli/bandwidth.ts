@@ -9,7 +9,7 @@ import { printable } from "./output.ts";
 
 export function addBandwidth(program: Command): void {
   addApiCommand(program, "bandwidth", {
-    summary: "limit what a domain's migration sends from now on, also by the hour",
+    summary: "limit what a VM's migration sends from now on, also by the hour",
     example: "sojourn bandwidth web 5MiB@8-18,50MiB",
   })
     .argument("<domain>", "name or id")

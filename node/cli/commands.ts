@@ -118,11 +118,11 @@ export const COMMAND_GROUPS: readonly Group[] = [
         load: async () => (await import("./points.ts")).addPoints,
       },
       replicas: {
-        line: "list the copies on other hosts, and how far each is behind",
+        line: "list the replicas on other hosts, and how far each is behind",
         load: async () => (await import("./replicas.ts")).addReplicas,
       },
       try: {
-        line: "test a replica by booting a throw-away VM from it",
+        line: "test a replica with a test boot, without a network",
         load: async () => (await import("./try.ts")).addTry,
       },
       export: {
@@ -134,7 +134,7 @@ export const COMMAND_GROUPS: readonly Group[] = [
         load: async () => (await import("./export.ts")).addExportAndImport,
       },
       purge: {
-        line: "list or delete left-over copies on this host",
+        line: "list or delete left-over disk files on this host",
         load: async () => (await import("./purge.ts")).addPurge,
       },
     },

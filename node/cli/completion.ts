@@ -20,7 +20,7 @@ type Entry = {
 
 export function addCompletion(program: Command): void {
   addCommand(program, "completion", {
-    summary: "print a script that completes commands, domains and hosts in your shell",
+    summary: "print a script that completes commands, VMs and hosts in your shell",
     example: "sojourn completion bash > /etc/bash_completion.d/sojourn",
   })
     .argument("<shell>", SHELLS.join(", "), shellOf)

@@ -44,35 +44,35 @@ For example: --config '{"cpus": 2, "nics": [{"mac": "52:54:00:12:34:56", "backen
 
 export function addCreate(program: Command): void {
   addApiCommand(program, "create", {
-    summary: "create a domain on this host and start it",
+    summary: "create a VM on this host and start it",
     example: "sojourn create web --memory 64MiB --vbd root=4GiB --workload web",
   })
-    .argument("[name]", "the domain's name")
+    .argument("[name]", "the VM's name")
     .option(
       "--hypervisor <kind>",
       "qemu, xen, or wasm: a test guest that writes test data (default: wasm; if --vbd names an existing disk, qemu or xen, whichever this host has)",
     )
     .option(
       "--from-xl <file>",
-      "xen: take the whole domain from this xl configuration; its disks stay where they are",
+      "xen: take the whole VM from this xl configuration; its disks stay where they are",
     )
     .option(
       "--from-libvirt <domain>",
-      "take over this domain of libvirt as it is, running or off; it stays libvirt's",
+      "take over this libvirt VM as it is, running or off; it stays libvirt's",
     )
     .addOption(
       new Option(
         "--type <type>",
-        "with --from-xl: make a PV domain, which Debian's Xen cannot move, a PVH domain that can. pvshim: any PV kernel, in a small Xen of its own; pvh: for a kernel that boots as PVH, such as Debian 12's",
+        "with --from-xl: make a PV VM, which Debian's Xen cannot move, a PVH VM that can. pvshim: any PV kernel, in a small Xen of its own; pvh: for a kernel that boots as PVH, such as Debian 12's",
       ).choices(["pvshim", "pvh"]),
     )
     .option("--memory <size>", "the guest's memory, such as 2GiB (default for wasm: 64MiB)", memorySize)
     .option(
       "--vbd <name=size|name=path|name=copy:path>",
-      "a new vbd of this size, an existing file or device, or a copy of one; repeatable",
+      "a new disk of this size, an existing file or device, or a copy of one; repeatable",
       collect(vbdRequest),
     )
-    .option("--image <file>", "make the first vbd a copy of this file; --vbd can make it larger")
+    .option("--image <file>", "make the first disk a copy of this file; --vbd can make it larger")
     .option(
       "--flatten",
       "accept an image in a format that qemu-img reads (qcow2, vmdk, vdi, vhd), and copy its current contents, without snapshots",
@@ -85,7 +85,7 @@ export function addCreate(program: Command): void {
     .option("--seed <n>", "wasm: seed of the workload's random choices (default: 1)", integer({ min: 1 }))
     .option(
       "--fill <size>",
-      "wasm: how much the guest writes to each vbd at first (default: 16MiB)",
+      "wasm: how much the guest writes to each disk at first (default: 16MiB)",
       sizeWithUnit("MiB"),
     )
     .option("--config <json>", "settings of the hypervisor adapter: JSON, or a file with JSON")

@@ -30,12 +30,12 @@ type DownReport = {
 
 export function addDown(program: Command): void {
   addApiCommand(program, "down", {
-    summary: "end this host's daemon; its domains run on, and `sojourn up` takes them over again",
+    summary: "end this host's daemon; its VMs run on, and `sojourn up` takes them over again",
     example: "sojourn down",
   })
     .option(
       "--if-unneeded",
-      "refuse while the disk I/O of a running domain goes through the daemon, or the domain needs a lease",
+      "refuse while the disk I/O of a running VM goes through the daemon, or the VM needs a lease",
     )
     .option("--all", "end every daemon of this machine that runs this program, whatever its data folder is")
     .action(down);

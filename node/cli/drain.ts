@@ -22,15 +22,15 @@ const MOVES_AT_ONCE = 40;
 
 export function addDrain(program: Command): void {
   addApiCommand(program, "drain", {
-    summary: "shut down all domains of a host, or move them away; `undrain` starts them again",
+    summary: "shut down all VMs of a host, or move them away; `undrain` starts them again",
     example: "sojourn drain --to beta",
   })
     .argument("[host]", "name or id (default: this host)")
-    .option("--to <host>", "move them to this host; a domain that cannot move is shut down")
+    .option("--to <host>", "move them to this host; a VM that cannot move is shut down")
     .option("--nearest", "move each to the host that lacks least of it; one that cannot move is shut down")
     .option(
       "--all",
-      "also move the domains that are off, which stay off, and those that are shut down because they cannot move",
+      "also move the VMs that are off, which stay off, and those that are shut down because they cannot move",
     )
     .action((host: string | undefined, options: DrainOptions) =>
       withClient(options, async (client) => drain(await planned(client, host, options))),

@@ -38,7 +38,7 @@ const ENDINGS: readonly Ending[] = [
 /** `run` runs another command line in this process. */
 export function addEnd(program: Command, run: (words: readonly string[]) => Promise<void>): void {
   addApiCommand(program, "end", {
-    summary: "end what another command began, such as replication; no copy is deleted",
+    summary: "end what another command began, such as replication; no replica is deleted",
     example: "sojourn end replication web beta",
   })
     .argument("<what>", ENDINGS.map(usageOf).join(", "))

@@ -19,12 +19,12 @@ export function addRestartOptions(command: Command): Command {
     .option("--no-restart", "end failover; the replication goes on")
     .option(
       "--witness <host>",
-      "with --restart: a host that votes, and needs no copy; name two or three for five voters",
+      "with --restart: a host that votes, and needs no replica; name two or three for five voters",
       (host: string, hosts: string[] = []) => [...hosts, host],
     )
     .option(
       "--patience <factor>",
-      `with --restart: 1 to ${PATIENCE_MAX}; multiplies the 12 s after which a host that is cut off suspends the domain, and the 30 s until another one boots it (default: 1)`,
+      `with --restart: 1 to ${PATIENCE_MAX}; multiplies the 12 s after which a host that is cut off suspends the VM, and the 30 s until another one boots it (default: 1)`,
       patience,
     );
 }

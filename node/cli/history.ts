@@ -78,7 +78,7 @@ type HistoryOptions = ApiOptions & { verify?: boolean; chain?: string };
 
 export function addHistory(program: Command): void {
   addApiCommand(program, "history", {
-    summary: "list the hosts that a domain was on, who signed each handover, and what each migration cost",
+    summary: "list the hosts that a VM was on, who signed each handover, and what each migration cost",
     example: "sojourn history web --verify",
   })
     .argument("[domain]", "name or id")

@@ -36,7 +36,7 @@ export function addInit(program: Command): void {
 
 export function addHostOptions(command: Command): Command {
   return command
-    .option("--data-dir <folder>", "the folder for the key, the metadata and the vbds", defaultDataDir())
+    .option("--data-dir <folder>", "the folder for the key, the metadata and the disks", defaultDataDir())
     .option("--name <name>", "this host's name (default: the machine's name)")
     .option("--listen <ip:port>", "address and port for control messages (default: 0.0.0.0:4701)")
     .option("--data-listen <ip:port>", "address and port for migration data (default: 0.0.0.0:4702)")

@@ -12,20 +12,20 @@ import { printable, UsageError } from "./output.ts";
 const VERBS = [
   {
     verb: "start",
-    summary: "boot a domain",
+    summary: "boot a VM",
     past: "started",
     goesOn: (domain: string) =>
       `${domain} is still being started: ${toType`sojourn show ${domain}`} says when it runs`,
   },
   {
     verb: "stop",
-    summary: "shut a domain down: its guest finishes its writes first",
+    summary: "shut a VM down: its guest finishes its writes first",
     past: "stopped",
     goesOn: stopGoesOn,
   },
   {
     verb: "destroy",
-    summary: "end a domain at once, like a power cut; its vbds stay, unless --purge removes them",
+    summary: "end a VM at once, like a power cut; its disks stay, unless --purge removes them",
     past: "destroyed",
     goesOn: (domain: string) =>
       `${domain} is ended nevertheless: ${toType`sojourn show ${domain}`} says when it is off`,
@@ -79,13 +79,13 @@ export function addLifecycle(program: Command): void {
     command
       .option(
         "--purge",
-        "remove the domain from this host for good: its record, its logs, and the vbds that Sojourn made for it",
+        "remove the VM from this host for good: its record, its logs, and the disks that Sojourn made for it",
       )
-      .option("--only-copy", "with --purge: remove it even if no other host has a complete copy");
+      .option("--only-copy", "with --purge: remove it even if no other host has a complete replica");
   }
   addReboot(program);
   addApiCommand(program, "cancel", {
-    summary: "cancel a domain's migration, if the domain has not been handed over yet",
+    summary: "cancel a VM's migration, if the VM has not been handed over yet",
     example: "sojourn cancel web",
   })
     .argument("<domain>", "name or id")
@@ -104,7 +104,7 @@ export function addLifecycle(program: Command): void {
 
 function addReboot(program: Command): void {
   addApiCommand(program, "reboot", {
-    summary: "shut a domain down and boot it again on the same host, with the vbds' present sizes",
+    summary: "shut a VM down and boot it again on the same host, with the disks' present sizes",
     example: "sojourn reboot web",
   })
     .alias("restart")

@@ -41,12 +41,12 @@ type ListOptions = ApiOptions & { quiet?: boolean };
 
 export function addList(program: Command): void {
   addApiCommand(program, "list", {
-    summary: "list the domains of the cluster",
+    summary: "list the VMs of the cluster",
     example: "sojourn list",
   })
     .aliases(["ls", "ps"])
     .option("-q, --quiet", "print the names only, one on each line")
-    .option("-a, --all", "as without it: the list always has domains that are off, too")
+    .option("-a, --all", "as without it: the list always has VMs that are off, too")
     .action((options: ListOptions) =>
       withClient(options, async (client) => {
         const rows = await client.call("list", {});

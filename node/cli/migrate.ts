@@ -40,7 +40,7 @@ export function addMigrate(program: Command): void {
     .option("--first", "start it before all waiting migrations, even if this one waits already")
     .option(
       "--iterations <n>",
-      "most pre-copy iterations; then the domain's memory is copied, however many blocks are left",
+      "most pre-copy iterations; then the VM's memory is copied, however many blocks are left",
       integer({ min: 1 }),
     )
     .option(
@@ -50,7 +50,7 @@ export function addMigrate(program: Command): void {
     )
     .option(
       "--slow-writes <percent>",
-      "slow the domain's writes by at most this much (0 to 95), if they are faster than the network",
+      "slow the VM's writes by at most this much (0 to 95), if they are faster than the network",
       integer({ min: 0, max: 95 }),
     )
     .option(
@@ -60,12 +60,12 @@ export function addMigrate(program: Command): void {
     )
     .option(
       "--within <duration>",
-      "finish within this time, such as 2h; sends the disk only as fast as that needs, and slows the domain's writes if it is late",
+      "finish within this time, such as 2h; sends the disk only as fast as that needs, and slows the VM's writes if it is late",
       duration,
     )
     .option(
       "--drop-points",
-      "give up the older points on the destination, instead of setting them aside (see `protect --keep`)",
+      "give up the older recovery points on the destination, instead of setting them aside (see `protect --keep`)",
     )
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
@@ -73,14 +73,14 @@ export function addMigrate(program: Command): void {
       `
 Exit codes:
   0  done
-  1  failed, the domain is safe at the source
+  1  failed, the VM is safe at the source
   2  usage
-  3  failed, the domain is safe at the destination
+  3  failed, the VM is safe at the destination
   4  undecided, run recover
 A host runs at most \`migration.atOnceMax\` migrations at a time (see config.json). Further ones wait for their turn,
 also across a restart of the daemon.
 Ctrl-C detaches: the migration goes on.
-The domain may be on any host that lets this one command it (see \`sojourn allow\`).`,
+The VM may be on any host that lets this one command it (see \`sojourn allow\`).`,
     )
     .action((domain: string, host: string | undefined, options: MigrateCliOptions) => {
       const to = host ?? options.to;

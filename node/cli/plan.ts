@@ -51,7 +51,7 @@ const VBD_COLUMNS: readonly Column<PlanLine>[] = [
 
 export function addPlan(program: Command): void {
   addApiCommand(program, "plan", {
-    summary: "show what a migration of a domain to each host would send, how long it would take, and why",
+    summary: "show what a migration of a VM to each host would send, how long it would take, and why",
     example: "sojourn plan web",
   })
     .argument("<domain>", "name or id")

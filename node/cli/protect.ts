@@ -45,14 +45,14 @@ export function addProtect(program: Command): void {
       "how many recovery points that host keeps, each ready to start (default: 1)",
       integer({ min: 1 }),
     )
-    .option("--quiesce", "freeze the guest's file systems for each point; needs its guest agent")
+    .option("--quiesce", "freeze the guest's file systems for each recovery point; needs its guest agent")
     .option("--bandwidth <size>", "most bytes per second for that, as for `migrate --bandwidth`", bandwidth)
-    .option("--off <host>", "end this for one host, or for `all`; the copy stays as it is then");
+    .option("--off <host>", "end this for one host, or for `all`; the replica stays as it is then");
   addRestartOptions(command)
     .addHelpText(
       "after",
       `
-If the domain's host is lost, \`sojourn recover DOMAIN --adopt --reason TEXT\` on the other host runs the domain from there.
+If the VM's host is lost, \`sojourn recover DOMAIN --adopt --reason TEXT\` on the other host runs the VM from there.
 With --restart nobody has to type that.
 \`sojourn points DOMAIN\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule.`,
     )

@@ -12,10 +12,10 @@ import { printable } from "./output.ts";
 
 export function addPurge(program: Command): void {
   addApiCommand(program, "purge", {
-    summary: "list the files that this host keeps of domains and does not use, or delete those of one domain",
+    summary: "list the files that this host keeps of VMs and does not use, or delete those of one VM",
     example: "sojourn purge web",
   })
-    .argument("[domain]", "name or id; lists the files of all domains unless given")
+    .argument("[domain]", "name or id; lists the files of all VMs unless given")
     .action((domain: string | undefined, options: ApiOptions) =>
       withClient(options, async (client) => {
         if (domain === undefined) {

@@ -27,20 +27,20 @@ export function addRecover(program: Command): void {
     .argument("<domain>", "name or id")
     .option(
       "--adopt",
-      "run the domain here, although the other host does not answer; first make sure that it does not run there",
+      "run the VM here, although the other host does not answer; first make sure that it does not run there",
     )
     .option("--reason <text>", "with --adopt: why you are certain; recorded with your name and the time")
     .option(
       "--although-alive",
-      "with --adopt: adopt it although the other host is alive; first end the domain there by hand",
+      "with --adopt: adopt it although the other host is alive; first end the VM there by hand",
     )
     .option(
       "--although-older",
-      "with --adopt: use this host's copy although another host has a newer one, whose last writes are then lost",
+      "with --adopt: use this host's replica although another host has a newer one, whose last writes are then lost",
     )
     .option(
       "--point <name>",
-      "with --adopt: go on from this older point, such as 7.380; this host's other points are lost",
+      "with --adopt: go on from this older recovery point, such as 7.380; this host's other recovery points are lost",
     )
     .action((domain: string, options: RecoverOptions) => recover(domain, options));
 }

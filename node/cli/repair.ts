@@ -11,7 +11,7 @@ type RepairOptions = { dataDir: string; json?: boolean };
 export function addRepair(program: Command): void {
   addCommand(program, "repair", {
     summary:
-      "repair a damaged data folder; afterwards each domain runs again only after `sojourn recover DOMAIN --adopt`",
+      "repair a damaged data folder; afterwards each VM runs again only after `sojourn recover DOMAIN --adopt`",
     example: "sojourn repair --data-dir /var/lib/sojourn",
   })
     .option("--data-dir <folder>", "the host's data folder", defaultDataDir())

@@ -28,7 +28,7 @@ const COLUMNS: readonly Column<ReplicaRow>[] = [
 
 export function addReplicas(program: Command): void {
   addApiCommand(program, "replicas", {
-    summary: "list the replicas of one domain or of all, and how far each is behind",
+    summary: "list the replicas of one VM or of all, and how far each is behind",
     example: "sojourn replicas web",
   })
     .argument("[domain]", "name or id")

@@ -13,7 +13,7 @@ export function addResize(program: Command): void {
     example: "sojourn resize web root 64GiB",
   })
     .argument("<domain>", "name or id")
-    .argument("<vbd>", "the vbd's name, as `sojourn show` has it")
+    .argument("<vbd>", "the disk's name, as `sojourn show` has it")
     .argument("<size>", "what the guest sees afterwards, such as 64GiB; never less than before", size)
     .action((domain: string, vbd: string, sizeBytes: number, options: ApiOptions) =>
       withClient(options, async (client) => {

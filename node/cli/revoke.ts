@@ -32,7 +32,7 @@ export function addRevoke(program: Command): void {
     .option("--yes", "ask no question")
     .option(
       "--force",
-      "revoke it even if it has domains: they run on there, and hosts with a copy can adopt them",
+      "revoke it even if it has VMs: they run on there, and hosts with a replica can adopt them",
     )
     .option("--operator-key <file>", "the operator's key, if the cluster follows one")
     .action((host: string, options: RevokeOptions) =>

@@ -25,30 +25,30 @@ type SetOptions = ApiOptions & {
 export function addSet(program: Command): void {
   addApiCommand(program, "set", {
     summary:
-      "change the name, memory, processors, disks and network cards of a domain that is off; the name also while it runs. Its history stays, and copies on other hosts still get only what changes",
+      "change the name, memory, processors, disks and network cards of a VM that is off; the name also while it runs. Its history stays, and replicas on other hosts still get only what changes",
     example: "sojourn set web --name shop --memory 4GiB --vbd data=20GiB",
   })
     .argument("<domain>", "name or id")
-    .option("--name <name>", "its new name, which no other domain of the cluster has")
+    .option("--name <name>", "its new name, which no other VM of the cluster has")
     .option("--memory <size>", "the guest's memory, such as 2GiB", memorySize)
     .option("--cpus <n>", "virtual processors", integer({ min: 1 }))
     .option(
       "--vbd <name=size|name=path|name=copy:path>",
-      "a new vbd, as for `create`; a vbd that the domain has gets this size, never less than before; repeatable",
+      "a new disk, as for `create`; a disk that the VM has gets this size, never less than before; repeatable",
       collect(vbdRequest),
     )
     .option("--flatten", "as for `create`, for an image that --vbd copies")
     .option("--overwrite-disks", "as for `create`, for files and devices that --vbd names")
-    .option("--rename-vbd <old=new>", "another name for a vbd; repeatable", collect(newName))
+    .option("--rename-vbd <old=new>", "another name for a disk; repeatable", collect(newName))
     .option(
       "--remove-vbd <name>",
-      "take a vbd away; its file stays, and the output names it; repeatable",
+      "take a disk away; its file stays, and the output names it; repeatable",
       list,
     )
-    .option("--delete-files", "with --remove-vbd: delete the files that Sojourn created for these vbds")
+    .option("--delete-files", "with --remove-vbd: delete the files that Sojourn created for these disks")
     .option(
       "--nic <bridge|mac=bridge>",
-      "a new network card on this bridge; a card that the domain has is moved to it; repeatable",
+      "a new network card on this bridge; a card that the VM has is moved to it; repeatable",
       collect(card),
     )
     .option("--remove-nic <mac>", "take a network card away; repeatable", list)

@@ -44,10 +44,7 @@ export function addSetup(program: Command): void {
       "install the systemd units, and on a host with Xen its block script, rules and folders",
     )
     .option("--xen", "install all of that, also where Xen is not installed yet")
-    .option(
-      "--libvirt",
-      "install libvirt's hook, which lets no domain start here while it is on another host",
-    )
+    .option("--libvirt", "install libvirt's hook, which lets no VM start here while it is on another host")
     .option("--undo", "remove the files that `setup` wrote, and nothing else")
     .option("--yes", "do it without asking; otherwise it shows the steps, and asks on a terminal")
     .option("--data-dir <folder>", "the host's data folder", defaultDataDir())

@@ -16,7 +16,7 @@ import { formatLeftOver } from "./purge.ts";
 
 export function addShow(program: Command): void {
   addApiCommand(program, "show", {
-    summary: "show one domain: its vbds, its replicas, its guest, and what to do if something is wrong",
+    summary: "show one VM: its disks, its replicas, its guest, and what to do if something is wrong",
     example: "sojourn show web",
   })
     .alias("inspect")

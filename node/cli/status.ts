@@ -18,9 +18,9 @@ export function addStatus(program: Command): void {
     summary: "say whether all is fine, and what needs attention; exit code 1 if that is urgent",
     example: "sojourn status || mail -s 'look at the cluster' me",
   })
-    .argument("[domain]", "name or id: say it of this domain alone")
-    .option("--acknowledge <domain>", "end the notice of this domain's failover or failed migration")
-    .option("--put-away <domain>", "do not remind again that this domain has no copy on a second host")
+    .argument("[domain]", "name or id: say it of this VM alone")
+    .option("--acknowledge <domain>", "end the notice of this VM's failover or failed migration")
+    .option("--put-away <domain>", "do not remind again that this VM has no replica on a second host")
     .option("--bring-back <domain>", "remind of it again")
     .action((only: string | undefined, options: StatusOptions) => {
       const { putAway, bringBack, acknowledge } = options;

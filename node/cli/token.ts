@@ -42,7 +42,7 @@ export function addToken(program: Command): void {
       "create, list or remove a token; sessions lists the browsers, and end signs one out",
     )
     .argument("[name]", "the token's name, for create and remove; the session, or all, for end")
-    .option("--role <role>", "what a new token may do: view, or operate to move and stop domains", "view")
+    .option("--role <role>", "what a new token may do: view, or operate to move and stop VMs", "view")
     .action((action: string, name: string | undefined, options: TokenOptions) => {
       if (action === "list") return list(options);
       if (action === "sessions") return sessions(options);

@@ -43,13 +43,12 @@ const COLUMNS: readonly Column<TriedCopy>[] = [
 
 export function addTry(program: Command): void {
   addApiCommand(program, "try", {
-    summary:
-      "boot a throw-away guest from a replica, without a network; the VM and the replica stay as they are",
+    summary: "test-boot a replica, without a network; the VM and the replica stay as they are",
     example: 'sojourn try web --on beta --expect "login:"',
   })
-    .argument("[domain]", "name or id; without it, lists when copies were last tried")
-    .option("--on <host>", "the host with the copy (default: this one)")
-    .option("--point <point>", "an older point of that copy (default: the newest)")
+    .argument("[domain]", "name or id; without it, lists each replica's last test boot")
+    .option("--on <host>", "the host with the replica (default: this one)")
+    .option("--point <point>", "an older recovery point of that replica (default: the newest)")
     .option("--expect <text>", "end when the serial console shows this text; exit with 1 if it does not")
     .option(
       "--for <duration>",
@@ -59,13 +58,13 @@ export function addTry(program: Command): void {
     .option("--bridge <bridge>", "connect the guest's network cards to this bridge of that host")
     .option(
       "--every <duration>",
-      "with --expect: do it now and then regularly; `status` names a copy that fails",
+      "with --expect: do it now and then regularly; `status` names a replica that fails",
       duration,
     )
     .option("--off", "end what --every began")
     .addHelpText(
       "after",
-      "\nYou can type into the guest on the copy's own host. Ctrl-] ends the trial there, Ctrl-C elsewhere.",
+      "\nYou can type into the guest on the replica's own host. Ctrl-] ends the test boot there, Ctrl-C elsewhere.",
     )
     .action((domain: string | undefined, options: TryOptions) => {
       checkOptions(domain, options);

@@ -21,11 +21,11 @@ const ELSEWHERE = new Set(["DOMAIN_ELSEWHERE", "DOMAIN_UNKNOWN", "NOT_OWNER"]);
 
 export function addUndrain(program: Command): void {
   addApiCommand(program, "undrain", {
-    summary: "start the domains that `drain` shut down, if they still belong to the host",
+    summary: "start the VMs that `drain` shut down, if they still belong to the host",
     example: "sojourn undrain",
   })
     .argument("[host]", "name or id (default: this host)")
-    .option("--crashed", "also start domains that ended unexpectedly, as in a power cut")
+    .option("--crashed", "also start VMs that ended unexpectedly, as in a power cut")
     .option("--wait <duration>", "wait at most this long for the daemon, such as 90s", duration)
     .action(async (host: string | undefined, options: UndrainOptions) => {
       await untilUp(options);

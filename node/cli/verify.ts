@@ -11,7 +11,7 @@ import { formatFields, printable } from "./output.ts";
 
 export function addVerify(program: Command): void {
   addApiCommand(program, "verify", {
-    summary: "make a domain's test guest check all of its memory and vbds",
+    summary: "make a VM's test guest check all of its memory and disks",
     example: "sojourn verify web",
   })
     .argument("<domain>", "name or id")

@@ -73,7 +73,7 @@ const Migration = z.strictObject({
   atOnceMax: option(z.int().min(1).max(1000).default(2), {
     description: "most migrations out of this host at a time, and as many into it; further ones wait",
     reason:
-      "while one domain is handed over, the next one's disk is copied; more would only share the link, and freeze at the same time",
+      "while one VM is handed over, the next one's disk is copied; more would only share the link, and freeze at the same time",
   }),
   inFlightBlocksMax: option(
     z
@@ -87,12 +87,12 @@ const Migration = z.strictObject({
     },
   ),
   iterationsMax: option(z.int().min(1).max(1000).default(30), {
-    description: "most pre-copy iterations; then the domain's memory is copied, however many blocks are left",
+    description: "most pre-copy iterations; then the VM's memory is copied, however many blocks are left",
     reason:
       "as in Xen: a workload that has not converged after 30 iterations never will, and post-copy sends the rest",
   }),
   totalSentFactorMax: option(z.number().min(1).max(100).default(3), {
-    description: "pre-copy sends at most this many times the vbds' size",
+    description: "pre-copy sends at most this many times the disks' size",
     reason: "as in Xen: beyond that, sending blocks again costs more than post-copy",
   }),
   remainingBlocksToFreeze: option(
@@ -102,7 +102,7 @@ const Migration = z.strictObject({
       .max(2 ** 32)
       .default(1024),
     {
-      description: "freeze the domain once no more blocks than this are left",
+      description: "freeze the VM once no more blocks than this are left",
       reason: "post-copy sends 4 MiB in well under a second, and only their bitmap adds to the downtime",
     },
   ),
@@ -122,8 +122,7 @@ const Migration = z.strictObject({
       "until the rest has arrived, the guest depends on the source: if that host fails, the missing data is lost",
   }),
   writeSlowdownMax: option(z.number().min(0).max(0.95).default(0), {
-    description:
-      "the fraction of its write rate, 0 to 0.95, that a domain may lose so that pre-copy converges",
+    description: "the fraction of its write rate, 0 to 0.95, that a VM may lose so that pre-copy converges",
     reason:
       "0: guests are not slowed unless the operator says so; post-copy sends what pre-copy cannot keep up with",
   }),
@@ -134,17 +133,17 @@ const Migration = z.strictObject({
   }),
   freeBytesMin: option(z.exactOptional(Size), {
     description:
-      "space that arriving domains leave free on the vbds' file system; 1GiB unless set, but at most a twentieth of it",
+      "space that arriving VMs leave free on the disks' file system; 1GiB unless set, but at most a twentieth of it",
     placeholder: "size",
   }),
   keptMemoryBytesMax: option(sizeFrom(0).default(4 * 2 ** 30), {
-    description: "disk space for the memory of domains that left over a slow link; 0 keeps none",
+    description: "disk space for the memory of VMs that left over a slow link; 0 keeps none",
     reason:
       "room for a few small guests, which then return with only their changed pages; the oldest is deleted first",
     placeholder: "size",
   }),
   checkMemory: option(z.boolean().default(true), {
-    description: "refuse an arriving domain whose memory is larger than what is free on this host",
+    description: "refuse an arriving VM whose memory is larger than what is free on this host",
     reason: "a host without memory ends guests at random; false is for guests that never use all of theirs",
   }),
   stallTimeoutMs: option(Milliseconds.default(15_000), {
@@ -155,27 +154,26 @@ const Migration = z.strictObject({
   }),
   freezeTimeoutMs: option(Milliseconds.default(10_000), {
     description:
-      "if the destination is not ready after this time, a frozen domain runs on at the source, milliseconds",
+      "if the destination is not ready after this time, a frozen VM runs on at the source, milliseconds",
     reason: "no TCP connection of a guest breaks in this time, and no healthy handover takes this long",
   }),
   connectionBytesMax: option(ConnectionBytes.default(CONNECTION_BYTES_MAX), {
-    description:
-      "a connection that has carried this much data is replaced by a new one while the domain runs",
+    description: "a connection that has carried this much data is replaced by a new one while the VM runs",
     reason: "a third of the data that one TLS key may encrypt",
     placeholder: "size",
   }),
   reconnectDelayMs: DelayRange.prefault({}),
   templates: option(z.exactOptional(List.pipe(z.array(Path).max(64))), {
     description:
-      "files and devices, with commas between, from which arriving domains take blocks that are equal instead of " +
-      "receiving them, such as the images that domains are made from. Every member can find out whether it knows a block of them",
+      "files and devices, with commas between, from which arriving VMs take blocks that are equal instead of " +
+      "receiving them, such as the images that VMs are made from. Every member can find out whether it knows a block of them",
     placeholder: "paths",
   }),
   networksAllowed: option(z.exactOptional(Networks), {
     description:
-      "what domains from other hosts may connect their network cards to, with commas between: bridge:NAME, tap:NAME, " +
+      "what VMs from other hosts may connect their network cards to, with commas between: bridge:NAME, tap:NAME, " +
       "vif:NAME (Xen's vifname), network:NAME (libvirt's), stream:SOCKET, user; * at the end stands for any rest. " +
-      "What a domain of this host uses is allowed, too. Unless set, all but streams",
+      "What a VM of this host uses is allowed, too. Unless set, all but streams",
     placeholder: "networks",
   }),
 });
@@ -188,7 +186,7 @@ const Membership = z.strictObject({
   }),
   placementExchangeMs: option(Milliseconds.default(30_000), {
     description:
-      "how often this host compares its list of domains with another host's, chosen at random, milliseconds",
+      "how often this host compares its list of VMs with another host's, chosen at random, milliseconds",
     reason:
       "changes are sent at once; this repairs what a host missed, and costs 12 bytes when nothing differs",
   }),
@@ -209,7 +207,7 @@ const Discovery = z.strictObject({
 
 const Wasm = z.strictObject({
   memoryMaxBytes: option(Size.default(1 << 30), {
-    description: "most memory that one WebAssembly domain may be given",
+    description: "most memory that one WebAssembly VM may be given",
     reason: "a quarter of what wasm32 can address, and no more than a test machine has",
     placeholder: "size",
   }),
@@ -217,7 +215,7 @@ const Wasm = z.strictObject({
 
 const Qemu = z.strictObject({
   executable: option(Path.default("qemu-system-x86_64"), {
-    description: "the QEMU that runs qemu domains: 6.2 or newer; 9.0 or newer without KVM",
+    description: "the QEMU that runs qemu VMs: 6.2 or newer; 9.0 or newer without KVM",
     reason: "what Debian's package installs",
     placeholder: "path",
   }),
@@ -227,18 +225,17 @@ const Qemu = z.strictObject({
     reason: "tcg is only for hosts where kvm does not work",
   }),
   kernelFolder: option(z.exactOptional(Path), {
-    description:
-      "folder of the kernels and initrds that domains name; `kernels` in the data folder unless set",
+    description: "folder of the kernels and initrds that VMs name; `kernels` in the data folder unless set",
     placeholder: "folder",
   }),
   extraArguments: option(z.boolean().default(false), {
-    description: "accept qemu domains with extra arguments for QEMU",
-    reason: "such arguments can run any program, so every host that sends a domain here could do that",
+    description: "accept qemu VMs with extra arguments for QEMU",
+    reason: "such arguments can run any program, so every host that sends a VM here could do that",
   }),
   user: option(z.exactOptional(tidy(z.string().min(1))), {
     description:
       "who runs QEMU where the daemon is root's: a name, or a user's id; root gives guests that break out of it everything. " +
-      "Unless set, each domain has a user id of its own",
+      "Unless set, each VM has a user id of its own",
     placeholder: "user",
   }),
 });
@@ -267,10 +264,9 @@ const Restart = z.strictObject({
     placeholder: "path",
   }),
   afterBootMs: option(z.int().min(0).default(300_000), {
-    description:
-      "this host takes over no domain of a lost host until it has been up for so long, milliseconds",
+    description: "this host takes over no VM of a lost host until it has been up for so long, milliseconds",
     reason:
-      "after a power cut of all hosts the domain's own host may boot more slowly, and it has the last minute's writes",
+      "after a power cut of all hosts the VM's own host may boot more slowly, and it has the last minute's writes",
   }),
 });
 
@@ -281,15 +277,14 @@ const Xen = z.strictObject({
     placeholder: "path",
   }),
   kernelFolder: option(z.exactOptional(Path), {
-    description:
-      "folder of the kernels and initrds that domains name; `kernels` in the data folder unless set",
+    description: "folder of the kernels and initrds that VMs name; `kernels` in the data folder unless set",
     placeholder: "folder",
   }),
   configFolder: option(Path.default("/etc/xen/sojourn"), {
     description:
-      "folder with a configuration for each domain on this host, for administrators to read; `xl` refuses to start them",
+      "folder with a configuration for each VM on this host, for administrators to read; `xl` refuses to start them",
     reason:
-      "beside the administrator's own configurations, and outside /etc/xen/auto, whose domains boot by themselves",
+      "beside the administrator's own configurations, and outside /etc/xen/auto, whose VMs boot by themselves",
     placeholder: "folder",
   }),
 });
@@ -306,7 +301,7 @@ const Libvirt = z.strictObject({
     placeholder: "folder",
   }),
   imageFolder: option(Path.default("/var/lib/libvirt/images"), {
-    description: "folder in which the disks of libvirt's domains are created when they arrive",
+    description: "folder in which the disks of libvirt's VMs are created when they arrive",
     reason: "libvirt's guests can open files there, and its default pool shows them",
     placeholder: "folder",
   }),
@@ -354,7 +349,7 @@ export const NodeConfigSchema = z
       Path.default(() => defaultDataDir()),
       {
         description:
-          "folder of the key, the metadata and the vbds. It is named with --data-dir or SOJOURN_DATA, not in config.json, which lies in it",
+          "folder of the key, the metadata and the disks. It is named with --data-dir or SOJOURN_DATA, not in config.json, which lies in it",
         reason: "`/var/lib/sojourn` for root's daemon, `~/.sojourn` for other users'",
         placeholder: "folder",
       },
@@ -381,7 +376,7 @@ export const NodeConfigSchema = z
     protect: Protect.prefault({}),
     restart: Restart.prefault({}),
     faults: option(z.boolean().default(false), {
-      description: "allow tests to make this daemon fail on purpose; never set it where domains matter",
+      description: "allow tests to make this daemon fail on purpose; never set it where VMs matter",
       reason: "with it, any client of the control socket can crash the daemon",
     }),
   })

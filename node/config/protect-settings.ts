@@ -29,6 +29,6 @@ export const Protect = z.strictObject({
   keep: option(z.int().min(1).max(KEEP_MAX).default(1), {
     description: "how many recovery points they keep",
     reason:
-      "older points take disk space, and a migration to such a host first copies its disks to keep them",
+      "older recovery points take disk space, and a migration to such a host first copies its disks to keep them",
   }),
 });
