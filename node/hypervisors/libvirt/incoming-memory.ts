@@ -4,6 +4,7 @@
  */
 
 import type { Socket } from "node:net";
+import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import { badStream } from "../errors.ts";
 import type { StreamTaker } from "../framed-memory.ts";
@@ -11,6 +12,9 @@ import { listenToDomain } from "./domain-events.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { createPipe, removePipe, servePipe } from "./restore-pipe.ts";
+
+/** A restore whose stream has ended is destroyed if it has not ended by itself after this time. */
+const RESTORE_END_MS = 20_000;
 
 export type ReceivingDeps = {
   libvirt: Libvirt;
@@ -33,6 +37,8 @@ type Attempt = {
   restored: Promise<unknown>;
   /** Resolves only if the restore fails. */
   failure: Promise<Error>;
+  /** True once a part of the stream was given to the pipe. */
+  hasData: boolean;
 };
 
 export class LibvirtTaker implements StreamTaker {
@@ -59,6 +65,7 @@ export class LibvirtTaker implements StreamTaker {
 
   async pass(data: Uint8Array): Promise<void> {
     const { pipe, failure } = this.#attempt;
+    this.#attempt.hasData ||= data.length > 0;
     const taken = new Promise<Error | undefined>((resolve) => {
       pipe.then((opened) => opened.write(data, (error) => resolve(error ?? undefined)), resolve);
     });
@@ -74,13 +81,13 @@ export class LibvirtTaker implements StreamTaker {
   }
 
   async finish(): Promise<void> {
-    const { restored, pipe } = this.#attempt;
+    const attempt = this.#attempt;
     try {
-      await restored;
+      await attempt.restored;
     } catch (error) {
       throw badStream(`libvirt does not take it: ${messageOf(error)}`);
     } finally {
-      close(pipe);
+      close(attempt);
     }
     void this.#deps.frozen.watch(this.#deps.uuid, () => {
       this.#isLost = true;
@@ -105,9 +112,12 @@ export class LibvirtTaker implements StreamTaker {
     const { libvirt, uuid, pipePath, frozen } = this.#deps;
     frozen.release(uuid);
     // Close the pipe, so that libvirt reads the end of the file and stops waiting.
-    close(this.#attempt.pipe);
+    close(this.#attempt);
+    const ended = this.#attempt.restored.catch(() => undefined);
+    // Let the restore end first: libvirt 9.0 can crash if a domain is destroyed while its restore fails.
+    await Promise.race([ended, pause(RESTORE_END_MS, undefined, { ref: false })]);
     await libvirt.destroy(uuid).catch(() => undefined);
-    await this.#attempt.restored.catch(() => undefined);
+    await ended;
     await removePipe(pipePath);
   }
 }
@@ -136,12 +146,16 @@ async function begin({ libvirt, uuid, xml, pipePath, began }: ReceivingDeps): Pr
   const pipe = servePipe(pipePath, xml, opened);
   // Ignore the error: `pass` reports it.
   pipe.catch(() => undefined);
-  return { pipe, restored, failure };
+  return { pipe, restored, failure, hasData: false };
 }
 
-function close(pipe: Promise<Socket>): void {
+function close({ pipe, hasData }: Attempt): void {
   pipe.then(
-    (opened) => opened.destroy(),
+    (opened) => {
+      // QEMU notices the end of the pipe only after it has read something. It refuses this byte.
+      if (hasData) opened.destroy();
+      else opened.write(Buffer.alloc(1), () => opened.destroy());
+    },
     () => undefined,
   );
 }

@@ -107,6 +107,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly #watched = new WeakSet<QmpClient>();
   /** The restores in `arriving` that have succeeded. */
   readonly #restored = new WeakSet<Promise<unknown>>();
+  /** The receivers of the memory of arriving domains. */
+  readonly #takers = new Map<string, LibvirtTaker>();
   readonly #definitions: Definitions;
   readonly #host: CheckedHost;
   readonly #frozen: FrozenGuests;
@@ -295,6 +297,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async #arrived(spec: DomainSpec): Promise<void> {
     const config = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
+    this.#takers.delete(spec.id);
     this.#deps.arriving.delete(config.uuid);
     await this.#arrivals.owns(spec);
     // End the window here: no QEMU event will, because the disks were opened before QEMU accepted commands.
@@ -341,6 +344,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.#release(id);
     this.#frozen.release(uuid);
     if (file.mode === "incoming") {
+      // End a restore in progress by closing its stream: see `LibvirtTaker`.
+      await this.#takers.get(id)?.discard();
       await this.#end(uuid);
       return this.#staysAway(file.spec);
     }
@@ -352,6 +357,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async #staysAway(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
+    this.#takers.delete(spec.id);
     this.#deps.arriving.delete(uuid);
     await this.#deps.elsewhere.leaves(uuid, pathsOf(spec));
   }
@@ -428,7 +434,9 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       discarded: () => this.#staysAway(spec),
     });
     began.catch(() => this.#staysAway(spec));
-    return new FramedIncomingMemory(await began);
+    const taker = await began;
+    this.#takers.set(spec.id, taker);
+    return new FramedIncomingMemory(taker);
   }
 
   /** Opens the domain's sockets as soon as libvirt has made their folder, so that the frozen guest need not wait for that. */

@@ -20,6 +20,7 @@ import { Elsewhere, HOOK_PATH, hookText } from "../../../../node/hypervisors/lib
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
+import type { RpcConnection } from "../../../../node/hypervisors/libvirt/rpc-connection.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../../../testnet/waiting.ts";
@@ -50,6 +51,24 @@ let xml: string;
 
 /** A link by which this machine and the host itself both reach the host's files. */
 const rootOf = (side: string): string => `/run/sojourn-${process.pid}-${side}`;
+
+/** The libvirt client of one daemon. Its monitors and events end with that daemon; the suite still uses its other calls. */
+class MortalLibvirt extends Libvirt {
+  readonly #opened: RpcConnection[] = [];
+  #isDead = false;
+
+  override async connect(): Promise<RpcConnection> {
+    const connection = await super.connect();
+    this.#opened.push(connection);
+    if (this.#isDead) connection.close();
+    return connection;
+  }
+
+  die(): void {
+    this.#isDead = true;
+    for (const connection of this.#opened) connection.close();
+  }
+}
 
 /** An adapter whose guest's console is read from before the guest goes on: a terminal without a reader loses its text. */
 class Heard extends LibvirtHypervisor {
@@ -126,7 +145,7 @@ describe.skipIf(LACK !== undefined)(
     describeHypervisor("libvirt", async () => {
       const vbds = await serveVbds([DISK_BYTES]);
       await vbds.stores[0]!.write(0, await bootSector());
-      const opened: { hypervisor: Heard; client: Libvirt }[] = [];
+      const opened: { hypervisor: Heard; client: MortalLibvirt }[] = [];
       // A daemon's sockets end with it. Here one server outlives all adapters.
       const listen = async (path: string): Promise<unknown> => existsSync(path) || vbds.listen(path);
       const heard = (hypervisor: Hypervisor): Heard => hypervisor as Heard;
@@ -139,8 +158,8 @@ describe.skipIf(LACK !== undefined)(
           vbds: [{ ...vbds.vbds[0]!, name: "vda", path: DISK }],
         },
         open: (side) => {
-          for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.client.close();
-          const client = new Libvirt(libvirt.socketFolder(side));
+          for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.client.die();
+          const client = new MortalLibvirt(libvirt.socketFolder(side));
           opened.push({ client, hypervisor: adapter(side, listen, client) });
           return opened.at(-1)!.hypervisor;
         },

@@ -7,7 +7,7 @@ import { Readable } from "node:stream";
 import { finished } from "node:stream/promises";
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from "vitest";
 import { agentOf } from "../../../../node/data/quiesce/guest-agent.ts";
-import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
+import { type DomainSpec, type DomainState, isOff } from "../../../../node/hypervisors/hypervisor.ts";
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
 import { askStatus } from "../../../../node/hypervisors/libvirt/domain-state.ts";
 import { EarlierStays } from "../../../../node/hypervisors/libvirt/earlier-stays.ts";
@@ -237,5 +237,19 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       state: "crashed",
       detail: "libvirt says: shut off (crashed)",
     });
+  });
+
+  it("is never told to destroy a domain during its restore, which can crash it", async () => {
+    const destroy = libvirt.destroy.bind(libvirt);
+    const states: DomainState[] = [];
+    libvirt.destroy = async (uuid) => {
+      states.push((await askStatus(libvirt, uuid)).state);
+      return destroy(uuid);
+    };
+    await (await hypervisor.migrateIn(spec)).discard();
+    await hypervisor.migrateIn(spec);
+    await hypervisor.destroy(ID);
+    expect(states.filter((state) => !isOff(state))).toEqual([]);
+    expect(await askStatus(libvirt, UUID)).not.toHaveProperty("isSilent");
   });
 });
