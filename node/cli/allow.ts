@@ -1,4 +1,4 @@
-/** `sojourn allow`: decides which other hosts may command the domains of this one. */
+/** `sojourn allow`: decides which other hosts may command the VMs of this one. */
 
 import { type Command, InvalidArgumentError } from "commander";
 import type { AllowedHost, HostCommand } from "../contract/api.ts";

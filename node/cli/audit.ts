@@ -43,7 +43,7 @@ export function addAudit(program: Command): void {
         const { last } = options;
         const request = { ...(domain !== undefined && { domain }), ...(last !== undefined && { last }) };
         const entries = await client.call("audit", request);
-        // An empty table would hide a mistyped name. So call `show`, which throws if the domain does not exist.
+        // An empty table would hide a mistyped name. So call `show`, which throws if the VM does not exist.
         if (domain !== undefined && entries.length === 0) await client.call("show", { domain });
         printResult(options, entries, (rows) => formatFittingTable(COLUMNS, rows));
       }),

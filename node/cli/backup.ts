@@ -1,4 +1,4 @@
-/** `sojourn backup`: lets a backup program read all disks of a domain as of one instant, or writes them to a folder. */
+/** `sojourn backup`: lets a backup program read one snapshot of all of a VM's disks, or writes them to a folder. */
 
 import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
@@ -110,8 +110,8 @@ async function recorded(
 }
 
 /**
- * Runs `work` while the daemon serves the disks. Resolves when the daemon confirms that all reads were of one instant. If
- * the daemon ends the backup early, `work`'s signal is aborted, and this rejects with the daemon's reason.
+ * Runs `work` while the daemon serves the disks. Resolves when the daemon confirms that all reads came from one
+ * snapshot. If the daemon ends the backup early, `work`'s signal is aborted, and this rejects with the daemon's reason.
  */
 async function reading(client: ControlClient, { domain, point, since }: Wish, work: Work): Promise<Backup> {
   const id = randomUUID();
@@ -172,7 +172,7 @@ function warn(notes: readonly string[] = []): void {
   for (const note of notes) process.stderr.write(`sojourn: ${printable(note)}\n`);
 }
 
-/** Names a point without doubt: a host whose data folder was restored uses the names of points a second time. */
+/** Identifies a recovery point uniquely. Its name is not enough: a host whose data folder was restored reuses names. */
 function pointId({ point, takenAt }: Pick<Backup, "point" | "takenAt">): string {
   return `${point}@${takenAt}`;
 }

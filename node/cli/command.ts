@@ -1,6 +1,6 @@
 /**
- * The parts that all commands share: the options --address and --json, the connection to the daemon, and the layout
- * of the help. Each command's own file has its options, its help text and its handler.
+ * The code that all commands share: the options --address and --json, the connection to the daemon, and the layout of
+ * the help. Each command's own file has its options, its help text and its handler.
  */
 
 import type { Command } from "commander";
@@ -60,8 +60,8 @@ export function printResult<T>(options: ApiOptions, result: T, toText: (result: 
 }
 
 /**
- * Calls a method for a domain, whichever host has it. If the daemon is of an earlier version, the call reaches only
- * domains of its own host.
+ * Calls a method for a VM, whichever host has it. If the daemon is of an earlier version, the call reaches only VMs of
+ * its own host.
  */
 export async function callAnywhere<M extends FarMethod>(
   client: ControlClient,

@@ -1,7 +1,6 @@
 /**
  * `sojourn completion`: prints a script that completes commands and options in bash, zsh or fish. The script is made
- * from the definitions of the commands. It asks the daemon for names of domains and hosts only when the user needs
- * one.
+ * from the definitions of the commands. It asks the daemon for names of VMs and hosts only when the user needs one.
  */
 
 import { type Command, InvalidArgumentError } from "commander";

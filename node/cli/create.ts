@@ -1,4 +1,4 @@
-/** `sojourn create`: creates a domain on this host. */
+/** `sojourn create`: creates a VM on this host. */
 
 import { statSync } from "node:fs";
 import { type Command, Option } from "commander";
@@ -130,14 +130,14 @@ async function wishOf(name: string | undefined, options: CreateCliOptions): Prom
 const WASM_MEMORY_BYTES = 64 << 20;
 
 /**
- * The options with which the user describes the new domain. If `hypervisor` is missing, the command asks the daemon
- * which one this host has for real guests.
+ * The options with which the user describes the new VM. If `hypervisor` is missing, the command asks the daemon which
+ * one this host has for real guests.
  */
 type CreateRequest = {
   params: Omit<Api["create"]["params"], "hypervisor"> & { hypervisor?: string };
   notes?: readonly string[];
   /**
-   * True if the domain is a test guest only by default: the user gave neither a hypervisor nor an option of the test guest.
+   * True if the VM is a test guest only by default: the user gave neither a hypervisor nor an option of the test guest.
    */
   isUnnamed?: boolean;
 };
@@ -160,7 +160,10 @@ function createParams(name: string | undefined, options: CreateCliOptions): Crea
   };
 }
 
-/** Builds the request. Adds a note if the user gave an image but no hypervisor: a test guest runs then, not the image. */
+/**
+ * Builds the `create` request. Adds a note if the user gave an image but no hypervisor: a test guest runs then, not the
+ * image.
+ */
 function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRequest {
   const params = createParams(name, options);
   const { hypervisor, workload, seed, fill } = options;
@@ -180,7 +183,7 @@ async function testGuestNote(
   client: ControlClient,
   { name }: CreateRequest["params"],
 ): Promise<readonly string[]> {
-  // The domain exists by now, so a failure here must not look like a failure to create it.
+  // The VM exists by now, so a failure here must not look like a failure to create it.
   const { hypervisors } = await client.call("info", {}).catch(() => ({ hypervisors: [] }));
   const own = hypervisors.filter((kind) => traitsOf(kind).creation === "disks");
   const real = own.map((kind) => `--hypervisor ${kind}`);
@@ -214,12 +217,12 @@ function refuseTestOptions(options: CreateCliOptions, disk: VbdRequest | undefin
 }
 
 /**
- * Returns the hypervisor for a domain with an existing disk. Such a disk belongs to a real machine, so the built-in
- * test guest is never chosen for it.
+ * Returns the hypervisor for a VM with an existing disk. Such a disk belongs to a real machine, so the built-in test
+ * guest is never chosen for it.
  */
 async function realHypervisor(client: ControlClient, vbds: readonly VbdRequest[]): Promise<string> {
   const { hypervisors } = await client.call("info", {});
-  // Leave out libvirt, too: its domains are only taken over with --from-libvirt, never created from a disk.
+  // Leave out libvirt, too: its VMs are only taken over with --from-libvirt, never created from a disk.
   const [first, ...others] = hypervisors.filter((kind) => traitsOf(kind).creation === "disks");
   if (first !== undefined && others.length === 0) return first;
   const path = vbds.find(isThere)?.path;
@@ -232,7 +235,7 @@ async function realHypervisor(client: ControlClient, vbds: readonly VbdRequest[]
 
 const DESCRIBING = ["memory", "vbd", "image", "flatten", "workload", "seed", "fill", "config"] as const;
 
-/** Refuses options such as --memory next to `option`, which reads the whole domain from `origin`. */
+/** Refuses options such as --memory next to `option`, which reads the whole VM from `origin`. */
 function refuseBeside(option: string, origin: string, options: CreateCliOptions): void {
   const other = DESCRIBING.find((each) => options[each] !== undefined);
   if (other !== undefined)

@@ -1,4 +1,4 @@
-/** `sojourn down`: ends this host's daemon, and lists the domains that run on without it. */
+/** `sojourn down`: ends this host's daemon, and lists the VMs that run on without it. */
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
@@ -15,8 +15,8 @@ const ANSWER_TIMEOUT_MS = 10_000;
 type DownOptions = ApiOptions & { ifUnneeded?: boolean; all?: boolean };
 
 /**
- * `running`: the domains that run on without the daemon. `waiting`: those among them whose disks the daemon serves.
- * Their reads and writes wait until a daemon runs again.
+ * `running`: the VMs that run on without the daemon. `waiting`: those among them whose disks the daemon serves. Their
+ * reads and writes wait until a daemon runs again.
  */
 type DownReport = {
   host: string;
@@ -24,7 +24,7 @@ type DownReport = {
   pid: number;
   running: readonly string[];
   waiting: readonly string[];
-  /** The running domains that restart by themselves: their leases expire without the daemon. Absent if there are none. */
+  /** The running VMs with automatic failover: their leases expire without the daemon. Absent if there are none. */
   leased?: readonly string[];
 };
 
@@ -105,7 +105,7 @@ async function reportOf(client: ControlClient): Promise<DownReport> {
   return { host, hostName, pid, running, waiting, ...(leased.length > 0 && { leased }) };
 }
 
-/** Whether the domain's disks are served by the daemon. If not, its hypervisor has opened them itself. */
+/** Whether the VM's disks are served by the daemon. If not, its hypervisor has opened them itself. */
 async function isServed(client: ControlClient, domain: string): Promise<boolean> {
   const { vbdFiles = [] }: DomainDetail = await client.call("show", { domain });
   return vbdFiles.some(({ attachment }) => !attachment.endsWith("native"));

@@ -1,4 +1,4 @@
-/** Finds the host for `drain` and `undrain`, its domains, and the notes about those that `drain` has shut down. */
+/** Finds the host for `drain` and `undrain`, its VMs, and the notes about those that `drain` has shut down. */
 
 import { join } from "node:path";
 import { Turns } from "../../storage/turns.ts";
@@ -20,12 +20,12 @@ export type Row = {
 };
 
 export type DrainedHost = Pick<HostRow, "host" | "hostName" | "self"> & {
-  /** The domains of the whole cluster, and those of the host. */
+  /** The VMs of the whole cluster, and those of the host. */
   listed: readonly DomainRow[];
   own: readonly DomainRow[];
   notes: Notes;
   hasQueue: boolean;
-  /** The message if no domain runs on the host. */
+  /** The message if no VM runs on the host. */
   none: string;
 };
 
@@ -54,7 +54,7 @@ export async function drainedHost(client: ControlClient, query: string | undefin
     notes: {
       all: async () =>
         (await client.call("drained", { host })).filter(({ domain }) => own.some(({ id }) => id === domain)),
-      // The other host itself notes which domains it has shut down, and removes the note when it starts one. So this
+      // The other host itself notes which VMs it has shut down, and removes the note when it starts one. So this
       // command has nothing to write.
       add: async () => undefined,
       remove: async () => undefined,
@@ -90,7 +90,7 @@ function lineOf({ name, outcome, reason }: Row): string {
   return `${outcome.padEnd(8)}${printable(name)}${reason === undefined ? "" : `: ${printable(reason)}`}\n`;
 }
 
-/** Reads and changes the notes about the domains that `drain` has shut down. */
+/** Reads and changes the notes about the VMs that `drain` has shut down. */
 export type Notes = {
   all(): Promise<readonly DrainNote[]>;
   add(note: DrainNote): Promise<void>;
@@ -99,7 +99,7 @@ export type Notes = {
 
 /** Returns the notes in a file of this host. They are read anew each time, because the daemon writes them, too. */
 function notesIn(path: string): Notes {
-  // Make one change at a time: several domains are shut down at once, and each change rewrites the whole file.
+  // Make one change at a time: several VMs are shut down at once, and each change rewrites the whole file.
   const turns = new Turns();
   return {
     all: () => readDrainNotes(path),

@@ -1,4 +1,7 @@
-/** `sojourn export` and `sojourn import`: a domain's first copy travels in a file. This process reads and writes it. */
+/**
+ * `sojourn export` and `sojourn import`: offline seeding, in which a VM's first replica travels in a file. This process
+ * reads and writes that file.
+ */
 
 import { resolve } from "node:path";
 import type { Command } from "commander";

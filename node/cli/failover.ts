@@ -1,4 +1,4 @@
-/** `sojourn protect --restart`: a domain boots on another host when its own is lost. */
+/** `sojourn protect --restart`: automatic failover, which boots a VM on another host when its own is lost. */
 
 import { type Command, InvalidArgumentError } from "commander";
 import { toType } from "../../protocol/command-text.ts";
@@ -71,7 +71,7 @@ export function formatRestarting({ name, restart }: Restarting): string {
   return lines.map((line) => `${printable(line)}\n`).join("");
 }
 
-/** Returns the domain's state for `list` if its automatic restart has a problem or is in progress; otherwise undefined. */
+/** Returns the VM's state for `list` if its failover has a problem or is in progress; otherwise undefined. */
 export function formatRestartState({ state, hostName, restart }: DomainRow): string | undefined {
   switch (restart?.state) {
     case "cut-off":
@@ -96,7 +96,7 @@ export function formatRestartState({ state, hostName, restart }: DomainRow): str
   }
 }
 
-/** Returns the fields about automatic restarts that `show` prints. */
+/** Returns the fields about automatic failover that `show` prints. */
 export function restartFields(restart: Restart | undefined): [string, string | undefined][] {
   if (restart === undefined) return [];
   const {

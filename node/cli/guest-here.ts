@@ -20,8 +20,8 @@ export type GuestHere = {
 };
 
 /**
- * Returns the guest's files. Throws DOMAIN_ELSEWHERE if the domain is on another host, because the console is on that
- * host, too.
+ * Returns the guest's files. Throws DOMAIN_ELSEWHERE if the VM is on another host, because the console is on that host,
+ * too.
  */
 export function guestHere(options: ApiOptions, domain: string): Promise<GuestHere> {
   return withClient(options, async (client) => {

@@ -1,6 +1,6 @@
 /**
- * `sojourn history`: on which hosts a domain has been, and the migrations between them. (Each stay on a host is one
- * generation of the domain.)
+ * `sojourn history`: on which hosts a VM has been, and the migrations between them. (Each period on a host is one
+ * generation of the VM.)
  */
 
 import { open } from "node:fs/promises";
@@ -105,8 +105,8 @@ async function history(domain: string | undefined, options: HistoryOptions): Pro
 }
 
 /**
- * Makes the table of a domain's stays on hosts. Only the host that a domain has left knows how long the migration
- * took. If that host does not answer, a line below the table names it.
+ * Makes the table of a VM's generations, one for each period on a host. Only the host that a VM has left knows how long
+ * the migration took. If that host does not answer, a line below the table names it.
  */
 function formatStays(rows: readonly HistoryRow[]): string {
   const elsewhere = rows

@@ -125,8 +125,8 @@ function addReboot(program: Command): void {
 }
 
 /**
- * Warns that some hosts do not answer and may run the domain, too. Only the user can find out whether they
- * are off. Also says that a disk may be an older one.
+ * Warns that some hosts do not answer and may run the VM, too. Only the user can find out whether they are off. Also
+ * says that a disk may be an older one.
  */
 function risk({ unheard = [], notes = [] }: Started): string {
   const noted = notes.map((note) => `; ${printable(note)}`).join("");

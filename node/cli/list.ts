@@ -1,4 +1,4 @@
-/** `sojourn list`: every domain of the cluster, its host, and the hosts with a replica. */
+/** `sojourn list`: every VM of the cluster, its host, and the hosts with a replica. */
 
 import type { Command } from "commander";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
@@ -12,7 +12,7 @@ import { type Column, printable } from "./output.ts";
 import { formatFreshness, formatSeconds } from "./points.ts";
 import { formatPhase, formatShare } from "./progress.ts";
 
-/** Only shown if a domain has copies that are kept fresh. */
+/** Only shown if a VM has replicas that are updated by schedule. */
 const PROTECTED: Column<DomainRow> = {
   title: "PROTECTED",
   rank: 1,
@@ -64,15 +64,15 @@ function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions):
   return formatFittingTable(isProtected ? COLUMNS : COLUMNS.filter((column) => column !== PROTECTED), sorted);
 }
 
-/** Lists the domain's copies. Leaves out "no copy" while a protected domain's first copy is being made. */
+/** Lists the VM's replicas. Leaves out "no copy" while a replicated VM's first replica is being made. */
 export function formatReplicas({ replicas, protection = [] }: DomainRow): string {
   return replicas.map(formatReplica).join(", ") || (protection.length > 0 ? "" : "no copy");
 }
 
 function formatState(row: DomainRow): string {
   const { migration, conflict } = row;
-  // If several hosts say that they own the domain, show this conflict in place of the domain's state. Until the
-  // conflict is settled, nothing else about the domain is certain.
+  // If several hosts say that they own the VM, show this conflict in place of the VM's state. Until the conflict is
+  // settled, nothing else about the VM is certain.
   if (conflict !== undefined) {
     return `CONFLICT: ${conflict.map(({ hostName, generation }) => `${hostName}:${generation}`).join(" and ")}`;
   }
@@ -87,8 +87,8 @@ function formatState(row: DomainRow): string {
 }
 
 /**
- * Describes a copy on another host, and how much a migration to that host would send: "beta 3MiB". If that is not
- * known, gives the copy's age: "beta 12 min old".
+ * Describes a replica on another host, and how much a migration to that host would send: "beta 3MiB". If that is not
+ * known, gives the replica's age: "beta 12 min old".
  */
 export function formatReplica({ hostName, dirtyBlocks, ageSeconds }: ReplicaSummary): string {
   if (dirtyBlocks !== undefined) return `${hostName} ${formatSize(dirtyBlocks * BLOCK_SIZE_BYTES)}`;

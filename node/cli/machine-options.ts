@@ -1,4 +1,4 @@
-/** Reads the options that describe a domain's machine, for `create` and `set`. */
+/** Reads the options that describe a VM's machine, for `create` and `set`. */
 
 import { existsSync } from "node:fs";
 import { resolve } from "node:path";
@@ -13,8 +13,8 @@ import { UsageError } from "./output.ts";
 const COPY = "copy:";
 
 /**
- * Reads --vbd. "root=4GiB": a new vbd. "data=/srv/data.img" or "data=./data.img": this file, in place.
- * "data=copy:/srv/data.img": a new vbd that starts as a copy of this file.
+ * Reads --vbd. "root=4GiB": a new disk. "data=/srv/data.img" or "data=./data.img": this file, in place.
+ * "data=copy:/srv/data.img": a new disk that starts as a copy of this file.
  */
 export function vbdRequest(text: string): VbdRequest {
   const [, name, value] = /^\s*([^=]*[^=\s])\s*=\s*(.+)$/.exec(text) ?? [];

@@ -1,6 +1,6 @@
 /**
  * The command line: runs one command, and turns every exception into a message and an exit code. The exit code tells
- * the user where the domain is now:
+ * the user where the VM is now:
  *
  *    0 done · 1 failed, safe at the source · 2 usage · 3 failed, safe at the destination · 4 undecided
  */

@@ -1,5 +1,5 @@
 /**
- * `sojourn migrate`: moves a domain to another host, shows the progress, and at the end prints how long it took and how
+ * `sojourn migrate`: moves a VM to another host, shows the progress, and at the end prints how long it took and how
  * much it sent.
  */
 

@@ -1,4 +1,4 @@
-/** Explains to a user without rights that this host's daemon belongs to somebody else, and how to ask it nevertheless. */
+/** Explains to a user without rights that this host's daemon belongs to another user, and how to reach it anyway. */
 
 import { existsSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";

@@ -41,8 +41,8 @@ const INSTEAD: Readonly<Record<string, string>> = {
 };
 
 /**
- * Commands of Sojourn that are always about all domains or the whole host. Users of `virsh` and `docker` may type a
- * domain's name after them, and are then told which command shows a single domain.
+ * Commands of Sojourn that are always about all VMs or the whole host. Users of `virsh` and `docker` may type a VM's
+ * name after them, and are then told which command shows a single VM.
  */
 const ABOUT_ALL: readonly string[] = ["info", "list", "ls", "ps"];
 

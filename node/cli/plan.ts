@@ -43,7 +43,7 @@ const WHY: Column<PlanLine> = {
   cell: ({ row, vbd }) => row.refusal ?? (vbd && whyOf(vbd)) ?? (row.reachable ? "-" : "not reachable"),
 };
 
-/** These columns are only shown for domains with several virtual disks. */
+/** These columns are only shown for VMs with several virtual disks. */
 const VBD_COLUMNS: readonly Column<PlanLine>[] = [
   { title: "VBD", cell: ({ vbd }) => vbd?.name ?? "-" },
   { title: "SENDS", align: "right", cell: ({ vbd }) => (vbd === undefined ? "-" : formatSize(vbd.bytes)) },
@@ -66,7 +66,7 @@ export function addPlan(program: Command): void {
         // Daemons of earlier versions refuse the parameter `measure`, so send it only if it is set.
         const params = { domain, ...(options.measure === true && { measure: true }) };
         const rows = await planNearest(client, { ...params, ...(!isForAll && { nearest: NEAREST }) });
-        // Subtract one for the domain's own host, which `hosts` lists but the plan does not.
+        // Subtract one for the VM's own host, which `hosts` lists but the plan does not.
         const left =
           isForAll || rows.length < NEAREST ? 0 : (await client.call("hosts", {})).length - 1 - rows.length;
         printResult(options, rows, () => {
@@ -80,8 +80,8 @@ export function addPlan(program: Command): void {
 }
 
 /**
- * Formats the plan. `measurable` is the domain's name, for the advice to measure the links; undefined if they have
- * just been measured.
+ * Formats the plan. `measurable` is the VM's name, for the advice to measure the links; undefined if they have just
+ * been measured.
  */
 function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): string {
   const hasSeveral = rows.some(({ vbds }) => vbds.length > 1);
@@ -98,14 +98,14 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
   return notes.length === 0 ? table : `${table}\n${notes.map((note) => `${printable(note)}\n`).join("")}`;
 }
 
-/** Returns a line of text for each thing that the host lacks to run the domain. */
+/** Returns a line of text for each thing that the host lacks to run the VM. */
 export function differenceLines(hostName: string, differences: readonly HostDifference[]): string[] {
   return differences.map(
     ({ text, isFatal }) => `${hostName}: ${text}${isFatal ? "; the domain cannot run there" : ""}`,
   );
 }
 
-/** Says why a domain's protection ends when it moves to the host `hostName`, and what to do. */
+/** Says why a VM's replication ends when it moves to the host `hostName`, and what to do. */
 export function lostProtection(hostName: string): string {
   return `${hostName} runs an earlier version of Sojourn; update it, and run \`sojourn protect\` there`;
 }
@@ -154,8 +154,8 @@ function whyOf({ reason, origin }: PlanVbd): string {
 }
 
 /**
- * Returns a line for each virtual disk. If the host would refuse the domain, or does not answer, returns one line
- * with the reason.
+ * Returns a line for each virtual disk. If the host would refuse the VM, or does not answer, returns one line with the
+ * reason.
  */
 function linesOf(row: PlanRow): PlanLine[] {
   if (!row.reachable || row.refusal !== undefined || row.vbds.length === 0) return [{ row, first: true }];

@@ -1,4 +1,4 @@
-/** `sojourn points`: the points that a domain's copies are at, and how texts for people describe them. */
+/** `sojourn points`: lists the recovery points of a VM's replicas. Other commands use its formatting, too. */
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
@@ -10,7 +10,9 @@ import { formatDuration } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 
 type KeptPoint = NonNullable<Protection["kept"]>[number];
-/** One line of the table: one point of a host's copy. The first line of each host also shows its schedule. */
+/**
+ * One line of the table: one recovery point of a host's replica. The first line of each host also shows its schedule.
+ */
 type Line = {
   copy: Protection;
   point: (Protection["point"] & Partial<KeptPoint>) | undefined;
@@ -81,14 +83,14 @@ export function formatPoints(domain: string, rows: readonly Protection[]): strin
   return `no host keeps a fresh copy of ${printable(domain)}; ${toType`sojourn protect ${domain} --on HOST`} begins one\n`;
 }
 
-/** Formats the age of a host's copy for `list`: "beta 40 s ago". */
+/** Formats the age of a host's replica for `list`: "beta 40 s ago". */
 export function formatFreshness({ hostName, point, late, isLast }: Protection): string {
   if (point === undefined) return `${hostName} not yet`;
   if (isLast) return `${hostName} up to date`;
   return `${hostName} ${ageOf(point)} ${late === undefined ? "ago" : "behind"}`;
 }
 
-/** Describes a copy in detail: which point the copy is at, what it lacks, and why there is no newer one. */
+/** Describes a replica in detail: which recovery point it is at, what it lacks, and why there is no newer one. */
 export function formatProtection(copy: Protection): string {
   const { hostName, point, late, everySeconds = 0, keep, quiesce, notFrozen, behindBytes, isLast } = copy;
   const more = `${keep === undefined ? "" : `, keeps ${keep}`}${quiesce ? ", quiesced" : ""}`;

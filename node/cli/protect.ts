@@ -1,4 +1,4 @@
-/** `sojourn protect`: keeps fresh copies of a running domain on other hosts. */
+/** `sojourn protect`: keeps replicas of a running VM on other hosts. */
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
@@ -97,7 +97,10 @@ function protect(
   return client.call("protect", { domain, host, everyMs, ...more });
 }
 
-/** Handles `--restart` and `--no-restart`. With `--on`, it first protects the domain on that host. */
+/**
+ * Handles `--restart` and `--no-restart`, which turn automatic failover on and off. With `--on`, it first starts
+ * replication to that host.
+ */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<void> {
   const { on, off } = options;
   if (off !== undefined) throw new UsageError("--off stands without --restart and --no-restart");

@@ -1,6 +1,6 @@
 /**
- * `sojourn purge`: lists left-over files, that is, files of domains that are still on this host although it does not
- * use them any more. Deletes those of one domain.
+ * `sojourn purge`: lists left-over files, that is, files of VMs that are still on this host although it does not use
+ * them any more. Deletes those of one VM.
  */
 
 import type { Command } from "commander";

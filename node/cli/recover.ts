@@ -1,6 +1,6 @@
 /**
- * `sojourn recover`: if a migration was interrupted while it handed a domain over, asks both hosts, and finishes or
- * undoes the migration.
+ * `sojourn recover`: if a migration was interrupted while it handed a VM over, asks both hosts, and finishes or undoes
+ * the migration.
  */
 
 import { type Command, InvalidArgumentError } from "commander";

@@ -1,4 +1,4 @@
-/** `sojourn release`: gives a domain of this host back to the tool that managed it before, such as xl. */
+/** `sojourn release`: gives a VM of this host back to the tool that managed it before, such as xl. */
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";

@@ -1,4 +1,4 @@
-/** `sojourn replicas`: lists the copies of domains on other hosts, and how much each one lacks. */
+/** `sojourn replicas`: lists the replicas of VMs on other hosts, and how much each one lacks. */
 
 import type { Command } from "commander";
 import type { ReplicaRow } from "../contract/api.ts";

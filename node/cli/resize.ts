@@ -1,4 +1,4 @@
-/** `sojourn resize`: enlarges a vbd. */
+/** `sojourn resize`: enlarges a disk. */
 
 import type { Command } from "commander";
 import { formatSize } from "../system/sizes.ts";

@@ -105,7 +105,7 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
   if (advice.length > 0) process.stdout.write(`\nYours to change on this host:\n${formatFindings(advice)}`);
 }
 
-/** Throws SETUP_IN_USE if a domain runs on this host, or if libvirt's hook keeps one from starting here. */
+/** Throws SETUP_IN_USE if a VM runs on this host, or if libvirt's hook keeps one from starting here. */
 async function refuseInUse(dataDir: string, root: string): Promise<void> {
   const { awayDomains } = await import("./setup/libvirt.ts");
   const { attachedDomains } = await import("./setup/xen.ts");
@@ -115,8 +115,8 @@ async function refuseInUse(dataDir: string, root: string): Promise<void> {
 }
 
 /**
- * Returns the names of this host's running and suspended domains. Empty if no daemon answers: without a daemon, stopping
- * Sojourn's systemd units shuts no domain down.
+ * Returns the names of this host's running and suspended VMs. Empty if no daemon answers: without a daemon, stopping
+ * Sojourn's systemd units shuts no VM down.
  */
 async function runningDomains(dataDir: string): Promise<string[]> {
   const socketPath = findSocketPath({ env: { SOJOURN_DATA: dataDir } });
@@ -161,8 +161,8 @@ function commandsOf({ undo }: SetupOptions, forXen: boolean): { before: string[]
     ...(hasSystemd ? [["systemctl", "daemon-reload"]] : []),
     ...(existsSync("/run/udev/control") ? [["udevadm", "control", "--reload"]] : []),
   ];
-  // Stop the units before their files are removed. Stopping `sojourn-domains` normally shuts the host's domains down.
-  // Here it finds none, because `--undo` is refused while the host has a running domain.
+  // Stop the units before their files are removed. Stopping `sojourn-domains` normally shuts the host's VMs down. Here
+  // it finds none, because `--undo` is refused while the host has a running VM.
   if (undo) {
     const stop = ["systemctl", "stop", "sojourn-domains.service", "sojourn.service"];
     return { before: hasSystemd ? [stop] : [], after: reload };

@@ -1,4 +1,4 @@
-/** `sojourn show`: the details of one domain, and which of its copies is safe. */
+/** `sojourn show`: the details of one VM, and which of its replicas is safe. */
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
@@ -62,8 +62,8 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
 }
 
 /**
- * Describes the domain's newest migration, which began the stay `last`. If the host that the domain left does not say
- * how long the migration took, the text says how to ask there.
+ * Describes the VM's newest migration, which began the generation `last`. If the host that the VM left does not say how
+ * long the migration took, the text says how to ask there.
  */
 function lastHopOf(
   { name, lastHop, lastMove }: DomainDetail,

@@ -1,4 +1,4 @@
-/** `sojourn try`: boots a throw-away guest from a copy of a domain, now or by schedule. */
+/** `sojourn try`: test-boots a VM's replica, now or by schedule. */
 
 import { randomUUID } from "node:crypto";
 import { connect } from "node:net";
@@ -25,7 +25,7 @@ type TryOptions = ApiOptions & {
 
 /** How long a guest has to show the expected text, unless the user says. */
 const BOOT_MS = 10 * 60_000;
-/** The key that ends the trial: Ctrl-], as in `sojourn console`. */
+/** The key that ends the test boot: Ctrl-], as in `sojourn console`. */
 const ESCAPE = 0x1d;
 
 const COLUMNS: readonly Column<TriedCopy>[] = [
@@ -101,7 +101,7 @@ function checkOptions(domain: string | undefined, options: TryOptions): void {
 async function tryNow(client: ControlClient, domain: string, options: TryOptions): Promise<void> {
   const { on, point, expect, bridge, for: forMs = expect === undefined ? undefined : BOOT_MS } = options;
   const trial = { id: randomUUID(), ...(on !== undefined && { host: on }) };
-  // If `end-try` fails, just exit: the host that runs the guest ends it at the trial's time limit.
+  // If `end-try` fails, just exit: the host that runs the guest ends it at the test boot's time limit.
   const end = (): void => void client.call("end-try", trial).catch(() => process.exit(EXIT_INTERRUPTED));
   const screen = options.json ? process.stderr : process.stdout;
   let endTyping: (() => void) | undefined;

@@ -1,6 +1,6 @@
 /**
- * `sojourn undrain`: starts the domains that `drain` has shut down, unless a user has started or stopped them since.
- * The daemon refuses to start a domain that another host has taken over in the meantime.
+ * `sojourn undrain`: starts the VMs that `drain` has shut down, unless a user has started or stopped them since. The
+ * daemon refuses to start a VM that another host has taken over in the meantime.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -43,8 +43,8 @@ async function undrain(
   const wanted = new Map<string, DrainNote>();
   for (const note of await notes.all()) {
     const row = own.find(({ id }) => id === note.domain);
-    // The generation grows with each move of a domain. If it is not the one in the note, the domain has been on
-    // another host since then and has come back. The note is outdated.
+    // The generation grows with each move of a VM. If it is not the one in the note, the VM has been on another host
+    // since then and has come back. The note is outdated.
     const isOld = row !== undefined && (note.generation ?? row.generation) !== row.generation;
     if (isOld) await notes.remove(note);
     else wanted.set(note.domain, note);
@@ -60,7 +60,7 @@ async function undrain(
   printRows(options, rows, "no domain is to be started\n");
 }
 
-/** Starts a domain that `drain` has shut down, and removes the note about it. */
+/** Starts a VM that `drain` has shut down, and removes the note about it. */
 async function startAgain(
   client: ControlClient,
   { note, own, notes, self }: { note: DrainNote } & Pick<DrainedHost, "own" | "notes" | "self">,

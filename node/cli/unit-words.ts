@@ -1,6 +1,6 @@
 /**
  * `sojourn drain` and `undrain` as the systemd unit runs them, with options from /etc/default/sojourn. If these options
- * have a mistake, the commands still shut down or start the host's domains, and the log says how to correct the file.
+ * have a mistake, the commands still shut down or start the host's VMs, and the log says how to correct the file.
  */
 
 import { CommanderError } from "commander";

@@ -12,7 +12,7 @@ import type { NodeConfig } from "./config.ts";
 import { optionsOf, valueAt } from "./config-flags.ts";
 import type { Repeated } from "./handed-json.ts";
 
-/** A probable mistake in the settings or hooks of a host, its consequences, and the remedy. */
+/** A warning: a probable mistake in the settings or hooks of a host, its consequences, and the remedy. */
 export type Doubt = { readonly found: string; readonly costs: string; readonly remedy: string };
 
 /** A configuration as the user wrote it (`value`), and as the schema returned it (`config`). */

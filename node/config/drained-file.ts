@@ -1,11 +1,11 @@
-/** The file with the domains that `drain` stopped: the daemon writes it, and `undrain` reads it. */
+/** The file with the VMs that `drain` stopped: the daemon writes it, and `undrain` reads it. */
 
 import { readFile } from "node:fs/promises";
 import { replaceFile } from "../system/replace-file.ts";
 
 /**
- * A domain that `drain` stopped. `generation` grows with each move of the domain. It is absent if a daemon of an
- * earlier version wrote the note.
+ * A VM that `drain` stopped. `generation` grows with each move of the VM. It is absent if a daemon of an earlier
+ * version wrote the note.
  */
 export type DrainNote = { domain: string; name: string; generation?: number };
 
@@ -21,7 +21,7 @@ export function writeDrainNotes(path: string, notes: readonly DrainNote[]): Prom
   return replaceFile(path, `${JSON.stringify(notes)}\n`);
 }
 
-/** Replaces the notes about one domain by others, or by none. */
+/** Replaces the notes about one VM by others, or by none. */
 export async function changeDrainNotes(
   path: string,
   domain: string,

@@ -13,41 +13,41 @@ export type HostPaths = {
    */
   readonly reserve: string;
   readonly nbdSocket: string;
-  /** Contains a folder for each domain, with the files of its hypervisor process. */
+  /** Contains a folder for each VM, with the files of its hypervisor process. */
   readonly runDir: string;
   /**
    * The folder with the sockets at which guests' QEMUs reach the daemon. These QEMUs run as other users than the
    * daemon, so this folder has other permissions than the rest.
    */
   readonly guestSockets: string;
-  /** Kernels and initial ramdisks of domains without a boot loader. */
+  /** Kernels and initial ramdisks of VMs without a boot loader. */
   readonly kernels: string;
   /** The programs that the operator wants to be run at certain events: see `node/data/hooks/`. */
   readonly hooks: string;
-  /** The file that lists the domains which `drain` has stopped. */
+  /** The file that lists the VMs which `drain` has stopped. */
   readonly drained: string;
   /** The folder of the audit log: who changed what on this host. */
   readonly audit: string;
   /** The file with the events of the cluster that this host has noticed. */
   readonly events: string;
-  /** The file that lists the domains which are meant to have a single copy. */
+  /** The file that lists the VMs which are meant to have no replica. */
   readonly putAway: string;
   /** The failovers and failed migrations that an operator has acknowledged. */
   readonly acknowledged: string;
-  /**
-   * Contains a folder for each domain, with the files of its virtual disks and their logs. It may be a mount point.
-   */
+  /** Contains a folder for each VM, with the files of its virtual disks and their logs. It may be a mount point. */
   readonly vbds: string;
   domainFolder(domain: string): string;
   /** Returns the path of a new virtual disk's file. The disk's two logs get paths beside it. */
   vbdFile(domain: string, vbd: string, format?: "raw" | "qcow2"): string;
   dirtyLog(domain: string, vbd: string): string;
   presenceLog(domain: string, vbd: string): string;
-  /** The file for the old contents of blocks that the guest overwrites while a point of the domain is sent. */
+  /** The file for the old contents of blocks that the guest overwrites while a recovery point of the VM is sent. */
   asideFile(domain: string, vbd: string): string;
-  /** The file with what a newer point has overwritten in this host's copy. `name` differs for each point. */
+  /**
+   * The file with what a newer recovery point has overwritten in this host's replica. `name` differs for each point.
+   */
   undoLog(domain: string, vbd: string, name: string): string;
-  /** The file with the memory of a domain that has left this host. */
+  /** The file with the memory of a VM that has left this host. */
   keptMemory(domain: string): string;
 };
 
@@ -85,7 +85,7 @@ export function makeDomainFolder(paths: HostPaths, domain: string): void {
 
 /** Returns the free space of the file system on which the virtual disks are. */
 export async function freeBytesOf({ vbds, dataDir }: HostPaths): Promise<number> {
-  // The folder for virtual disks is created with the first domain. Until then, use the data folder.
+  // The folder for virtual disks is created with the first VM. Until then, use the data folder.
   const { bavail, bsize } = await statfs(vbds).catch(() => statfs(dataDir));
   return bavail * bsize;
 }

@@ -1,7 +1,7 @@
 /**
- * Checks the programs outside the data folder that the settings name: hypervisors, and the kernels that domains boot.
- * A user who can change one of them controls the domains. The daemon starts even if they are world-writable, as
- * released versions do.
+ * Checks the programs outside the data folder that the settings name: hypervisors, and the kernels that VMs boot. A
+ * user who can change one of them controls the VMs. The daemon starts even if they are world-writable, as released
+ * versions do.
  */
 
 import { isAbsolute } from "node:path";
@@ -38,8 +38,8 @@ export async function doubtsOfPrograms({ qemu, xen }: Settings): Promise<Doubt[]
 }
 
 /**
- * Refuses a new domain that would boot a kernel or an initrd which every user can change. `config` has the domain's
- * settings as JSON. Throws KERNELS_UNGUARDED.
+ * Refuses a new VM that would boot a kernel or an initrd which every user can change. `config` has the VM's settings as
+ * JSON. Throws KERNELS_UNGUARDED.
  */
 export async function refuseOpenKernels(
   settings: Settings,

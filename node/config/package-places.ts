@@ -1,4 +1,4 @@
-/** The paths at which the Debian package installs its parts. */
+/** The paths at which the Debian package installs its files. */
 
 import { existsSync } from "node:fs";
 import { join } from "node:path";

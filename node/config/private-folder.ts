@@ -1,6 +1,6 @@
 /**
- * Checks that no other user of this machine can change what the daemon trusts: its settings, its key, its cluster,
- * and the hooks, which are programs that it runs. Whoever may write to a folder can replace everything in it, so all
+ * Checks that no other user of this machine can change what the daemon trusts: its settings, its key, its cluster, and
+ * the hooks, which are programs that it runs. A user who may write to a folder can replace everything in it, so all
  * folders above are checked, too.
  */
 

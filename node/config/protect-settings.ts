@@ -1,4 +1,4 @@
-/** The settings by which a host protects each new domain, as `sojourn protect` would. */
+/** The settings by which a host replicates each new VM, as `sojourn protect` would. */
 
 import { z } from "zod";
 import { KEEP_MAX } from "../../protocol/limits.ts";

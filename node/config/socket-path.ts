@@ -25,14 +25,14 @@ export function checkSocketPath(socketPath: string): void {
 }
 
 /**
- * Longest path of a data folder in bytes. Domains have unix sockets in this folder, and the system limits the length
- * of their paths.
+ * Longest path of a data folder in bytes. VMs have unix sockets in this folder, and the system limits the length of
+ * their paths.
  */
 const DATA_FOLDER_BYTES_MAX = 51;
 
 /**
- * Checks whether the data folder's path is too long for domains to start. If it is, returns texts that explain this
- * to the user; otherwise undefined.
+ * Checks whether the data folder's path is too long for VMs to start. If it is, returns texts that explain this to the
+ * user; otherwise undefined.
  */
 export function tooLongForDomains(
   dataDir: string,

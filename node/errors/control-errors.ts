@@ -6,7 +6,7 @@
  */
 
 /**
- * An error as it is sent over the socket. Programs should compare `code`. `exitCode` tells where the domain is (see
+ * An error as it is sent over the socket. Programs should compare `code`. `exitCode` tells where the VM is (see
  * error-entry.ts).
  */
 export type ApiErrorBody = {

@@ -1,6 +1,6 @@
 /**
- * Defines what an entry in the table of errors (errors.ts) consists of. Its exit code tells the user where the domain
- * is now.
+ * Defines what an entry in the table of errors (errors.ts) consists of. Its exit code tells the user where the VM is
+ * now.
  */
 
 export const EXIT_CODES = {

@@ -1,6 +1,6 @@
 /**
- * The daemon's errors: one table of codes. Each entry has the meaning, the exit code, a message for the user
- * that names the domain, host or file, and the remedy.
+ * The daemon's errors: one table of codes. Each entry has the meaning, the exit code, a message for the user that names
+ * the VM, host or file, and the remedy.
  */
 import { toType } from "../../protocol/command-text.ts";
 import { ApiError } from "./control-errors.ts";
@@ -87,7 +87,7 @@ function spoken(state: string): string {
   return state === "shutoff" ? "off" : state;
 }
 
-/** Returns the command that the user must type first, so that the domain gets into the state `wanted`. */
+/** Returns the command that the user must type first, so that the VM gets into the state `wanted`. */
 function nextCommand(domain: string, { state, wanted }: { state: string; wanted: string }): string {
   if (wanted === "shutoff") return `${toType`sojourn stop ${domain}`} shuts it down`;
   const isOff = state === "shutoff" || state === "crashed";
@@ -144,7 +144,7 @@ const DOMAINS_AND_HOSTS = {
     "The domain cannot be adopted here: this host has no copy of it.",
     ({ domain, host, copies }) =>
       `this host has no copy of ${domain}; ${host} has the domain, and ${copies.length === 0 ? "no other host is known to have a copy" : `copies are on ${copies.join(" and ")}`}`,
-    // `copies` lists the hosts with a copy of the domain, the one with the newest copy first.
+    // `copies` lists the hosts with a replica of the VM, the one with the newest replica first.
     ({ host, copies }) => (copies.length === 0 ? `bring ${host} up` : `run this on ${copies[0]}`),
   ),
   DOMAIN_STATE: entry<{ domain: string; state: string; wanted: string }>(
@@ -263,7 +263,7 @@ function reservedWords(bytes = 0): string {
   return bytes > 0 ? `, of which it keeps ${bytes} for its own guests and for other arrivals` : "";
 }
 
-/** Errors that say why a destination refuses a domain, or why a host refuses a vbd (a virtual disk). */
+/** Errors that say why a destination refuses a VM, or why a host refuses a virtual disk. */
 const REFUSALS = {
   DESTINATION_FULL: entry<{ host: string; neededBytes: number; freeBytes: number; reservedBytes?: number }>(
     1,

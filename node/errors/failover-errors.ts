@@ -1,4 +1,4 @@
-/** Errors of `protect --restart`. */
+/** Errors of automatic failover (`protect --restart`). */
 
 import { entry } from "./error-entry.ts";
 

@@ -1,4 +1,4 @@
-/** Errors of domains that run only with a lease. */
+/** Errors of VMs that run only with a lease. */
 
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";

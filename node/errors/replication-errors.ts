@@ -1,4 +1,4 @@
-/** The errors of fresh copies and their points. */
+/** The errors of replicas and their recovery points. */
 
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";
@@ -17,7 +17,8 @@ export const REPLICATION_ERRORS = {
       points.length === 0
         ? `${host} has no whole copy of ${domain}`
         : `${host} has no point ${point} of ${domain}; it has ${points.slice(0, 5).join(", ")}${points.length > 5 ? " and older ones" : ""}`,
-    // Without any recovery point, only the VM's own host answers `points`. A copy that a migration has left is none.
+    // Without any recovery point, only the VM's own host answers `points`. A copy that a migration left behind is no
+    // recovery point.
     ({ domain, points }) =>
       points.some((point) => !point.endsWith(".end"))
         ? `${toType`sojourn points ${domain}`} lists the points of all hosts`

@@ -1,4 +1,4 @@
-/** Errors of `--quiesce`, `export` and `import`. */
+/** Errors of `--quiesce`, and of offline seeding (`export` and `import`). */
 
 import { entry } from "./error-entry.ts";
 

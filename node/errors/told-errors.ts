@@ -21,7 +21,7 @@ const WITH_REASON = {
   NETWORK_LISTEN_FAILED: "LISTEN_FAILED",
 } as const satisfies Record<string, NodeErrorCode>;
 
-/** Fields in the description of a domain, with the names of the options that set them on the command line. */
+/** Fields in the description of a VM, with the names of the options that set them on the command line. */
 const FIELDS: Readonly<Record<string, string>> = { memoryBytes: "memory", config: "settings" };
 
 /** All details that an error can have. Each code has only some of them. */

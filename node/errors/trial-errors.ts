@@ -1,4 +1,4 @@
-/** Errors of backups, restores and trials. After each of them, the VM's disks and its replicas are unchanged. */
+/** Errors of backups, restores and test boots. After each of them, the VM's disks and its replicas are unchanged. */
 
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";

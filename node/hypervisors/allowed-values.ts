@@ -1,4 +1,4 @@
-/** Builds error texts from a schema: which values a domain's setting allows, and what is wrong with a given value. */
+/** Builds error texts from a schema: which values a VM's setting allows, and what is wrong with a given value. */
 
 import { z } from "zod";
 import { settingMeant } from "../system/key-hints.ts";

@@ -1,7 +1,7 @@
 /**
- * Keeps the logs in the domains' folders short, because a guest could fill the disk by writing to its console. The
- * last MiBs of each log are kept, in two files. The log itself is emptied and not replaced, because the guest's
- * process has it open. Bytes that arrive at that moment may be lost.
+ * Keeps the logs in the VMs' folders short, because a guest could fill the disk by writing to its console. The last
+ * MiBs of each log are kept, in two files. The log itself is emptied and not replaced, because the guest's process has
+ * it open. Bytes that arrive at that moment may be lost.
  */
 
 import { type FileHandle, open, readdir, rm } from "node:fs/promises";
@@ -28,7 +28,7 @@ export function boundLogs(runDir: string): void {
 export async function cutLogs(runDir: string, bytesMax: number): Promise<void> {
   const folders = await readdir(runDir).catch(() => []);
   for (const path of folders.flatMap((folder) => LOGS.map((name) => join(runDir, folder, name)))) {
-    // Ignore the error: the file does not exist, or is gone with its domain.
+    // Ignore the error: the file does not exist, or is gone with its VM.
     await cut(path, bytesMax).catch(() => undefined);
   }
 }
@@ -38,7 +38,7 @@ async function cut(path: string, bytesMax: number): Promise<void> {
   try {
     const { size, blocks } = await log.stat();
     // A QEMU that an earlier version of Sojourn started does not append to its log, but goes on writing at its old
-    // position. After a cut, its file then begins with a hole, and its size says too much. So count the space that
+    // position. After truncation, its file then begins with a hole, and its size says too much. So count the space that
     // the file takes on the disk, too.
     if (Math.min(size, blocks * 512) <= bytesMax) return;
     const before = `${path}.1`;

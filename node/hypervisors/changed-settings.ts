@@ -1,4 +1,4 @@
-/** Changes the settings of a domain that is off, for all adapters: see `Hypervisor.changeSettings`. */
+/** Changes the settings of a VM that is off, for all adapters: see `Hypervisor.changeSettings`. */
 
 import { randomBytes } from "node:crypto";
 import { plainMac } from "../system/mac-address.ts";
@@ -7,7 +7,7 @@ import type { SettingsChange } from "./hypervisor.ts";
 
 export type Settings = Record<string, unknown>;
 
-/** Returns the domain's settings with the values that the user gives in `change.settings`. Throws HYPERVISOR_BAD_SPEC. */
+/** Returns the VM's settings with the values that the user gives in `change.settings`. Throws HYPERVISOR_BAD_SPEC. */
 export function mergedSettings(config: string, { settings = "{}" }: SettingsChange): Settings {
   const changes: unknown = JSON.parse(settings);
   if (!isObject(changes)) throw badSpec("config", 'must be an object, such as {"cpus": 2}');
@@ -34,7 +34,7 @@ function isObject(value: unknown): value is Settings {
   return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
-/** A network card in the domain's settings, with further fields that depend on the hypervisor. */
+/** A network card in the VM's settings, with further fields that depend on the hypervisor. */
 export type Card = { mac: string } & Settings;
 
 type CardDeps = {
@@ -46,8 +46,8 @@ type CardDeps = {
 };
 
 /**
- * Returns the domain's network cards after `change`. `cards`: those in its settings, which were checked. Throws
- * HYPERVISOR_BAD_SPEC if the domain has no such card.
+ * Returns the VM's network cards after `change`. `cards`: those in its settings, which were checked. Throws
+ * HYPERVISOR_BAD_SPEC if the VM has no such card.
  */
 export function changedCards(
   cards: unknown,

@@ -1,8 +1,8 @@
 /**
- * A domain's folder: everything that the code for its hypervisor needs to find the domain again.
+ * A VM's folder: everything that the code for its hypervisor needs to find the VM again.
  *
  *   <runDir>/<domain id>/
- *     domain.json   the domain's specification, and whether it was booted or received
+ *     domain.json   the VM's specification, and whether it was booted or received
  *     process.json  the guest process: its pid, and its start time, because a later process may reuse the pid
  *     exit.json     how the process ended, if it could still write this
  *     control       unix socket on which the process takes commands; each hypervisor has its own protocol
@@ -123,7 +123,7 @@ export class DomainFolder {
     await this.write(file);
   }
 
-  /** Replaces the domain's specification, and keeps the folder's other files. */
+  /** Replaces the VM's specification, and keeps the folder's other files. */
   async write(file: DomainFile): Promise<void> {
     await writeFile(join(this.path, "domain.json.new"), JSON.stringify(file, null, 2));
     await rename(join(this.path, "domain.json.new"), join(this.path, "domain.json"));
@@ -155,8 +155,8 @@ export class DomainFolder {
   }
 
   /**
-   * The last whole lines of that log, as one line: another host shows a line break as a question mark. `from`: how many bytes
-   * of the log are an earlier process's.
+   * The last whole lines of that log, as one line: another host shows a line break as a question mark. `from`: the
+   * offset at which this process's output begins.
    */
   async lastWords(from = 0): Promise<string> {
     const log = (await readFile(this.logPath).catch(() => Buffer.alloc(0))).toString("utf8", from);
@@ -171,7 +171,7 @@ export class DomainFolder {
     return readJson(this.exitPath, ExitFile);
   }
 
-  /** Records which process runs the domain. Called by that process, or by the one that has just started it. */
+  /** Records which process runs the VM. Called by that process, or by the one that has just started it. */
   writeProcess(pid = process.pid, { isGuarded = false } = {}): void {
     const file: ProcessFile = { pid, startTime: startTimeOf(pid) ?? "", ...(isGuarded && { isGuarded }) };
     writeFileSync(this.#processPath, JSON.stringify(file));
@@ -185,7 +185,7 @@ export class DomainFolder {
     try {
       writeFileSync(this.exitPath, JSON.stringify(exit));
     } catch {
-      // The domain was destroyed meanwhile, so the file is not needed.
+      // The VM was destroyed meanwhile, so the file is not needed.
     }
   }
 }

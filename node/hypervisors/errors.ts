@@ -1,18 +1,18 @@
 /** Failures that a hypervisor's caller must expect. Match on `code`, never on the text. */
 export type HypervisorErrorDetail =
-  /** The domain already has a process. */
+  /** The VM already has a process. */
   | { code: "HYPERVISOR_DOMAIN_EXISTS"; domain: string }
-  /** No process of this domain can be reached. */
+  /** No process of this VM can be reached. */
   | { code: "HYPERVISOR_NO_SUCH_DOMAIN"; domain: string }
-  /** The domain's state does not allow the operation. */
+  /** The VM's state does not allow the operation. */
   | { code: "HYPERVISOR_BAD_STATE"; operation: string; state: string }
-  /** The specification cannot be met: its id, memory, vbds or settings. */
+  /** The specification cannot be met: its id, memory, disks or settings. */
   | { code: "HYPERVISOR_BAD_SPEC"; field: string; reason: string }
-  /** The running domain cannot migrate, because no other host could continue it. */
+  /** The running VM cannot migrate, because no other host could continue it. */
   | { code: "HYPERVISOR_IMMOVABLE"; reason: string; remedy: string }
-  /** The received stream is not a complete state of this domain. */
+  /** The received stream is not a complete state of this VM. */
   | { code: "HYPERVISOR_BAD_STREAM"; reason: string }
-  /** The domain's process ended or did not start. */
+  /** The VM's process ended or did not start. */
   | { code: "HYPERVISOR_PROCESS_FAILED"; reason: string };
 
 export type HypervisorErrorCode = HypervisorErrorDetail["code"];

@@ -1,10 +1,10 @@
-/** Receives a domain's memory stream, in which frames wrap the hypervisor's own bytes: see stream-frames.ts. */
+/** Receives a VM's memory stream, in which frames wrap the hypervisor's own bytes: see stream-frames.ts. */
 
 import { badStream } from "./errors.ts";
 import type { IncomingMemory } from "./hypervisor.ts";
 import { FrameReader } from "./stream-frames.ts";
 
-/** Builds the domain from the hypervisor's own stream. Its rejections contain the hypervisor's error text. */
+/** Builds the VM from the hypervisor's own stream. Its rejections contain the hypervisor's error text. */
 export type StreamTaker = {
   /**
    * Gives data to the hypervisor. Resolves when the hypervisor has taken the data, so that a slow hypervisor slows
@@ -13,11 +13,11 @@ export type StreamTaker = {
   pass(data: Uint8Array): Promise<void>;
   /** Drops what was received so far, because the source has begun another stream. */
   again(): Promise<void>;
-  /** Called at the end of a complete stream. Resolves when the domain is complete and can be resumed. */
+  /** Called at the end of a complete stream. Resolves when the VM is complete and can be resumed. */
   finish(): Promise<void>;
-  /** Ends the partly received domain. Idempotent. */
+  /** Ends the partly received VM. Idempotent. */
   discard(): Promise<void>;
-  /** Calls `listener` when the domain that is being received has ended: see `IncomingMemory`. */
+  /** Calls `listener` when the VM that is being received has ended: see `IncomingMemory`. */
   onLoss?(listener: () => void): void;
   isLost?(): boolean;
 };
@@ -28,7 +28,7 @@ export class FramedIncomingMemory implements IncomingMemory {
   #takenBytes = 0;
   #isWhole = false;
   #failure: Error | undefined;
-  /** Set while the hypervisor completes the domain after the end of its stream. Never rejects. */
+  /** Set while the hypervisor completes the VM after the end of its stream. Never rejects. */
   #finishing: Promise<void> | undefined;
   #changed = Promise.withResolvers<void>();
 
@@ -104,7 +104,7 @@ export class FramedIncomingMemory implements IncomingMemory {
     await this.#taker.again();
   }
 
-  /** Ends the partly received domain: an incomplete state is useless and must not be resumed. */
+  /** Ends the partly received VM: an incomplete state is useless and must not be resumed. */
   async #fail(error: Error): Promise<void> {
     if (this.#failure !== undefined) return;
     this.#failure = error;

@@ -2,29 +2,29 @@
  * The interface between Sojourn and a hypervisor. An adapter is the code that implements it for one hypervisor. Every
  * adapter passes `test/contract/hypervisor.contract.ts`.
  *
- * A domain has one or more processes of its own that outlive the daemon. So an adapter keeps no state that it cannot
- * find again in the domain's folder. Only the data process has adapters.
+ * A VM has one or more processes of its own that outlive the daemon. So an adapter keeps no state that it cannot find
+ * again in the VM's folder. Only the data process has adapters.
  */
 
 import type { HostDifference } from "../ipc/data-side.ts";
 import type { ExtentFinder } from "./memory-extents.ts";
 import type { MemoryPass } from "./memory-passes.ts";
 
-/** The kinds of domains. TypeScript refuses a table of hypervisors that lacks one of them. */
+/** The kinds of VMs. TypeScript refuses a table of hypervisors that lacks one of them. */
 export type HypervisorKind = "libvirt" | "qemu" | "wasm" | "xen";
 
-/** How the hypervisor reaches a domain's vbd: our NBD export on a unix socket. */
+/** How the hypervisor reaches a VM's disk: our NBD export on a unix socket. */
 export type VbdAttachment = {
   name: string;
   sizeBytes: number;
   socketPath: string;
   exportName: string;
   /**
-   * The vbd's file or device on this host. Needed to take over a domain that another program has started and that has
-   * the file open itself.
+   * The disk's file or device on this host. Needed to take over a VM that another program has started and that has the
+   * file open itself.
    */
   path?: string;
-  /** The vbd is the file of a qcow2 image, and `sizeBytes` is the size to which the file may grow. */
+  /** The disk is the file of a qcow2 image, and `sizeBytes` is the size to which the file may grow. */
   isQcow2?: true;
 };
 
@@ -32,21 +32,21 @@ export type DomainSpec = {
   id: string;
   name: string;
   memoryBytes: number;
-  /** The domain's settings for its hypervisor, as JSON. For `wasm` these are the workload, the seed and so on. */
+  /** The VM's settings for its hypervisor, as JSON. For `wasm` these are the workload, the seed and so on. */
   config: string;
   vbds: readonly VbdAttachment[];
 };
 
-/** The facts about a domain that this host gets before the domain migrates here. */
+/** The facts about a VM that this host gets before the VM migrates here. */
 export type ArrivingDomain = Pick<DomainSpec, "memoryBytes" | "config"> & { vbds: readonly unknown[] };
 
 /**
- * `suspended`: the vCPUs are stopped, and the domain can be resumed. `incoming`: the domain waits for its memory stream, or
- * has received it. `shutoff`: no process. `crashed`: the guest failed or died; `detail` says why.
+ * `suspended`: the vCPUs are stopped, and the VM can be resumed. `incoming`: the VM waits for its memory stream, or has
+ * received it. `shutoff`: no process. `crashed`: the guest failed or died; `detail` says why.
  */
 export type DomainState = "running" | "suspended" | "incoming" | "shutoff" | "crashed";
 
-/** True if the domain has no guest, so that nothing can write to its vbds. */
+/** True if the VM has no guest, so that nothing can write to its disks. */
 export function isOff(state: DomainState): boolean {
   return state === "shutoff" || state === "crashed";
 }
@@ -62,17 +62,17 @@ export type DomainStatus = {
   detail?: string;
   isSilent?: true;
   /**
-   * Vbds with a write that waits in the hypervisor because the disk is full. The domain counts as running, but its
-   * guest is stopped until the disk has space.
+   * Disks with a write that waits in the hypervisor because the host's storage is full. The VM counts as running, but
+   * its guest is stopped until there is space.
    */
   fullVbds?: readonly number[];
-  /** The domain's process will end when the guest reboots. The daemon then boots the domain in a new process. */
+  /** The VM's process will end when the guest reboots. The daemon then boots the VM in a new process. */
   endsAtReboot?: true;
-  /** The guest wanted to reboot, and its process could not do that: boot the domain again. */
+  /** The guest wanted to reboot, and its process could not do that: boot the VM again. */
   isRebooting?: true;
 };
 
-/** The hypervisor's live memory stream of a domain that leaves this host. */
+/** The hypervisor's live memory stream of a VM that leaves this host. */
 export interface OutgoingMemory {
   /** The stream's bytes. The hypervisor produces no more than the reader takes. */
   readonly stream: AsyncIterable<Uint8Array>;
@@ -84,35 +84,35 @@ export interface OutgoingMemory {
    */
   onPass(listener: (pass: MemoryPass) => void): void;
   /**
-   * Stops the domain. Resolves when it no longer runs and issues no more I/O. Further passes may be needed before that, so
+   * Stops the VM. Resolves when it no longer runs and issues no more I/O. Further passes may be needed before that, so
    * keep reading the stream. Rejects if `thaw` or `cancel` comes first.
    */
   freeze(): Promise<void>;
   /**
-   * True if the hypervisor has stopped the domain before `freeze` was called, because no memory was left to copy. If
-   * `freeze` does not follow soon, the domain runs on, and all of its memory must be sent again.
+   * True if the hypervisor has stopped the VM before `freeze` was called, because no memory was left to copy. If
+   * `freeze` does not follow soon, the VM runs on, and all of its memory must be sent again.
    */
   isStopped?(): boolean;
   /**
-   * After `freeze`: for how many milliseconds the domain has been stopped. Missing if `freeze` itself takes no noticeable
+   * After `freeze`: for how many milliseconds the VM has been stopped. Missing if `freeze` itself takes no noticeable
    * time.
    */
   stoppedForMs?(): number;
   /**
-   * Call this after `freeze`, once the vbds' written blocks have been read. Some hypervisors hold back the last
-   * memory until this call. Resolves with the stream's total length in bytes when all of it was given to `stream`.
+   * Call this after `freeze`, once the disks' written blocks have been read. Some hypervisors hold back the last memory
+   * until this call. Resolves with the stream's total length in bytes when all of it was given to `stream`.
    */
   ended(): Promise<number>;
-  /** After or during `freeze`: lets the domain run on here. The stream continues with further passes. */
+  /** After or during `freeze`: lets the VM run on here. The stream continues with further passes. */
   thaw(): Promise<void>;
   /**
-   * Ends the stream. A running domain keeps running. A frozen one stays frozen; with `mayRun` it may also run on, because
+   * Ends the stream. A running VM keeps running. A frozen one stays frozen; with `mayRun` it may also run on, because
    * the caller resumes it next.
    */
   cancel(options?: { mayRun: boolean }): Promise<void>;
 }
 
-/** A domain that is being received: takes its memory, then waits suspended. */
+/** A VM that is being received: takes its memory, then waits suspended. */
 export interface IncomingMemory {
   /**
    * Gives bytes to the hypervisor. Resolves when the hypervisor has taken them, so that a slow hypervisor slows down
@@ -120,31 +120,31 @@ export interface IncomingMemory {
    */
   write(data: Uint8Array): Promise<void>;
   /**
-   * Resolves when `memoryBytes` of stream were taken and the domain's state is complete. Rejects if the stream is not a
+   * Resolves when `memoryBytes` of stream were taken and the VM's state is complete. Rejects if the stream is not a
    * valid state.
    */
   loaded(memoryBytes: number): Promise<void>;
-  /** Ends the incoming domain. Idempotent. */
+  /** Ends the incoming VM. Idempotent. */
   discard(): Promise<void>;
-  /** Calls `listener` when the domain has ended, whatever ended it. It may be called even after the domain was resumed. */
+  /** Calls `listener` when the VM has ended, whatever ended it. It may be called even after the VM was resumed. */
   onLoss?(listener: () => void): void;
   /**
-   * True if the incoming domain has ended. The migration can still go on: if the source begins its memory stream
-   * again, a new domain may take the place of the ended one.
+   * True if the incoming VM has ended. The migration can still go on: if the source begins its memory stream again, a
+   * new VM may take the place of the ended one.
    */
   isLost?(): boolean;
 }
 
-/** Tells a user how to run a domain without Sojourn. `file`: a configuration for another program. `lines`: what to type. */
+/** Tells a user how to run a VM without Sojourn. `file`: a configuration for another program. `lines`: what to type. */
 export type Release = { file?: { path: string; text: string }; lines: readonly string[] };
 
 /**
- * The changes that `sojourn set` makes in the settings of a domain that is off.
+ * The changes that `sojourn set` makes in the settings of a VM that is off.
  *
- * `settings`: new values as JSON. An object changes only the fields that it names, and null removes a setting.
- * `nics`: network cards to add, or to connect to another bridge if the domain has a card of that address.
- * `vbdsBefore`: the names of the domain's vbds before the change. `formerVbds`: for each vbd that it has afterwards, its
- * name before; undefined for a new one.
+ * `settings`: new values as JSON. An object changes only the fields that it names, and null removes a setting. `nics`:
+ * network cards to add, or to connect to another bridge if the VM has a card of that address. `vbdsBefore`: the names
+ * of the VM's disks before the change. `formerVbds`: for each disk that it has afterwards, its name before; undefined
+ * for a new one.
  */
 export type SettingsChange = {
   settings?: string;
@@ -159,113 +159,114 @@ export type SettingsChange = {
 export type ChangedSettings = { config: string; notes: readonly string[] };
 
 /**
- * Keeps another program, such as libvirt, from starting a domain that moves while it is off. Each method's change is
+ * Keeps another program, such as libvirt, from starting a VM that moves while it is off. Each method's change is
  * durable when the method resolves.
  */
 export type RestingDomains = {
-  /** Keeps the other program from starting the domain here, because another host may own it from now on. */
+  /** Keeps the other program from starting the VM here, because another host may own it from now on. */
   leaves(spec: DomainSpec): Promise<void>;
-  /** Like `leaves`, but changes nothing if the domain has left already. */
+  /** Like `leaves`, but changes nothing if the VM has left already. */
   staysAway(spec: DomainSpec): Promise<void>;
-  /** Undoes `leaves`: the domain stays here after all. */
+  /** Undoes `leaves`: the VM remains here after all. */
   stays(spec: DomainSpec): Promise<void>;
-  /** Gives the other program the domain's definition, because this host owns the domain now. Idempotent. */
+  /** Gives the other program the VM's definition, because this host owns the VM now. Idempotent. */
   arrives(spec: DomainSpec): Promise<void>;
 };
 
 /** Result of a guest's check of its own data: how much it checked, and the first few errors as text. */
 export type VerifyResult = { ok: boolean; blocksChecked: number; pagesChecked: number; errors: string[] };
 
-/** Tells whether a domain that runs on one host can run on another. */
+/** Tells whether a VM that runs on one host can run on another. */
 export interface Compatibility {
   /**
-   * Returns a running domain's settings, completed with those that only the domain itself knows. Throws
-   * HYPERVISOR_IMMOVABLE if no other host could continue it. Called before a domain is adopted, and before anything is
-   * copied.
+   * Returns a running VM's settings, completed with those that only the VM itself knows. Throws HYPERVISOR_IMMOVABLE if
+   * no other host could continue it. Called before a VM is adopted, and before anything is copied.
    */
   survey(spec: DomainSpec): Promise<string>;
   /**
-   * Throws if this host could not run an arriving domain, because it lacks something or does not allow it. Called before
+   * Throws if this host could not run an arriving VM, because it lacks something or does not allow it. Called before
    * anything is copied, and also when the user only asks for a plan. May take a second.
    */
   tryOut(domain: ArrivingDomain): Promise<void>;
   /**
-   * Returns what a running domain needs of a host besides its settings, such as features of the processor. Another
-   * host passes this text to `differences`. Undefined if the settings say everything.
+   * Returns what a running VM needs of a host besides its settings, such as features of the processor. Another host
+   * passes this text to `differences`. Undefined if the settings say everything.
    */
   needs(id: string): Promise<string | undefined>;
   /**
-   * Returns what this host lacks to run a domain that runs on another host. `needs`: the text that the other host's
-   * method `needs` has returned; it may be wrong.
+   * Returns what this host lacks to run a VM that runs on another host. `needs`: the text that the other host's method
+   * `needs` has returned; it may be wrong.
    */
   differences(domain: Pick<DomainSpec, "config">, needs: string): Promise<readonly HostDifference[]>;
 }
 
-/** Takes over domains that another program has started. */
+/** Takes over VMs that another program has started. */
 export interface Adoption {
-  /** True if `config` names a domain that another program has started. */
+  /** True if `config` names a VM that another program has started. */
   adopts(config: string): boolean;
   /**
-   * Takes over the domain. The domain itself is not changed, and runs on. With a `Manager`, this is called only once, the
-   * domain may be off, and the caller calls `disown` after a failure.
+   * Takes over the VM. The VM itself is not changed, and runs on. With a `Manager`, this is called only once, the VM
+   * may be off, and the caller calls `disown` after a failure.
    */
   adopt(spec: DomainSpec): Promise<void>;
-  /** Undoes `adopt`: the domain runs on as if it had not been adopted. */
+  /** Undoes `adopt`: the VM runs on as if it had not been adopted. */
   disown(id: string): Promise<void>;
 }
 
 /**
- * Another program, such as libvirt, that manages the domains all the time, while Sojourn only moves them. Such a domain can
- * be released while it runs.
+ * Another program, such as libvirt, that manages the VMs all the time, while Sojourn only moves them. Such a VM can be
+ * released while it runs.
  */
 export interface Manager {
-  /** Keeps the manager from starting a domain that moves while it is off. */
+  /** Keeps the manager from starting a VM that moves while it is off. */
   readonly resting: RestingDomains;
-  /** Returns the UUID by which the manager knows the domain. */
+  /** Returns the UUID by which the manager knows the VM. */
   uuidOf(config: string): string;
-  /** Returns the memory that these settings give a domain. The manager can change it. */
+  /** Returns the memory that these settings give a VM. The manager can change it. */
   memoryBytesOf(config: string): number | undefined;
   /**
-   * Asks the manager for the state of the guest with this `uuid`. Unlike this, `Hypervisor.status` relies on the domain's
+   * Asks the manager for the state of the guest with this `uuid`. Unlike this, `Hypervisor.status` relies on the VM's
    * folder, and may report `incoming` or `shutoff` for a running guest.
    */
   guestStatus(id: string, uuid: string): Promise<DomainStatus>;
   /** True if the running guest's process is connected to one of the exports in `spec`. */
   usesExports(spec: DomainSpec): Promise<boolean>;
-  /** Returns where the file of an arriving vbd is created, because the manager's guests cannot open the data folder. */
+  /**
+   * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
+   */
   arrivingFile(domain: string, vbd: string): string;
-  /** Called when the last block of a domain that has arrived is on disk. Until then, the manager must not start it. */
+  /** Called when the last block of a VM that has arrived is on disk. Until then, the manager must not start it. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
   /**
-   * Removes what is left here of a domain that is off and is being purged, including the files that `arrivingFile` named.
-   * `twin` is set if another domain here has the same UUID: `twin.files`, and everything stored under that UUID, then stay.
+   * Removes what is left here of a VM that is off and is being purged, including the files that `arrivingFile` named.
+   * `twin` is set if another VM here has the same UUID: `twin.files`, and everything stored under that UUID, then stay.
    */
   forget(id: string, twin?: { files: readonly string[] }): Promise<void>;
 }
 
-/** A test guest that writes to all its vbds and checks its own data. */
+/** A test guest that writes to all its disks and checks its own data. */
 export interface SelfCheck {
-  /** Returns a changed `config` with which the guest only reads the vbds named in `vbds`. */
+  /** Returns a changed `config` with which the guest only reads the disks named in `vbds`. */
   sparing(config: string, vbds: readonly string[]): string;
   /** The guest reads back everything that it ever wrote. It must be running; its workload pauses meanwhile. */
   verify(id: string): Promise<VerifyResult>;
 }
 
-/** Checks and changes the settings of domains. Nothing here touches a guest. */
+/** Checks and changes the settings of VMs. Nothing here touches a guest. */
 export interface DomainSettings {
-  /** Throws HYPERVISOR_BAD_SPEC if this host will not run the domain. Called before anything is created or moved. */
+  /** Throws HYPERVISOR_BAD_SPEC if this host will not run the VM. Called before anything is created or moved. */
   check(domain: Pick<DomainSpec, "memoryBytes" | "config">): void;
   /**
-   * Returns the settings with which a new domain is stored. They may differ from the defaults, which cannot change
-   * because existing domains rely on them.
+   * Returns the settings with which a new VM is stored. They may differ from the defaults, which cannot change because
+   * existing VMs rely on them.
    */
   newSettings(config: string): string;
   /**
-   * Returns the settings that a domain has after `change`. `spec` is the domain as it will be, but with its present
-   * settings. Throws HYPERVISOR_BAD_SPEC if no host could start it.
+   * Returns the settings that a VM has after `change`. `spec` is the VM as it will be, but with its present settings.
+   * Throws HYPERVISOR_BAD_SPEC if no host could start it.
    */
   changeSettings(spec: DomainSpec, change: SettingsChange): ChangedSettings;
-  /** True if a domain with these settings may have qcow2 images as vbds. Its setting `qcow2` then names them. */
+  /** True if a VM with these settings may have qcow2 images as disks. Its setting `qcow2` then names them. */
   takesQcow2(config: string): boolean;
 }
 
@@ -273,14 +274,14 @@ export interface DomainSettings {
 export interface GuestControl {
   /** True while this hypervisor reports each guest's end at once, so that the daemon need not poll for it. */
   readonly tellsEnds: boolean;
-  /** Boots a domain and lets it run. */
+  /** Boots a VM and lets it run. */
   start(spec: DomainSpec): Promise<void>;
   status(id: string): Promise<DomainStatus>;
   suspend(id: string): Promise<void>;
   resume(id: string): Promise<void>;
-  /** Shuts the domain down: the guest finishes its I/O and flushes. */
+  /** Shuts the VM down: the guest finishes its I/O and flushes. */
   shutdown(id: string): Promise<void>;
-  /** Ends the domain at once. Idempotent. */
+  /** Ends the VM at once. Idempotent. */
   destroy(id: string): Promise<void>;
   /** The hypervisor's figures for `show`, such as counters of the workload and errors that the guest found. */
   inspect(id: string): Promise<Record<string, unknown>>;
@@ -288,13 +289,13 @@ export interface GuestControl {
 
 /** Sends and receives the memory of a running guest. */
 export interface LiveMigration {
-  /** True if `migrateOut` accepts a domain that its operator has paused. */
+  /** True if `migrateOut` accepts a VM that its operator has paused. */
   readonly movesPaused: boolean;
   migrateOut(id: string): Promise<OutgoingMemory>;
   migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /**
-   * Does the part of `resume` that is possible before a received domain may run, such as connecting its vbds; writes cannot
-   * reach them yet. Steps that need the domain's memory must wait for `loaded`.
+   * Does the part of `resume` that is possible before a received VM may run, such as connecting its disks; writes
+   * cannot reach them yet. Steps that need the VM's memory must wait for `loaded`.
    */
   makeReady(id: string, loaded: Promise<unknown>): Promise<void>;
 }
@@ -305,34 +306,34 @@ export interface LiveMigration {
  */
 export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration {
   readonly kind: string;
-  /** Undefined if every host can run every domain that passes `check`. */
+  /** Undefined if every host can run every VM that passes `check`. */
   readonly compatibility: Compatibility | undefined;
-  /** Undefined if only Sojourn starts the domains. */
+  /** Undefined if only Sojourn starts the VMs. */
   readonly adoption: Adoption | undefined;
-  /** Undefined if Sojourn manages the domains. */
+  /** Undefined if Sojourn manages the VMs. */
   readonly manager: Manager | undefined;
   /** Undefined for real machines. */
   readonly selfCheck: SelfCheck | undefined;
   /**
-   * Returns what a user needs to run the domain without Sojourn, on the files and devices that `spec` names. Undefined if
-   * no other program can run the domain, or if a `Manager` runs it anyway.
+   * Returns what a user needs to run the VM without Sojourn, on the files and devices that `spec` names. Undefined if
+   * no other program can run the VM, or if a `Manager` runs it anyway.
    */
   readonly release: ((spec: DomainSpec) => Release) | undefined;
   /**
-   * Returns how much memory a new domain can have, if that is known. Undefined if domains are processes, which share the
+   * Returns how much memory a new VM can have, if that is known. Undefined if VMs are processes, which share the
    * kernel's free memory.
    */
   readonly freeMemoryBytes: (() => Promise<number | undefined>) | undefined;
   /**
-   * Tells a running guest the new size of its vbds on our exports. Resolves when the guest sees it. Rejects, without
-   * any change, if this guest must be restarted to see it. Undefined if the domain's `Attachment` tells the guest.
+   * Tells a running guest the new size of its disks on our exports. Resolves when the guest sees it. Rejects, without
+   * any change, if this guest must be restarted to see it. Undefined if the VM's `Attachment` tells the guest.
    */
   readonly resizeVbds: ((id: string, vbds: readonly VbdAttachment[]) => Promise<void>) | undefined;
-  /** Gives a running domain its new name, which `spec` has. Undefined if the name applies from the next start on. */
+  /** Gives a running VM its new name, which `spec` has. Undefined if the name applies from the next start on. */
   readonly rename: ((spec: DomainSpec) => Promise<void>) | undefined;
 }
 
-/** What a throw-away guest needs of a hypervisor (`sojourn try`). */
+/** What a test boot needs of a hypervisor (`sojourn try`). */
 export type TrialGuest = Pick<Hypervisor, "start" | "status" | "inspect" | "destroy"> & {
   readonly selfCheck?: SelfCheck | undefined;
 };

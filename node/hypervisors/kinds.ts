@@ -8,22 +8,26 @@ import type { HypervisorKind } from "./hypervisor.ts";
 export type KindTraits = {
   /** `test`: Sojourn's own test guest. `disks`: `create` makes a machine from disks. `takeover`: it only registers one. */
   creation: "test" | "disks" | "takeover";
-  /** The section of `config.json` whose `kernelFolder` holds the kernels that domains boot directly. */
+  /** The section of `config.json` whose `kernelFolder` holds the kernels that VMs boot directly. */
   kernelSettings: "qemu" | "xen" | undefined;
-  /** Returns a domain's settings as `show` and other hosts may see them. */
+  /** Returns a VM's settings as `show` and other hosts may see them. */
   withoutSecrets(config: string): string;
   /** How the fencing process finds a guest: by `process.json` in its folder, by libvirt's pid files, or by asking Xen. */
   fencing: "process" | "libvirt" | "xen";
-  /** How the QEMU guest agent is reached: by a socket in the domain's folder, or through libvirt. */
+  /** How the QEMU guest agent is reached: by a socket in the VM's folder, or through libvirt. */
   agent: "socket" | "libvirt" | undefined;
-  /** Who runs the guest of `sojourn try`. `adapter`: `Hypervisor.start`, with an id that no record names. */
+  /**
+   * Who runs the guest of a test boot (`sojourn try`). `adapter`: `Hypervisor.start`, with an id that no record names.
+   */
   trial: "adapter" | "libvirt" | "xen";
   /**
    * The program that connects a terminal to a guest; the guest's name is added. Undefined if `Hypervisor.inspect` reports a
    * socket as `consolePath`.
    */
   consoleCommand: readonly [string, ...string[]] | undefined;
-  /** Where another program keeps the console's output, and how to turn that on. Undefined if it is in the domain's folder. */
+  /**
+   * Where another program keeps the console's output, and how to turn that on. Undefined if it is in the VM's folder.
+   */
   consoleLog: { path(guestName: string): string; remedy: string } | undefined;
 };
 

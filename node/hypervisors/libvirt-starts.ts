@@ -1,6 +1,6 @@
 /**
- * Keeps `virsh start` and libvirt's autostart from starting a guarded domain, because they have no lease. libvirt's hook
- * allows a start only if a running data process has announced it in a file.
+ * Keeps `virsh start` and libvirt's autostart from starting a VM with automatic failover, because they have no lease.
+ * libvirt's hook allows a start only if a running data process has announced it in a file.
  */
 
 import { rm, writeFile } from "node:fs/promises";
@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { startTimeOf } from "./domain-folder.ts";
 import { marksFolder } from "./marks.ts";
 
-/** Lets libvirt start the domain while `start` runs. */
+/** Lets libvirt start the VM while `start` runs. */
 export async function withPermit(dataDir: string, uuid: string, start: () => Promise<void>): Promise<void> {
   const path = join(marksFolder(dataDir), `starts-${uuid}`);
   await writeFile(path, `${process.pid} ${startTimeOf(process.pid)}\n`);
@@ -20,8 +20,9 @@ export async function withPermit(dataDir: string, uuid: string, start: () => Pro
 }
 
 /**
- * Returns the shell lines with which libvirt's hook refuses to start a guarded domain. They expect the domain's XML in
- * `$xml` and its name in `$1`. They allow an incoming migration (`$arrives` is set), because its guest arrives suspended.
+ * Returns the shell lines with which libvirt's hook refuses to start a VM with automatic failover. They expect the VM's
+ * XML in `$xml` and its name in `$1`. They allow an incoming migration (`$arrives` is set), because its guest arrives
+ * suspended.
  */
 export function guardedLines(dataDir: string): string {
   return `# A domain that restarts by itself needs a lease, so only Sojourn starts it.

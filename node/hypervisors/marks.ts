@@ -1,6 +1,6 @@
 /**
- * A mark is the file `leases/<domain id>` in the data folder. It says that the domain needs a lease on this host. Marks
- * are not in the journal, because libvirt's hook reads them, and because they must survive the loss of the journal.
+ * A mark is the file `leases/<domain id>` in the data folder. It says that the VM needs a lease on this host. Marks are
+ * not in the journal, because libvirt's hook reads them, and because they must survive the loss of the journal.
  */
 
 import { readdirSync, readFileSync } from "node:fs";
@@ -10,14 +10,14 @@ import { z } from "zod";
 import { replaceFile } from "../system/replace-file.ts";
 
 const Mark = z.object({ hypervisor: z.string(), uuid: z.string().exactOptional() });
-/** `uuid`: the domain's UUID in libvirt. */
+/** `uuid`: the VM's UUID in libvirt. */
 export type Mark = z.infer<typeof Mark>;
 
 export function marksFolder(dataDir: string): string {
   return join(dataDir, "leases");
 }
 
-/** Returns the marks by domain. A damaged mark names no hypervisor, and still keeps its domain from starting. */
+/** Returns the marks by VM. A damaged mark names no hypervisor, and still keeps its VM from starting. */
 export function readMarks(dataDir: string): Map<string, Mark> {
   const folder = marksFolder(dataDir);
   const read = (name: string): Mark => {

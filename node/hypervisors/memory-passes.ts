@@ -1,6 +1,6 @@
-/** Reports each of the hypervisor's passes over a domain's memory to the migration. */
+/** Reports each of the hypervisor's passes over a VM's memory to the migration. */
 
-/** `number` counts the passes. `converged`: the rest is small enough to freeze the domain. */
+/** `number` counts the passes. `converged`: the rest is small enough to freeze the VM. */
 export type MemoryPass = { number: number; remainingBytes: number; converged: boolean };
 
 export class MemoryPasses {

@@ -1,6 +1,6 @@
 /**
- * Reads the settings of a domain that are meant for its hypervisor. They are JSON text that travels with the domain,
- * so another host may have written them.
+ * Reads the settings of a VM that are meant for its hypervisor. They are JSON text that travels with the VM, so another
+ * host may have written them.
  */
 
 import { existsSync } from "node:fs";
@@ -27,7 +27,7 @@ export const MacAddress = z
   .overwrite(plainMac)
   .regex(/^[0-9a-f]{2}(?::[0-9a-f]{2}){5}$/, "as 52:54:00:12:34:56");
 
-/** The names of the vbds that are qcow2 images: see `protocol/qcow2-names.ts`. */
+/** The names of the disks that are qcow2 images: see `protocol/qcow2-names.ts`. */
 export const Qcow2Names = z
   .array(z.string().max(NAME_LENGTH_MAX))
   .max(VBDS_MAX)
@@ -48,8 +48,8 @@ export function kernelFile(name: string, { kernelFolder }: { kernelFolder: strin
 }
 
 /**
- * Parses `text`, the settings of a domain, with the schema of its hypervisor. If the text is empty, all settings have
- * their defaults. Throws `HYPERVISOR_BAD_SPEC`.
+ * Parses `text`, the settings of a VM, with the schema of its hypervisor. If the text is empty, all settings have their
+ * defaults. Throws `HYPERVISOR_BAD_SPEC`.
  */
 export function parseSettings<T>(text: string, schema: z.ZodType<T>): T {
   let value: unknown;

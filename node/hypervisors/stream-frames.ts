@@ -1,6 +1,6 @@
 /**
- * The memory stream of a `qemu` or `xen` domain: the hypervisor's own stream, wrapped in frames. The frames also tell
- * the receiver when the stream is complete, and when it begins again.
+ * The memory stream of a `qemu` or `xen` VM: the hypervisor's own stream, wrapped in frames. The frames also tell the
+ * receiver when the stream is complete, and when it begins again.
  *
  *      0      1               5 bytes
  *     +------+---------------+

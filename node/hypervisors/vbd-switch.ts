@@ -1,7 +1,7 @@
 /**
  * A QEMU may have to start before it can use our exports. It then starts on other disks: on empty placeholders if the
- * domain is being received, or, for Xen, on the files of the virtual disks (vbds). The code here moves the QEMU to our
- * exports afterwards, if possible before the memory arrives. All vbds are moved in one step, because a frozen guest may be
+ * VM is being received, or, for Xen, on the files of the virtual disks. The code here moves the QEMU to our exports
+ * afterwards, if possible before the memory arrives. All disks are moved in one step, because a frozen guest may be
  * waiting for it.
  */
 
@@ -11,7 +11,7 @@ import type { QmpClient } from "./qmp/qmp-client.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "./qmp/vbd-nodes.ts";
 
 /**
- * Returns the name of the QEMU node that serves as placeholder for a vbd. The other nodes below a vbd's node have
+ * Returns the name of the QEMU node that serves as placeholder for a disk. The other nodes below a disk's node have
  * random numbers in their names, but never this number.
  */
 export function placeholderNode(index: number): string {
@@ -19,10 +19,10 @@ export function placeholderNode(index: number): string {
 }
 
 /**
- * Moves QEMU from the placeholders to our exports; the domain must be stopped. The placeholders stay, unused: to
- * delete one, QEMU would wait for all requests, also for a read of a block that the source still has to send.
- * `nodes`: names of the vbds' upper nodes, if they are not `vbd0`, `vbd1` and so on. QEMU opens a qcow2 image
- * here, and may write to it, so the domain must be this host's by then.
+ * Moves QEMU from the placeholders to our exports; the VM must be stopped. The placeholders stay, unused: to delete
+ * one, QEMU would wait for all requests, also for a read of a block that the source still has to send. `nodes`: names
+ * of the disks' upper nodes, if they are not `vbd0`, `vbd1` and so on. QEMU opens a qcow2 image here, and may write to
+ * it, so the VM must be this host's by then.
  */
 export async function leavePlaceholders(
   client: QmpClient,

@@ -1,6 +1,6 @@
 /**
- * Makes, signs and checks certificates of custody, each of which records that a domain moved from one host to
- * another.
+ * Makes, signs and checks the certificates of a VM's signed ownership history. Each records that the VM moved from one
+ * host to another.
  */
 
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -20,16 +20,16 @@ export const custodyCrypto: CustodyCrypto = { hash: sha256, verify: verifyByHost
 
 export type NextCertificate = Omit<Certificate, "previous" | "digest"> & {
   /**
-   * The newest certificate (signed record of a move) of this domain that this host knows. The next certificate
-   * contains its hash, so the certificates form a chain.
+   * The newest certificate (signed record of a move) of this VM that this host knows. The next certificate contains its
+   * hash, so the certificates form a chain.
    */
   before: SignedCertificate | undefined;
   written: readonly BlockBitmap[] | undefined;
 };
 
 /**
- * Makes the certificate of a domain's next move, and signs it with this host's key. This host must be one of the two
- * hosts that the certificate names.
+ * Makes the certificate of a VM's next move, and signs it with this host's key. This host must be one of the two hosts
+ * that the certificate names.
  */
 export function certify(
   { before, written, ...facts }: NextCertificate,

@@ -1,5 +1,5 @@
 /**
- * The cluster's secrets, 32 random octets each. The newest is used; older ones are accepted until the time that the
+ * The cluster's secrets, 32 random bytes each. The newest is used; older ones are accepted until the time that the
  * newer secret states.
  *
  * Secrets are only added, so members that make new secrets at the same time agree in the end: the secret with the

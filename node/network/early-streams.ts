@@ -2,8 +2,8 @@
  * Opens streams on which this host sends at once, without waiting until the peer has agreed to the protocol.
  *
  * libp2p proposes a protocol on each new stream, and the peer repeats the proposal if it knows the protocol
- * (multistream-select). Waiting for that takes a round trip. Here the first data follows the proposal immediately, and the
- * peer's answer is taken out of what arrives. The peer receives the same octets as without this, only sooner.
+ * (multistream-select). Waiting for that takes a round trip. Here the first data follows the proposal immediately, and
+ * the peer's answer is taken out of what arrives. The peer receives the same bytes as without this, only sooner.
  */
 
 import { type Stream, type StreamMuxer, UnsupportedProtocolError } from "@libp2p/interface";
@@ -52,7 +52,7 @@ function propose(stream: Stream, protocol: string): void {
   stream.send(proposal);
 }
 
-/** Encodes one line of multistream-select: its length in one octet, then the text. */
+/** Encodes one line of multistream-select: its length in one byte, then the text. */
 function lineOf(text: string): Buffer {
   const line = Buffer.from(`${text}\n`);
   return Buffer.concat([Uint8Array.of(line.length), line]);

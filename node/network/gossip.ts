@@ -25,11 +25,11 @@ export type GossipJudge = (message: GossipMessage) => GossipVerdict | Promise<Go
 export interface Gossip {
   /** Calls `judge` once for each message of the topic, before it is forwarded. Call it before the network starts. */
   listen(topic: string, judge: GossipJudge): void;
-  /** Sends up to `GOSSIP_DATA_SIZE_MAX` octets to the topic's listeners on all hosts. The message may be lost. */
+  /** Sends up to `GOSSIP_DATA_SIZE_MAX` bytes to the topic's listeners on all hosts. The message may be lost. */
   publish(topic: string, data: Uint8Array): void;
 }
 
-/** Maximum number of octets of data in one message. */
+/** Maximum number of bytes of data in one message. */
 export const GOSSIP_DATA_SIZE_MAX = 64 << 10;
 
 /** Gossip uses a connection only if the key that admitted the connection allows the protocol with this name. */

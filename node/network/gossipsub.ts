@@ -373,7 +373,7 @@ function settings(topics: readonly string[]): Partial<GossipsubOpts> {
     decodeRpcLimits: {
       maxSubscriptions: 16,
       // An honest peer offers at most this many messages in one RPC (gossipsub's own limit, GossipsubMaxIHaveLength).
-      // The peer's budget (`RpcBudget`) limits their size in octets.
+      // The peer's budget (`RpcBudget`) limits their size in bytes.
       maxMessages: 5_000,
       maxIhaveMessageIDs: 5_000,
       maxIwantMessageIDs: 5_000,

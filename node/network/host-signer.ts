@@ -6,9 +6,8 @@ import type { Ed25519PrivateKey } from "@libp2p/interface";
 export type HostSigner = (bytes: Uint8Array) => Uint8Array;
 
 /**
- * Returns a function that signs with the host's key. It puts `purpose` before the signed octets, so that a
- * signature for one purpose is not valid for another. Leave `purpose` out only if the octets themselves begin
- * with such a label.
+ * Returns a function that signs with the host's key. It puts `purpose` before the signed bytes, so that a signature for
+ * one purpose is not valid for another. Leave `purpose` out only if the bytes themselves begin with such a label.
  */
 export function hostSigner(privateKey: Ed25519PrivateKey, purpose?: string): HostSigner {
   const key = keyObjectOf(privateKey);
@@ -28,7 +27,7 @@ function prefixOf(purpose: string): Buffer {
   return Buffer.from(`${purpose}\0`);
 }
 
-/** The raw key is 32 octets of seed, followed by 32 octets of public key. */
+/** The raw key is 32 bytes of seed, followed by 32 bytes of public key. */
 function keyObjectOf({ raw }: Ed25519PrivateKey): KeyObject {
   const [d, x] = [raw.subarray(0, 32), raw.subarray(32)].map((part) =>
     Buffer.from(part).toString("base64url"),

@@ -15,9 +15,9 @@ export const KEY_ID_SIZE = 8;
 const SECRET_SIZE_MIN = 32;
 
 export type AdmissionKey = {
-  /** Has `KEY_ID_SIZE` octets. */
+  /** Has `KEY_ID_SIZE` bytes. */
   readonly id: Uint8Array;
-  /** Has at least `SECRET_SIZE_MIN` random octets. */
+  /** Has at least `SECRET_SIZE_MIN` random bytes. */
   readonly secret: Uint8Array;
   /** Whether a channel of `protocol` may be opened on a connection under this key. */
   allows(protocol: string): boolean;

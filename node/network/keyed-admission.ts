@@ -2,7 +2,7 @@
  * Runs before every handshake of a host with a key ring: the dialler names the keys that it could use, and the listener
  * chooses the first that it knows.
  *
- *   dialler ── u8 count · count ids of 8 octets ──▶ listener
+ *   dialler ── u8 count · count ids of 8 bytes ──▶ listener
  *   dialler ◀── the chosen id ───────────────────── listener, or nothing: it closes
  *
  * Both ends then mix the key's secret and this exchange into the handshake: into Noise as its prologue, into TLS as a
@@ -35,7 +35,7 @@ class AdmissionRefused extends Error {
 export type AgreedKey = {
   readonly key: AdmissionKey;
   /**
-   * 32 octets that only the two ends can know. Both ends use them in the handshake, so the handshake fails if someone
+   * 32 bytes that only the two ends can know. Both ends use them in the handshake, so the handshake fails if someone
    * changed the exchange of key ids.
    */
   readonly binding: Uint8Array;

@@ -49,16 +49,16 @@ const FAR_WINDOW_SIZE = 16 << 20;
 const READ_BUFFER_SIZE_MAX = 2 * FAR_WINDOW_SIZE;
 
 /**
- * Maximum number of connections with hosts that are just joining by an invitation. If there is one more, the oldest
- * is cut.
+ * Maximum number of connections with "guests": hosts that are just joining by an invitation. If there is one more, the
+ * oldest is cut.
  */
 export const GUESTS_MAX = 32;
 /** How long a host that joins by an invitation may stay connected: twice as long as it waits for the answer. */
 const GUEST_TIMEOUT_MS = 60_000;
 
 /**
- * The options of one network. Each process has its own network: that of the control process carries gossip and
- * questions, that of the data process disk and memory data.
+ * The options of one network. Each process has its own network: that of the control process carries gossip and RPC
+ * requests, that of the data process disk and memory data.
  */
 export type Libp2pNetworkOptions = AdmissionOptions & {
   /**

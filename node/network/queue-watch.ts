@@ -1,9 +1,10 @@
 /**
  * Keeps bulk data from filling the queue of a slow link.
  *
- * CUBIC sends more and more until a packet is lost, and some routers and modems hold many seconds of packets before they
- * drop one. Gossip and the requests for leases wait in the same queue, so a guarded guest would be suspended. A connection
- * whose round trips show such a queue is therefore limited to half of the link's rate, and the limit then rises again.
+ * CUBIC sends more and more until a packet is lost, and some routers and modems hold many seconds of packets before
+ * they drop one. Gossip and the requests for leases wait in the same queue, so a VM with automatic failover would be
+ * suspended. A connection whose round trips show such a queue is therefore limited to half of the link's rate, and the
+ * limit then rises again.
  *
  * The kernel applies the limit, because megabytes are in the buffers already when the queue shows.
  */
@@ -13,12 +14,12 @@ import { setSendRateMax, type TcpInfo, tcpInfo } from "./socket-options.ts";
 
 const POLL_EVERY_MS = 500;
 const LONG_QUEUE_MS = 1_000;
-/** From here on, a lease is in danger, whoever fills the queue. */
+/** A queueing delay this long endangers leases, whichever traffic causes it. */
 const LONGEST_QUEUE_MS = 3_000;
 const SHORT_QUEUE_MS = 250;
 /** No path is longer, not even over a satellite. A longer "shortest round trip" was measured behind a queue. */
 const PATH_MAX_MS = 700;
-/** A connection with less on its way is not what fills the queue. */
+/** A connection with fewer bytes in flight cannot be the one that fills the queue. */
 const IN_FLIGHT_BYTES_MIN = 32 << 10;
 /** Each rise of a limit adds this, besides its factor. So a slow connection catches up with a fast one on the same link. */
 const RISE_BYTES_PER_SECOND = 4 << 10;
@@ -60,8 +61,8 @@ export function nextLimit(limit: Limit | undefined, measured: Measured): Limit |
   if (!deliveryRate) return limit;
   const queueMs = rttUs / 1000 - Math.min(minRttUs / 1000, PATH_MAX_MS);
   const arrivingShare = deliveryRate / rateOf(limit);
-  // Other traffic fills the queue if the limit has not helped, or if all arrives that it allows. Giving way to that
-  // would stop the transfer.
+  // Other traffic fills the queue if the limit has not helped, or if data arrives at the full rate of the limit.
+  // Yielding to that traffic would stop the transfer.
   const isTooLong = queueMs > (limit?.hasHelped === false ? LONGEST_QUEUE_MS : LONG_QUEUE_MS);
   if (isTooLong && arrivingShare < 0.85 && inFlightBytes >= IN_FLIGHT_BYTES_MIN)
     return { bytesPerSecond: deliveryRate / 2, linkBytesPerSecond: deliveryRate, hasHelped: false };
@@ -74,7 +75,7 @@ export function nextLimit(limit: Limit | undefined, measured: Measured): Limit |
     const isDraining = queueMs > LONG_QUEUE_MS && arrivingShare > 1.1;
     return isDraining || arrivingShare < 0.85 ? limit : raised(1.1);
   }
-  // Twice the link's rate makes no queue, so the link has become faster.
+  // Sending at twice the link's measured rate has built no queue, so the link has become faster.
   if (limit.bytesPerSecond > 2 * limit.linkBytesPerSecond) return undefined;
   return { ...raised(limit.bytesPerSecond < 0.8 * limit.linkBytesPerSecond ? 1.25 : 1.1), hasHelped: true };
 }

@@ -7,7 +7,7 @@ import type { Stream } from "@libp2p/interface";
 import type { Uint8ArrayList } from "uint8arraylist";
 
 export type RpcLimits = {
-  /** Maximum size of one message in octets. A larger message causes one call of `onOversized`. */
+  /** Maximum size of one message in bytes. A larger message causes one call of `onOversized`. */
   rpcSizeMax: number;
   /** How much a peer may send at once. `perSecond` says at which rate it may go on. */
   burst: { rpcs: number; bytes: number };
@@ -21,8 +21,7 @@ export const RPC_LIMITS: RpcLimits = {
   // (IWANT). A host of Sojourn's first release sends such an answer in one piece. It has at most the size of the
   // sender's queue (4 MiB) and of one window.
   rpcSizeMax: 5 << 20,
-  // Large enough for the time after a power cut, when about a hundred hosts publish all their domains at
-  // once.
+  // Large enough for the time after a power cut, when about a hundred hosts publish all their VMs at once.
   burst: { rpcs: 2_000, bytes: 8 << 20 },
   perSecond: { rpcs: 100, bytes: 512 << 10 },
   floodAfterMs: 5_000,

@@ -17,7 +17,8 @@ const TCP_INFO = 11;
 const TCP_CONGESTION = 13;
 const TCP_NOTSENT_LOWAT = 25;
 /**
- * The DSCP class CS3, in the upper six bits of the TOS octet. Some switches give CS2 less priority than unmarked packets.
+ * The DSCP class CS3, in the upper six bits of the TOS byte. Some switches give CS2 less priority than unmarked
+ * packets.
  */
 const CLASS_CS3 = 24 << 2;
 /** Linux's queue `pfifo_fast` sends this priority before all others. Higher ones are for root only. */

@@ -1,7 +1,8 @@
 /**
  * The scripts that dpkg runs when the package is installed, updated or removed. The daemon is restarted, but never the
- * unit `sojourn-domains`, because stopping it would end the host's domains. Guests run on, but a guarded one only while
- * its lease lasts: the fuse ends it if the daemon stays away for longer (docs/guides/failover.md).
+ * unit `sojourn-domains`, because stopping it would end the host's VMs. Guests run on, but a VM with automatic failover
+ * only while its lease lasts: the fencing process ends it if the daemon stays away for longer
+ * (docs/guides/failover.md).
  */
 
 import { limitFiles } from "../cli/setup/shutdown-limits.ts";

@@ -16,9 +16,9 @@ export function beginDaemonProcess(fields: { process: "control" | "data"; host: 
 }
 
 /**
- * Keeps the process alive after most uncaught errors, and logs them: the cause is one domain, one peer or one
- * file, and the process serves all of them. After a broken invariant it ends, because its state cannot be
- * trusted, and the next process starts from the journal.
+ * Keeps the process alive after most uncaught errors, and logs them: the cause is one VM, one peer or one file, and the
+ * process serves all of them. After a broken invariant it ends, because its state cannot be trusted, and the next
+ * process starts from the journal.
  */
 function outliveStrayErrors(log: Pick<Log, "error">): void {
   process.on("uncaughtException", (error, origin) => {

@@ -7,9 +7,7 @@ import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { homeFolder } from "./own-user.ts";
 
-/**
- * The character that the decoder writes in place of octets that are not valid UTF-8. The original letters are lost.
- */
+/** The character that the decoder writes in place of bytes that are not valid UTF-8. The original letters are lost. */
 const LOST = "\uFFFD";
 
 export function decodeText(bytes: Uint8Array): string {
@@ -48,8 +46,8 @@ export const LOST_LETTER =
   "a letter that is not UTF-8: save the file as UTF-8, or `iconv -f WINDOWS-1252 -t UTF-8 FILE`";
 
 /**
- * Finds the encoding of a text from its first two octets: one of them is zero if the text is UTF-16. This works
- * because JSON, configurations and tokens begin with an ASCII character.
+ * Finds the encoding of a text from its first two bytes: one of them is zero if the text is UTF-16. This works because
+ * JSON, configurations and tokens begin with an ASCII character.
  */
 function encodingOf([first, second]: Uint8Array): "utf-8" | "utf-16le" | "utf-16be" {
   if ((first === 0xff && second === 0xfe) || (first !== 0 && second === 0)) return "utf-16le";

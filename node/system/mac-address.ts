@@ -5,7 +5,7 @@ export function plainMac(text: string): string {
   return text.trim().toLowerCase().replaceAll("-", ":");
 }
 
-/** Applies `plainMac` to every `mac` field in a domain's JSON settings. */
+/** Applies `plainMac` to every `mac` field in a VM's JSON settings. */
 export function withPlainMacs(settings: string): string {
   return settings.replace(
     /("mac"\s*:\s*")([\s\da-f:-]*)"/gi,

@@ -1,4 +1,4 @@
-/** Finds the name that a user probably meant when he mistyped one. */
+/** Finds the name that a user probably meant by a mistyped one. */
 
 /** At most this many letters may be wrong, missing, added or swapped with the next one. */
 const MISTAKES_MAX = 3;

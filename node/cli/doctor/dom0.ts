@@ -12,7 +12,7 @@ import type { UnitOptions } from "../setup/systemd.ts";
 import type { Finding, Run } from "./finding.ts";
 import { examineSetup } from "./service.ts";
 
-/** `root`: the folder below which the checks look for the host's system files. */
+/** Dependencies of the checks. `root`: the folder below which they look for the host's system files. */
 type Deps = { run: Run; root: string };
 
 export async function examineDom0(
@@ -29,8 +29,8 @@ export async function examineDom0(
 }
 
 /**
- * Checks whether xl takes memory from dom0 when a domain starts. It does if xl's `autoballoon` is on, or if
- * it is `auto` or missing and Xen gave dom0 no fixed size.
+ * Checks whether xl takes memory from dom0 when a VM starts. It does if xl's `autoballoon` is on, or if it is `auto` or
+ * missing and Xen gave dom0 no fixed size.
  */
 export async function examineDom0Memory(xl: string, { run, root }: Deps): Promise<Finding> {
   const what = "dom0's memory";

@@ -54,8 +54,7 @@ export async function examineHypervisors(
 }
 
 /**
- * Returns the kinds of domains that this host can run. `wasm` is the built-in test guest; the others are real
- * hypervisors.
+ * Returns the kinds of VMs that this host can run. `wasm` is the built-in test guest; the others are real hypervisors.
  */
 export async function usableKinds(
   { qemu }: Pick<NodeConfig, "qemu">,
@@ -198,8 +197,8 @@ const XEN_QEMUS = [
 ];
 
 /**
- * Checks the QEMU that Xen starts for some of its domains. Returns nothing unless this system is Xen's dom0, which
- * controls the host.
+ * Checks the QEMU that Xen starts for some of its VMs. Returns nothing unless this system is Xen's dom0, which controls
+ * the host.
  */
 export async function examineXenQemu({ run, paths }: Deps): Promise<Finding[]> {
   if (xenRole(paths.xenCapabilities) !== "dom0") return [];
@@ -221,8 +220,8 @@ const MODULES = [
 const TRACKER_KERNEL_MIN = { major: 5, minor: 17 } as const;
 
 /**
- * Whether the kernel can track a Xen domain's writes. If it cannot, the domain's disks go through the daemon all the
- * time, and not only during migrations.
+ * Whether the kernel can track a Xen VM's writes. If it cannot, the VM's disks go through the daemon all the time, and
+ * not only during migrations.
  */
 export async function examineTracker({
   root,

@@ -1,4 +1,4 @@
-/** `sojourn doctor` for the disk space taken by files of domains that have left this host. */
+/** `sojourn doctor` for the disk space taken by files of VMs that have left this host. */
 
 import { readdir, stat } from "node:fs/promises";
 import { spaceOfFile } from "../../../storage/files/path-size.ts";
@@ -9,7 +9,7 @@ import { formatCount } from "../format.ts";
 import { type Finding, RUN_TIMEOUT_MS } from "./finding.ts";
 
 /**
- * Reports left-over files: files of domains that this host does not use any more. Only a running daemon knows which ones
+ * Reports left-over files: files of VMs that this host does not use any more. Only a running daemon knows which ones
  * these are.
  */
 export async function examineLeftOver(socketPath: string): Promise<Finding[]> {
@@ -27,7 +27,7 @@ export async function examineLeftOver(socketPath: string): Promise<Finding[]> {
   }
 }
 
-/** Reports the files with the memory of domains that have left this host, if there are any. */
+/** Reports the files with the memory of VMs that have left this host, if there are any. */
 export async function examineKeptMemory({
   vbds,
   keptMemory,

@@ -1,4 +1,4 @@
-/** `sojourn doctor` for libvirt, whose domains Sojourn can move. */
+/** `sojourn doctor` for libvirt, whose VMs Sojourn can move. */
 
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -15,14 +15,14 @@ import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { MARK } from "../../system/marked-file.ts";
 import type { Finding } from "./finding.ts";
 
-/** At most this many domains are checked, to keep the output short. */
+/** At most this many VMs are checked, to keep the output short. */
 const DOMAINS_MAX = 100;
 /** A libvirt that hangs must not hold up the other checks for longer than this. */
 const TIMEOUT_MS = 30_000;
 const SETUP = "sojourn setup --libvirt --yes";
 
 /**
- * Checks libvirt and its domains. Returns no findings on a host without libvirt. `root`: the folder with the host's files.
+ * Checks libvirt and its VMs. Returns no findings on a host without libvirt. `root`: the folder with the host's files.
  */
 export async function examineLibvirt(
   options: LibvirtHostOptions & { dataDir: string },
@@ -85,7 +85,7 @@ function examineImageFolder(root: string, imageFolder: string): Finding[] {
   ];
 }
 
-/** Names each domain that Sojourn could not take over, with the line of its XML and the remedy. */
+/** Names each VM that Sojourn could not take over, with the line of its XML and the remedy. */
 async function examineDomains(libvirt: Libvirt, qemu: Version | undefined): Promise<Finding[]> {
   const all = await libvirt.domains();
   const checked = all.toSorted((a, b) => a.name.localeCompare(b.name)).slice(0, DOMAINS_MAX);

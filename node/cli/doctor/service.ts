@@ -63,7 +63,7 @@ async function examinePackaged(unit: UnitOptions, root: string): Promise<Finding
   };
 }
 
-/** Checks the lines of `/etc/default/sojourn`, and whether systemd gives the domains enough time to move. */
+/** Checks the lines of `/etc/default/sojourn`, and whether systemd gives the VMs enough time to move. */
 export async function examineSettings(root: string): Promise<Finding[]> {
   const { readServiceSettings } = await import("../setup/service-settings.ts");
   const { SETTINGS_FILE } = await import("../setup/systemd.ts");

@@ -1,4 +1,7 @@
-/** Warns if a host with guarded domains is itself a virtual machine: a pause of it stops the clock of its leases. */
+/**
+ * Warns if a host with VMs with automatic failover is itself a virtual machine: pausing the host stops the clock of its
+ * leases.
+ */
 
 import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";

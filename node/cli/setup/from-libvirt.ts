@@ -1,4 +1,4 @@
-/** Reads a domain of libvirt that Sojourn is to take over. libvirt goes on managing it. */
+/** Reads a libvirt VM that Sojourn is to take over. libvirt goes on managing it. */
 
 import { configuredPath, defaultDataDir } from "../../config/socket-path.ts";
 import type { CreateParams } from "../../contract/api.ts";
@@ -10,7 +10,7 @@ import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { UsageError } from "../output.ts";
 
-/** `name`: the domain's name in Sojourn, if the user gives it another one than libvirt. */
+/** `name`: the VM's name in Sojourn, if the user gives it another one than libvirt. */
 export async function readLibvirtDomain(
   domain: string,
   name?: string,
@@ -29,7 +29,7 @@ export async function readLibvirtDomain(
   };
 }
 
-/** Finds a domain by its ID, UUID or name, as `virsh` does. Throws a UsageError if there is no libvirt, or no such domain. */
+/** Finds a VM by its ID, UUID or name, as `virsh` does. Throws a UsageError if there is no libvirt, or no such VM. */
 async function findDomain(libvirt: Libvirt, text: string): Promise<DomainRef> {
   const domains = await libvirt.domains().catch((error: unknown) => {
     if (!(error instanceof LibvirtError) || isRefusal(error)) throw error;

@@ -1,6 +1,6 @@
 /**
- * Prepares a domain that xl has managed so far for use with Sojourn: reads its configuration, and checks that xl
- * neither runs it now nor starts it when the host boots.
+ * Prepares a VM that xl has managed so far for use with Sojourn: reads its configuration, and checks that xl neither
+ * runs it now nor starts it when the host boots.
  */
 
 import { execFile } from "node:child_process";
@@ -25,23 +25,23 @@ const ENDING_TIMEOUT_MS = 60_000;
 const POLL_MS = 250;
 
 export type FromXlOptions = {
-  /** The folder with the configurations of the domains that `xendomains` starts when the host boots. */
+  /** The folder with the configurations of the VMs that `xendomains` starts when the host boots. */
   autoFolder?: string;
   /** The file with xl's general settings. It has the defaults for network interfaces. */
   xlConf?: string;
   xl?: string;
   /**
-   * The kind of domain that a PV domain becomes. Debian's Xen cannot move a running PV domain to another host, but it
-   * can move these kinds. If absent, the domain stays PV.
+   * The kind of VM that a PV VM becomes. Debian's Xen cannot move a running PV VM to another host, but it can move
+   * these kinds. If absent, the VM stays PV.
    */
   type?: PvWay;
-  /** The domain's name here, if the user gives it another one than the file. */
+  /** The VM's name here, if the user gives it another one than the file. */
   name?: string | undefined;
 };
 
 /**
- * Reads the domain's xl configuration, and checks that xl does not run or boot the domain. Throws USAGE,
- * XL_CONFIG, XL_AUTOSTART, XL_RUNNING.
+ * Reads the VM's xl configuration, and checks that xl does not run or boot the VM. Throws USAGE, XL_CONFIG,
+ * XL_AUTOSTART, XL_RUNNING.
  */
 export async function readXlDomain(
   file: string,
@@ -56,8 +56,8 @@ export async function readXlDomain(
 }
 
 /**
- * Reads xl's defaults. If the file cannot be read, returns none: that is a problem of xl, and the domain can be taken
- * over anyway.
+ * Reads xl's defaults. If the file cannot be read, returns none: that is a problem of xl, and the VM can be taken over
+ * anyway.
  */
 async function defaultsOf(file: string): Promise<XlDefaults> {
   try {
@@ -102,8 +102,8 @@ async function autostartOf(file: string, folder: string): Promise<string | undef
 }
 
 /**
- * Whether xl runs the domain now. If the domain has shut down, waits until Xen has cleared it away, because
- * `xl shutdown -w` returns before that. Also returns false if this host has no Xen; the daemon reports that later.
+ * Whether xl runs the VM now. If the VM has shut down, waits until Xen has cleared it away, because `xl shutdown -w`
+ * returns before that. Also returns false if this host has no Xen; the daemon reports that later.
  */
 async function isRunning(xl: string, name: string): Promise<boolean> {
   const deadline = performance.now() + ENDING_TIMEOUT_MS;
@@ -116,7 +116,7 @@ async function isRunning(xl: string, name: string): Promise<boolean> {
   }
 }
 
-/** Whether the domain is ending for good. False for a reboot, after which xl creates the domain again. */
+/** Whether the VM is ending for good. False for a reboot, after which xl creates the VM again. */
 function isEnding({ isDying, isShutdown, reason }: XenDomain): boolean {
   const next = afterShutdown(reason);
   return (isDying && next !== "again") || (isShutdown && next === "gone");

@@ -1,4 +1,4 @@
-/** `setup --libvirt` installs libvirt's hook. The hook keeps a domain from running on two hosts. */
+/** `setup --libvirt` installs libvirt's hook. The hook keeps a VM from running on two hosts. */
 
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -32,22 +32,22 @@ export function installedHook(dataDir: string, root: string): HostEntry[] {
   return text.includes(MARK) && text.includes(`\n${folderLine(dataDir)}\n`) ? [hookEntry(dataDir)] : [];
 }
 
-/** Returns the hook for `setup --libvirt`. Throws a UsageError where it would only keep other domains from starting. */
+/** Returns the hook for `setup --libvirt`. Throws a UsageError where it would only keep other VMs from starting. */
 export function wantedHook(dataDir: string, root: string): HostEntry {
   if (wouldOnlyHarm(dataDir, root)) throw new UsageError(`${SELINUX_REASON}; ${SELINUX_REMEDY}`);
   return hookEntry(dataDir);
 }
 
 /**
- * SELinux may keep the hook from the data folder, and the hook then lets no domain start. That is the lesser harm only
- * on a host where it has had a domain to guard.
+ * SELinux may keep the hook from the data folder, and the hook then lets no VM start. That risk is acceptable only on a
+ * host where the hook has had a VM to keep from running twice.
  */
 function wouldOnlyHarm(dataDir: string, root: string): boolean {
   const lists = [elsewhereFolder(dataDir), marksFolder(dataDir)];
   return enforcesSelinux(root) && !lists.some((folder) => existsSync(join(root, folder)));
 }
 
-/** Returns the UUIDs of libvirt's domains that have left this host, and that the hook keeps from starting here. */
+/** Returns the UUIDs of libvirt's VMs that have left this host, and that the hook keeps from starting here. */
 export function awayDomains(dataDir: string, root: string): string[] {
   try {
     return readdirSync(join(root, elsewhereFolder(dataDir)));
@@ -56,7 +56,7 @@ export function awayDomains(dataDir: string, root: string): string[] {
   }
 }
 
-/** Returns the commands with which libvirt notices a new hook. Domains run on meanwhile. */
+/** Returns the commands with which libvirt notices a new hook. VMs run on meanwhile. */
 export function reloadLibvirt(): string[][] {
   if (!existsSync("/run/systemd/system")) return [];
   const isThere = (name: string): boolean =>

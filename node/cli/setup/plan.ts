@@ -52,7 +52,7 @@ function entriesBesidePackage(unit: UnitOptions, root: string): HostEntry[] {
   ];
 }
 
-/** Whether somebody has changed this unit in /etc since `setup` wrote it, or has written it himself. */
+/** Whether an administrator wrote this unit in /etc, or has changed it since `setup` wrote it. */
 export function isChangedUnit({ kind, path }: HostEntry, root: string): boolean {
   const file = join(root, path);
   if (kind !== "file" || !path.startsWith(UNIT_FOLDER) || !existsSync(file)) return false;

@@ -1,5 +1,5 @@
 /**
- * Reads `/etc/default/sojourn`, in which an administrator says what happens to the domains when the host shuts down and
+ * Reads `/etc/default/sojourn`, in which an administrator says what happens to the VMs when the host shuts down and
  * boots. Finds the lines that do not do what they seem to say.
  */
 
@@ -17,11 +17,11 @@ type Setting = keyof typeof COMMANDS;
 /** Invisible or blank-looking characters that systemd does not treat as white space. */
 const INVISIBLE = /[\u00A0\u00AD\u2000-\u200F\u202F\u2060\uFEFF]/;
 
-/** A line that does not do what it seems to say. `setting` is absent if the line is not about the domains. */
+/** A line that does not do what it seems to say. `setting` is absent if the line is not about the VMs. */
 export type Slip = { line: number; text: string; setting?: Setting; reason: string; remedy: string };
 
 export type ServiceSettings = {
-  /** Whether this host moves its domains away before it shuts down. */
+  /** Whether this host moves its VMs away before it shuts down. */
   moves: boolean;
   slips: readonly Slip[];
 };

@@ -1,5 +1,5 @@
 /**
- * systemd forces the end of a shutdown after 30 minutes. That is enough to shut domains down. If the host moves them away
+ * systemd forces the end of a shutdown after 30 minutes. That is enough to shut VMs down. If the host moves them away
  * first, their disks may take longer, so `setup` raises the limits.
  */
 
@@ -13,7 +13,7 @@ const TARGETS = ["reboot", "poweroff", "halt", "kexec", "soft-reboot"].map((name
 const TARGET_FOLDERS = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 /** This name sorts before an administrator's `override.conf`, so that file's settings win. */
 const DROP_IN = "10-sojourn.conf";
-/** The second limit is longer, so that the daemon can end in order after the domains. */
+/** The second limit is longer, so that the daemon can end in order after the VMs. */
 const HOURS = { domains: 12, shutdown: 13 } as const;
 
 /**

@@ -1,11 +1,11 @@
 /**
- * The two systemd units of a host. `sojourn.service` is the daemon: it may be restarted at any time, and guests do
- * not notice. `sojourn-domains.service` starts the domains when the host boots, and shuts them down or moves them
- * away (drains them) when the host shuts down.
+ * The two systemd units of a host. `sojourn.service` is the daemon: it may be restarted at any time, and guests do not
+ * notice. `sojourn-domains.service` starts the VMs when the host boots, and shuts them down or moves them away (drains
+ * them) when the host shuts down.
  *
- * systemd stops units in the reverse order of their start. So at a shutdown, the domains are drained while the daemon
- * still serves their virtual disks. Then the daemon ends, and neither xendomains nor libvirt-guests finds a domain of
- * Sojourn that it would save or shut down.
+ * systemd stops units in the reverse order of their start. So at a shutdown, the VMs are drained while the daemon still
+ * serves their virtual disks. Then the daemon ends, and neither xendomains nor libvirt-guests finds a VM of Sojourn
+ * that it would save or shut down.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -25,7 +25,7 @@ export const UNIT_FOLDER = "/etc/systemd/system";
 export const DAEMON_UNIT = "sojourn.service";
 export const DOMAINS_UNIT = "sojourn-domains.service";
 const TARGET = "multi-user.target";
-/** Here an administrator says what happens to the domains when the host shuts down and boots. */
+/** Here an administrator says what happens to the VMs when the host shuts down and boots. */
 export const SETTINGS_FILE = "/etc/default/sojourn";
 const XEN_UNITS = [
   ...["xen.service", "xenstored.service", "xen-init-dom0.service", "xenconsoled.service"],

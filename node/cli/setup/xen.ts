@@ -12,8 +12,8 @@ import type { HostEntry } from "./host-entries.ts";
 import { type UnitOptions, unitEntries } from "./systemd.ts";
 
 /**
- * The folder for the configurations of Sojourn's domains. It is beside xl's own, but must not be /etc/xen/auto, whose
- * domains xl starts itself.
+ * The folder for the configurations of Sojourn's VMs. It is beside xl's own, but must not be /etc/xen/auto, whose VMs
+ * xl starts itself.
  */
 const CONFIG_FOLDER = "/etc/xen/sojourn";
 
@@ -51,7 +51,7 @@ export const FORMER_ENTRY: HostEntry = {
   what: "of an earlier version: `qemu-nbd --connect` had no partitions",
 };
 
-/** Returns the ids of the domains whose virtual disks are attached on this host now. */
+/** Returns the ids of the VMs whose virtual disks are attached on this host now. */
 export function attachedDomains(root: string): string[] {
   try {
     return readdirSync(join(root, DEVICES_FOLDER));

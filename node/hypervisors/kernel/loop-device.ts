@@ -1,6 +1,7 @@
 /**
- * Loop devices on the files of vbds. They refuse discards: a discard would free space that the file needs again at the
- * guest's next write, and by then the disk may be full. The guest's kernel takes the refusal as "not supported".
+ * Loop devices on the files of disks. They refuse discards: a discard would free space that the file needs again at the
+ * guest's next write, and by then the host's storage may be full. The guest's kernel takes the refusal as "not
+ * supported".
  */
 
 import { closeSync, existsSync, mkdirSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";

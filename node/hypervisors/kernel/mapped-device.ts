@@ -21,7 +21,7 @@ const FOLDER = "/dev/mapper";
 const SECTOR_BYTES = 512;
 
 const VBD_PREFIX = "sojourn-";
-/** Matches the domain's id too: the prefix alone would match LVM volumes of a group `sojourn`, such as `sojourn-web`. */
+/** Matches the VM's id too: the prefix alone would match LVM volumes of a group `sojourn`, such as `sojourn-web`. */
 const VBD_NAME = new RegExp(`^${VBD_PREFIX}[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}-`);
 
 export class MappedDevice {
@@ -34,12 +34,12 @@ export class MappedDevice {
     this.path = join(FOLDER, name);
   }
 
-  /** The device of a domain's vbd. It has the same name on every host. */
+  /** The device of a VM's disk. It has the same name on every host. */
   static ofVbd(domain: string, vbd: string): MappedDevice {
     return new MappedDevice(`${VBD_PREFIX}${domain}-${vbd}`);
   }
 
-  /** Whether a device with this name is that of a domain's vbd. */
+  /** Whether a device with this name is that of a VM's disk. */
   static isOfVbd(name: string): boolean {
     return VBD_NAME.test(name);
   }

@@ -46,7 +46,7 @@ export async function exportSocket({
     const reader = new ByteReader(socket);
     const info = await negotiate({ socket, reader }, { exportName, contexts: [], structuredReplies: false });
     reader.release();
-    // Accept a larger export: the vbd may have grown since its guest started.
+    // Accept a larger export: the disk may have grown since its guest started.
     if (info.sizeBytes < sizeBytes) {
       throw new DeviceError(`export ${exportName} has ${info.sizeBytes} bytes, not ${sizeBytes}`);
     }
@@ -58,8 +58,8 @@ export async function exportSocket({
 }
 
 /**
- * Connects to a placeholder. When a domain arrives, its vbds need a device before their exports exist. Reads return
- * zeroes (the kernel may look for partitions), and writes fail. The socket at `path` exists only during this call.
+ * Connects to a placeholder. When a VM arrives, its disks need a device before their exports exist. Reads return zeroes
+ * (the kernel may look for partitions), and writes fail. The socket at `path` exists only during this call.
  */
 export async function placeholderSocket(
   path: string,

@@ -5,7 +5,7 @@
 
 /**
  * In this folder, every loop device that serves a guest has an empty file of its name. This mark is created before the
- * vbd's file is attached, so that the rules see it at the device's first event.
+ * disk's file is attached, so that the rules see it at the device's first event.
  */
 export const MARKED_LOOPS_FOLDER = "/run/sojourn/loops";
 /** The identifier that the kernel shows for each of our NBD devices begins with this word. */
@@ -26,7 +26,7 @@ export function guestDiskRules(dataDir: string): string[] {
   const plain = off("UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG", "DM_UDEV_DISABLE_OTHER_RULES_FLAG");
   const loop = 'SUBSYSTEM=="block", KERNEL=="loop[0-9]*"';
   return [
-    // The question marks stand for the domain's id. LVM's volumes in a group `sojourn` have names such as `sojourn-web`.
+    // The question marks stand for the VM's id. LVM's volumes in a group `sojourn` have names such as `sojourn-web`.
     `SUBSYSTEM=="block", ENV{DM_NAME}=="sojourn-????????-????-????-????-????????????-*", ${mapped}`,
     `SUBSYSTEM=="block", KERNEL=="nbd[0-9]*", ATTR{backend}=="${NBD_IDENTIFIER_WORD} *", ${plain}`,
     `${loop}, TEST=="${MARKED_LOOPS_FOLDER}/%k", ${plain}`,

@@ -1,13 +1,13 @@
 /**
- * A domain's virtual disk (vbd) as a block device of this host, which Xen's back end serves to the guest. The device
- * exists as long as the domain is here; the device below it changes:
+ * A VM's virtual disk as a block device of this host, which Xen's back end serves to the guest. The device exists as
+ * long as the VM is here; the device below it changes:
  *
  *     served   the kernel's NBD client on our export; requests wait while the daemon is away
- *     native   the vbd's own device, or a loop device on its file
+ *     native   the disk's own device, or a loop device on its file
  *
  * The kernel searches each new NBD device for partitions. This host must not use a guest's partitions, and their blocks
  * may still be missing. So each NBD device first gets a placeholder, which reads as zeroes, and then a new connection,
- * to the export. While a domain is received, the placeholder serves its vbds until the exports exist.
+ * to the export. While a VM is received, the placeholder serves its disks until the exports exist.
  */
 
 import { randomBytes } from "node:crypto";
@@ -57,7 +57,7 @@ export type VbdWay = "served" | "native";
 export class VbdDevice {
   readonly #mapped: MappedDevice;
   readonly #vbd: { name: string; sizeBytes: number };
-  /** The identifier that the vbd's NBD device has in sysfs. */
+  /** The identifier that the disk's NBD device has in sysfs. */
   readonly #identifier: string;
   #endPlaceholder: (() => Promise<void>) | undefined;
 
@@ -68,7 +68,7 @@ export class VbdDevice {
   }
 
   /**
-   * The vbd's present size. If the vbd has grown, this device is enlarged when the device below it is next replaced.
+   * The disk's present size. If the disk has grown, this device is enlarged when the device below it is next replaced.
    * Xen's back end notices that and tells the guest.
    */
   get #sizeBytes(): number {
@@ -81,7 +81,7 @@ export class VbdDevice {
   }
 
   /**
-   * How the device reaches its data now: `served` by our export, or `native`, from the vbd's own file or device.
+   * How the device reaches its data now: `served` by our export, or `native`, from the disk's own file or device.
    * Undefined if the device does not exist.
    */
   get way(): VbdWay | undefined {
@@ -156,9 +156,10 @@ export class VbdDevice {
   }
 
   /**
-   * Connects the device to the export if it is on a placeholder or a dead connection. A device with a working connection,
-   * or on the vbd's own disk, stays there. Call this first on a device that an earlier process left: that process may have
-   * died during a swap. Resolves when the export answers. Throws DEVICE_FAILED if the device does not exist.
+   * Connects the device to the export if it is on a placeholder or a dead connection. A device with a working
+   * connection, or on the disk's own file or device, stays there. Call this first on a device that an earlier process
+   * left: that process may have died during a swap. Resolves when the export answers. Throws DEVICE_FAILED if the
+   * device does not exist.
    */
   ensureServed(place: ExportPlace): Promise<void> {
     return this.#exclusive(async () => {
@@ -275,7 +276,7 @@ export class VbdDevice {
     }
   }
 
-  /** Disconnects the vbd's NBD devices, also those that an earlier process of this daemon left. */
+  /** Disconnects the disk's NBD devices, also those that an earlier process of this daemon left. */
   #disconnect({ except }: { except?: number }): void {
     for (const index of devicesCalled(this.#identifier)) if (index !== except) disconnectDevice(index);
     void this.#endPlaceholder?.();

@@ -1,7 +1,7 @@
 /**
- * Makes a domain that has arrived an ordinary one of libvirt. libvirt gets its definition as soon as it runs. But libvirt's
- * hook refuses `virsh start` and autostart until the last block is on disk: only our exports know which blocks are missing,
- * so a guest that ran directly on the files would damage them.
+ * Makes a VM that has arrived an ordinary libvirt VM. libvirt gets its definition as soon as it runs. But libvirt's
+ * hook refuses `virsh start` and autostart until the last block is on disk: only our exports know which blocks are
+ * missing, so a guest that ran directly on the files would damage them.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
@@ -23,7 +23,7 @@ export type ArrivalsDeps = {
 /** Delay before a definition is sent to libvirt again after a failure, for example while libvirt restarts. */
 const AGAIN_MS = 3_000;
 
-/** The state of a domain since its last arrival here. `isWhole`: all its blocks are here. `isDefined`: libvirt knows it. */
+/** The state of a VM since its last arrival here. `isWhole`: all its blocks are here. `isDefined`: libvirt knows it. */
 type Stay = { isWhole: boolean; isDefined: boolean; hasWarned: boolean; turns: Turns };
 
 export class Arrivals {
@@ -34,24 +34,24 @@ export class Arrivals {
     this.#deps = deps;
   }
 
-  /** Forgets the domain's earlier stay on this host. Call this when it begins to arrive again. */
+  /** Forgets the state from the VM's previous arrival on this host. Call this when it begins to arrive again. */
   forget(id: string): void {
     this.#stays.delete(id);
   }
 
   /**
-   * Call this when this host owns the received domain. Defines the domain in libvirt in the background, because waiting for
+   * Call this when this host owns the received VM. Defines the VM in libvirt in the background, because waiting for
    * libvirt would delay the transfer of the missing blocks.
    */
   async owns(spec: DomainSpec): Promise<void> {
     const { elsewhere, folderOf } = this.#deps;
     await elsewhere.lacksBlocks(uuidOf(spec), pathsOf(spec));
-    // From now on the domain is found like one that has been started here.
+    // From now on the VM is found like one that has been started here.
     await folderOf(spec.id).write({ mode: "boot", spec });
     void this.#finish(spec.id);
   }
 
-  /** Call this when this host owns the domain and has all its blocks on disk. Idempotent. */
+  /** Call this when this host owns the VM and has all its blocks on disk. Idempotent. */
   async isWhole(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
     const { elsewhere } = this.#deps;
     this.#stay(domain.id).isWhole = true;
@@ -83,7 +83,7 @@ export class Arrivals {
     });
   }
 
-  /** Defines the domain in libvirt, and allows its start if no block is missing. Retries after an error; never rejects. */
+  /** Defines the VM in libvirt, and allows its start if no block is missing. Retries after an error; never rejects. */
   async #finish(id: string): Promise<void> {
     const { elsewhere, definitions, folderOf, log } = this.#deps;
     const stay = this.#stay(id);

@@ -1,10 +1,10 @@
-/** The settings of a domain of libvirt. They travel with the domain, so another host may have written them. */
+/** The settings of a libvirt VM. They travel with the VM, so another host may have written them. */
 
 import { z } from "zod";
 import { parseSettings, Qcow2Names } from "../settings.ts";
 
 const XML_MAX = 256 << 10;
-/** Maximum size of a domain's snapshot records: half of the 1 MiB that all its settings together may have. */
+/** Maximum size of a VM's snapshot records: half of the 1 MiB that all its settings together may have. */
 export const SNAPSHOTS_BYTES_MAX = 512 << 10;
 /** Maximum length of a packed file in the settings. UEFI variables with all Secure Boot keys take less than a third. */
 export const PACKED_MAX = 160 << 10;
@@ -12,7 +12,7 @@ export const PACKED_MAX = 160 << 10;
 /** A file's bytes: gzip, then base64. */
 const Packed = z.base64().max(PACKED_MAX).optional();
 
-/** A domain's UEFI variables and TPM state (firmware-state.ts). A missing field means that the file did not exist. */
+/** A VM's UEFI variables and TPM state (firmware-state.ts). A missing field means that the file did not exist. */
 const FirmwareState = z.strictObject({ mark: z.string().max(64), nvram: Packed, tpm1: Packed, tpm2: Packed });
 export type FirmwareState = z.infer<typeof FirmwareState>;
 
@@ -45,7 +45,7 @@ export const LibvirtConfig = z.strictObject({
 });
 export type LibvirtConfig = z.infer<typeof LibvirtConfig>;
 
-/** Reads a domain's settings. Throws HYPERVISOR_BAD_SPEC. */
+/** Reads a VM's settings. Throws HYPERVISOR_BAD_SPEC. */
 export function parseLibvirtConfig(text: string): LibvirtConfig {
   return parseSettings(text, LibvirtConfig);
 }
@@ -54,6 +54,6 @@ export function parseLibvirtConfig(text: string): LibvirtConfig {
 export type LibvirtHostOptions = {
   /** The folder with libvirt's sockets. */
   socketFolder: string;
-  /** Where the disks of arriving domains are created. libvirt's guests must be able to open files there. */
+  /** Where the disks of arriving VMs are created. libvirt's guests must be able to open files there. */
   imageFolder: string;
 };

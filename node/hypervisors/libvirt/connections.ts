@@ -1,4 +1,4 @@
-/** Connects to the QEMUs of libvirt's domains, by the domains' UUIDs: see libvirt-monitor.ts. */
+/** Connects to the QEMUs of libvirt's VMs, by the VMs' UUIDs: see libvirt-monitor.ts. */
 
 import { QmpError } from "../qmp/errors.ts";
 import { QmpConnections, type QmpLease } from "../qmp/qmp-connections.ts";
@@ -24,7 +24,7 @@ export class LibvirtConnections {
     });
   }
 
-  /** Prepares a connection in advance. The domain's QEMU accepts commands once `ready` resolves. */
+  /** Prepares a connection in advance. The VM's QEMU accepts commands once `ready` resolves. */
   expect(uuid: string, ready: Promise<unknown>): void {
     this.#expected.get(uuid)?.destroy();
     const monitor = new LibvirtMonitor(uuid, { libvirt: this.#libvirt, ready });

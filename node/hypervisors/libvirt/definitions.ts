@@ -1,4 +1,4 @@
-/** Defines and undefines domains in libvirt, so that only the host that has a domain has its definition. */
+/** Defines and undefines VMs in libvirt, so that only the host that has a VM has its definition. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Log } from "../../system/log.ts";
@@ -58,7 +58,10 @@ export class Definitions {
     return xml;
   }
 
-  /** `here` checks a machine's XML, and writes it anew with this host's parts and paths. `nvram`: its UEFI variables. */
+  /**
+   * `here` checks a machine's XML, and writes it anew with this host's own settings (host-parts.ts) and paths. `nvram`:
+   * its UEFI variables.
+   */
   #placeOf(spec: DomainSpec): { here(machine: string): string; nvram: string } {
     const { uuid } = parseLibvirtConfig(spec.config);
     const own = this.#stays.definitionOf(uuid, spec);
@@ -69,8 +72,8 @@ export class Definitions {
   }
 
   /**
-   * Gives libvirt the domain's definition, with the paths that its disks have here. Keeps a definition that libvirt has
-   * already, unless the domain is new here.
+   * Gives libvirt the VM's definition, with the paths that its disks have here. Keeps a definition that libvirt has
+   * already, unless the VM is new here.
    */
   async give(spec: DomainSpec, { isNew }: { isNew: boolean }): Promise<void> {
     const { uuid, autostart } = parseLibvirtConfig(spec.config);
@@ -82,17 +85,17 @@ export class Definitions {
       this.#log?.warn("libvirt refuses its record of a snapshot", { domain: spec.id, reason });
   }
 
-  /** Makes libvirt forget a domain that has left this host. Throws if libvirt does not answer. */
+  /** Makes libvirt forget a VM that has left this host. Throws if libvirt does not answer. */
   async take(uuid: string): Promise<void> {
     const definition = await unlessRefused(this.#libvirt.xml(uuid, { isInactive: true }));
     if (definition === undefined) return;
     await this.#states.putAway(uuid, firmwareOf(parseXml(definition)));
     try {
-      // libvirt refuses with "operationInvalid" if the domain runs without a definition.
+      // libvirt refuses with "operationInvalid" if the VM runs without a definition.
       await unlessRefused(this.#libvirt.undefine(uuid), "noDomain", "operationInvalid");
     } catch (error) {
       if (!isRefusal(error)) throw error;
-      // Do not throw: the caller must still end the guest, and the hook keeps the domain from starting.
+      // Do not throw: the caller must still end the guest, and the hook keeps the VM from starting.
       this.#log?.warn("libvirt keeps the definition of a domain that has left", {
         uuid,
         reason: messageOf(error),

@@ -1,4 +1,4 @@
-/** Reads the disks in a libvirt domain's XML, and finds those that cannot move. */
+/** Reads the disks in a libvirt VM's XML, and finds those that cannot move. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { badSpec } from "../errors.ts";
@@ -6,7 +6,7 @@ import type { FormatOptions } from "../qmp/libvirt-disks.ts";
 import { immovable, type Obstacle, TAKE_OUT } from "./obstacle.ts";
 import { attributeAt, elementsAt, parseXml, textAt, type XmlElement } from "./xml.ts";
 
-/** `name`: the device's name, such as `vda`. Each disk becomes a vbd with this name. */
+/** `name`: the device's name, such as `vda`. Sojourn uses the same name for the disk. */
 export type XmlDisk = { name: string; path: string; isQcow2: boolean; element: XmlElement };
 
 export function disksOf(domain: XmlElement): XmlDisk[] {
@@ -53,8 +53,8 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
 }
 
 /**
- * Throws HYPERVISOR_IMMOVABLE if a disk consists of several files, such as an image and its backing file. Only the XML of a
- * running domain is sure to list them.
+ * Throws HYPERVISOR_IMMOVABLE if a disk consists of several files, such as an image and its backing file. Only the XML
+ * of a running VM is sure to list them.
  */
 export function refuseChains(xml: string): void {
   for (const { element } of disksOf(parseXml(xml)))

@@ -1,4 +1,4 @@
-/** Receives the events of one domain from libvirt. The domain need not exist yet. */
+/** Receives the events of one VM from libvirt. The VM need not exist yet. */
 
 import type { RpcConnection } from "./rpc-connection.ts";
 import { domainArgument, readDomainRef } from "./rpc-protocol.ts";
@@ -17,18 +17,18 @@ export type MonitorEvent = {
 
 export type DomainListener = {
   onEvent(event: MonitorEvent): void;
-  /** Called when the domain's QEMU has ended. */
+  /** Called when the VM's QEMU has ended. */
   onStopped?(): void;
 };
 
-/** Once this has resolved, no event is missed until the connection closes. Use each connection for one domain only. */
+/** Once this has resolved, no event is missed until the connection closes. Use each connection for one VM only. */
 export async function listenToDomain(
   connection: RpcConnection,
   uuid: string,
   listener: DomainListener,
 ): Promise<void> {
   connection.on("event", (procedure, body) => {
-    // Skip the number of the registration and the domain: libvirt sends only this domain's events.
+    // Skip the registration's number and the VM's identity: libvirt sends only this VM's events.
     body.int();
     readDomainRef(body);
     if (procedure === "DOMAIN_MONITOR_EVENT") listener.onEvent(readMonitorEvent(body));

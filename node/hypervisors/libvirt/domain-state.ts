@@ -1,4 +1,4 @@
-/** Asks libvirt whether a domain runs. */
+/** Asks libvirt whether a VM runs. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { HypervisorError } from "../errors.ts";
@@ -14,7 +14,7 @@ export const SHUTOFF_REASON = { crashed: 3, saved: 5 } as const;
 const PANICKED = 1;
 
 /**
- * Asks libvirt for the domain's status. Never rejects: if libvirt does not answer, the status has `isSilent`, and the guest
+ * Asks libvirt for the VM's status. Never rejects: if libvirt does not answer, the status has `isSilent`, and the guest
  * may be running.
  */
 export async function askStatus(libvirt: Libvirt, uuid: string): Promise<DomainStatus> {

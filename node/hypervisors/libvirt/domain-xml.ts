@@ -51,7 +51,7 @@ const UNITS: Readonly<Record<string, number>> = {
 /** A snapshot has the machine of the next start as `inactiveDomain`. */
 const ROOTS = ["domain", "inactiveDomain"];
 
-/** Parses a domain's XML. Throws HYPERVISOR_IMMOVABLE for the first element that cannot move, or HYPERVISOR_BAD_SPEC. */
+/** Parses a VM's XML. Throws HYPERVISOR_IMMOVABLE for the first element that cannot move, or HYPERVISOR_BAD_SPEC. */
 export function readDomain(xml: string): LibvirtDomain {
   const domain = parseXml(xml);
   if (!ROOTS.includes(domain.name)) throw badSpec("config", "its XML describes no VM");

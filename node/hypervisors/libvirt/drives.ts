@@ -1,5 +1,5 @@
 /**
- * The CD drives of a libvirt domain. A drive moves with the domain, but its image does not, so the next host needs the same
+ * The CD drives of a libvirt VM. A drive moves with the VM, but its image does not, so the next host needs the same
  * image at the same path. A peer could name any file of this host as the image. So the peer must also send the file's
  * fingerprint, and only CD images have one.
  */
@@ -49,7 +49,7 @@ export function* driveObstacles(disk: XmlElement): Generator<Obstacle> {
   }
 }
 
-/** Says how to empty the drive, now and for the domain's next start. */
+/** Says how to empty the drive, now and for the VM's next start. */
 export function ejection(domain: string, drive: string): string {
   return `${toType`virsh change-media ${domain} ${drive} --eject`} takes it out, and with \`--config\` for the next start`;
 }

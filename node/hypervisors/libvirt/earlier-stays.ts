@@ -68,7 +68,10 @@ export class EarlierStays {
   }
 }
 
-/** Tells a file from a later one at its path. A device's node is new after each boot, and is never replaced by a copy. */
+/**
+ * Returns an identity that distinguishes a file from a later one at the same path. A device's node is new after each
+ * boot, and is never replaced by a copy.
+ */
 function identityOf(path: string): string {
   const facts = statSync(path, { bigint: true, throwIfNoEntry: false });
   if (facts === undefined) return "missing";

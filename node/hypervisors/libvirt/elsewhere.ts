@@ -1,9 +1,9 @@
 /**
- * Keeps a domain of libvirt from running on two hosts. Each domain that has left this host has a file that forbids its
- * start here. libvirt's hook (a program that libvirt runs before it starts a domain) reads these files, also while no
- * daemon runs. A file is durable before its domain can be handed over.
+ * Keeps a libvirt VM from running on two hosts. Each VM that has left this host has a file that forbids its start here.
+ * libvirt's hook (a program that libvirt runs before it starts a VM) reads these files, also while no daemon runs. A
+ * file is durable before its VM can be handed over.
  *
- *     <folder>/<the domain's UUID>
+ *     <folder>/<the VM's UUID>
  *       away                     or: arriving <process id> <its start time>; or: lacking
  *       /srv/vm.img              its disks here, which are old copies now
  */
@@ -20,44 +20,44 @@ export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
 
 export class Elsewhere {
   readonly #folder: string;
-  /** The text that this process has last written and synced to each domain's file, by UUID. */
+  /** The text that this process has last written and synced to each VM's file, by UUID. */
   readonly #durable = new Map<string, string>();
 
   constructor(dataDir: string) {
     this.#folder = elsewhereFolder(dataDir);
   }
 
-  /** Makes libvirt refuse to start the domain on this host, and any other domain that uses its disks here. */
+  /** Makes libvirt refuse to start the VM on this host, and any other VM that uses its disks here. */
   leaves(uuid: string, disks: readonly string[]): Promise<void> {
     return this.#write(uuid, ["away", ...disks]);
   }
 
-  /** Lets libvirt start the domain, as receiving it requires. The permission ends with this process. */
+  /** Lets libvirt start the VM, as receiving it requires. The permission ends with this process. */
   arrives(uuid: string, disks: readonly string[]): Promise<void> {
     return this.#write(uuid, [`arriving ${process.pid} ${startTimeOf(process.pid)}`, ...disks]);
   }
 
-  /** Makes libvirt refuse to start the domain, which this host owns, because some of its blocks have not arrived. */
+  /** Makes libvirt refuse to start the VM, which this host owns, because some of its blocks have not arrived. */
   lacksBlocks(uuid: string, disks: readonly string[]): Promise<void> {
     return this.#write(uuid, ["lacking", ...disks]);
   }
 
-  /** Lets libvirt start the domain here again. */
+  /** Lets libvirt start the VM here again. */
   async isHere(uuid: string): Promise<void> {
     this.#durable.delete(uuid);
     const path = join(this.#folder, uuid);
     if (!existsSync(path)) return;
     await rm(path, { force: true });
-    // Sync the removal: otherwise a power loss could bring the file back, and the domain could not start.
+    // Sync the removal: otherwise a power loss could bring the file back, and the VM could not start.
     await this.#syncFolder();
   }
 
-  /** True if another host may run the domain. */
+  /** True if another host may run the VM. */
   mayBeElsewhere(uuid: string): boolean {
     return ["away", "arriving"].includes(this.#stateOf(uuid));
   }
 
-  /** The UUIDs of the domains that another host may run. */
+  /** The UUIDs of the VMs that another host may run. */
   all(): string[] {
     const names = existsSync(this.#folder) ? readdirSync(this.#folder) : [];
     return names.filter((name) => !name.endsWith(".new") && this.mayBeElsewhere(name));
@@ -76,7 +76,7 @@ export class Elsewhere {
     return this.mayBeElsewhere(uuid) ? this.#textOf(uuid).split("\n").slice(1, -1) : undefined;
   }
 
-  /** Returns the first word of the domain's file, or "". */
+  /** Returns the first word of the VM's file, or "". */
   #stateOf(uuid: string): string {
     return /^\w*/.exec(this.#textOf(uuid))![0];
   }
@@ -112,7 +112,7 @@ export class Elsewhere {
   }
 }
 
-/** Keeps libvirt from starting the domain, if it is one of libvirt's. Call this only while no daemon runs. */
+/** Keeps libvirt from starting the VM, if it is one of libvirt's. Call this only while no daemon runs. */
 export async function forbidStart(
   dataDir: string,
   { hypervisor, config }: { hypervisor: string; config: string },
@@ -121,7 +121,7 @@ export async function forbidStart(
   if (hypervisor === "libvirt") await new Elsewhere(dataDir).leaves(parseLibvirtConfig(config).uuid, disks);
 }
 
-/** The folder with a file for each domain of libvirt that has left this host. */
+/** The folder with a file for each libvirt VM that has left this host. */
 export function elsewhereFolder(dataDir: string): string {
   return join(dataDir, "libvirt", "elsewhere");
 }
@@ -142,8 +142,8 @@ export function folderLine(dataDir: string): string {
 }
 
 /**
- * Returns the lines with which the hook refuses every domain while it cannot read its files, because any domain may be
- * named there. Files that do not exist name none, unless they are on a file system that is not mounted.
+ * Returns the lines with which the hook refuses every VM while it cannot read its files, because any VM may be named
+ * there. Missing files forbid no VM, unless they are on a file system that is not mounted.
  */
 function readableLines(dataDir: string): string {
   return `cannot_tell() {
@@ -167,8 +167,8 @@ function shellQuoted(text: string): string {
 }
 
 /**
- * Returns the hook. It refuses only at "prepare", which comes before each start: if it refused at "restore", libvirt 11 would
- * delete the domain's saved memory. It must not call libvirt, which waits for it.
+ * Returns the hook. It refuses only at "prepare", which comes before each start: if it refused at "restore", libvirt 11
+ * would delete the VM's saved memory. It must not call libvirt, which waits for it.
  */
 export function hookText(dataDir: string, mark: string): string {
   return `#!/bin/sh

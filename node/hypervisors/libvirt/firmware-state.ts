@@ -1,7 +1,7 @@
 /**
- * Carries a libvirt domain's UEFI variables and its TPM's state. Both are small files beside the disks, so they travel in the
- * domain's settings: with a domain that is off, and with each point of a protected one. A running domain's memory stream
- * brings newer ones, which QEMU writes over these.
+ * Carries a libvirt VM's UEFI variables and its TPM's state. Both are small files beside the disks, so they travel in
+ * the VM's settings: with a VM that is off, and with each recovery point of a replicated one. A running VM's memory
+ * stream brings newer ones, which QEMU writes over these.
  *
  * The settings may be older than this host's files. So a host overwrites its files only with a state from another
  * host, and only once. A note in `<folder>/<the domain's UUID>` records what it needs to decide that.
@@ -54,8 +54,8 @@ export class FirmwareStates {
   }
 
   /**
-   * Reads the UEFI variables and the TPM state of a domain of this host. `machines`: its firmware now and at its next
-   * start. Returns undefined if the domain has neither UEFI variables nor a TPM.
+   * Reads the UEFI variables and the TPM state of a VM of this host. `machines`: its firmware now and at its next
+   * start. Returns undefined if the VM has neither UEFI variables nor a TPM.
    */
   async read(uuid: string, machines: readonly Firmware[]): Promise<FirmwareState | undefined> {
     if (machines.every(({ nvram, tpm }) => nvram === undefined && tpm === undefined)) return undefined;
@@ -110,8 +110,8 @@ export class FirmwareStates {
   }
 
   /**
-   * Moves the UEFI variables of a domain that has left to the path `nvramOf`. At their old path, a new domain of the same
-   * name would use them. A file in a folder that a user has chosen stays there, as the disks do.
+   * Moves the UEFI variables of a VM that has left to the path `nvramOf`. At their old path, a new VM of the same name
+   * would use them. A file in a folder that a user has chosen stays there, as the disks do.
    */
   async putAway(uuid: string, { nvram }: Firmware): Promise<void> {
     if (nvram === undefined || dirname(nvram.path) !== NVRAM_FOLDER) return;
@@ -120,7 +120,7 @@ export class FirmwareStates {
     await rename(from!, to!).catch(() => undefined);
   }
 
-  /** Removes this host's copy of the UEFI variables and TPM state of a domain that is on another host. */
+  /** Removes this host's copy of the UEFI variables and TPM state of a VM that is on another host. */
   async remove(uuid: string): Promise<void> {
     const paths = [this.nvramOf(uuid), join(TPM_FOLDER, uuid)].map((path) => join(this.#root, path));
     for (const path of [...paths, join(this.#notes, uuid)]) await rm(path, { recursive: true, force: true });
@@ -154,7 +154,7 @@ export function checkState({ nvram, tpm1, tpm2 }: FirmwareState): void {
   for (const packed of [nvram, tpm1, tpm2]) if (packed !== undefined) unpacked(packed);
 }
 
-/** Decodes and decompresses a file from the domain's settings. Throws HYPERVISOR_BAD_SPEC. */
+/** Decodes and decompresses a file from the VM's settings. Throws HYPERVISOR_BAD_SPEC. */
 export function unpacked(packed: string): Buffer {
   let bytes: Buffer;
   try {

@@ -1,4 +1,4 @@
-/** Reads the firmware and the TPM in a libvirt domain's XML, and finds those that cannot move. */
+/** Reads the firmware and the TPM in a libvirt VM's XML, and finds those that cannot move. */
 
 import { normalize } from "node:path";
 import type { Obstacle } from "./obstacle.ts";
@@ -13,23 +13,23 @@ import {
   type XmlElement,
 } from "./xml.ts";
 
-/** Where libvirt keeps the UEFI variables of its domains. */
+/** Where libvirt keeps the UEFI variables of its VMs. */
 export const NVRAM_FOLDER = "/var/lib/libvirt/qemu/nvram";
 
 export type Firmware = {
   /** The firmware's file. Empty for QEMU's own BIOS, and while libvirt has not chosen a file. */
   loader: string;
-  /** The file from which libvirt makes the UEFI variables of a domain that has none; may be empty. */
+  /** The file from which libvirt makes the UEFI variables of a VM that has none; may be empty. */
   template: string;
   /** True if libvirt chooses among the host's UEFI firmwares. */
   isChosen: boolean;
-  /** The file with the domain's UEFI variables, if it has them. */
+  /** The file with the VM's UEFI variables, if it has them. */
   nvram: { path: string; format: string } | undefined;
   /** `secret`: the UUID of libvirt's secret that encrypts the TPM's state; may be empty. */
   tpm: { version: string; secret: string } | undefined;
 };
 
-/** Packages install firmware below these folders. A domain may name files there, because none of them is secret. */
+/** Packages install firmware below these folders. A VM may name files there, because none of them is secret. */
 const PACKAGED = ["/usr/share/", "/usr/lib/", "/usr/local/share/"];
 
 export function firmwareOf(domain: XmlElement): Firmware {

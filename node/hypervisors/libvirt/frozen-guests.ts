@@ -1,7 +1,7 @@
 /**
- * Watches guests that must not run, because another host may run their domain: a migration has frozen them at its source,
- * or they have been received and wait for the handover. libvirt has no hook for `virsh resume`, so such
- * a guest is ended as soon as its QEMU says that it runs.
+ * Watches guests that must not run, because another host may run their VM: a migration has frozen them at its source,
+ * or they have been received and wait for the handover. libvirt has no hook for `virsh resume`, so such a guest is
+ * ended as soon as its QEMU says that it runs.
  */
 
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
@@ -19,7 +19,7 @@ export class FrozenGuests {
   readonly #deps: FrozenDeps;
   /** For each watched guest, by its UUID: a controller that is aborted when the watch ends. */
   readonly #watches = new Map<string, AbortController>();
-  /** The domains that another host might run when this process started. `watch` and `release` remove a domain. */
+  /** The VMs that another host might run when this process started. `watch` and `release` remove a VM. */
   #left = new Set<string>();
 
   constructor(deps: FrozenDeps) {

@@ -1,4 +1,4 @@
-/** Checks, before anything is copied, what this host lacks to run an arriving domain of libvirt. */
+/** Checks, before anything is copied, what this host lacks to run an arriving libvirt VM. */
 
 import { existsSync, statSync } from "node:fs";
 import { join } from "node:path";
@@ -29,7 +29,7 @@ export type CheckedHost = {
 };
 
 /**
- * A running domain needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
+ * A running VM needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
  * does not check whether the next host has the same features.
  */
 const Needs = z.object({
@@ -41,7 +41,9 @@ const Needs = z.object({
 });
 type Needs = z.infer<typeof Needs>;
 
-/** Implements `Compatibility.tryOut`. One error lists all that this host lacks to run the domain, now or at its next start. */
+/**
+ * Implements `Compatibility.tryOut`. One error lists all that this host lacks to run the VM, now or at its next start.
+ */
 export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   const config = parseLibvirtConfig(text);
   if (config.xml === "") throw badSpec("config", "its source has not read its machine from libvirt");
@@ -101,7 +103,7 @@ async function lacksFor(
   return lacks;
 }
 
-/** Compares the domain with what libvirt says that this host's QEMU can build. */
+/** Compares the VM with what libvirt says that this host's QEMU can build. */
 async function machineLacks(host: CheckedHost, domain: LibvirtDomain): Promise<string[]> {
   const { libvirt, root = "/" } = host;
   const kind = kindHere(host, domain);

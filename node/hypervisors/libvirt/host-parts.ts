@@ -29,7 +29,10 @@ const LOOPBACK = /^(?:|127\..*|::1|localhost)$/;
 /** `own`: the VM's definition when it left this host, if it has been here. `root` is `/` except in tests. */
 export type ThisHost = { own?: XmlTree | undefined; root?: string | undefined };
 
-/** Checks a machine's XML as `readDomain` does, and returns it with this host's parts in place of the other host's. */
+/**
+ * Checks a machine's XML as `readDomain` does, and returns it with this host's host-specific settings in place of the
+ * other host's.
+ */
 export function forThisHost(xml: string, { own, root }: ThisHost): string {
   const { element } = readDomain(xml);
   const [arriving, before] = own === undefined ? [element] : withFittingTuning(element, own);
@@ -40,11 +43,14 @@ export function forThisHost(xml: string, { own, root }: ThisHost): string {
   return writeXml(changedAt(domain, ["devices", "emulator"], () => chosen));
 }
 
-/** Returns both machines, so that the host's parts of `<cputune>` return only if the threads that they name still exist. */
+/**
+ * Returns both machines, so that the host-specific settings in `<cputune>` are restored only if the threads that they
+ * name still exist.
+ */
 function withFittingTuning(arriving: XmlTree, own: XmlTree): [XmlTree, XmlTree] {
   const hasSameThreads = ["vcpu", "iothreads"].every((name) => textAt(arriving, name) === textAt(own, name));
   if (!hasSameThreads) return [arriving, changedAt(own, ["cputune"], () => [])];
-  // The other host's libvirt has dropped a <cputune> that had only this host's parts.
+  // The other host's libvirt has dropped a <cputune> that had only settings specific to this host.
   const isDropped = elementsAt(arriving, "cputune").length < elementsAt(own, "cputune").length;
   const children = isDropped ? [...arriving.children, treeOf("cputune")] : arriving.children;
   return [treeOf(arriving.name, arriving.attributes, children), own];
@@ -55,7 +61,7 @@ export function emulatorHere(domain: XmlTree, { own, root = "/" }: ThisHost): st
   const emulatorOf = (machine: XmlTree): string => textAt(machine, "devices", "emulator");
   const archOf = (machine: XmlTree): string => attributeAt(machine, "arch", "os", "type");
   const exists = (path: string): boolean => path !== "" && existsSync(join(root, path));
-  // A link, a wrapper or a build of its own is this host's choice. Among installed emulators, the VM's present one wins.
+  // A link, a wrapper or a custom build is this host's choice. Among installed emulators, the VM's present one wins.
   const before = own !== undefined && archOf(own) === archOf(domain) ? emulatorOf(own) : "";
   if (exists(before) && !INSTALLED_QEMU.test(before)) return before;
   const named = emulatorOf(domain);

@@ -1,6 +1,6 @@
 /**
- * Receives the live memory stream of a libvirt domain. libvirt can restore a domain from a file, and here the file is a
- * pipe: see restore-pipe.ts.
+ * Receives the live memory stream of a libvirt VM. libvirt can restore a VM from a file, and here the file is a pipe:
+ * see restore-pipe.ts.
  */
 
 import type { Socket } from "node:net";
@@ -19,11 +19,11 @@ const RESTORE_END_MS = 20_000;
 export type ReceivingDeps = {
   libvirt: Libvirt;
   uuid: string;
-  /** The XML of the running domain, with the paths of its disks on this host. */
+  /** The XML of the running VM, with the paths of its disks on this host. */
   xml: string;
   /** Where the pipe is created. */
   pipePath: string;
-  /** Called whenever a restore of the domain has begun. `restored` settles when that call ends. */
+  /** Called whenever a restore of the VM has begun. `restored` settles when that call ends. */
   began(restored: Promise<unknown>): void;
   /** Watches the restored guest until it may run. */
   frozen: Pick<FrozenGuests, "watch" | "release">;
@@ -53,7 +53,7 @@ export class LibvirtTaker implements StreamTaker {
   }
 
   /**
-   * Starts the restore, and resolves when the domain's QEMU reads the stream. libvirt takes seconds to start QEMU. If the
+   * Starts the restore, and resolves when the VM's QEMU reads the stream. libvirt takes seconds to start QEMU. If the
    * source began to send earlier, its guest could be frozen during that time.
    */
   static async begin(deps: ReceivingDeps): Promise<LibvirtTaker> {

@@ -10,7 +10,7 @@ export const ERROR_NUMBER = {
   noSupport: 3,
   invalidArgument: 8,
   noDomain: 42,
-  /** The domain's state does not allow the call. The number does not say which state that is. */
+  /** The VM's state does not allow the call. The number does not say which state that is. */
   operationInvalid: 55,
   noSnapshot: 72,
   argumentUnsupported: 74,
@@ -36,7 +36,7 @@ export function isRefusal(error: unknown, ...names: readonly (keyof typeof ERROR
   return names.length === 0 || names.some((name) => ERROR_NUMBER[name] === error.number);
 }
 
-/** True if libvirt says that it has no such domain. */
+/** True if libvirt says that it has no such VM. */
 export function isNoDomain(error: unknown): boolean {
   return isRefusal(error, "noDomain");
 }

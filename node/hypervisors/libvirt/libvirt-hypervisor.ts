@@ -1,6 +1,6 @@
 /**
- * The `libvirt` hypervisor: domains that libvirt starts, and goes on managing. Sojourn moves them while they run. Before and
- * after that they are ordinary domains of libvirt. libvirt passes our commands on to QEMU (libvirt-monitor.ts).
+ * The `libvirt` hypervisor: VMs that libvirt starts, and goes on managing. Sojourn moves them while they run. Before
+ * and after that they are ordinary libvirt VMs. libvirt passes our commands on to QEMU (libvirt-monitor.ts).
  */
 
 import { rm } from "node:fs/promises";
@@ -62,11 +62,9 @@ export type LibvirtHypervisorOptions = {
   elsewhere: Elsewhere;
   states: FirmwareStates;
   stays: EarlierStays;
-  /**
-   * The restore of each arriving domain, by UUID. libvirt takes no commands for the domain until that has ended.
-   */
+  /** The restore of each arriving VM, by UUID. libvirt takes no commands for the VM until that has ended. */
   arriving: Map<string, Promise<unknown>>;
-  /** Lets a domain use its disks directly, as soon as it needs no more blocks from its source. */
+  /** Ends NBD mode: lets a VM use its disks directly, as soon as it needs no more blocks from its source. */
   endWindow(domain: string): Promise<void>;
   /** The folder under which the host's paths, such as libvirt's hook, are looked up; `/` except in tests. */
   root?: string;
@@ -102,7 +100,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly #deps: LibvirtHypervisorOptions;
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #ready = new Set<string>();
-  /** The domains whose next RESUME event is their boot, and not the end of a pause. */
+  /** The VMs whose next RESUME event is their boot, and not the end of a pause. */
   readonly #booting = new Set<string>();
   readonly #watched = new WeakSet<QmpClient>();
   /** The restores in `arriving` that have succeeded. */
@@ -127,7 +125,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.resting = new LibvirtRestingDomains({ elsewhere, definitions: this.#definitions, folderOf });
   }
 
-  /** Always true: every domain of this kind is libvirt's, whether it runs or is off. */
+  /** Always true: every VM of this kind is libvirt's, whether it runs or is off. */
   adopts(): boolean {
     return true;
   }
@@ -162,7 +160,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return xml === "" ? undefined : readDomain(xml).memoryBytes;
   }
 
-  /** Takes over the domain as it is. A domain that is off stays off. */
+  /** Takes over the VM as it is. A VM that is off stays off. */
   async adopt(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = answered(await this.#ask(uuid));
@@ -207,7 +205,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     }
   }
 
-  /** Throws HYPERVISOR_DOMAIN_EXISTS if the domain has a guest. Ends a crashed one that `<on_crash>` has preserved. */
+  /** Throws HYPERVISOR_DOMAIN_EXISTS if the VM has a guest. Ends a crashed one that `<on_crash>` has preserved. */
   async #makeRoom(spec: DomainSpec, uuid: string): Promise<void> {
     const { state } = answered(await this.#ask(uuid));
     if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
@@ -245,7 +243,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return isRestoring ? { state: "incoming" } : this.#ask(uuid);
   }
 
-  /** Returns the path for an arriving disk. It names Sojourn and the domain, because users see it in libvirt's pools. */
+  /** Returns the path for an arriving disk. It names Sojourn and the VM, because users see it in libvirt's pools. */
   arrivingFile(domain: string, vbd: string): string {
     return join(this.#deps.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
   }
@@ -293,26 +291,26 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     await goOn(client);
   }
 
-  /** Called when this host owns the received domain: makes it an ordinary domain of libvirt. */
+  /** Called when this host owns the received VM: makes it an ordinary libvirt VM. */
   async #arrived(spec: DomainSpec): Promise<void> {
     const config = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
     this.#takers.delete(spec.id);
     this.#deps.arriving.delete(config.uuid);
     await this.#arrivals.owns(spec);
-    // End the window here: no QEMU event will, because the disks were opened before QEMU accepted commands.
+    // End NBD mode here: no QEMU event will, because the disks were opened before QEMU accepted commands.
     void this.#deps.endWindow(spec.id);
   }
 
   async hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void> {
     const file = await this.#folder(domain.id).domain();
     const { uuid } = parseLibvirtConfig(domain.config);
-    // If the guest ended between the handover and `resume`, the domain is off here, and libvirt must still define it.
+    // If the guest ended between the handover and `resume`, the VM is off here, and libvirt must still define it.
     if (file?.mode === "incoming" && hasEnded(await this.#ask(uuid))) await this.#arrived(file.spec);
     await this.#arrivals.isWhole(domain);
   }
 
-  /** Returns the settings unchanged: users change a libvirt domain with `virsh edit`. */
+  /** Returns the settings unchanged: users change a libvirt VM with `virsh edit`. */
   changeSettings({ config }: DomainSpec): ChangedSettings {
     return { config, notes: [] };
   }
@@ -335,7 +333,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.#release(id);
   }
 
-  /** Ends the domain at once. If it has left this host, libvirt forgets it. */
+  /** Ends the VM at once. If it has left this host, libvirt forgets it. */
   async destroy(id: string): Promise<void> {
     const file = await this.#folder(id).domain();
     if (file === undefined) return;
@@ -353,7 +351,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     await this.#end(uuid);
   }
 
-  /** Undoes an arrival that was given up: libvirt must not start the domain here. */
+  /** Undoes an arrival that was given up: libvirt must not start the VM here. */
   async #staysAway(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
@@ -392,7 +390,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const { state } = await this.status(id);
     if (state !== "running" && state !== "suspended") throw badState("migrate-out", state);
     const client = await this.#client(id);
-    // Record now that the domain may leave. At the freeze, the guest would have to wait for this disk write.
+    // Record now that the VM may leave. At the freeze, the guest would have to wait for this disk write.
     const leaves = (): Promise<void> => elsewhere.leaves(uuid, pathsOf(spec));
     await leaves();
     const stays = (): Promise<void> => elsewhere.isHere(uuid);
@@ -439,7 +437,9 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return new FramedIncomingMemory(taker);
   }
 
-  /** Opens the domain's sockets as soon as libvirt has made their folder, so that the frozen guest need not wait for that. */
+  /**
+   * Opens the VM's sockets as soon as libvirt has made their folder, so that the frozen guest need not wait for that.
+   */
   async #openSockets(uuid: string, restored: Promise<unknown>): Promise<void> {
     const over = new AbortController();
     const end = (): void => over.abort();
@@ -477,7 +477,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return file && parseLibvirtConfig(file.spec.config).uuid;
   }
 
-  /** Connects to the domain's QEMU, and keeps the connection. Throws HYPERVISOR_NO_SUCH_DOMAIN if there is none. */
+  /** Connects to the VM's QEMU, and keeps the connection. Throws HYPERVISOR_NO_SUCH_DOMAIN if there is none. */
   async #client(id: string): Promise<QmpClient> {
     const known = await this.#leases.get(id)?.catch(() => undefined);
     if (known !== undefined && !known.client.isClosed) return known.client;

@@ -1,5 +1,5 @@
 /**
- * Speaks QMP with the QEMU of a libvirt domain. libvirt owns the QMP socket; it passes our commands on, and reports QEMU's
+ * Speaks QMP with the QEMU of a libvirt VM. libvirt owns the QMP socket; it passes our commands on, and reports QEMU's
  * events. To `QmpClient` this looks like a socket, which closes when QEMU or libvirt ends:
  *
  *     QmpClient ──▶ {"execute": …, "id": "a1"} ──▶ DOMAIN_MONITOR_COMMAND, or DOMAIN_RESUME for `cont`
@@ -26,7 +26,7 @@ export class LibvirtMonitor extends Duplex {
   readonly #commands = new Turns();
   #connection: RpcConnection | undefined;
 
-  /** `ready` resolves when libvirt accepts commands for this domain. The monitor connects before that, to save time. */
+  /** `ready` resolves when libvirt accepts commands for this VM. The monitor connects before that, to save time. */
   constructor(uuid: string, { libvirt, ready }: { libvirt: Libvirt; ready?: Promise<unknown> | undefined }) {
     super({ decodeStrings: false });
     this.#uuid = uuid;
@@ -57,7 +57,7 @@ export class LibvirtMonitor extends Duplex {
     if (this.destroyed) return connection.close();
     this.#connection = connection;
     connection.once("close", () => this.destroy());
-    // Ignore events until the domain is ready: they may be those of its previous QEMU.
+    // Ignore events until the VM is ready: they may be those of its previous QEMU.
     let isReady = false;
     await listenToDomain(connection, this.#uuid, {
       onEvent: (event) => isReady && this.#send(event),
@@ -75,13 +75,13 @@ export class LibvirtMonitor extends Duplex {
     return request.execute === "cont" ? this.#resume(request) : this.#passOn(request);
   }
 
-  /** Only libvirt's own resume brings the domain's macvtap devices up, and locks its disks with virtlockd or sanlock. */
+  /** Only libvirt's own resume brings the VM's macvtap devices up, and locks its disks with virtlockd or sanlock. */
   async #resume(request: Request): Promise<Answer> {
     try {
       await this.#connection!.call("DOMAIN_RESUME", domainArgument(this.#uuid));
       return { return: {} };
     } catch (error) {
-      // The domain is not paused: it runs already, sleeps, or is off. QEMU's own `cont` has the right answer for each.
+      // The VM is not paused: it runs already, sleeps, or is off. QEMU's own `cont` has the right answer for each.
       if (isRefusal(error, "operationInvalid", "noDomain")) return this.#passOn(request);
       if (!isRefusal(error)) throw error;
       return { error: { class: "GenericError", desc: `libvirt says: ${(error as LibvirtError).text}` } };
@@ -93,7 +93,7 @@ export class LibvirtMonitor extends Duplex {
     return JSON.parse((await this.#connection!.call("DOMAIN_MONITOR_COMMAND", ...values)).string());
   }
 
-  /** `QmpClient` takes the code ENOENT to mean that the domain has no QEMU. */
+  /** `QmpClient` takes the code ENOENT to mean that the VM has no QEMU. */
   #fail(cause: unknown, { isAbsent = isRefusal(cause, "noDomain", "operationInvalid") } = {}): void {
     const text = cause instanceof LibvirtError ? cause.text : messageOf(cause);
     this.destroy(Object.assign(new Error(text, { cause }), { code: isAbsent ? "ENOENT" : "EIO" }));

@@ -1,4 +1,4 @@
-/** The client of this host's libvirt. Domains are named by their UUIDs. Each method throws LibvirtError. */
+/** The client of this host's libvirt. VMs are named by their UUIDs. Each method throws LibvirtError. */
 
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
@@ -103,7 +103,7 @@ export class Libvirt {
     return { state: reply.int(), reason: reply.int() };
   }
 
-  /** True if the domain has a definition, which outlasts its guest. */
+  /** True if the VM has a definition, which outlasts its guest. */
   async isPersistent(uuid: string): Promise<boolean> {
     return (await this.#rpc.call("DOMAIN_IS_PERSISTENT", domainArgument(uuid))).boolean();
   }
@@ -141,7 +141,7 @@ export class Libvirt {
     await this.#rpc.call("DOMAIN_CREATE_WITH_FLAGS", domainArgument(uuid), xdr.int(START_FLAG.paused));
   }
 
-  /** Starts a paused domain without a definition. libvirt ends it when `close` is called, or this process ends. */
+  /** Starts a paused VM without a definition. libvirt ends it when `close` is called, or this process ends. */
   async createTransient(xml: string): Promise<{ close(): void }> {
     const connection = await this.connect();
     try {
@@ -157,7 +157,7 @@ export class Libvirt {
     }
   }
 
-  /** Starts a paused domain from saved memory. Resolves when QEMU has read all of the file. */
+  /** Starts a paused VM from saved memory. Resolves when QEMU has read all of the file. */
   async restorePaused(path: string): Promise<void> {
     await this.#rpc.call(
       "DOMAIN_RESTORE_FLAGS",
@@ -176,7 +176,7 @@ export class Libvirt {
     await this.#rpc.call("DOMAIN_SHUTDOWN", domainArgument(uuid));
   }
 
-  /** Ends the domain's guest at once, if it has one. */
+  /** Ends the VM's guest at once, if it has one. */
   async destroy(uuid: string): Promise<void> {
     await unlessRefused(
       this.#rpc.call("DOMAIN_DESTROY", domainArgument(uuid)),
@@ -185,7 +185,7 @@ export class Libvirt {
     );
   }
 
-  /** Sends one QMP command to the domain's QEMU, and returns QEMU's answer as JSON. libvirt-monitor.ts also has events. */
+  /** Sends one QMP command to the VM's QEMU, and returns QEMU's answer as JSON. libvirt-monitor.ts also has events. */
   async monitorCommand(uuid: string, json: string): Promise<string> {
     return (
       await this.#rpc.call("DOMAIN_MONITOR_COMMAND", domainArgument(uuid), xdr.string(json), NO_FLAGS)
@@ -215,7 +215,7 @@ export class Libvirt {
     return reply.array(readSnapshotName);
   }
 
-  /** Returns the names of the domain's snapshots, each after its parent. */
+  /** Returns the names of the VM's snapshots, each after its parent. */
   async snapshots(uuid: string): Promise<string[]> {
     const values = [domainArgument(uuid), WITH_ITEMS, xdr.int(LIST_PARENTS_FIRST)];
     return (await this.#rpc.call("DOMAIN_LIST_ALL_SNAPSHOTS", ...values)).array(readSnapshotName);
@@ -232,7 +232,7 @@ export class Libvirt {
     return (await this.#rpc.call("DOMAIN_SNAPSHOT_GET_XML_DESC", ...values)).string().trimEnd();
   }
 
-  /** Gives libvirt the record of a snapshot that exists in the domain's images. */
+  /** Gives libvirt the record of a snapshot that exists in the VM's images. */
   async redefineSnapshot(uuid: string, xml: string, { isCurrent }: { isCurrent: boolean }): Promise<void> {
     const flags = SNAPSHOT_FLAG.redefine | (isCurrent ? SNAPSHOT_FLAG.current : 0);
     await this.#rpc.call("DOMAIN_SNAPSHOT_CREATE_XML", domainArgument(uuid), xdr.string(xml), xdr.int(flags));
@@ -285,7 +285,7 @@ function machineArguments({ type, arch, emulator, machine }: MachineKind): Buffe
   return [emulator, arch, machine, type].map(xdr.optionalString);
 }
 
-/** Reads a snapshot or a checkpoint: its name, and its domain. */
+/** Reads a snapshot or a checkpoint: its name, and its VM. */
 function readSnapshotName(reader: xdr.XdrReader): string {
   const name = reader.string();
   readDomainRef(reader);

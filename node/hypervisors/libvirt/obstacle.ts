@@ -1,4 +1,4 @@
-/** A part of a libvirt domain's XML that keeps the domain from moving. */
+/** A part of a libvirt VM's XML that keeps the VM from moving. */
 
 import { HypervisorError } from "../errors.ts";
 import type { XmlElement } from "./xml.ts";

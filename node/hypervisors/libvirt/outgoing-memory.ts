@@ -1,6 +1,6 @@
 /**
- * The live memory stream of a domain of libvirt that leaves this host. It wraps the stream of `qemu` domains, and keeps
- * libvirt from running the domain here once another host may have it.
+ * The live memory stream of a libvirt VM that leaves this host. It wraps the stream of `qemu` VMs, and keeps libvirt
+ * from running the VM here once another host may have it.
  */
 
 import type { OutgoingMemory } from "../hypervisor.ts";
@@ -11,9 +11,9 @@ import type { FrozenGuests } from "./frozen-guests.ts";
 export type LeavingDeps = {
   uuid: string;
   client: QmpClient;
-  /** Records on disk that the domain may be on another host. */
+  /** Records on disk that the VM may be on another host. */
   leaves(): Promise<void>;
-  /** Called when the domain stays here. */
+  /** Called when the VM remains on this host. */
   stays(): Promise<void>;
   frozen: Pick<FrozenGuests, "watch" | "release">;
 };
@@ -82,13 +82,13 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   async cancel(options = { mayRun: false }): Promise<void> {
     await this.#recording?.catch(() => undefined);
-    // The domain stays here unless its guest is frozen and may not run on: then the other host has the domain.
+    // The VM stays here unless its guest is frozen and may not run on: then the other host has the VM.
     const stays = !this.#isFrozen || options.mayRun;
     // Stop watching first: QEMU may resume the guest briefly on a cancel, and the watch would then end the guest.
     this.#deps.frozen.release(this.#deps.uuid);
     try {
       await this.#memory.cancel(options);
-      // Ignore the error: QEMU has ended, and the domain's state says so.
+      // Ignore the error: QEMU has ended, and the VM's state says so.
       if (stays && this.#wasResumedByQemu) await this.#lockDisks().catch(() => undefined);
     } finally {
       this.#stopListening();

@@ -6,8 +6,8 @@ import type { Libvirt, PoolRef } from "./libvirt.ts";
 import { parseXml, textAt } from "./xml.ts";
 
 /**
- * Refreshes the storage pools that hold the vbds' files. Never rejects: a busy pool only shows the files later, and the
- * domain runs without that.
+ * Refreshes the storage pools that hold the disks' files. Never rejects: a busy pool only shows the files later, and
+ * the VM runs without that.
  */
 export async function refreshPools(libvirt: Libvirt, { vbds }: Pick<DomainSpec, "vbds">): Promise<void> {
   const folders = new Set(vbds.map(({ path = "" }) => dirname(path)));

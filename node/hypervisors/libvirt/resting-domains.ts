@@ -1,6 +1,6 @@
 /**
- * Domains of libvirt that are off while they move: see `Manager.resting`. libvirt's hook begins to refuse them before
- * the disks' last check, so `virsh start` cannot change a disk that is being handed over.
+ * libvirt VMs that are off while they move: see `Manager.resting`. libvirt's hook begins to refuse them before the
+ * disks' last check, so `virsh start` cannot change a disk that is being handed over.
  */
 
 import type { DomainFolder } from "../domain-folder.ts";
@@ -25,7 +25,7 @@ export class LibvirtRestingDomains implements RestingDomains {
   async leaves(spec: DomainSpec): Promise<void> {
     const { elsewhere, folderOf } = this.#deps;
     const folder = folderOf(spec.id);
-    // `forget` needs the folder to find the files of a copy, also on a host that never ran the domain.
+    // `forget` needs the folder to find the files of a replica, also on a host that never ran the VM.
     if ((await folder.domain()) === undefined) await folder.create(spec.id, { mode: "boot", spec });
     const disks = spec.vbds.map(({ path = "" }) => path);
     await elsewhere.leaves(parseLibvirtConfig(spec.config).uuid, disks);
@@ -42,7 +42,7 @@ export class LibvirtRestingDomains implements RestingDomains {
   async arrives(spec: DomainSpec): Promise<void> {
     const { elsewhere, definitions, folderOf } = this.#deps;
     await definitions.refuseOther(spec);
-    // The adapter needs this folder to find the domain after libvirt has started it.
+    // The adapter needs this folder to find the VM after libvirt has started it.
     await folderOf(spec.id).create(spec.id, { mode: "boot", spec });
     await definitions.give(spec, { isNew: true });
     await elsewhere.isHere(parseLibvirtConfig(spec.config).uuid);

@@ -1,5 +1,5 @@
 /**
- * The named pipe from which libvirt restores a domain. Its contents are those of a file with saved memory: a header, the
+ * The named pipe from which libvirt restores a VM. Its contents are those of a file with saved memory: a header, the
  * machine's XML, and QEMU's stream.
  *
  * libvirt 9.0 opens the file once. libvirt 11 opens it twice, and reads the header and the XML each time. Distributions

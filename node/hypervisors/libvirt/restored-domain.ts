@@ -1,4 +1,4 @@
-/** Gives the settings from a backup the identity of the libvirt domain that they are restored to. */
+/** Gives the settings from a backup the identity of the libvirt VM that they are restored to. */
 
 import { randomBytes, randomUUID } from "node:crypto";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
@@ -8,8 +8,8 @@ import { changedAt, parseXml, textAt, writeXml, type XmlTree } from "./xml.ts";
 const MACHINES = ["domain", "inactiveDomain"];
 
 /**
- * `present`: the settings of the domain that is overwritten; it keeps its name and UUID in libvirt. Without them, the domain
- * is new. It gets `name` and a new UUID, because libvirt may still know the old one.
+ * `present`: the settings of the VM that is overwritten; it keeps its name and UUID in libvirt. Without them, the VM is
+ * new. It gets `name` and a new UUID, because libvirt may still know the old one.
  */
 export function restoredLibvirtSettings(
   config: string,
@@ -35,7 +35,7 @@ export function restoredLibvirtSettings(
   return JSON.stringify(restored);
 }
 
-/** Renames the machine in a domain's XML, or the machines in a snapshot's. */
+/** Renames the machine in a VM's XML, or the machines in a snapshot's. */
 function withName(xml: string, name: string): string {
   if (xml === "") return xml;
   const top = parseXml(xml);

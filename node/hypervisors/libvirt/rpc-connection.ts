@@ -14,7 +14,7 @@ import {
 } from "./rpc-protocol.ts";
 import * as xdr from "./xdr.ts";
 
-/** The system's libvirt. Per-user domains (`qemu:///session`) are not supported. */
+/** The system's libvirt. Per-user VMs (`qemu:///session`) are not supported. */
 const URI = "qemu:///system";
 const AUTHENTICATION = { none: 0, polkit: 2 };
 

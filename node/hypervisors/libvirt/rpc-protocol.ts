@@ -69,7 +69,7 @@ export type Header<P = Procedure> = { procedure: P; type: number; serial: number
 /** `procedure` is undefined if Sojourn does not know it. */
 export type Message = Header<Procedure | undefined> & { body: xdr.XdrReader };
 
-/** `id`: libvirt's number of the running domain; -1 if it is off. */
+/** `id`: libvirt's number of the running VM; -1 if it is off. */
 export type DomainRef = { name: string; uuid: string; id: number };
 
 const NAMES = new Map(
@@ -111,7 +111,7 @@ function decodeMessage(body: xdr.XdrReader): Message {
   return { procedure, type: body.int(), serial: body.int(), status: body.int(), body };
 }
 
-/** Names a domain in a call. libvirt finds it by its UUID alone. */
+/** Names a VM in a call. libvirt finds it by its UUID alone. */
 export function domainArgument(uuid: string): Buffer {
   return Buffer.concat([xdr.string(""), xdr.uuid(uuid), xdr.int(0)]);
 }

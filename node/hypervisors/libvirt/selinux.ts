@@ -1,6 +1,6 @@
 /**
- * Sojourn has no policy for SELinux. Where SELinux is enforced, libvirt's QEMU may be kept from Sojourn's sockets in the
- * middle of a migration, and libvirt's hook from its list of domains. So no domain of libvirt is taken over there.
+ * Sojourn has no policy for SELinux. Where SELinux is enforced, libvirt's QEMU may be kept from Sojourn's sockets in
+ * the middle of a migration, and libvirt's hook from its list of VMs. So no libvirt VM is taken over there.
  */
 
 import { readFileSync } from "node:fs";
@@ -21,7 +21,7 @@ export function enforcesSelinux(root = "/"): boolean {
   }
 }
 
-/** Returns the settings of a domain that `create` takes over. Throws HYPERVISOR_IMMOVABLE if SELinux is enforced. */
+/** Returns the settings of a VM that `create` takes over. Throws HYPERVISOR_IMMOVABLE if SELinux is enforced. */
 export function settingsUnlessSelinux(config: string, root = "/"): string {
   if (!enforcesSelinux(root)) return config;
   throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason: SELINUX_REASON, remedy: SELINUX_REMEDY });

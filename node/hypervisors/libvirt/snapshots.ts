@@ -1,7 +1,7 @@
 /**
- * libvirt's records of a domain's internal snapshots. The snapshots themselves are in the qcow2 images, and travel with them.
- * Each record contains the whole machine, which `virsh snapshot-revert` starts as root. It may come from another host, so it
- * is checked like the domain's own XML.
+ * libvirt's records of a VM's internal snapshots. The snapshots themselves are in the qcow2 images, and travel with
+ * them. Each record contains the whole machine, which `virsh snapshot-revert` starts as root. It may come from another
+ * host, so it is checked like the VM's own XML.
  */
 
 import { join } from "node:path";
@@ -33,7 +33,7 @@ import { ruleObstacles } from "./xml-rules.ts";
 const MACHINES = ["domain", "inactiveDomain"];
 
 /**
- * Reads the domain's snapshots from libvirt, each after its parent. `name`: the domain's name in libvirt. Throws
+ * Reads the VM's snapshots from libvirt, each after its parent. `name`: the VM's name in libvirt. Throws
  * HYPERVISOR_IMMOVABLE if one cannot move.
  */
 export async function surveySnapshots(
@@ -84,12 +84,12 @@ async function whyImmovable(xml: string, { vbds }: DomainSpec): Promise<string |
   }
 }
 
-/** Returns the XML of the machines in the domain's snapshots. Throws HYPERVISOR_IMMOVABLE, HYPERVISOR_BAD_SPEC. */
+/** Returns the XML of the machines in the VM's snapshots. Throws HYPERVISOR_IMMOVABLE, HYPERVISOR_BAD_SPEC. */
 export function snapshotMachines(config: string): string[] {
   return (parseLibvirtConfig(config).snapshots ?? []).flatMap(({ xml }) => machinesIn(xml));
 }
 
-/** Says which CDs of the domain's snapshots this host lacks. `root`: the folder with the host's files. */
+/** Says which CDs of the VM's snapshots this host lacks. `root`: the folder with the host's files. */
 export async function snapshotLacks(config: string, root = "/"): Promise<string[]> {
   const { media, snapshots = [] } = parseLibvirtConfig(config);
   const lacks: string[] = [];
@@ -106,9 +106,9 @@ export async function snapshotLacks(config: string, root = "/"): Promise<string[
 }
 
 /**
- * Defines the snapshots of an arrived domain in libvirt. `here` checks a machine's XML, and adapts it to this host.
- * Returns libvirt's reason for each snapshot that it refuses. A refusal does not throw: the domain
- * must still run, and the snapshot stays in the images.
+ * Defines the snapshots of an arrived VM in libvirt. `here` checks a machine's XML, and adapts it to this host. Returns
+ * libvirt's reason for each snapshot that it refuses. A refusal does not throw: the VM must still run, and the snapshot
+ * stays in the images.
  */
 export async function giveSnapshots(
   libvirt: Libvirt,

@@ -1,6 +1,6 @@
 /**
- * Finds the folder that libvirt makes for each running domain. The domain's QEMU can open sockets only there, because it
- * runs as another user and often under AppArmor. So the sockets of our exports and of the memory streams are put there.
+ * Finds the folder that libvirt makes for each running VM. The VM's QEMU can open sockets only there, because it runs
+ * as another user and often under AppArmor. So the sockets of our exports and of the memory streams are put there.
  */
 
 import { randomBytes } from "node:crypto";
@@ -18,7 +18,7 @@ const OPEN_TO_QEMU = 0o666;
 /** libvirt puts this many characters of a VM's name into its folder's name; bytes, if its locale is not UTF-8. */
 const SHORT_NAME_MAX = 20;
 
-/** `folder`: where temporary sockets for the domain's QEMU are created. `exports`: the socket of our NBD exports. */
+/** `folder`: where temporary sockets for the VM's QEMU are created. `exports`: the socket of our NBD exports. */
 export type GuestSockets = { folder: string; exports: string };
 
 export class LibvirtSockets {
@@ -34,13 +34,13 @@ export class LibvirtSockets {
     this.#serveExports = serveExports;
   }
 
-  /** Returns the sockets of a running domain. Throws if the domain is off. */
+  /** Returns the sockets of a running VM. Throws if the VM is off. */
   async of(uuid: string): Promise<GuestSockets> {
     const opening = this.#known.get(uuid);
     const known = await opening?.catch(() => undefined);
     // Another caller has begun to open the sockets meanwhile: use its result.
     if (this.#known.get(uuid) !== opening) return this.of(uuid);
-    // Check that the socket still exists: libvirt deletes the folder when the domain ends.
+    // Check that the socket still exists: libvirt deletes the folder when the VM ends.
     if (known !== undefined && existsSync(known.exports)) return known;
     const opened = this.#open(uuid);
     this.#known.set(uuid, opened);

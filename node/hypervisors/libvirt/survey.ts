@@ -1,4 +1,4 @@
-/** Reads a domain from libvirt before it moves, and checks the settings of one that arrives. */
+/** Reads a VM from libvirt before it moves, and checks the settings of one that arrives. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
@@ -45,7 +45,7 @@ export function checkHere(
 }
 
 /**
- * Returns the domain's settings, with its machine as libvirt describes it now. Throws HYPERVISOR_IMMOVABLE if the domain cannot
+ * Returns the VM's settings, with its machine as libvirt describes it now. Throws HYPERVISOR_IMMOVABLE if the VM cannot
  * move.
  */
 export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: DomainStatus): Promise<string> {

@@ -1,9 +1,9 @@
 /**
- * Has libvirt run one throw-away guest, as a transient domain under a name and UUID of its own. libvirt ends that domain when
- * the connection that has created it closes, at the latest with this process.
+ * Runs the guest of one test boot (`sojourn try`) in libvirt, as a transient VM under a name and UUID of its own.
+ * libvirt ends that VM when the connection that has created it closes, at the latest with this process.
  *
- * libvirt's QEMU can only open sockets in a folder that exists once it runs. So the domain is created paused, with empty files
- * as its disks, and gets our exports before it runs.
+ * libvirt's QEMU can only open sockets in a folder that exists once it runs. So the VM is created paused, with empty
+ * files as its disks, and gets our exports before it runs.
  */
 
 import { once } from "node:events";
@@ -30,7 +30,7 @@ export type LibvirtTrialDeps = {
   /** A temporary folder for the empty disk files. libvirt's guests must be able to open files in it. */
   filesFolder: string;
   bridge: string | undefined;
-  /** Per vbd: the size of the disk that the guest sees. */
+  /** Per disk: the size of the disk that the guest sees. */
   diskBytes: readonly number[];
   /** Lets QEMU reach the guest's exports on a socket with this path. */
   serveExports(unixPath: string): Promise<unknown>;
@@ -70,7 +70,7 @@ export class LibvirtTrialGuest implements TrialGuest {
     const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];
     for (const [index, { name: vbd, exportName, isQcow2 }] of vbds.entries()) {
       const device = devices.find(({ inserted }) => inserted?.image.filename === files.get(vbd))?.qdev;
-      // Skip a disk that was removed from the domain's definition: the trial guest boots from that definition.
+      // Skip a disk that was removed from the VM's definition: the test boot uses that definition.
       if (device === undefined) continue;
       const format = isQcow2 ? { driver: "qcow2", backing: null } : { driver: "raw" };
       const node = `trial${index}`;
@@ -117,7 +117,7 @@ export class LibvirtTrialGuest implements TrialGuest {
     const port = connect(qemuPath);
     this.#ends.push(() => port.destroy());
     await once(port, "connect");
-    // Ignore errors: `status` reports when the guest ends, and a full disk ends the trial anyway.
+    // Ignore errors: `status` reports when the guest ends, and a full disk ends the test boot anyway.
     const ignore = (): void => undefined;
     const log = createWriteStream(consoleLogPath, { flags: "a", mode: 0o600 }).on("error", ignore);
     port.on("error", ignore).pipe(log);

@@ -1,6 +1,6 @@
 /**
- * Turns the XML of a domain into that of a throw-away guest: the same machine under another name, which has none of the files,
- * ports and networks of the domain. Only elements that are known to name none of those are kept.
+ * Turns the XML of a VM into the XML for a test boot: the same machine under another name, which has none of the files,
+ * ports and networks of the VM. Only elements that are known to name none of those are kept.
  */
 
 import { disksOf } from "./disks.ts";
@@ -35,7 +35,7 @@ export function trialObstacle(xml: string, bridge: string | undefined): string |
 }
 
 /**
- * Returns the XML of the throw-away guest. `original` must come from `forThisHost`, which checks it and chooses the
+ * Returns the XML of the test-boot guest. `original` must come from `forThisHost`, which checks it and chooses the
  * emulator.
  */
 export function trialXml(
@@ -47,7 +47,7 @@ export function trialXml(
     children.filter((child) => names.includes(child.name));
   const disks = disksOf(domain).flatMap(({ name: disk, element }) => {
     const file = files.get(disk);
-    // Skip a disk that only the definition for the next start has: this host's copy does not include it.
+    // Skip a disk that only the definition for the next start has: this host's replica does not include it.
     if (file === undefined) return [];
     return treeOf("disk", { type: "file", device: "disk" }, [
       treeOf("driver", { name: "qemu", type: "raw", discard: "unmap" }),
@@ -74,11 +74,11 @@ export function trialXml(
     ...partsOf(domain, ...KEPT),
     treeOf("devices", {}, devices),
   ]);
-  // Remove `smbios`: libvirt refuses it without `sysinfo`, which is left out because it has the domain's UUID.
+  // Remove `smbios`: libvirt refuses it without `sysinfo`, which is left out because it has the VM's UUID.
   return writeXml(changedAt(trial, ["os", "smbios"], () => []));
 }
 
-/** Returns a new, empty TPM like `tpm`. libvirt creates its state, and deletes it with the transient domain. */
+/** Returns a new, empty TPM like `tpm`. libvirt creates its state, and deletes it with the transient VM. */
 function emptyTpm(tpm: XmlTree): XmlTree {
   const version = attributeAt(tpm, "version", "backend") || "2.0";
   const backend = treeOf("backend", { type: "emulator", version });

@@ -25,7 +25,10 @@ export type Rule = {
   isHosts?: boolean;
   /** The values of `HOSTS` attributes on a host that has not chosen any. */
   defaults?: Readonly<Record<string, string>>;
-  /** For an element that repeats: true if the host's parts of `own`, an element that the VM had here, apply to it. */
+  /**
+   * For an element that repeats: true if the host-specific parts of `own`, an element that the VM had here, apply to
+   * it.
+   */
   takesFrom?(arriving: XmlTree, own: XmlTree): boolean;
   /** The element is refused, for this reason. */
   refusal?: { why: string; remedy?: string };
@@ -58,7 +61,7 @@ export function* ruleObstacles(element: XmlElement, rule: Rule): Generator<Obsta
   for (const child of element.children) {
     const its = ruleOf(child, rule);
     yield* ruleObstacles(child, its);
-    // Readers differ in which of the two they take.
+    // Refuse a duplicate element: XML readers differ in which of the two they use.
     if (seen.has(child.name) && !its.repeats && !its.isHosts)
       yield { element: child, why: `<${element.name}> has a second <${child.name}>`, remedy: TAKE_OUT };
     seen.add(child.name);
@@ -66,8 +69,8 @@ export function* ruleObstacles(element: XmlElement, rule: Rule): Generator<Obsta
 }
 
 /**
- * Returns the element without the parts that belong to another host. `arriving` must have passed `ruleObstacles`. `own`:
- * the same element as this host's libvirt had it; its host's parts are put in.
+ * Returns the element without the parts that belong to another host. `arriving` must have passed `ruleObstacles`.
+ * `own`: the same element as this host's libvirt had it; its host-specific parts are put in.
  */
 export function withHostParts(arriving: XmlTree, rule: Rule, own?: { tree: XmlTree; rule: Rule }): XmlTree {
   if (rule.isOpaque) return arriving;

@@ -120,7 +120,10 @@ export function treeOf(
   return { name, attributes, children: content, text: "" };
 }
 
-/** Returns the tree in which `change` has replaced each descendant at the path `names`, by no element or by several. */
+/**
+ * Returns a tree in which each descendant at the path `names` is replaced by what `change` returns: zero or more
+ * elements.
+ */
 export function changedAt(
   tree: XmlTree,
   [name, ...more]: readonly string[],

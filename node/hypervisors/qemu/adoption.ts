@@ -13,7 +13,7 @@ import { whyImmovable } from "./version.ts";
 
 /**
  * Checks whether a QEMU that another program started can be adopted. Throws HYPERVISOR_BAD_SPEC if QEMU is too old or
- * if its vbds differ from the specification, and HYPERVISOR_BAD_STATE if its guest is off.
+ * if its disks differ from the specification, and HYPERVISOR_BAD_STATE if its guest is off.
  */
 export async function checkAdoptable(client: QmpClient, { vbds, config }: DomainSpec): Promise<void> {
   const tooOld = await whyImmovable(client, "its QEMU");
@@ -51,15 +51,12 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
   }
 }
 
-/** Returns the names of the vbds' block nodes in a QEMU that another program started. */
+/** Returns the names of the disks' block nodes in a QEMU that another program started. */
 export function namedNodes({ vbds, config }: Pick<DomainSpec, "vbds" | "config">): readonly string[] {
   return parseQemuConfig(config).nodes ?? vbds.map((_, index) => vbdNode(index));
 }
 
-/**
- * Returns the domain's settings, with the names of the block nodes that the guest's devices will use: see
- * raw-nodes.ts.
- */
+/** Returns the VM's settings, with the names of the block nodes that the guest's devices will use: see raw-nodes.ts. */
 export async function withUpperNodes(client: QmpClient, spec: DomainSpec): Promise<string> {
   const names = namedNodes(spec);
   const nodes = await upperNodesOf(client, names);

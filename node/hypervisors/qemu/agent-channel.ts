@@ -1,4 +1,4 @@
-/** The serial port by which the daemon reaches the QEMU guest agent in a domain with the setting `agent`. */
+/** The serial port by which the daemon reaches the QEMU guest agent in a VM with the setting `agent`. */
 
 import { dirname, join } from "node:path";
 import type { DomainFolder } from "../domain-folder.ts";

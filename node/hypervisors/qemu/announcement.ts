@@ -3,8 +3,8 @@
 import type { QmpClient } from "../qmp/qmp-client.ts";
 
 /**
- * QEMU sends frames from which the network's switches learn where the domain is now: at once, then at growing intervals
- * for half a second. It also asks guests with a virtio card to announce themselves.
+ * QEMU sends frames from which the network's switches learn where the VM is now: at once, then at growing intervals for
+ * half a second. It also asks guests with a virtio card to announce themselves.
  */
 const ANNOUNCEMENT = { initial: 50, max: 550, rounds: 5, step: 100 };
 

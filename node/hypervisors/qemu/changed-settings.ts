@@ -1,4 +1,4 @@
-/** Changes the settings of a `qemu` domain that is off. */
+/** Changes the settings of a `qemu` VM that is off. */
 
 import { changedCards, mergedSettings, settingsText } from "../changed-settings.ts";
 import type { ChangedSettings, DomainSpec, SettingsChange } from "../hypervisor.ts";

@@ -1,6 +1,7 @@
 /**
- * Builds QEMU's arguments from a domain's specification. Source and destination must build the same machine from them. So
- * each device's place on the bus follows from its order, and nothing depends on a default that differs between versions.
+ * Builds QEMU's arguments from a VM's specification. Source and destination must build the same machine from them. So
+ * each device's place on the bus follows from its order, and nothing depends on a default that differs between
+ * versions.
  */
 
 import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
@@ -39,8 +40,8 @@ export type OpenedNames = {
 };
 
 /**
- * Returns the arguments with which QEMU runs the domain. Throws `HYPERVISOR_BAD_SPEC` if this host cannot run the
- * domain or does not allow it.
+ * Returns the arguments with which QEMU runs the VM. Throws `HYPERVISOR_BAD_SPEC` if this host cannot run the VM or
+ * does not allow it.
  */
 export function qemuArguments(
   spec: DomainSpec,
@@ -84,8 +85,8 @@ export function qemuArguments(
       ? agentArguments(opened ? `fd=${opened.agent}` : `path=${quoted(agentSocketOf(folder))}`)
       : []),
     ...config.arguments,
-    // For a domain that is being received: start QEMU without running the guest. The guest is started later, when its
-    // memory is loaded and the domain belongs to this host.
+    // For a VM that is being received: start QEMU without running the guest. The guest is started later, when its
+    // memory is loaded and the VM belongs to this host.
     ...(mode === "incoming" ? ["-S", "-incoming", "defer"] : []),
   ];
 }
@@ -110,7 +111,7 @@ function openedSocketArguments(
   { consoleLogPath }: Pick<DomainFolder, "consoleLogPath">,
 ): string[] {
   return [
-    // QEMU ignores the path in `opaque`. It only shows people to which domain the process belongs.
+    // QEMU ignores the path in `opaque`. It only shows people to which VM the process belongs.
     ...["-add-fd", `fd=${console},set=${CONSOLE_SET},opaque=${quoted(consoleLogPath)}`],
     ...["-chardev", `socket,id=qmp0,fd=${control},server=on,wait=off`, "-mon", "chardev=qmp0,mode=control"],
     "-chardev",
@@ -123,7 +124,7 @@ function accelerationArguments({ acceleration }: QemuHostOptions, opened: Opened
   return ["-add-fd", `fd=${opened.kvm},set=${KVM_SET}`, "-accel", `kvm,device=/dev/fdset/${KVM_SET}`];
 }
 
-/** Throws `HYPERVISOR_BAD_SPEC` for a domain that no host can run. */
+/** Throws `HYPERVISOR_BAD_SPEC` for a VM that no host can run. */
 export function checkQemuSpec(
   { memoryBytes, vbds }: DomainSpec,
   { machine, nics, agent, arguments: args }: QemuConfig,
@@ -133,7 +134,7 @@ export function checkQemuSpec(
   }
   const places = PC_PLACES - (agent === true ? 1 : 0);
   const tooMany = vbds.length + nics.length - places;
-  // Skip the check if the domain has QEMU arguments of its own: they may let several devices share a slot.
+  // Skip the check if the VM has QEMU arguments of its own: they may let several devices share a slot.
   if (!isPc(machine) || args.length > 0 || tooMany <= 0) return;
   const has = `${vbds.length} disks${nics.length === 0 ? "" : ` and ${nics.length} network cards`}`;
   const reason = `the machine has ${places} places for them and for network cards, and this domain has ${has}; leave out ${tooMany}`;
@@ -187,7 +188,7 @@ function nicArguments(
   { index, netdev }: { index: number; netdev: string },
 ): string[] {
   const id = `nic${index}`;
-  // The machine boots from its vbds, so its network cards need no boot ROM. A ROM is part of the memory: both hosts
+  // The machine boots from its disks, so its network cards need no boot ROM. A ROM is part of the memory: both hosts
   // must have it, or neither.
   const withoutRom = model.startsWith("virtio") && !rom ? ",romfile=" : "";
   return [

@@ -1,5 +1,5 @@
 /**
- * The settings of a `qemu` domain, and what a host allows them to contain. They travel with the domain, so another host may
+ * The settings of a `qemu` VM, and what a host allows them to contain. They travel with the VM, so another host may
  * have written them.
  */
 
@@ -16,13 +16,13 @@ import {
 } from "../settings.ts";
 
 /**
- * The processor of new domains: the oldest one with all features for which distributions such as RHEL 9 are built
+ * The processor of new VMs: the oldest one with all features for which distributions such as RHEL 9 are built
  * (x86-64-v2). Any host of the last ten years has these features, whether from Intel or AMD. The default of `cpuModel`
- * lacks some of them, but cannot change: existing domains have that processor.
+ * lacks some of them, but cannot change: existing VMs have that processor.
  */
 export const NEW_CPU_MODEL = "Nehalem";
 
-/** The machine of domains whose settings name none. It cannot change: existing domains have it. */
+/** The machine of VMs whose settings name none. It cannot change: existing VMs have it. */
 export const DEFAULT_MACHINE = "pc-q35-9.0";
 
 const ARGUMENTS_MAX = 64;
@@ -96,13 +96,13 @@ export type QemuHostOptions = {
   executable: string;
   acceleration: "kvm" | "tcg";
   kernelFolder: string;
-  /** True if a domain may bring its own QEMU arguments. Every host that can send a domain here can then run any program. */
+  /** True if a VM may bring its own QEMU arguments. Every host that can send a VM here can then run any program. */
   extraArguments: boolean;
-  /** The user who runs QEMU. If undefined, each domain's QEMU has a user id of its own. */
+  /** The user who runs QEMU. If undefined, each VM's QEMU has a user id of its own. */
   user?: string | undefined;
 };
 
-/** For a domain whose QEMU another program started: the names of its vbds' block nodes, if its settings give them. */
+/** For a VM whose QEMU another program started: the names of its disks' block nodes, if its settings give them. */
 export function theirNodes({
   generation,
   config,
@@ -119,7 +119,7 @@ export function isPc(machine: string): boolean {
   return /^(?:pc|q35)\b/.test(machine);
 }
 
-/** Completes the settings of a new domain with the processor that it gets on this host, unless they name one. */
+/** Completes the settings of a new VM with the processor that it gets on this host, unless they name one. */
 export function withProcessor(text: string, arch = process.arch): string {
   const { machine, qmp, arguments: args } = parseQemuConfig(text);
   const settings: object = text.trim() === "" ? {} : JSON.parse(text);
@@ -129,7 +129,7 @@ export function withProcessor(text: string, arch = process.arch): string {
   return JSON.stringify({ ...settings, cpuModel: NEW_CPU_MODEL });
 }
 
-/** Reads a domain's settings. Throws `HYPERVISOR_BAD_SPEC`. */
+/** Reads a VM's settings. Throws `HYPERVISOR_BAD_SPEC`. */
 export function parseQemuConfig(text: string): QemuConfig {
   return parseSettings(text, QemuConfig);
 }

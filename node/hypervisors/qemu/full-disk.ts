@@ -1,7 +1,7 @@
 /**
- * Handles a guest that QEMU has stopped because the disk with the file of a virtual disk (vbd) is full
- * (`werror=stop`, or QEMU's default). QEMU keeps the write and repeats it when the guest continues. The operator sees
- * a running domain that waits for space.
+ * Handles a guest that QEMU has stopped because the host's storage for one of its disks is full (`werror=stop`, or
+ * QEMU's default). QEMU keeps the write and repeats it when the guest continues. The operator sees a running VM that
+ * waits for space.
  *
  * Only a QEMU that has run the guest itself reports "nospace". So this code never resumes a guest that still belongs,
  * or now belongs, to another host.

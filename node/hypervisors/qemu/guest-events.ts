@@ -18,14 +18,14 @@ const GUEST_EVENTS = [
   "BLOCK_IO_ERROR",
   "WATCHDOG",
 ];
-/** At most this many lines are logged for one kind of event of one domain in a period. */
+/** At most this many lines are logged for one kind of event of one VM in a period. */
 const LINES_MAX = 10;
 const PERIOD_MS = 60_000;
 
 export class GuestEvents {
   readonly #log: Pick<Log, "info" | "warn">;
   readonly #periodMs: number;
-  /** For each domain and kind of event: how often the event has occurred in the present period. */
+  /** For each VM and kind of event: how often the event has occurred in the present period. */
   readonly #counts = new Map<string, number>();
 
   constructor(log: Pick<Log, "info" | "warn">, { periodMs = PERIOD_MS } = {}) {

@@ -1,6 +1,6 @@
 /**
- * Receives the live memory stream of a `qemu` domain. QEMU reads it from a socket and stays stopped. A QEMU process can load
- * only one stream, so a stream that begins again needs a new process.
+ * Receives the live memory stream of a `qemu` VM. QEMU reads it from a socket and stays stopped. A QEMU process can
+ * load only one stream, so a stream that begins again needs a new process.
  */
 
 import { randomBytes } from "node:crypto";
@@ -40,7 +40,7 @@ export async function receiveStream(
   await client.execute("migrate-set-capabilities", {
     capabilities: [{ capability: "events", state: true }],
   });
-  // Let QEMU announce the guest to the network only once: the domain is another host's until the resume, and QEMU keeps
+  // Let QEMU announce the guest to the network only once: the VM is another host's until the resume, and QEMU keeps
   // this one frame back until then. With no announcement at all, QEMU crashes at the guest's next reboot: see
   // reset-fault.ts.
   await client.execute("migrate-set-parameters", { "announce-rounds": 1 });
@@ -100,7 +100,7 @@ class QemuTaker implements StreamTaker {
 
   /**
    * Also checks whether QEMU's process is alive, because the lost connection may be noticed later than the end of the
-   * process. The answer must be right: the source is told next that the domain is prepared.
+   * process. The answer must be right: the source is told next that the VM is prepared.
    */
   isLost(): boolean {
     return this.#receiver.client.isClosed || !this.#receiver.isAlive();

@@ -30,7 +30,7 @@ export async function kvmAccess(
 ): Promise<KvmAccess> {
   // If this host has no KVM, pass nothing: QEMU itself then reports that KVM is missing.
   if (acceleration !== "kvm" || device === undefined) return { isPassed: false };
-  // Ignore the error: if QEMU cannot be run, the start of the domain reports that.
+  // Ignore the error: if QEMU cannot be run, the start of the VM reports that.
   const { stdout } = await run(executable, ["--version"], { cwd: "/" }).catch(() => ({ stdout: "" }));
   const version = versionIn(stdout);
   if (version === undefined || !isOlder(version, QEMU_PASSED_MIN)) return { isPassed: true };

@@ -1,6 +1,6 @@
 /**
- * Starts a domain's QEMU. If this host allows it, QEMU runs under a user id of its own and in a sandbox ("guarded"),
- * and inherits the descriptors of all that it needs. Otherwise it runs as the daemon's user and opens its files
+ * Starts a VM's QEMU. If this host allows it, QEMU runs under a user id of its own and in a sandbox (`guarded` in the
+ * code), and inherits the descriptors of all that it needs. Otherwise it runs as the daemon's user and opens its files
  * itself.
  */
 
@@ -32,7 +32,7 @@ export type LaunchDeps = {
   onExit(exit: QemuExit): void;
 };
 
-/** Starts the domain's QEMU. `uid`: the user id under which it runs; undefined if that is the daemon's. */
+/** Starts the VM's QEMU. `uid`: the user id under which it runs; undefined if that is the daemon's. */
 export async function launchDomain(
   folder: DomainFolder,
   deps: LaunchDeps,
@@ -46,7 +46,7 @@ export async function launchDomain(
   const kvm = await kvmAccess(host);
   const options = { config, host, guestSockets, passesKvm: kvm.isPassed };
   const opened = await openParts(folder, options).catch(async (error: unknown) => {
-    // Remove the folder: a domain without a folder counts as off, and not as crashed.
+    // Remove the folder: a VM without a folder counts as off, and not as crashed.
     await folder.remove();
     throw error;
   });
@@ -77,15 +77,15 @@ export async function launchDomain(
   }
 }
 
-/** Returns the vbds with the path by which a sandboxed QEMU reaches their socket. */
+/** Returns the disks with the path by which a sandboxed QEMU reaches their socket. */
 export function asGuestsSee(vbds: readonly VbdAttachment[]): VbdAttachment[] {
   return vbds.map((vbd) => ({ ...vbd, socketPath: guestSocketPath(vbd.socketPath) }));
 }
 
 async function sandboxFor({ spec, config, host, log }: LaunchDeps): Promise<Guard | undefined> {
   const { guard } = await guardingOf(host);
-  // If the administrator has named a user (`qemu.user`), every domain's QEMU runs as that user, even if the domain
-  // would need root.
+  // If the administrator has named a user (`qemu.user`), every VM's QEMU runs as that user, even if the VM would need
+  // root.
   const reason = host.user === undefined ? needForRoot(config, host) : undefined;
   if (guard === undefined || reason === undefined) return guard;
   log?.warn("QEMU runs as root, without a sandbox", { domain: spec.id, reason });

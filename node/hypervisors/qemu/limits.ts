@@ -1,4 +1,4 @@
-/** Limits how much of the host's memory, and how many threads, a domain's QEMU may have. */
+/** Limits how much of the host's memory, and how many threads, a VM's QEMU may have. */
 
 import { totalmem } from "node:os";
 import { type Limits, limitProcess, offersLimits } from "../cgroup.ts";

@@ -17,7 +17,7 @@ import {
 /** `what` completes the sentence "on the next host …"; `remedy` tells the user what to do. */
 export type Difference = { what: string; remedy: string };
 
-/** A device that the domain's settings name. If the other machine has another device for it, the message can say so. */
+/** A device that the VM's settings name. If the other machine has another device for it, the message can say so. */
 export type NamedDevice = {
   name: string;
   /** The property that identifies the device in the running machine, such as its block node. */

@@ -1,5 +1,5 @@
 /**
- * Chooses the machine of a new domain: the newest one that every host of the cluster can build. An old QEMU lacks the
+ * Chooses the machine of a new VM: the newest one that every host of the cluster can build. An old QEMU lacks the
  * machines of later versions.
  */
 
@@ -17,15 +17,15 @@ const TIMEOUT_MS = 60_000;
 const VERSIONED = /^pc-q35-(\d+)\.(\d+)$/;
 
 /**
- * Returns the q35 machine types that this host's QEMU offers; none if it has no QEMU. Throws HYPERVISOR_PROCESS_FAILED if
- * QEMU fails or does not answer: a type that was guessed would stay with the domain for good.
+ * Returns the q35 machine types that this host's QEMU offers; none if it has no QEMU. Throws HYPERVISOR_PROCESS_FAILED
+ * if QEMU fails or does not answer: a type that was guessed would stay with the VM for good.
  */
 export async function machinesOf(executable: string, timeoutMs = TIMEOUT_MS): Promise<string[]> {
   const options = { cwd: "/", timeout: timeoutMs, killSignal: "SIGKILL" } as const;
   const listed = await run(executable, ["-machine", "help"], options).then(
     ({ stdout }) => stdout,
     (error: ExecFileException) => {
-      // The start of the domain says that this host has no QEMU that can be run, and what to set.
+      // The start of the VM says that this host has no QEMU that can be run, and what to set.
       if (error.code === "ENOENT" || error.code === "EACCES") return "";
       if (shortageOf(error) !== undefined) throw error;
       const how = error.killed
@@ -48,9 +48,9 @@ export function isMachineOpen(text: string): boolean {
 }
 
 /**
- * Adds a machine type to the settings of a new domain: the newest one that all hosts offer, up to `DEFAULT_MACHINE`. If the
- * hosts have none in common, takes this host's newest. `elsewhere`: the types of each other host; an empty list is ignored.
- * Changes nothing if the result is the default machine.
+ * Adds a machine type to the settings of a new VM: the newest one that all hosts offer, up to `DEFAULT_MACHINE`. If the
+ * hosts have none in common, takes this host's newest. `elsewhere`: the types of each other host; an empty list is
+ * ignored. Changes nothing if the result is the default machine.
  */
 export function withMachine(
   text: string,
@@ -65,7 +65,7 @@ export function withMachine(
 }
 
 /**
- * Explains that this host's QEMU cannot build the domain's machine; undefined if it ended for another reason. `said`: what
+ * Explains that this host's QEMU cannot build the VM's machine; undefined if it ended for another reason. `said`: what
  * QEMU printed.
  */
 export async function machineTrouble(said: string, executable: string): Promise<string | undefined> {

@@ -1,7 +1,7 @@
 /**
- * Builds the machine that the next host's QEMU would have for a domain, so that it can be compared with the running
- * one. For this, a second QEMU on this host gets the same arguments, but never runs a guest. Interfaces, sockets and
- * files of this host that the arguments name are replaced by stand-ins, because the running guest uses the real ones.
+ * Builds the machine that the next host's QEMU would have for a VM, so that it can be compared with the running one.
+ * For this, a second QEMU on this host gets the same arguments, but never runs a guest. Interfaces, sockets and files
+ * of this host that the arguments name are replaced by stand-ins, because the running guest uses the real ones.
  */
 
 import { randomBytes } from "node:crypto";

@@ -23,8 +23,8 @@ const O_PATH = 0o10_000_000;
 const READ_BY_ALL = 0o444;
 
 /**
- * Opens all parts, or throws and closes them. `guestSockets`: the folder with the sockets that guests' QEMUs may connect
- * to.
+ * Opens all these files and sockets, or throws and closes them. `guestSockets`: the folder with the sockets that
+ * guests' QEMUs may connect to.
  */
 export async function openParts(
   folder: DomainFolder,

@@ -1,5 +1,5 @@
 /**
- * The live memory stream of a `qemu` domain that leaves this host.
+ * The live memory stream of a `qemu` VM that leaves this host.
  *
  *   passes ──freeze──▶ QEMU: device (stopped, flushed) ── tail ──▶ QEMU: completed ──▶ ended
  *     ▲                          └───────────────thaw────────────────────┘
@@ -8,7 +8,7 @@
  * this limit is one byte, so QEMU stops only a guest that writes nothing at all. If no freeze follows soon, such a
  * guest runs on, and QEMU begins a new migration at the next freeze.
  *
- * The tail is the last memory of the stopped guest. It is sent at once, while the guest's vbds are being fenced: to
+ * The tail is the last memory of the stopped guest. It is sent at once, while the guest's disks are being fenced: to
  * hold it back until then (`pause-before-switchover`) would cost the frozen guest a round trip.
  *
  * QEMU cannot continue a stream after a thaw. It begins a new one: see stream-frames.ts.
@@ -58,7 +58,7 @@ const HALT_MS_MAX = 1_000;
 const POLL_MS = 2;
 
 export type OutgoingOptions = {
-  /** False if the operator has paused the domain. */
+  /** False if the operator has paused the VM. */
   isRunning: boolean;
   /** Opens the socket to which QEMU writes one memory stream. */
   openStream(): Promise<OutgoingStream>;
@@ -192,7 +192,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     try {
       const wasOver = migration?.isOver ?? true;
       const status = await migration?.cancel();
-      // Wait until QEMU has left the migration's run state: a later status query must see the domain's own state.
+      // Wait until QEMU has left the migration's run state: a later status query must see the VM's own state.
       await left(this.#client);
       if (this.#guestEnd !== undefined) await halted(this.#client);
       const staysFrozen = isFrozen && !mayRun;
@@ -202,7 +202,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
       const wasStopped = isFrozen || status === "completed";
       if (!staysFrozen && wasStopped && this.#wasRunning) await goOn(this.#client);
     } catch {
-      // QEMU has ended; the domain's state says so.
+      // QEMU has ended; the VM's state says so.
     }
     this.#ended.reject(gone("the migration was cancelled"));
     this.#further.resolve();
@@ -296,7 +296,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   /**
    * Asks QEMU how much memory is left after a pass, and tells the listeners. Sends only one query at a time, because
    * passes over little memory follow each other quickly. Also asks while a freeze waits for the last pass: the
-   * listeners flush the vbds after each pass, so that less is left to flush when the guest is frozen.
+   * listeners flush the disks after each pass, so that less is left to flush when the guest is frozen.
    */
   async #ask(pass: number): Promise<void> {
     this.#pass = pass;
@@ -487,7 +487,7 @@ async function halted(client: QmpClient): Promise<void> {
     await pause(POLL_MS);
 }
 
-/** True if the guest was stopped for its migration and its vbds are flushed. */
+/** True if the guest was stopped for its migration and its disks are flushed. */
 function isStill(status: MigrationStatus): boolean {
   return status === "device" || status === "completed";
 }

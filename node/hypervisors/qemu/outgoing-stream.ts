@@ -1,6 +1,6 @@
 /**
- * The socket to which QEMU writes a domain's memory. QEMU connects to it, or, if it runs in a sandbox, gets it from
- * this process.
+ * The socket to which QEMU writes a VM's memory. QEMU connects to it, or, if it runs in a sandbox, gets it from this
+ * process.
  */
 
 import { randomBytes } from "node:crypto";
@@ -27,7 +27,7 @@ export type OutgoingStream = {
 /** The name by which QEMU refers to the socket that this process has passed to it. */
 const STREAM_NAME = "sojourn-out";
 
-/** Opens the stream of a domain whose folder is `folder`. */
+/** Opens the stream of a VM whose folder is `folder`. */
 export function openStream(client: QmpClient, folder: DomainFolder): Promise<OutgoingStream> {
   if (folder.isGuarded()) return passStream(client);
   return serveStream(folder.streamPath(randomBytes(4).toString("hex")));

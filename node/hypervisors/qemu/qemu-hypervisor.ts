@@ -1,6 +1,6 @@
 /**
- * The `qemu` hypervisor: runs each domain in a QEMU process of its own and controls it over QMP. The code here keeps
- * no state that it cannot find again: every call finds the domain through its folder.
+ * The `qemu` hypervisor: runs each VM in a QEMU process of its own and controls it over QMP. The code here keeps no
+ * state that it cannot find again: every call finds the VM through its folder.
  */
 
 import { symlink } from "node:fs/promises";
@@ -46,7 +46,7 @@ import { Trials } from "./trial.ts";
 import { refuseOldQemu, textOf } from "./version.ts";
 
 export type QemuHypervisorOptions = {
-  /** The folder that holds one folder per domain. */
+  /** The folder that holds one folder per VM. */
   runDir: string;
   host: QemuHostOptions;
   /** Shared with all other users of these QEMUs, because a QMP socket serves one client at a time. */
@@ -93,9 +93,9 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly #onResume: (domain: string) => void;
   readonly #leases = new Map<string, Promise<QmpLease>>();
   readonly #watched = new WeakSet<QmpClient>();
-  /** Domains that this process received and whose QEMU still has placeholders instead of the vbds. */
+  /** VMs that this process received and whose QEMU still has placeholders instead of the disks. */
   readonly #incoming = new Map<string, DomainSpec>();
-  /** Domains that this process received, that have their vbds, and that were not resumed yet. */
+  /** VMs that this process received, that have their disks, and that were not resumed yet. */
   readonly #ready = new Set<string>();
   readonly #resetFaults = new ResetFaults();
   readonly #ends = new KnownEnds();
@@ -144,10 +144,10 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   }
 
   async survey(spec: DomainSpec): Promise<string> {
-    // A domain that Sojourn started needs no check: every host builds it from the same arguments.
+    // A VM that Sojourn started needs no check: every host builds it from the same arguments.
     if ((await this.#folder(spec.id).process()) !== undefined) return spec.config;
-    // If the domain was adopted already, this process is connected to its QEMU. Do not connect again then, because a
-    // QMP socket serves only one client at a time.
+    // If the VM was adopted already, this process is connected to its QEMU. Do not connect again then, because a QMP
+    // socket serves only one client at a time.
     const isTaken = (await this.#folder(spec.id).domain()) !== undefined;
     const { qmp: path = "" } = parseQemuConfig(spec.config);
     const lease = isTaken ? undefined : await this.#qmp.acquire(path);
@@ -168,8 +168,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   }
 
   /**
-   * Adopts a QEMU that another program started. From then on it is found through the domain's folder, like a QEMU
-   * that we started.
+   * Adopts a QEMU that another program started. From then on it is found through the VM's folder, like a QEMU that we
+   * started.
    */
   async adopt(spec: DomainSpec): Promise<void> {
     const { qmp: qmpPath } = parseQemuConfig(spec.config);
@@ -259,7 +259,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     await goOn(client);
   }
 
-  /** Connects a received domain to its vbds before the handover. Does nothing with a qcow2 image: `resume` opens that. */
+  /** Connects a received VM to its disks before the handover. Does nothing with a qcow2 image: `resume` opens that. */
   async #connectVbds(spec: DomainSpec, client: QmpClient): Promise<void> {
     if (spec.vbds.some(({ isQcow2 }) => isQcow2)) return;
     await leavePlaceholders(client, this.#reachable(spec));
@@ -267,7 +267,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     this.#ready.add(spec.id);
   }
 
-  /** The specification of a domain that was received and has not run here yet; otherwise undefined. */
+  /** The specification of a VM that was received and has not run here yet; otherwise undefined. */
   async #received(id: string, client: QmpClient): Promise<DomainSpec | undefined> {
     const known = this.#incoming.get(id);
     if (known !== undefined) return known;
@@ -275,12 +275,12 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     return file?.mode === "incoming" && (await hasPlaceholders(client)) ? file.spec : undefined;
   }
 
-  /** The domain's vbds with the path of their socket as its QEMU sees it. */
+  /** The VM's disks with the path of their socket as its QEMU sees it. */
   #reachable({ id, vbds }: DomainSpec): readonly VbdAttachment[] {
     return this.#folder(id).isGuarded() ? asGuestsSee(vbds) : vbds;
   }
 
-  /** Resumes a domain that came from another host, and announces its new place to the network. */
+  /** Resumes a VM that came from another host, and announces its new place to the network. */
   async #letGo(client: QmpClient): Promise<void> {
     await client.execute("cont");
     await announce(client);
@@ -405,7 +405,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   }
 
   /**
-   * Connects QEMU to the vbds already before the memory arrives, if our exports exist or are reserved. The frozen
+   * Connects QEMU to the disks already before the memory arrives, if our exports exist or are reserved. The frozen
    * guest then does not have to wait for that.
    */
   async #leaveEarly(spec: DomainSpec, client: QmpClient): Promise<void> {
@@ -420,7 +420,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     }
   }
 
-  /** Connects to the domain's QEMU. Throws HYPERVISOR_NO_SUCH_DOMAIN if there is none. */
+  /** Connects to the VM's QEMU. Throws HYPERVISOR_NO_SUCH_DOMAIN if there is none. */
   async #client(id: string): Promise<QmpClient> {
     const client = await this.#connect(this.#folder(id), id);
     if (client === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
@@ -428,7 +428,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   }
 
   /**
-   * Connects to the domain's QEMU; undefined if there is none. Keeps the connection, so that the guest's events are
+   * Connects to the VM's QEMU; undefined if there is none. Keeps the connection, so that the guest's events are
    * noticed.
    */
   async #connect(folder: DomainFolder, id: string): Promise<QmpClient | undefined> {

@@ -11,7 +11,7 @@ export type MigrationStatus =
   | "active"
   /** QEMU waits for `migrate-continue`; only with the capability `pause-before-switchover`. */
   | "pre-switchover"
-  /** The guest is stopped and its vbds are flushed; the rest of the memory follows. QEMU 9 skips this status. */
+  /** The guest is stopped and its disks are flushed; the rest of the memory follows. QEMU 9 skips this status. */
   | "device"
   | "completed"
   | "cancelling"

@@ -1,4 +1,4 @@
-/** Builds the command line with which QEMU runs a domain without Sojourn, on the same virtual hardware. */
+/** Builds the command line with which QEMU runs a VM without Sojourn, on the same virtual hardware. */
 
 import { statSync } from "node:fs";
 import { commandLine } from "../../../protocol/command-text.ts";
@@ -14,7 +14,7 @@ const NOWHERE = { pidPath: "", controlPath: "", serialPath: "", consoleLogPath: 
 export function releaseToQemu(spec: DomainSpec, host: QemuHostOptions): Release {
   const config = parseQemuConfig(spec.config);
   const all = qemuArguments(spec, config, { folder: NOWHERE, host, mode: "boot" });
-  // The domain's own arguments come last, and stay as they are.
+  // The VM's own arguments come last, and stay as they are.
   const args = all.slice(0, all.length - config.arguments.length);
   const kept = args.filter((arg, index) => !OURS.has(arg) && !OURS.has(args[index - 1] ?? ""));
   const paths = spec.vbds.map(({ path = "" }) => path);
@@ -27,8 +27,8 @@ export function releaseToQemu(spec: DomainSpec, host: QemuHostOptions): Release 
 }
 
 /**
- * Returns QEMU's options for the vbd's own file or device. They take the place of the options for our export, and
- * keep the node's name.
+ * Returns QEMU's options for the disk's own file or device. They take the place of the options for our export, and keep
+ * the node's name.
  */
 function ownDisk(exported: string, path: string): string {
   const { "node-name": name, discard, cache } = JSON.parse(exported) as Record<string, unknown>;

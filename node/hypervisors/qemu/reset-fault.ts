@@ -1,11 +1,11 @@
 /**
- * Handles QEMUs that crash when their guest reboots. Earlier versions of Sojourn received domains with `announce-rounds` 0.
- * If the guest's driver of a virtio network card can announce itself, QEMU then frees a timer, and uses it again when the
- * card is reset. A migration replaces the QEMU, and so does a start.
+ * Handles QEMUs that crash when their guest reboots. Earlier versions of Sojourn received VMs with `announce-rounds` 0.
+ * If the guest's driver of a virtio network card can announce itself, QEMU then frees a timer, and uses it again when
+ * the card is reset. A migration replaces the QEMU, and so does a start.
  *
- * Such a QEMU is told to stop its guest instead of resetting the machine. The daemon then boots the domain in a new QEMU.
- * But Linux since 6.15 (and 6.12.y) itself resets the card before it reboots or powers off. Then QEMU ends, and the kernel's
- * log proves that it was this fault.
+ * Such a QEMU is told to stop its guest instead of resetting the machine. The daemon then boots the VM in a new QEMU.
+ * But Linux since 6.15 (and 6.12.y) itself resets the card before it reboots or powers off. Then QEMU ends, and the
+ * kernel's log proves that it was this fault.
  */
 
 import { readdirSync } from "node:fs";
@@ -25,7 +25,7 @@ const FREED_TIMER = 8;
 type Fault = { threads: readonly number[]; isResetting: boolean; isRebooting?: boolean };
 
 export class ResetFaults {
-  /** The QEMUs of this host that have the fault, by the path of their domain's folder. */
+  /** The QEMUs of this host that have the fault, by the path of their VM's folder. */
   readonly #faults = new Map<string, Fault>();
 
   /** Checks whether a QEMU would crash at its guest's reboot. If so, prevents that where possible, and calls `found`. */
@@ -53,24 +53,24 @@ export class ResetFaults {
     await look();
   }
 
-  /** Call this when the domain's QEMU is replaced or ended on purpose. */
+  /** Call this when the VM's QEMU is replaced or ended on purpose. */
   forget({ path }: DomainFolder): void {
     this.#faults.delete(path);
   }
 
-  /** True if the kernel's log shows that the domain's QEMU crashed on the freed timer. */
+  /** True if the kernel's log shows that the VM's QEMU crashed on the freed timer. */
   hasCrashed({ path }: DomainFolder): boolean {
     const fault = this.#faults.get(path);
     return fault !== undefined && crashedAt(FREED_TIMER, fault.threads);
   }
 
-  /** Adds `endsAtReboot` or `isRebooting` to the status of a domain whose QEMU has the fault. */
+  /** Adds `endsAtReboot` or `isRebooting` to the status of a VM whose QEMU has the fault. */
   complete(status: DomainStatus, folder: DomainFolder): DomainStatus {
     const fault = this.#faults.get(folder.path);
     if (fault === undefined) return status;
     if (!isOff(status.state)) return { ...status, endsAtReboot: true };
     if (status.isSilent) return status;
-    // Read the kernel's log once: it is long, and each list of domains asks for the status.
+    // Read the kernel's log once: it is long, and each list of VMs asks for the status.
     fault.isRebooting ??= fault.isResetting || this.hasCrashed(folder);
     return fault.isRebooting ? { ...status, isRebooting: true } : status;
   }

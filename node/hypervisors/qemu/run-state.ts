@@ -1,4 +1,4 @@
-/** Translates QEMU's run states into a domain's states. */
+/** Translates QEMU's run states into a VM's states. */
 
 import { type DomainFolder, isAlive } from "../domain-folder.ts";
 import type { DomainStatus } from "../hypervisor.ts";
@@ -30,7 +30,7 @@ export function stateOf({ status, running }: RunState): DomainStatus {
   return { state: running ? "running" : "suspended", detail: `QEMU calls its state "${status}"` };
 }
 
-/** The state of a domain whose QEMU does not answer, and has not said how it ended. */
+/** The state of a VM whose QEMU does not answer, and has not said how it ended. */
 export async function stateOfSilent(folder: DomainFolder): Promise<DomainStatus> {
   const file = await folder.process();
   if (!file) {

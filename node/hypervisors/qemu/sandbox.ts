@@ -17,15 +17,15 @@ import { standIns } from "./stand-ins.ts";
 export type Ids = { uid: number; gid: number };
 
 export type Guard = {
-  /** Returns the user and group id under which the domain's QEMU runs. */
+  /** Returns the user and group id under which the VM's QEMU runs. */
   idsOf(domain: string): Ids;
   /** The value of QEMU's option `-sandbox`; undefined if this QEMU or this kernel lacks seccomp. */
   sandbox: string | undefined;
 };
 
 /**
- * `lacks`: which part of this protection the host cannot give. `remedy`: how to change that. `sojourn doctor` shows
- * both.
+ * How well this host can sandbox QEMU. `lacks`: which part of this protection the host cannot give. `remedy`: how to
+ * change that. `sojourn doctor` shows both.
  */
 export type Guarding = { guard?: Guard; lacks?: string; remedy?: string };
 
@@ -37,8 +37,8 @@ type Options = Pick<QemuHostOptions, "executable" | "user">;
  */
 const SANDBOX = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 /**
- * Without `qemu.user` each domain has a user id of its own, so that no guest can signal or trace another's QEMU.
- * According to systemd's list of user ids, nothing else uses this range.
+ * Without `qemu.user` each VM has a user id of its own, so that no guest can signal or trace another's QEMU. According
+ * to systemd's list of user ids, nothing else uses this range.
  */
 const OWN_IDS = { first: 0x7000_0000, count: 0x0800_0000 };
 /** Used if the daemon runs in a container that does not have the ids above. */
@@ -137,8 +137,7 @@ async function idsOfUser(user: string): Promise<Guard["idsOf"]> {
 }
 
 /**
- * Returns why this domain's QEMU has to run as root, although those of other domains do not; undefined if it does not
- * have to.
+ * Returns why this VM's QEMU has to run as root, although those of other VMs do not; undefined if it does not have to.
  */
 export function needForRoot(
   { arguments: args, nics }: Pick<QemuConfig, "arguments" | "nics">,

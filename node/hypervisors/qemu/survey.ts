@@ -18,9 +18,9 @@ const TOLD_MAX = 8;
 export type SurveyDeps = { runDir: string; host: QemuHostOptions; qmp: QmpConnections };
 
 /**
- * Returns the domain's settings, completed with what only the running QEMU knows. Throws HYPERVISOR_IMMOVABLE with each
- * difference that would end the migration, HYPERVISOR_BAD_SPEC, and HYPERVISOR_PROCESS_FAILED if this host's QEMU cannot
- * build such a machine.
+ * Returns the VM's settings, completed with what only the running QEMU knows. Throws HYPERVISOR_IMMOVABLE with each
+ * difference that would end the migration, HYPERVISOR_BAD_SPEC, and HYPERVISOR_PROCESS_FAILED if this host's QEMU
+ * cannot build such a machine.
  */
 export async function surveyMachine(
   client: QmpClient,

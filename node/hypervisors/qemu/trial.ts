@@ -1,6 +1,6 @@
 /**
- * Finds out before anything is copied whether this host's QEMU can run an arriving domain. A second or so is enough: QEMU
- * gets the domain's arguments, builds the machine, and is ended again. It runs no guest.
+ * A dry run that finds out, before anything is copied, whether this host's QEMU can run an arriving VM. A second or so
+ * is enough: QEMU gets the VM's arguments, builds the machine, and is ended again. It runs no guest.
  */
 
 import { randomUUID } from "node:crypto";
@@ -16,13 +16,11 @@ import { refuseOldQemu } from "./version.ts";
 
 /** After this time QEMU is killed, in case this process has died meanwhile. */
 const LIFE_SECONDS = 60;
-/**
- * A domain that QEMU has accepted is not tried again for this long: a host may get many domains, and `plan` asks often.
- */
+/** A VM that QEMU has accepted is not tried again for this long: a host may get many VMs, and `plan` asks often. */
 const VALID_MS = 10 * 60_000;
 
 const NOBODY: DomainSpec = { id: "", name: "trial", memoryBytes: 0, config: "", vbds: [] };
-/** QEMU gets placeholders instead of the vbds, as at every arrival. */
+/** QEMU gets placeholders instead of the disks, as at every arrival. */
 const PLACEHOLDER: VbdAttachment = { name: "", sizeBytes: 1 << 20, socketPath: "", exportName: "" };
 const ANY_MAC = "52:54:00:00:00:01";
 const NOWHERE = { pidPath: "", controlPath: "", serialPath: "", consoleLogPath: "" };
@@ -34,14 +32,14 @@ export type TrialDeps = Pick<LaunchDeps, "host" | "qmp" | "guestSockets" | "log"
 
 export class Trials {
   readonly #deps: TrialDeps;
-  /** The trials that run or have passed in the last minutes, by QEMU's arguments. A failed trial is removed. */
+  /** The dry runs that run or have passed in the last minutes, by QEMU's arguments. A failed dry run is removed. */
   readonly #passed = new Map<string, Promise<void>>();
 
   constructor(deps: TrialDeps) {
     this.#deps = deps;
   }
 
-  /** Throws HYPERVISOR_BAD_SPEC or HYPERVISOR_PROCESS_FAILED if this host or its QEMU does not take the domain. */
+  /** Throws HYPERVISOR_BAD_SPEC or HYPERVISOR_PROCESS_FAILED if this host or its QEMU does not take the VM. */
   async run({ memoryBytes, config: text, vbds }: ArrivingDomain): Promise<void> {
     const { host } = this.#deps;
     const config = parseQemuConfig(text);
@@ -97,9 +95,9 @@ export class Trials {
 }
 
 /**
- * Removes from the settings what QEMU would open on the host even without a guest: kernels, taps, sockets and files. Keeps
- * bridges, because only QEMU's bridge helper knows whether the host allows them. Also replaces the MAC addresses, so that
- * one trial serves all domains with the same machine.
+ * Removes from the settings what QEMU would open on the host even without a guest: kernels, taps, sockets and files.
+ * Keeps bridges, because only QEMU's bridge helper knows whether the host allows them. Also replaces the MAC addresses,
+ * so that one dry run serves all VMs with the same machine.
  */
 function withoutOwnParts({ kernel: _kernel, initrd: _initrd, nics, ...config }: QemuConfig): QemuConfig {
   return {
@@ -112,7 +110,7 @@ function withoutOwnParts({ kernel: _kernel, initrd: _initrd, nics, ...config }: 
   };
 }
 
-/** Throws HYPERVISOR_BAD_SPEC if the domain's own arguments name a file, such as a CD-ROM's image, that is not here. */
+/** Throws HYPERVISOR_BAD_SPEC if the VM's own arguments name a file, such as a CD-ROM's image, that is not here. */
 function refuseMissingFiles(args: readonly string[]): void {
   for (const [index, value] of args.entries()) {
     const isFile = FILE_OPTIONS.test(args[index - 1] ?? "") && value.startsWith("/");

@@ -1,5 +1,5 @@
 /**
- * Which versions of QEMU can run domains that move. Distributions have old ones: 6.2 in Ubuntu 22.04, 7.2 in Debian 12, 8.2
+ * Which versions of QEMU can run VMs that move. Distributions have old ones: 6.2 in Ubuntu 22.04, 7.2 in Debian 12, 8.2
  * in Ubuntu 24.04.
  */
 
@@ -8,7 +8,7 @@ import type { QmpClient, QmpVersion } from "../qmp/qmp-client.ts";
 
 export type Version = Pick<QmpVersion, "major" | "minor">;
 
-/** The first version that has all QMP commands without which no domain can move. */
+/** The first version that has all QMP commands without which no VM can move. */
 export const QEMU_MIN: Version = { major: 6, minor: 2 };
 /** Without KVM, a QEMU older than this corrupts the memory of a guest that writes while it migrates. */
 export const QEMU_EMULATING_MIN: Version = { major: 9, minor: 0 };
@@ -30,7 +30,7 @@ export function versionIn(text: string | undefined): Version | undefined {
   return major === undefined ? undefined : { major: Number(major), minor: Number(minor) };
 }
 
-/** Says why a QEMU of this version cannot run domains that move; undefined if it can. */
+/** Says why a QEMU of this version cannot run VMs that move; undefined if it can. */
 export function whyTooOld(version: Version, { isEmulating }: { isEmulating: boolean }): string | undefined {
   if (isOlder(version, QEMU_MIN)) return `QEMU ${textOf(QEMU_MIN)} or newer is needed`;
   if (!isEmulating || !isOlder(version, QEMU_EMULATING_MIN)) return undefined;
@@ -40,7 +40,7 @@ export function whyTooOld(version: Version, { isEmulating }: { isEmulating: bool
   );
 }
 
-/** Says why this QEMU cannot migrate the domain that it runs; undefined if it can. `name`: what users call it. */
+/** Says why this QEMU cannot migrate the VM that it runs; undefined if it can. `name`: what users call it. */
 export async function whyImmovable(client: QmpClient, name: string): Promise<string | undefined> {
   const { version } = client;
   // A QEMU this new passes all the checks below.
@@ -50,7 +50,7 @@ export async function whyImmovable(client: QmpClient, name: string): Promise<str
   return reason === undefined ? undefined : `${name} is ${textOf(version)}; ${reason}`;
 }
 
-/** Throws HYPERVISOR_PROCESS_FAILED if this QEMU cannot migrate the domain that it runs. */
+/** Throws HYPERVISOR_PROCESS_FAILED if this QEMU cannot migrate the VM that it runs. */
 export async function refuseOldQemu(client: QmpClient, name: string): Promise<void> {
   const reason = await whyImmovable(client, name);
   if (reason !== undefined) throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });

@@ -22,7 +22,7 @@ export type BlockNodeInfo = {
   file: string;
   ro: boolean;
   detect_zeroes: string;
-  /** False for a node of a received domain that does not run yet. QEMU before version 10 leaves this field out. */
+  /** False for a node of a received VM that does not run yet. QEMU before version 10 leaves this field out. */
   active?: boolean;
   cache: { writeback: boolean; direct: boolean; "no-flush": boolean };
   "dirty-bitmaps"?: readonly DirtyBitmapInfo[];

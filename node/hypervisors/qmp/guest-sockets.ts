@@ -1,7 +1,6 @@
 /**
- * Lets a QEMU in a sandbox ("guarded") reach sockets of this daemon. The sockets are in the data folder, which such a
- * QEMU may not enter. So the sockets for guests have a folder of their own there, and QEMU inherits a descriptor of
- * that folder.
+ * Lets a QEMU in a sandbox reach sockets of this daemon. The sockets are in the data folder, which such a QEMU may not
+ * enter. So the sockets for guests have a folder of their own there, and QEMU inherits a descriptor of that folder.
  */
 
 import { chmod, mkdir } from "node:fs/promises";
@@ -21,8 +20,8 @@ export function guestSocketPath(socketPath: string): string {
 
 /**
  * Opens the socket on which sandboxed QEMUs reach our NBD exports. Any of these QEMUs may connect to it, so the name of
- * an export is a secret that only its own domain's QEMU gets. Other users of this host cannot reach the socket,
- * because they cannot enter the data folder.
+ * an export is a secret that only its own VM's QEMU gets. Other users of this host cannot reach the socket, because
+ * they cannot enter the data folder.
  */
 export async function listenForGuests(
   server: NbdServer,

@@ -1,7 +1,7 @@
 /**
- * The disks of a domain that libvirt started. libvirt names its block nodes, and goes on using them. So they stay, and
- * the guest's device uses a node of ours only while its I/O goes through our exports. Afterwards QEMU's nodes are
- * again exactly as libvirt has set them up.
+ * The disks of a VM that libvirt started. libvirt names its block nodes, and goes on using them. So they stay, and the
+ * guest's device uses a node of ours only while its I/O goes through our exports. Afterwards QEMU's nodes are again
+ * exactly as libvirt has set them up.
  *
  *     device ── libvirt-1-format        ⇄        device ── vbd0 (raw) ──▶ our NBD export
  *                                                libvirt-1-format (unused, and still open)
@@ -31,7 +31,7 @@ export type LibvirtDisk = {
 
 type Vbd = { name: string; path?: string; exportName: string; isQcow2?: true };
 
-/** By the vbds' names: options of libvirt's format nodes that can only be read from the domain's XML. */
+/** By the disks' names: options of libvirt's format nodes that can only be read from the VM's XML. */
 export type FormatOptions = ReadonlyMap<string, Qcow2Nodes["options"]>;
 
 const LIBVIRTS = /^libvirt-\d+-(format|storage)$/;
@@ -82,7 +82,7 @@ function qcow2Disk(storage: BlockNodeInfo, format: BlockNodeInfo): LibvirtDisk {
   };
 }
 
-/** Per vbd: its nodes, if it is a qcow2 image. */
+/** Per disk: its nodes, if it is a qcow2 image. */
 export function qcow2NodesOf(
   disks: readonly LibvirtDisk[],
   vbds: readonly Vbd[],
@@ -110,8 +110,8 @@ export async function putUpperNodes(qmp: QmpClient, disks: readonly LibvirtDisk[
 }
 
 /**
- * Connects a received domain that has not run yet to our exports. Our node is created directly on the export, not above
- * libvirt's node: that one is inactive until the domain runs, and QEMU allows no active node above an inactive one.
+ * Connects a received VM that has not run yet to our exports. Our node is created directly on the export, not above
+ * libvirt's node: that one is inactive until the VM runs, and QEMU allows no active node above an inactive one.
  */
 export async function connectVbds(
   qmp: QmpClient,
@@ -165,7 +165,7 @@ export async function takeUpperNodes(
   );
 }
 
-/** Activates those of libvirt's nodes that have been inactive since the domain was received. */
+/** Activates those of libvirt's nodes that have been inactive since the VM was received. */
 export async function activate(qmp: QmpClient, disks: readonly LibvirtDisk[]): Promise<void> {
   for (const { node, upper, format } of disks) {
     if (isInactive(node) && (upper ?? format) !== undefined)
@@ -183,7 +183,7 @@ export async function removeTrackers(qmp: QmpClient): Promise<void> {
   }
 }
 
-/** True for a node of a received domain that has not run yet. Always false before QEMU 10, which does not report this. */
+/** True for a node of a received VM that has not run yet. Always false before QEMU 10, which does not report this. */
 export function isInactive({ active }: BlockNodeInfo): boolean {
   return active === false;
 }

@@ -18,7 +18,7 @@ import type { QmpClient } from "./qmp-client.ts";
 const RECONNECT_DELAY_S = 7 * 24 * 3600;
 
 /**
- * The name of the QEMU node that the guest's device uses for the vbd with this index. QEMU limits node names to 31
+ * The name of the QEMU node that the guest's device uses for the disk with this index. QEMU limits node names to 31
  * characters.
  */
 export function vbdNode(index: number): string {
@@ -30,15 +30,15 @@ export function childNode(node: string): string {
   return `${node}-${randomBytes(5).toString("hex")}`;
 }
 
-/** True if `childNode` has made this name for the vbd with this index. */
+/** True if `childNode` has made this name for the disk with this index. */
 export function isChildOf(name: string, index: number): boolean {
   return /-[0-9a-f]{10}$/.test(name) && name.slice(0, -11) === vbdNode(index);
 }
 
-/** True if the domain still uses placeholders; an earlier process of the daemon may have received it. */
+/** True if the VM still uses placeholders; an earlier process of the daemon may have received it. */
 export async function hasPlaceholders(client: QmpClient): Promise<boolean> {
   const nodes = await client.execute("query-named-block-nodes", { flat: true });
-  // A vbd's upper node only passes requests on to the node below it, and QEMU describes that lower node in `file`: by
+  // A disk's upper node only passes requests on to the node below it, and QEMU describes that lower node in `file`: by
   // its file's name, or, if it has no file, by its options. A placeholder has the driver `null-co`.
   return nodes.some((node) => node["node-name"] === vbdNode(0) && node.file.includes('"null-co"'));
 }
@@ -49,7 +49,7 @@ export function mapNode(): string {
 }
 
 /**
- * Options of a vbd's upper node, which stays while the node `child` below it is swapped. `blockdev-reopen` needs all
+ * Options of a disk's upper node, which stays while the node `child` below it is swapped. `blockdev-reopen` needs all
  * of them, because it resets every option that is left out.
  */
 export function upperOptions(node: string, child: string): BlockdevOptions {
@@ -63,7 +63,7 @@ export function upperOptions(node: string, child: string): BlockdevOptions {
   };
 }
 
-/** Options of the block node below a vbd's upper node, if the guest's I/O is to go through our NBD export. */
+/** Options of the block node below a disk's upper node, if the guest's I/O is to go through our NBD export. */
 export function exportOptions(
   name: string,
   { socketPath, exportName }: { socketPath: string; exportName: string },
@@ -80,7 +80,7 @@ export function exportOptions(
 }
 
 /**
- * Options of the block node below a vbd's upper node, if QEMU is to use the file or device directly. The page cache
+ * Options of the block node below a disk's upper node, if QEMU is to use the file or device directly. The page cache
  * stays on, so that our server sees the guest's earlier writes when it exports the file later. With `keepsSpace`, the
  * guest's discards free no space of the file.
  */

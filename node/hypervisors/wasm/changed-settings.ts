@@ -1,4 +1,4 @@
-/** Changes the settings of a `wasm` domain that is off. */
+/** Changes the settings of a `wasm` VM that is off. */
 
 import { mergedSettings, settingsText } from "../changed-settings.ts";
 import { badSpec } from "../errors.ts";

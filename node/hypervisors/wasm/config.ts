@@ -1,4 +1,4 @@
-/** The settings of a wasm domain: what its guest does, how much, and how fast. */
+/** The settings of a wasm VM: what its guest does, how much, and how fast. */
 
 import { z } from "zod";
 import { badSpec } from "../errors.ts";
@@ -62,7 +62,7 @@ export const WORKLOAD_DEFAULTS = {
   diabolical: { number: 3, opsPerSecond: UNLIMITED, memoryPagesPerSecond: 2000, depth: 16 },
 } as const;
 
-/** Reads a domain's settings; an empty text is all defaults. Throws `HYPERVISOR_BAD_SPEC`. */
+/** Reads a VM's settings; an empty text is all defaults. Throws `HYPERVISOR_BAD_SPEC`. */
 export function parseGuestConfig(text: string): GuestConfig {
   return parseSettings(text, GuestConfig);
 }

@@ -1,5 +1,5 @@
 /**
- * The domain inside its guest process: one state, and the operations that change it.
+ * The VM inside its guest process: one state, and the operations that change it.
  *
  *   boot ──▶ running ◀──resume/thaw── suspended ◀── incoming (loaded)
  *               └──suspend/freeze─────▶   │
@@ -21,7 +21,7 @@ export type GuestDomainOptions = {
   folder: DomainFolder;
   file: DomainFile;
   connect: (vbd: VbdAttachment) => BlockClient;
-  /** Called when the domain has ended in order: the process can exit. */
+  /** Called when the VM has ended in order: the process can exit. */
   onEnd: () => void;
 };
 
@@ -41,7 +41,7 @@ export class GuestDomain {
   #crash: Error | undefined;
   #incoming: IncomingPipe | undefined;
   #outgoing: Outgoing | undefined;
-  /** True if the domain was already suspended when it was frozen: `thaw` then leaves it suspended. */
+  /** True if the VM was already suspended when it was frozen: `thaw` then leaves it suspended. */
   #wasSuspended = false;
   /**
    * These functions are called after every step of the guest. Each belongs to a caller that waits for a condition,
@@ -124,8 +124,8 @@ export class GuestDomain {
   }
 
   /**
-   * Tells the guest the new size of its vbds. Reconnects them, because a connection keeps the size that its export had when
-   * it was opened.
+   * Tells the guest the new size of its disks. Reconnects them, because a connection keeps the size that its export had
+   * when it was opened.
    */
   async resize(sizesBytes: readonly number[]): Promise<void> {
     this.#expect("resize", "running", "suspended");
@@ -155,12 +155,12 @@ export class GuestDomain {
   }
 
   /**
-   * Begins to send the domain's memory, and returns the path of a new socket from which it can be read. Nothing is
-   * lost until a reader has connected to the socket: the sender waits.
+   * Begins to send the VM's memory, and returns the path of a new socket from which it can be read. Nothing is lost
+   * until a reader has connected to the socket: the sender waits.
    */
   async migrateOut({ onPass, onEnded }: OutgoingEvents): Promise<{ streamPath: string; cancel: () => void }> {
     if (this.#outgoing) throw badState("migrate-out", "migrating");
-    // A suspended domain can migrate, too: a single pass sends all of its memory.
+    // A suspended VM can migrate, too: a single pass sends all of its memory.
     this.#expect("migrate-out", "running", "suspended");
     const streamPath = this.#folder.streamPath(randomBytes(4).toString("hex"));
     const pipe = await acceptOne(streamPath);
@@ -204,15 +204,15 @@ export class GuestDomain {
     this.#passes(outgoing);
   }
 
-  /** Ends the stream; a frozen domain stays suspended. Idempotent. */
+  /** Ends the stream; a frozen VM stays suspended. Idempotent. */
   cancel(): void {
     if (this.#outgoing) this.#drop(this.#outgoing);
   }
 
   /**
-   * Checks that `memoryBytes` of stream are a complete state; the domain is suspended from then on. The stream's
-   * socket stays open until `resume`, because the guest may run on at its source, which then sends more. Rejects if
-   * the state is not valid.
+   * Checks that `memoryBytes` of stream are a complete state; the VM is suspended from then on. The stream's socket
+   * stays open until `resume`, because the guest may run on at its source, which then sends more. Rejects if the state
+   * is not valid.
    */
   async loaded(memoryBytes: number): Promise<void> {
     // The state may be `suspended` already. The memory was complete once, but then the guest ran on at its source,

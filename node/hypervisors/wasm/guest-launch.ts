@@ -59,8 +59,8 @@ export async function launchGuest(
  * cache a process is ready in a third of the time.
  */
 function environment(folder: DomainFolder): Record<string, string> {
-  // Guest processes run the code in this cache, so other users must not be able to change it. It lies beside the
-  // domains' folders: a user who can write there could start domains anyway.
+  // Guest processes run the code in this cache, so other users must not be able to change it. It lies beside the VMs'
+  // folders: a user who can write there could start VMs anyway.
   const cache = process.env.NODE_COMPILE_CACHE ?? join(dirname(folder.path), ".compile-cache");
   return { PATH: process.env.PATH ?? "", NODE_COMPILE_CACHE: cache };
 }

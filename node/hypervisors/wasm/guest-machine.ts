@@ -73,7 +73,10 @@ export class GuestMachine {
     }
   }
 
-  /** Call this after loading a state. Throws `HYPERVISOR_BAD_STREAM` unless it is a guest with our layout and these vbds. */
+  /**
+   * Call this after loading a state. Throws `HYPERVISOR_BAD_STREAM` unless it is a guest with our layout and these
+   * disks.
+   */
   checkLoaded(vbds: readonly VbdAttachment[]): void {
     const reject = (reason: string): never => {
       throw badStream(reason);
@@ -89,7 +92,7 @@ export class GuestMachine {
   }
 
   /**
-   * Tells the guest the new sizes of its vbds. Returns false if it knows them already. Throws if the number of vbds
+   * Tells the guest the new sizes of its disks. Returns false if it knows them already. Throws if the number of disks
    * differs or one would become smaller.
    */
   growVbds(sizesBytes: readonly number[]): boolean {
@@ -208,7 +211,7 @@ export class GuestMachine {
     const offset = Number(this.u64(at + L.R_OFFSET));
     const length = this.#get(at + L.R_LENGTH);
     const buffer = this.#get(at + L.R_BUFFER);
-    // The memory may come from another host, so check that the request stays within its own vbd and buffer.
+    // The memory may come from another host, so check that the request stays within its own disk and buffer.
     const isOurs = buffer === L.BUFFERS + slot * L.CHUNK_BYTES && length <= L.CHUNK_BYTES;
     if (!operation || !isOurs || vbd >= this.vbdCount || offset + length > this.#vbdSizeBytes(vbd)) {
       throw new Error(`slot ${slot} holds no valid request`);

@@ -1,8 +1,8 @@
 /**
- * The program that runs one wasm domain: `guest-process <domain folder>`.
+ * The program that runs one wasm VM: `guest-process <domain folder>`.
  *
- * A daemon starts it, and it outlives that daemon. Its output goes to the domain's log. When it is ready, it writes one line
- * of JSON to file descriptor 3, with the socket for a memory stream if it expects one.
+ * A daemon starts it, and it outlives that daemon. Its output goes to the VM's log. When it is ready, it writes one
+ * line of JSON to file descriptor 3, with the socket for a memory stream if it expects one.
  */
 
 import { closeSync, writeSync } from "node:fs";

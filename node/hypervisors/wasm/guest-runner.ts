@@ -11,7 +11,8 @@ import type { GuestMachine, GuestRequest } from "./guest-machine.ts";
 import { BLOCKED } from "./layout.ts";
 
 /**
- * The guest's connection to one vbd. While the link is down, operations wait; they reject only with the server's own error.
+ * The guest's connection to one disk. While the link is down, operations wait; they reject only with the server's own
+ * error.
  */
 export interface BlockClient {
   read(offset: number, length: number): Promise<Uint8Array>;
@@ -25,7 +26,7 @@ export interface BlockClient {
 
 export type GuestRunnerOptions = {
   machine: GuestMachine;
-  /** Connects the vbd with this number. Must not fail if the link is down: the client waits for it. */
+  /** Connects the disk with this number. Must not fail if the link is down: the client waits for it. */
   connect: (vbd: number) => BlockClient;
   /** Called when the guest or its server has failed: the guest no longer runs. */
   onCrash: (error: Error) => void;
@@ -76,7 +77,7 @@ export class GuestRunner {
     this.#stepSoon();
   }
 
-  /** Stops the guest. Waits for requests that change a vbd, drops reads, and closes the connections. */
+  /** Stops the guest. Waits for requests that change a disk, drops reads, and closes the connections. */
   async stop(): Promise<void> {
     const wasRunning = this.#running;
     this.#running = false;
@@ -167,7 +168,7 @@ export class GuestRunner {
     if (run !== this.#run) return;
     const changed = request.operation !== "read";
     if (changed) this.#changesInFlight--;
-    // During `stop`, accept only answers to requests that changed a vbd, so that they are not repeated.
+    // During `stop`, accept only answers to requests that changed a disk, so that they are not repeated.
     if (this.#running || changed) this.#options.machine.answer(request, answer);
     // A guest that sleeps to keep to its rate sees the answer when it wakes. One step per answer would double its CPU
     // use.

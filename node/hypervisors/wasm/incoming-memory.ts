@@ -1,4 +1,4 @@
-/** The daemon's side of a wasm domain's incoming memory stream. */
+/** The daemon's side of a wasm VM's incoming memory stream. */
 
 import type { Socket } from "node:net";
 import { connectUnix } from "../../system/connect-unix.ts";
@@ -6,7 +6,7 @@ import { HypervisorError } from "../errors.ts";
 import type { IncomingMemory } from "../hypervisor.ts";
 import type { ControlConnection } from "./control-socket.ts";
 
-/** `isAlive`: true if the domain's process still runs. */
+/** `isAlive`: true if the VM's process still runs. */
 type Deps = { isAlive(): boolean; discard(): Promise<void> };
 
 export class WasmIncomingMemory implements IncomingMemory {
@@ -18,7 +18,7 @@ export class WasmIncomingMemory implements IncomingMemory {
     this.#control = deps.control;
     this.#socket = deps.socket;
     this.#deps = deps;
-    // The domain closes the socket when it is resumed or ends.
+    // The VM closes the socket when it is resumed or ends.
     this.#socket.once("close", () => deps.control.close());
   }
 

@@ -3,7 +3,7 @@
  * import this file, so it holds plain numbers only.
  *
  *      0x0000  CPU state: parameters, progress, counters          \
- *      0x1000  vbd records (VBDS_MAX), error records (ERRORS_MAX)  > copied in every pass, never in the dirty log
+ *      0x1000  disk records (VBDS_MAX), error records (ERRORS_MAX) > copied in every pass, never in the dirty log
  *      0x2000  request ring (SLOTS_MAX)                           /
  *     0x10000  one 64 KiB buffer per slot
  *    0x210000  dirty log: one byte per 4 KiB page; belongs to the host, is no state and does not travel
@@ -15,7 +15,7 @@
 export const PAGE_BYTES: u32 = 4096;
 export const SECTOR_BYTES: u32 = 512;
 export const BLOCK_BYTES: u32 = 4096;
-/** A vbd's working set consists of chunks of this size. One request moves at most one chunk. */
+/** A disk's working set consists of chunks of this size. One request moves at most one chunk. */
 export const CHUNK_BYTES: u32 = 65536;
 export const SECTORS_PER_BLOCK: u32 = 8;
 export const SECTORS_PER_CHUNK: u32 = 128;
@@ -74,10 +74,10 @@ export const S_VERIFY_ERRORS: u32 = 88;
 export const S_VERIFY_VBD: u32 = 96;
 export const S_VERIFY_CHUNK: u32 = 100;
 export const S_VERIFY_PAGE: u32 = 104;
-/** After its boot the guest fills its vbds with data: the vbd and the chunk that it has reached. */
+/** After its boot the guest fills its disks with data: the disk and the chunk that it has reached. */
 export const S_FILL_VBD: u32 = 108;
 export const S_FILL_CHUNK: u32 = 112;
-/** How far the workload has come: its phase, and the vbd and position of its sequential pass. */
+/** How far the workload has come: its phase, and the disk and position of its sequential pass. */
 export const S_PHASE: u32 = 116;
 export const S_PHASE_VBD: u32 = 120;
 export const S_PHASE_CURSOR: u32 = 124;
@@ -95,9 +95,9 @@ export const S_TOUCHED_PAGES: u32 = 160;
 export const S_TOUCHED_STAMPED: u32 = 164;
 export const S_IMAGE_VBD: u32 = 168;
 export const S_SINCE_FLUSH: u32 = 172;
-/** 1: all vbds were told to flush, because the guest shuts down. */
+/** 1: all disks were told to flush, because the guest shuts down. */
 export const S_SHUTDOWN_FLUSHED: u32 = 176;
-/** Sizes that the settings of the domain ask for, in bytes; u64 each. */
+/** Sizes that the settings of the VM ask for, in bytes; u64 each. */
 export const S_FILL_BYTES: u32 = 184;
 export const S_TOUCHED_BYTES: u32 = 192;
 export const S_WORKING_SET_BYTES: u32 = 200;
@@ -131,19 +131,19 @@ export const WORKLOAD_WEB: u32 = 1;
 export const WORKLOAD_VIDEO: u32 = 2;
 export const WORKLOAD_DIABOLICAL: u32 = 3;
 
-// The record of a vbd: the offsets of its fields.
+// The record of a disk: the offsets of its fields.
 export const VBD_RECORD_BYTES: u32 = 128;
-/** u64: the vbd's size. */
+/** u64: the disk's size. */
 export const V_SIZE_BYTES: u32 = 0;
 export const V_FLAGS: u32 = 8;
 /**
- * The address of the vbd's table in the guest's memory. The table has a u16 for each sector of the working set. For
- * an image it has a u32 for each block that the guest has sampled.
+ * The address of the disk's table in the guest's memory. The table has a u16 for each sector of the working set. For an
+ * image it has a u32 for each block that the guest has sampled.
  */
 export const V_TABLE: u32 = 12;
 /**
- * The number of chunks in the working set. They are spread over the vbd: chunk `i` of the working set is chunk `i *
- * V_STRIDE` of the vbd.
+ * The number of chunks in the working set. They are spread over the disk: chunk `i` of the working set is chunk
+ * `i * V_STRIDE` of the disk.
  */
 export const V_CHUNKS: u32 = 16;
 export const V_STRIDE: u32 = 20;
@@ -165,7 +165,7 @@ export const R_STATE: u32 = 0;
 export const R_OP: u32 = 4;
 export const R_VBD: u32 = 8;
 export const R_LENGTH: u32 = 12;
-/** u64: the byte of the vbd at which the request begins. */
+/** u64: the byte of the disk at which the request begins. */
 export const R_OFFSET: u32 = 16;
 export const R_BUFFER: u32 = 24;
 /** The number of requests that have used this slot. */
@@ -199,7 +199,7 @@ export const ERROR_RECORD_BYTES: u32 = 64;
 export const E_KIND: u32 = 0;
 export const E_VBD: u32 = 4;
 /**
- * u64 each: where the error is (the byte on the vbd, or the address in memory), the two words that were expected, and
+ * u64 each: where the error is (the byte on the disk, or the address in memory), the two words that were expected, and
  * the two that were found.
  */
 export const E_OFFSET: u32 = 8;
@@ -212,5 +212,5 @@ export const ERROR_MEMORY: u32 = 3;
 export const ERROR_IMAGE: u32 = 4;
 export const ERROR_IO: u32 = 5;
 
-/** A stamp names the vbd to which it belongs. Stamps in memory have this number instead. */
+/** A stamp names the disk to which it belongs. Stamps in memory have this number instead. */
 export const MEMORY_VBD: u32 = 0xffff;

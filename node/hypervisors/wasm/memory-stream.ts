@@ -1,7 +1,7 @@
 /**
  * The memory stream: a guest's RAM as it changes, until an end mark says that it is complete.
  *
- *    0        4         8                16 octet         0      1      2       4        8       12
+ *    0        4         8                16 byte          0      1      2       4        8       12
  *   +--------+---------+----------------+               +------+------+-------+--------+--------+-----------
  *   | SJWM   | version | memory bytes   |   then records | type | mask | count | page   | length | body ...
  *   +--------+---------+----------------+               +------+------+-------+--------+--------+-----------
@@ -222,7 +222,7 @@ export class MemoryDecoder {
     }
     // Copy the rest, because the socket may reuse its buffer.
     this.#rest = Buffer.from(bytes);
-    // Hash while data arrives: little is then left to hash at the end mark, while the domain is frozen.
+    // Hash while data arrives: little is then left to hash at the end mark, while the VM is frozen.
     this.#digest.settle(SETTLE_PAGES_PER_PUSH);
   }
 

@@ -1,6 +1,4 @@
-/**
- * Connects a guest process to a virtual disk (vbd): our NBD export on a unix socket. Reconnects without a time limit.
- */
+/** Connects a guest process to a virtual disk: our NBD export on a unix socket. Reconnects without a time limit. */
 
 import { ReconnectingNbdClient } from "../../../storage/nbd/reconnecting-client.ts";
 import type { VbdAttachment } from "../hypervisor.ts";

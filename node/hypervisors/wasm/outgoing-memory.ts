@@ -1,4 +1,4 @@
-/** The daemon's side of a wasm domain's outgoing memory stream: a control connection, and the stream's own socket. */
+/** The daemon's side of a wasm VM's outgoing memory stream: a control connection, and the stream's own socket. */
 
 import type { Socket } from "node:net";
 import { connectUnix } from "../../system/connect-unix.ts";

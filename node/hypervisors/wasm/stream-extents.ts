@@ -1,4 +1,4 @@
-/** Finds the guest's memory in the stream of a wasm domain: see memory-stream.ts. */
+/** Finds the guest's memory in the stream of a wasm VM: see memory-stream.ts. */
 
 import { ExtentReader } from "../extent-reader.ts";
 import type { ExtentFinder, MemoryExtent } from "../memory-extents.ts";

@@ -1,6 +1,6 @@
 /**
- * The `wasm` hypervisor: runs each domain's WebAssembly guest in a process of its own. Needs neither root nor
- * installed packages. Every call finds the domain through its folder.
+ * The `wasm` hypervisor: runs each VM's WebAssembly guest in a process of its own. Needs neither root nor installed
+ * packages. Every call finds the VM through its folder.
  */
 
 import { DomainFolder, isAlive, lifeOf, type ProcessFile } from "../domain-folder.ts";
@@ -25,7 +25,7 @@ import { WasmIncomingMemory } from "./incoming-memory.ts";
 import { WasmOutgoingMemory } from "./outgoing-memory.ts";
 
 export type WasmHypervisorOptions = {
-  /** The folder that holds one folder per domain. */
+  /** The folder that holds one folder per VM. */
   runDir: string;
   /** The host's limit, `wasm.memoryMaxBytes`. Without it, the limit is what wasm32 can address. */
   memoryMaxBytes?: number;
@@ -79,7 +79,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
     parseGuestConfig(config);
   }
 
-  /** The guest connects to its vbds when it resumes, so there is nothing to prepare. */
+  /** The guest connects to its disks when it resumes, so there is nothing to prepare. */
   async makeReady(): Promise<void> {}
 
   sparing(config: string, vbds: readonly string[]): string {

@@ -1,6 +1,6 @@
 /**
- * Lets a received domain run without delay. Its guest is frozen, and starting `xl` takes long on a busy dom0. So the
- * domain is looked up while its memory still arrives, and Xen is called from this process.
+ * Lets a received VM run without delay. Its guest is frozen, and starting `xl` takes long on a busy dom0. So the VM is
+ * looked up while its memory still arrives, and Xen is called from this process.
  */
 
 import type { XenConfig } from "./config.ts";
@@ -17,7 +17,7 @@ export class Arrivals {
     this.#xl = xl;
   }
 
-  /** Looks up the arriving domain in Xen, for `letRun`. Call this once xl has created it and is receiving its memory. */
+  /** Looks up the arriving VM in Xen, for `letRun`. Call this once xl has created it and is receiving its memory. */
   look(id: string): void {
     const isArriving = ({ uuid, name }: XenDomain): boolean => uuid === id && name.endsWith(INCOMING_SUFFIX);
     const found = this.#xl.list().then((domains) => domains.find(isArriving));
@@ -33,8 +33,8 @@ export class Arrivals {
   }
 
   /**
-   * Unpauses the domain that `look` has found, and returns it. Returns undefined if that failed: the caller then has to ask
-   * xl for the domain's state.
+   * Unpauses the VM that `look` has found, and returns it. Returns undefined if that failed: the caller then has to ask
+   * xl for the VM's state.
    */
   async letRun(id: string, { type }: Pick<XenConfig, "type">): Promise<XenDomain | undefined> {
     const domain = await this.#found.get(id);

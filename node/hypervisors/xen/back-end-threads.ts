@@ -1,15 +1,15 @@
 /**
- * Gives the threads that serve our domains' virtual disks (vbds) priority over other threads of dom0. Linux serves
- * each vbd by a thread named DOMID.VDEV-RING. If the vbd is a file, another thread writes to it. If dom0 has only one
- * processor for both, Linux lets the second interrupt the first again and again. This made guests with 16 concurrent
- * writes 6 to 10 % slower.
+ * Gives the threads that serve our VMs' virtual disks priority over other threads of dom0. Linux serves each disk by a
+ * thread named DOMID.VDEV-RING. If the disk is a file, another thread writes to it. If dom0 has only one processor for
+ * both, Linux lets the second interrupt the first again and again. This made guests with 16 concurrent writes 6 to 10 %
+ * slower.
  */
 
 import { readdirSync, readFileSync } from "node:fs";
 import { setPriority } from "node:os";
 
 /**
- * The priority of the threads that serve vbds. If there is not enough processor time for all threads, these get about
+ * The priority of the threads that serve disks. If there is not enough processor time for all threads, these get about
  * three times as much as others.
  */
 const NICENESS = -5;
@@ -17,8 +17,8 @@ const NICENESS = -5;
 const POLL_EVERY_MS = 30_000;
 
 /**
- * Checks regularly for new threads of our domains, and gives them priority. `domids` returns the ids of our domains
- * at that moment. Returns a function that stops the checks.
+ * Checks regularly for new threads of our VMs, and gives them priority. `domids` returns the ids of our VMs at that
+ * moment. Returns a function that stops the checks.
  */
 export function preferBackEnds(domids: () => Promise<readonly number[]>): () => void {
   // Ignore an error: the next check tries again.

@@ -1,8 +1,8 @@
 /**
- * The hotplug script by which Xen attaches a virtual disk (vbd). The `disk` lines in a domain's configuration for xl
- * name this script and DOMAIN/VBD. The script then reads from a file which device of this host is meant. This file
- * exists only while this host has the domain. Without it nothing is attached, so a manual `xl migrate` or `xl create`
- * fails here before anything runs.
+ * The hotplug script by which Xen attaches a virtual disk. The `disk` lines in a VM's configuration for xl name this
+ * script and DOMAIN/VBD. The script then reads from a file which device of this host is meant. This file exists only
+ * while this host has the VM. Without it nothing is attached, so a manual `xl migrate` or `xl create` fails here before
+ * anything runs.
  */
 
 import { join } from "node:path";

@@ -1,4 +1,4 @@
-/** Changes the settings of a `xen` domain that is off. */
+/** Changes the settings of a `xen` VM that is off. */
 
 import { changedCards, mergedSettings, type Settings, settingsText } from "../changed-settings.ts";
 import { badSpec } from "../errors.ts";
@@ -67,7 +67,7 @@ function letterOf(vdev: string): string {
   return vdev.replace(/^(?:xvd|hd|sd)/, "").replace(/\d+$/, "");
 }
 
-/** Raises `maxmem` and `maxvcpus` if needed, because Xen refuses a domain whose memory or processors exceed them. */
+/** Raises `maxmem` and `maxvcpus` if needed, because Xen refuses a VM whose memory or processors exceed them. */
 function raisedLimits({ cpus, options }: XenConfig, { memoryBytes }: DomainSpec): Settings {
   const { maxmem, maxvcpus } = options;
   return {

@@ -1,6 +1,6 @@
 /**
- * Shows a domain's configuration where the administrator of a Xen host expects it: in `<folder>/<name>.cfg`, while this host
- * has the domain. It is only for reading: the block script refuses `xl create` with it unless the domain may run here.
+ * Shows a VM's configuration where the administrator of a Xen host expects it: in `<folder>/<name>.cfg`, while this
+ * host has the VM. It is only for reading: the block script refuses `xl create` with it unless the VM may run here.
  */
 
 import { existsSync, readFileSync, rmSync } from "node:fs";
@@ -13,7 +13,7 @@ import type { DomainSpec } from "../hypervisor.ts";
 
 type Place = { folder: string; spec: Pick<DomainSpec, "id" | "name"> };
 
-/** Writes the domain's configuration file. Returns false, and writes nothing, if another program's file has its name. */
+/** Writes the VM's configuration file. Returns false, and writes nothing, if another program's file has its name. */
 export function placeConfig({ folder, spec }: Place, text: string): boolean {
   const path = pathOf({ folder, spec });
   const head = `# ${MARK}\n# Sojourn has this domain: ${toType`sojourn start ${spec.name}`}, and neither xl create nor xl migrate.\n`;
@@ -23,7 +23,7 @@ export function placeConfig({ folder, spec }: Place, text: string): boolean {
   return true;
 }
 
-/** Like `placeConfig`, but only logs a failure, because the domain runs without this file. */
+/** Like `placeConfig`, but only logs a failure, because the VM runs without this file. */
 export async function showConfig(
   place: Place,
   textOf: () => Promise<string>,
@@ -39,7 +39,7 @@ export async function showConfig(
   }
 }
 
-/** Removes the file only if it is this domain's: another domain may have taken the name. */
+/** Removes the file only if it is this VM's: another VM may have taken the name. */
 export function removeConfig(place: Place): void {
   const path = pathOf(place);
   if (!existsSync(path)) return;

@@ -1,6 +1,6 @@
 /**
- * The settings of a `xen` domain, and what a host allows them to contain. They travel with the domain, so another host may
- * have written them.
+ * The settings of a `xen` VM, and what a host allows them to contain. They travel with the VM, so another host may have
+ * written them.
  */
 
 import { z } from "zod";
@@ -90,8 +90,8 @@ const Settings = z.strictObject({
 
 export const XenConfig = Settings.refine(({ type, backend }) => type !== "hvm" || backend !== "qdisk", {
   path: ["backend"],
-  // With the back end `qdisk`, QEMU would give an HVM domain a second, emulated device for each disk. We could not
-  // track the writes to that device.
+  // With the back end `qdisk`, QEMU would give an HVM VM a second, emulated device for each disk. We could not track
+  // the writes to that device.
   error: "an HVM domain has no qdisks",
 });
 export type XenConfig = z.infer<typeof XenConfig>;
@@ -101,20 +101,20 @@ export type XenHostOptions = {
   /** The command `xl`. */
   xl: string;
   kernelFolder: string;
-  /** The folder in which the configurations of this host's domains are shown. */
+  /** The folder in which the configurations of this host's VMs are shown. */
   configFolder: string;
   /** How many processors this host has. If undefined, settings that name processors by number are not checked. */
   processors?: number;
-  /** The hotplug script for the network cards of a domain that arrives. If undefined, Xen's own one connects them. */
+  /** The hotplug script for the network cards of a VM that arrives. If undefined, Xen's own one connects them. */
   vifScript?: string | undefined;
 };
 
-/** Reads a domain's settings. Throws `HYPERVISOR_BAD_SPEC`. */
+/** Reads a VM's settings. Throws `HYPERVISOR_BAD_SPEC`. */
 export function parseXenConfig(text: string): XenConfig {
   return parseSettings(text, XenConfig);
 }
 
-/** The size up to which the domain's memory can grow while it runs. */
+/** The size up to which the VM's memory can grow while it runs. */
 export function largestBytes(memoryBytes: number, { options }: Pick<XenConfig, "options">): number {
   return Math.max(memoryBytes, (options.maxmem ?? 0) * 2 ** 20);
 }

@@ -1,4 +1,4 @@
-/** Reads from `xl info` how much memory a new domain can have. */
+/** Reads from `xl info` how much memory a new VM can have. */
 
 /**
  * Returns the free memory. Undefined if the size of dom0 is not fixed, because xl can then also take memory from

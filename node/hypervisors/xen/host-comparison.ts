@@ -1,5 +1,5 @@
 /**
- * Compares the host of a running domain with the one to which it is to migrate, before anything is copied. Xen and xl would
+ * Compares the host of a running VM with the one to which it is to migrate, before anything is copied. Xen and xl would
  * notice most differences only at the end of the memory's copy, and some not at all.
  */
 
@@ -15,8 +15,8 @@ import type { Xl } from "./xl.ts";
 const NETWORK_FOLDER = "/sys/class/net";
 
 /**
- * The things that a running domain needs from a host besides its settings. A field is missing if the domain's present
- * host could not find it out.
+ * The things that a running VM needs from a host besides its settings. A field is missing if the VM's present host
+ * could not find it out.
  */
 const Needs = z.object({
   /** The version of the Xen whose stream the next host has to read, such as 4.17. */
@@ -36,8 +36,8 @@ export async function needsOf(xl: HostXl, domid: number): Promise<string> {
 }
 
 /**
- * Returns what the domain needs and this host does not have. `needs`: the text from `needsOf` on the domain's present
- * host. That host may be wrong, so the text is checked.
+ * Returns what the VM needs and this host does not have. `needs`: the text from `needsOf` on the VM's present host.
+ * That host may be wrong, so the text is checked.
  */
 export async function differencesHere(
   { xl, host, networkFolder = NETWORK_FOLDER }: { xl: HostXl; host: XenHostOptions; networkFolder?: string },
@@ -62,8 +62,8 @@ export async function differencesHere(
 }
 
 /**
- * Finds bridges that the domain's network cards use and this host does not have. If a bridge is missing, xl gives up
- * the migration, but only after everything has been copied.
+ * Finds bridges that the VM's network cards use and this host does not have. If a bridge is missing, xl gives up the
+ * migration, but only after everything has been copied.
  */
 function bridgesMissing({ vifs }: XenConfig, folder: string): HostDifference[] {
   const isThere = (bridge: string): boolean => {

@@ -1,7 +1,7 @@
 /**
- * Receives the live memory stream of a `xen` domain. `xl migrate-receive` reads it and builds the domain, paused and under a
- * name that marks it as incoming. When xl reports that it has received everything, it is killed: see xl-handshake.ts. If the
- * stream is cut earlier, xl itself removes what it has built, so it is not killed then.
+ * Receives the live memory stream of a `xen` VM. `xl migrate-receive` reads it and builds the VM, paused and under a
+ * name that marks it as incoming. When xl reports that it has received everything, it is killed: see xl-handshake.ts.
+ * If the stream is cut earlier, xl itself removes what it has built, so it is not killed then.
  */
 
 import { type ChildProcess, spawn } from "node:child_process";
@@ -20,25 +20,25 @@ export type IncomingDeps = {
   logPath: string;
   /** Returns the configuration for xl, which replaces the received one. Throws HYPERVISOR_BAD_STREAM. */
   configure(received: string): string;
-  /** Called once xl has created the domain and is receiving its memory. */
+  /** Called once xl has created the VM and is receiving its memory. */
   begun(): void;
-  /** Records that the received domain is complete. Durable when it resolves. */
+  /** Records that the received VM is complete. Durable when it resolves. */
   keep(): Promise<void>;
-  /** Withdraws the record that the domain is complete, because another stream begins. */
+  /** Withdraws the record that the VM is complete, because another stream begins. */
   forget(): Promise<void>;
-  /** Ends the partly or completely received domain. Idempotent. */
+  /** Ends the partly or completely received VM. Idempotent. */
   remove(): Promise<void>;
-  /** Like `remove`, and also releases the vbds and the folder. */
+  /** Like `remove`, and also releases the disks and the folder. */
   discard(): Promise<void>;
   lastWords(): Promise<string>;
 };
 
 /**
- * Once xl has taken this many bytes, it must have created the domain: they are more than the configuration plus the pipe's
- * buffer, and xl reads memory only after it has created the domain.
+ * Once xl has taken this many bytes, it must have created the VM: they are more than the configuration plus the pipe's
+ * buffer, and xl reads memory only after it has created the VM.
  */
 const CREATED_BYTES = 2 << 20;
-/** xl gets at most this long to remove a partly received domain. */
+/** xl gets at most this long to remove a partly received VM. */
 const TIDY_MS = 60_000;
 
 export async function incomingXen(deps: IncomingDeps): Promise<IncomingMemory> {
@@ -106,7 +106,7 @@ class XlTaker implements StreamTaker {
 
 /** One process of `xl migrate-receive`. */
 class Receiver {
-  /** Resolves when xl has received the whole domain; rejects if it ends before that. */
+  /** Resolves when xl has received the whole VM; rejects if it ends before that. */
   readonly received: Promise<void>;
   readonly #child: ChildProcess;
   readonly #exited: Promise<void>;
@@ -146,7 +146,7 @@ class Receiver {
     }
   }
 
-  /** Resolves when the pipe has taken the data; xl reads it as fast as it restores the domain. */
+  /** Resolves when the pipe has taken the data; xl reads it as fast as it restores the VM. */
   write(data: Uint8Array): Promise<Error | null | undefined> {
     return new Promise((resolve) => this.#child.stdin!.write(data, resolve));
   }

@@ -1,6 +1,6 @@
 /**
- * Keeps one object for each Xen domain of this host, which controls the domain's disks. All callers share it, so that
- * only one of them changes the disks at a time.
+ * Keeps one object for each Xen VM of this host, which controls the VM's disks. All callers share it, so that only one
+ * of them changes the disks at a time.
  */
 
 import type { DomainSpec } from "../hypervisor.ts";
@@ -32,7 +32,7 @@ export class KnownDisks {
   }
 }
 
-/** True if a QEMU of the domain's own serves its disks. */
+/** True if a QEMU of the VM's own serves its disks. */
 export function hasQdisks({ config }: Pick<DomainSpec, "config">): boolean {
   return parseXenConfig(config).backend === "qdisk";
 }

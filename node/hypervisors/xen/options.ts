@@ -1,13 +1,12 @@
 /**
- * Settings of xl.cfg that travel with a domain under their own names. Another host may have chosen them, so each has a
+ * Settings of xl.cfg that travel with a VM under their own names. Another host may have chosen them, so each has a
  * strict schema, and none can name a file, a device or an address of this host.
  */
 
 import { z } from "zod";
 
 /**
- * Tells the user how to turn a running PV domain into a domain that can migrate. Debian's Xen cannot migrate a
- * running PV domain.
+ * Tells the user how to turn a running PV VM into a VM that can migrate. Debian's Xen cannot migrate a running PV VM.
  */
 export const PV_WAY_OUT =
   "from its next boot on the same guest can: `sojourn stop` and `sojourn release` give it back to xl, `sojourn create --from-xl FILE --type pvshim` takes it over as a PVH domain";
@@ -41,9 +40,7 @@ export const XenOptions = z.strictObject({
     .min(32)
     .max(1 << 24)
     .exactOptional(),
-  /**
-   * The processors on which the domain may run. On a host that has none of them, the domain may run on any processor.
-   */
+  /** The processors on which the VM may run. On a host that has none of them, the VM may run on any processor. */
   cpus: CpuRanges.exactOptional(),
   cpus_soft: CpuRanges.exactOptional(),
   cpuid: z.union([CpuId, z.array(CpuId).max(64)]).exactOptional(),
@@ -100,10 +97,7 @@ export const XenOptions = z.strictObject({
   spice: z.literal(0).exactOptional(),
   vnc: Flag.exactOptional(),
   vncunused: Flag.exactOptional(),
-  /**
-   * The number of the VNC display, which sets the port. If another domain has this display, the next free one is
-   * used.
-   */
+  /** The number of the VNC display, which sets the port. If another VM has this display, the next free one is used. */
   vncdisplay: z.int().min(0).max(99).exactOptional(),
   vnclisten: z.literal("127.0.0.1").exactOptional(),
   keymap: z

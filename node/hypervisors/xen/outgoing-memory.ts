@@ -1,5 +1,5 @@
 /**
- * The live memory stream of a `xen` domain that leaves this host.
+ * The live memory stream of a `xen` VM that leaves this host.
  *
  *   first pass ──held near its end──freeze──▶ further passes, guest suspended, tail ──▶ xl ended, frozen
  *        ▲                                                        │                        │
@@ -21,7 +21,7 @@ import { XlStreamReader } from "./xl-stream.ts";
 
 export type OutgoingDeps = {
   memoryBytes: number;
-  /** Begins an `xl migrate` of the running domain. */
+  /** Begins an `xl migrate` of the running VM. */
   begin(): Promise<XlMigrate>;
   /** Lets the suspended guest run again. */
   resume(): Promise<void>;
@@ -76,14 +76,12 @@ export class XenOutgoingMemory implements OutgoingMemory {
     return new XenOutgoingMemory(deps, await deps.begin());
   }
 
-  /**
-   * True after `cancel`. While it is false, the migration handles a shutdown of the domain, and other code must not.
-   */
+  /** True after `cancel`. While it is false, the migration handles a shutdown of the VM, and other code must not. */
   get isOver(): boolean {
     return this.#isCancelled();
   }
 
-  /** True from the freeze on, until the domain was thawed or the migration is over. */
+  /** True from the freeze on, until the VM was thawed or the migration is over. */
   get isFrozen(): boolean {
     return this.#state === "freezing" || this.#state === "frozen";
   }
@@ -171,7 +169,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
       if (error instanceof HypervisorError) end.reject(error);
     }
     if (reader.isWhole) await migrate.kill();
-    // The domain was thawed meanwhile, and another stream follows.
+    // The VM was thawed meanwhile, and another stream follows.
     if (this.#whole !== end) return;
     if (reader.isWhole) {
       const whole = this.#give(frameHead("whole"));

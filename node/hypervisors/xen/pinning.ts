@@ -1,10 +1,10 @@
-/** Which processors a domain may use: its settings name them by number, and the next host may have fewer. */
+/** Which processors a VM may use: its settings name them by number, and the next host may have fewer. */
 
 import type { XenConfig } from "./config.ts";
 
 type Options = XenConfig["options"];
 
-/** Leaves out a setting that names no processor of this host: xl would not start the domain. */
+/** Leaves out a setting that names no processor of this host: xl would not start the VM. */
 export function fitPinning(options: Options, processors: number | undefined): Options {
   if (processors === undefined) return options;
   const isHere = (range: string): boolean =>

@@ -1,5 +1,5 @@
 /**
- * Follows a Xen domain's console, which is a pseudo-terminal in dom0, and passes on what is typed into a unix socket. A
+ * Follows a Xen VM's console, which is a pseudo-terminal in dom0, and passes on what is typed into a unix socket. A
  * `cat` reads the terminal, because a read of this process would take one of its few threads for files.
  */
 
@@ -25,7 +25,7 @@ export class PtyConsole {
     this.#onText = onText;
   }
 
-  /** False before `open`, and after the terminal has ended with its domain. */
+  /** False before `open`, and after the terminal has ended with its VM. */
   get isOpen(): boolean {
     return this.#terminal !== undefined;
   }

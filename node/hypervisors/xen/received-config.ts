@@ -1,7 +1,7 @@
 /**
- * Replaces xl's configuration at the head of a received stream. Another host wrote it, and libxl would obey it: it could
- * give the guest any file, device or port of this host, or run any program. So xl gets a configuration that this host
- * writes from the domain's specification.
+ * Replaces xl's configuration at the head of a received stream. Another host wrote it, and libxl would obey it: it
+ * could give the guest any file, device or port of this host, or run any program. So xl gets a configuration that this
+ * host writes from the VM's specification.
  *
  * A running machine has details that the specification does not know: values that libxl chose when it created the machine,
  * and what an administrator has changed with xl since. Only these are taken from the peer's configuration, each with a
@@ -48,8 +48,8 @@ const Disk = z.object({
   is_cdrom: z.int().default(0),
 });
 /**
- * The screen and the keyboard of a domain that is not HVM. The received values are not used, because this host makes
- * both devices from the domain's settings.
+ * The screen and the keyboard of a VM that is not HVM. The received values are not used, because this host makes both
+ * devices from the VM's settings.
  */
 const Screens = z.array(z.unknown()).max(1).nullish();
 const Received = z
@@ -91,13 +91,13 @@ type Received = z.infer<typeof Received>;
 export type ReceivedDeps = {
   spec: DomainSpec;
   host: XenHostOptions;
-  /** True if this host lets a domain join a network that its settings do not name, such as `bridge:br0`. */
+  /** True if this host lets a VM join a network that its settings do not name, such as `bridge:br0`. */
   mayJoin(network: string): boolean;
 };
 
 /**
- * Returns the configuration that xl reads here, in the syntax of xl.cfg. Throws HYPERVISOR_BAD_STREAM if the received one
- * is not of the domain in `spec`, or if the guest has a device that it would not have here.
+ * Returns the configuration that xl reads here, in the syntax of xl.cfg. Throws HYPERVISOR_BAD_STREAM if the received
+ * one is not of the VM in `spec`, or if the guest has a device that it would not have here.
  */
 export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDeps): string {
   const { c_info, b_info, disks, nics, vfbs } = parse(received);
@@ -119,8 +119,8 @@ export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDep
 }
 
 /**
- * Returns the guest's CD-ROM drives, with the media that are in them now. Throws HYPERVISOR_BAD_STREAM if the guest
- * has a disk that is neither such a drive nor one of the vbds that migrate.
+ * Returns the guest's CD-ROM drives, with the media that are in them now. Throws HYPERVISOR_BAD_STREAM if the guest has
+ * a disk that is neither such a drive nor one of the disks that migrate.
  */
 function cdromsOf(
   disks: Received["disks"],

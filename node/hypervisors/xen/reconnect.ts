@@ -1,4 +1,4 @@
-/** Connects a domain's disks again, whose connections ended with an earlier process of the daemon. */
+/** Connects a VM's disks again, whose connections ended with an earlier process of the daemon. */
 
 import { setTimeout as pause } from "node:timers/promises";
 import { backOffMs } from "../../../protocol/back-off.ts";

@@ -1,6 +1,6 @@
 /**
- * Builds a configuration with which xl runs a domain without Sojourn. It belongs in the folder where administrators keep
- * the configurations of other domains.
+ * Builds a configuration with which xl runs a VM without Sojourn. It belongs in the folder where administrators keep
+ * the configurations of other VMs.
  */
 
 import { dirname, join } from "node:path";

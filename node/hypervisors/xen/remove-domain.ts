@@ -1,4 +1,4 @@
-/** Ends a domain in Xen, and waits until it is gone. */
+/** Ends a VM in Xen, and waits until it is gone. */
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { Log } from "../../system/log.ts";
@@ -11,22 +11,22 @@ const POLL_MS = 500;
 export type RemovalDeps = {
   xl: Pick<Xl, "list" | "find" | "destroy">;
   log: Pick<Log, "info" | "warn"> | undefined;
-  /** Fails the domain's disk requests that wait for our exports. Missing if its devices are to be kept. */
+  /** Fails the VM's disk requests that wait for our exports. Missing if its devices are to be kept. */
   refuse?: (() => Promise<void>) | undefined;
 };
 
-/** Throws HYPERVISOR_PROCESS_FAILED if Xen does not let go of the domain. */
+/** Throws HYPERVISOR_PROCESS_FAILED if Xen does not let go of the VM. */
 export async function removeDomain({ xl, log, refuse }: RemovalDeps, id: string): Promise<void> {
   for (const { uuid, domid } of await xl.list()) {
     if (uuid !== id) continue;
-    // Another xl process may have removed the domain first. That is no error: the domain only has to be gone.
+    // Another xl process may have removed the VM first. That is no error: the VM only has to be gone.
     await xl
       .destroy(domid)
       .catch((error: unknown) => log?.warn("xl did not end a domain", { domain: id, error }));
   }
   const isThere = async (): Promise<boolean> => (await xl.find(id)) !== undefined;
   if (refuse !== undefined && (await isThere())) {
-    // The domain is dead, but waits for requests that its exports no longer answer.
+    // The VM is dead, but waits for requests that its exports no longer answer.
     await refuse();
     const deadline = performance.now() + TIMEOUT_MS;
     while (performance.now() < deadline && (await isThere())) await pause(POLL_MS);

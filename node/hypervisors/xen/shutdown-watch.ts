@@ -1,6 +1,6 @@
 /**
- * Watches xenstore for domains of this host that have shut down: they reboot, power off, are suspended or are gone. xenstore
- * does not say which domain or why; xl does.
+ * Watches xenstore for VMs of this host that have shut down: they reboot, power off, are suspended or are gone.
+ * xenstore does not say which VM or why; xl does.
  */
 
 import { type ChildProcess, spawn } from "node:child_process";
@@ -29,7 +29,7 @@ export class ShutdownWatch {
     process.once("exit", this.#stopAtExit);
   }
 
-  /** When a domain last shut down, by `performance.now()`; undefined if none has since the watch began. */
+  /** When a VM last shut down, by `performance.now()`; undefined if none has since the watch began. */
   get lastAtMs(): number | undefined {
     return this.#lastAtMs;
   }

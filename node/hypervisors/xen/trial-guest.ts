@@ -1,6 +1,6 @@
 /**
- * A throw-away guest on Xen (`sojourn try`). The usual adapter runs it under an id and a name of its own. This adds what
- * a trial needs and a domain does not: its console as text, and a bridge that leads nowhere.
+ * The guest of a test boot on Xen (`sojourn try`). The usual adapter runs it under an id and a name of its own. This
+ * adds what a test boot needs and an ordinary VM does not: its console as text, and a bridge that leads nowhere.
  */
 
 import { execFile } from "node:child_process";
@@ -14,9 +14,9 @@ import { parseXenConfig } from "./config.ts";
 import { PtyConsole } from "./pty-console.ts";
 import { xenPath } from "./xl.ts";
 
-/** This bridge is never set up, so it passes no frame: not to dom0, and not from one trial to another. */
+/** This bridge is never set up, so it passes no frame: not to dom0, and not from one test boot to another. */
 export const NO_NETWORK = "sojourn-none";
-/** Each question about the guest's state starts an `xl`, so an answer is used for this long. */
+/** Each query of the guest's state starts an `xl`, so an answer is used for this long. */
 const STATUS_FOR_MS = 3_000;
 const LOG_FOLDERS = ["/var/log/xen", "/var/log/xen/console"];
 
@@ -49,7 +49,7 @@ export class XenTrialGuest implements TrialGuest {
     if (this.#known !== undefined && performance.now() - this.#known.atMs < STATUS_FOR_MS)
       return this.#known.status;
     const status = await this.#deps.adapter.status(id);
-    // A guest that reboots gets a new domain, with a new console.
+    // A guest that reboots gets a new Xen domain, with a new console.
     if (status.state === "running" && !this.#console.isOpen) await this.#follow(id);
     this.#known = { status, atMs: performance.now() };
     return status;
@@ -87,7 +87,7 @@ async function makeDeadBridge(): Promise<void> {
   await output("ip", ["link", "set", NO_NETWORK, "down"]);
 }
 
-/** Xen's tools keep logs for each name, and each trial has a new one. */
+/** Xen's tools keep logs for each name, and each test boot has a new one. */
 export async function removeLogs(name: string): Promise<void> {
   for (const folder of LOG_FOLDERS) {
     for (const file of await readdir(folder).catch(() => []))

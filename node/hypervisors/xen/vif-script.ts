@@ -1,7 +1,8 @@
 /**
- * The hotplug script by which Xen connects a network card of a domain that arrives. Xen's own script starts some forty
- * processes for this, and the frozen guest waits for them. This one does the same with four. It is used only where Xen's
- * scripts are as Debian has them: an administrator may have changed them, and other distributions also write firewall rules.
+ * The hotplug script by which Xen connects a network card of a VM that arrives. Xen's own script starts some forty
+ * processes for this, and the frozen guest waits for them. This one does the same with four. It is used only where
+ * Xen's scripts are as Debian has them: an administrator may have changed them, and other distributions also write
+ * firewall rules.
  */
 
 import { existsSync, readdirSync, readFileSync } from "node:fs";
@@ -43,7 +44,7 @@ export function vifScriptEntry(folder = SCRIPTS_FOLDER): { path: string; text: s
 }
 
 /**
- * Installs or updates the script in xl's folder, and returns its name. Returns undefined if this host's domains have to use
+ * Installs or updates the script in xl's folder, and returns its name. Returns undefined if this host's VMs have to use
  * Xen's own script.
  */
 export function installVifScript(folder = SCRIPTS_FOLDER, xlConf = "/etc/xen/xl.conf"): string | undefined {
@@ -61,7 +62,7 @@ export function installVifScript(folder = SCRIPTS_FOLDER, xlConf = "/etc/xen/xl.
   }
 }
 
-/** The script's name in a running domain's configuration (`ours`), and its replacement in an outgoing stream (`theirs`). */
+/** The script's name in a running VM's configuration (`ours`), and its replacement in an outgoing stream (`theirs`). */
 const NAMES = { ours: `${VIF_SCRIPT}"`, theirs: 'vif-bridge" ' } as const;
 /** xl's stream begins with a header of this length, whose last four bytes are the length of the configuration. */
 const HEADER_BYTES = 48;

@@ -1,4 +1,4 @@
-/** Unpauses a domain by calling Xen's library directly, because starting `xl` takes too long. */
+/** Unpauses a VM by calling Xen's library directly, because starting `xl` takes too long. */
 
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -19,7 +19,7 @@ export function prepareXenCalls(): void {
 }
 
 /**
- * Lets a paused PVH or PV domain run. Throws if Xen refuses, or if its library is not there. (An HVM domain also has a QEMU
+ * Lets a paused PVH or PV VM run. Throws if Xen refuses, or if its library is not there. (An HVM VM also has a QEMU
  * that is paused. Only libxl lets both run.)
  */
 export function unpauseDomain(domid: number): void {

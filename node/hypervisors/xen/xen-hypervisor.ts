@@ -1,6 +1,6 @@
 /**
- * The `xen` hypervisor: runs domains in dom0 of a Xen host, with the xl toolstack. A domain has the same UUID in Xen
- * as in Sojourn, so it is found whatever its name in xl is. The code here keeps no state that it cannot find again.
+ * The `xen` hypervisor: runs VMs in dom0 of a Xen host, with the xl toolstack. A VM has the same UUID in Xen as in
+ * Sojourn, so it is found whatever its name in xl is. The code here keeps no state that it cannot find again.
  */
 
 import { existsSync } from "node:fs";
@@ -50,24 +50,23 @@ import { XlMigrate } from "./xl-migrate.ts";
 type Log = Pick<HostLog, "info" | "warn">;
 
 export type XenHypervisorOptions = {
-  /** The folder that holds one folder per domain. */
+  /** The folder that holds one folder per VM. */
   runDir: string;
   host: XenHostOptions;
-  /** Shared with all other users of the domains' QEMUs. */
+  /** Shared with all other users of the VMs' QEMUs. */
   qmp: QmpConnections;
   /**
-   * `begin` moves a domain whose QEMU uses the vbds directly to our exports, because that QEMU's record of the
-   * guest's writes is lost when it ends. After `end` the domain may leave our exports again while it runs. Neither
-   * rejects.
+   * NBD mode. `begin` moves a VM whose QEMU uses the disks directly to our exports, because that QEMU's record of the
+   * guest's writes is lost when it ends. After `end` the VM may leave our exports again while it runs. Neither rejects.
    */
   window?: { begin(domain: string): Promise<unknown>; end(domain: string): Promise<void> };
   /**
-   * True if a received domain may join a network that its settings do not name, such as `bridge:br0`. If this function is
+   * True if a received VM may join a network that its settings do not name, such as `bridge:br0`. If this function is
    * absent, no such network is allowed.
    */
   mayJoin?(network: string): boolean;
   log?: Log;
-  /** Called when a guest has ended or reboots. The domain's status tells which of the two. */
+  /** Called when a guest has ended or reboots. The VM's status tells which of the two. */
   onEnd?(domain: string): void;
 };
 
@@ -75,7 +74,7 @@ const SHUTDOWN_TIMEOUT_MS = 120_000;
 const SHUTDOWN_POLL_MS = 500;
 /** The handling of shutdowns is put off by this long, again and again, while a migration has a frozen guest. */
 const AFTER_FREEZE_MS = 2_000;
-/** A file in the domain's folder. It exists when the received state is complete. */
+/** A file in the VM's folder. It exists when the received state is complete. */
 const WHOLE_FILE = "whole";
 
 export class XenHypervisor implements Hypervisor, Compatibility {
@@ -98,15 +97,15 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly #window: XenHypervisorOptions["window"];
   readonly #mayJoin: (network: string) => boolean;
   readonly #disks: KnownDisks;
-  /** Domains whose devices this process has connected or is connecting. */
+  /** VMs whose devices this process has connected or is connecting. */
   readonly #connected = new Set<string>();
-  /** Received domains whose devices are already on our exports. */
+  /** Received VMs whose devices are already on our exports. */
   readonly #ready = new Set<string>();
   readonly #leaving = new Map<string, XenOutgoingMemory>();
   readonly #rebooting = new Set<string>();
   readonly #ends = new KnownEnds();
   /**
-   * Domains that `shutdown` is shutting down now. `shutdown` also removes them from Xen afterwards, so the handler of
+   * VMs that `shutdown` is shutting down now. `shutdown` also removes them from Xen afterwards, so the handler of
    * shutdowns must not do it.
    */
   readonly #stopping = new Set<string>();
@@ -130,7 +129,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     return this.#shutdowns.isWatching;
   }
 
-  /** Stops the background checks; the domains run on. */
+  /** Stops the background checks; the VMs run on. */
   close(): void {
     this.#shutdowns.stop();
     this.#endPreference();
@@ -213,7 +212,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     await this.#place({ ...spec, name });
   }
 
-  /** Asks xl for the domain's state, and lets it run unless it runs already. */
+  /** Asks xl for the VM's state, and lets it run unless it runs already. */
   async #resumeByXl(spec: DomainSpec, { isPrepared }: { isPrepared: boolean }): Promise<XenDomain> {
     const domain = await this.#domain(spec.id);
     const { state } = await this.#statusOf(domain);
@@ -258,10 +257,10 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     await this.#clear(id);
   }
 
-  /** Throws for a PV domain that xl cannot send, before its disks are copied. */
+  /** Throws for a PV VM that xl cannot send, before its disks are copied. */
   async survey({ id, name, config }: DomainSpec): Promise<string> {
     if (parseXenConfig(config).type === "pv") await this.#xl.refusePv();
-    // Finish a rename that a crash of the daemon interrupted: the destination refuses a domain under its old name.
+    // Finish a rename that a crash of the daemon interrupted: the destination refuses a VM under its old name.
     const known = (await this.#folder(id).domain())?.spec.name ?? name;
     if (known !== name) await this.rename({ id, name });
     return config;
@@ -297,7 +296,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       memoryBytes: largestBytes(spec.memoryBytes, parseXenConfig(spec.config)),
       begin: () => XlMigrate.begin({ xl: this.#host.xl, domid: domain.domid, logPath }),
       resume: async () => {
-        // The result is undefined for a moment while the guest reboots, because xl then creates its domain anew.
+        // The result is undefined for a moment while the guest reboots, because xl then creates its Xen domain anew.
         const now = await this.#xl.find(id);
         const isSuspended = now?.isShutdown && (await this.#statusOf(now)).state === "suspended";
         if (isSuspended) await resumeSuspended(now.domid);
@@ -331,8 +330,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       configure: (received) => ownConfig(received, { spec, host, mayJoin: this.#mayJoin }),
       keep: async () => {
         this.#log?.info("xl has received the domain", { domain: spec.id });
-        // Move the domain's QEMU from the vbds' own files to our exports at once, because an operator could unpause
-        // the domain at any time, and its guest would write to these files. The exports are reserved already.
+        // Move the VM's QEMU from the disks' own files to our exports at once, because an operator could unpause the VM
+        // at any time, and its guest would write to these files. The exports are reserved already.
         if (hasQdisks(spec)) await this.#disks.of(spec).switchToExports();
         await writeFile(join(folder.path, WHOLE_FILE), "", { flush: true });
       },
@@ -343,7 +342,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       forget: () => rm(join(folder.path, WHOLE_FILE), { force: true }),
       remove: async () => {
         await this.#remove(spec.id);
-        // If the source begins its memory stream again, a new QEMU starts, and needs the vbds attached again.
+        // If the source begins its memory stream again, a new QEMU starts, and needs the disks attached again.
         if (hasQdisks(spec)) await this.#disks.of(spec).attach();
       },
       discard: () => this.#clear(spec.id),
@@ -364,7 +363,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     };
   }
 
-  /** Removes what is left in Xen of a domain that is off. Throws HYPERVISOR_DOMAIN_EXISTS if it is not off. */
+  /** Removes what is left in Xen of a VM that is off. Throws HYPERVISOR_DOMAIN_EXISTS if it is not off. */
   async #makeRoom(id: string): Promise<void> {
     if (!isOff((await this.status(id)).state)) {
       throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: id });
@@ -372,7 +371,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     await this.#clear(id);
   }
 
-  /** Removes the domain first, so that nothing can run, then its devices, then its folder. */
+  /** Removes the VM first, so that nothing can run, then its devices, then its folder. */
   async #clear(id: string): Promise<void> {
     const file = await this.#folder(id).domain();
     await this.#remove(id, file?.spec);
@@ -382,8 +381,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   /**
-   * Creates the domain and lets it run. If the domain has a QEMU of its own for its disks, that QEMU first uses the
-   * vbds' own files. So the guest stays paused until the QEMU has been moved to our exports.
+   * Creates the VM and lets it run. If the VM has a QEMU of its own for its disks, that QEMU first uses the disks' own
+   * files. So the guest stays paused until the QEMU has been moved to our exports.
    */
   async #create(spec: DomainSpec, path: string): Promise<void> {
     if (!hasQdisks(spec)) return this.#xl.create(path);
@@ -396,7 +395,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     return showConfig({ folder: this.#host.configFolder, spec }, () => this.#textOf(spec), this.#log);
   }
 
-  /** xl's configuration with which this host starts the domain. */
+  /** xl's configuration with which this host starts the VM. */
   async #textOf(spec: DomainSpec): Promise<string> {
     const config = parseXenConfig(spec.config);
     return xlConfig(spec, config, await this.#hostFor(config));
@@ -407,7 +406,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     return { ...this.#host, processors: await this.#xl.processors() };
   }
 
-  /** Ends the domain in Xen. `spec` is given if its devices are to be removed too. */
+  /** Ends the VM in Xen. `spec` is given if its devices are to be removed too. */
   #remove(id: string, spec?: DomainSpec): Promise<void> {
     const refuse = spec && (() => this.#disks.of(spec).refuse());
     return removeDomain({ xl: this.#xl, log: this.#log, refuse }, id);
@@ -424,7 +423,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   /**
-   * Reconnects the domain's devices, whose connections ended with an earlier process of the daemon. Retries in the
+   * Reconnects the VM's devices, whose connections ended with an earlier process of the daemon. Retries in the
    * background until the exports are there, so that a status query does not wait.
    */
   #reattach(id: string): void {
@@ -458,9 +457,9 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   /**
-   * Carries out a domain's reboot or power-off. Normally the xl that created or received the domain does this, but
-   * that process ends when the domain is suspended, even if the domain then stays here. If the domain's own QEMU
-   * serves its disks (qdisks), this code always does it, and first saves what that QEMU knows of the guest's writes.
+   * Carries out a VM's reboot or power-off. Normally the xl that created or received the VM does this, but that process
+   * ends when the VM is suspended, even if the VM then stays here. If the VM's own QEMU serves its disks (qdisks), this
+   * code always does it, and first saves what that QEMU knows of the guest's writes.
    */
   async #endWithoutXl({ uuid: id, domid, name, isShutdown, isDying, reason }: XenDomain): Promise<void> {
     const isLeaving = this.#leaving.get(id)?.isOver === false;
@@ -473,7 +472,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     else if (hasItsXl(spec.name)) return;
     const next = afterShutdown(reason, parseXenConfig(spec.config).options);
     if (next === "kept" || (next === "gone" && this.#stopping.has(id))) return;
-    // The domain's own xl may have finished the work meanwhile.
+    // The VM's own xl may have finished the work meanwhile.
     if ((await this.#xl.find(id))?.domid !== domid) return;
     if (next === "gone") {
       await this.#xl.destroy(domid);
@@ -515,7 +514,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     return domains.filter(({ uuid }) => this.#connected.has(uuid)).map(({ domid }) => domid);
   }
 
-  /** Finds the domain in Xen. Throws HYPERVISOR_NO_SUCH_DOMAIN if it is not there. */
+  /** Finds the VM in Xen. Throws HYPERVISOR_NO_SUCH_DOMAIN if it is not there. */
   async #domain(id: string): Promise<XenDomain> {
     const domain = await this.#xl.find(id);
     if (domain === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
@@ -524,7 +523,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
 
   async #file(id: string): Promise<DomainFile> {
     const file = await this.#folder(id).domain();
-    // The domain is not ours, or its folder was removed by hand: do not touch it.
+    // The VM is not ours, or its folder was removed by hand: do not touch it.
     if (file === undefined) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });
     return file;
   }

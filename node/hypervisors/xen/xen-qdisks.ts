@@ -1,9 +1,9 @@
 /**
- * The virtual disks (vbds) of a domain whose own QEMU serves them: Xen's back end `qdisk`. xl can give that QEMU only
- * files and devices, so it starts on the vbds' own, while the domain is paused. It is moved to our exports before the
- * domain may run:
+ * The virtual disks of a VM whose own QEMU serves them: Xen's back end `qdisk`. xl can give that QEMU only files and
+ * devices, so it starts on the disks' own files, while the VM is paused. It is moved to our exports before the VM may
+ * run:
  *
- *     <folder>/<domain>/begin/   a link per vbd: the path given to xl, the same on every host
+ *     <folder>/<domain>/begin/   a link per disk: the path given to xl, the same on every host
  *                       └─ .qmp  QEMU's socket
  *     <folder>/<domain>/runs/    the same folder, renamed once QEMU is on our exports; later swaps find it here
  *
@@ -27,25 +27,25 @@ import type { XenDisks } from "./xen-vbds.ts";
 
 const BEGIN = "begin";
 const RUNS = "runs";
-/** The file name of QEMU's socket. No vbd can have this name. */
+/** The file name of QEMU's socket. No disk can have this name. */
 const SOCKET = ".qmp";
 const POLL_MS = 20;
 /** Wait at most this long for QEMU to open its disks. xl returns earlier, as soon as QEMU reports that it runs. */
 const NODES_TIMEOUT_MS = 30_000;
 
-/** The path that xl gets for a vbd. */
+/** The path that xl gets for a disk. */
 export function qdiskTarget(domain: string, vbd: string): string {
   return join(DEVICES_FOLDER, domain, BEGIN, vbd);
 }
 
-/** Arguments for the domain's QEMU that give it a QMP socket besides libxl's own. Tests use another `folder`. */
+/** Arguments for the VM's QEMU that give it a QMP socket besides libxl's own. Tests use another `folder`. */
 export function qmpArguments(domain: string, folder = DEVICES_FOLDER): readonly string[] {
   return ["-qmp", `unix:${join(folder, domain, BEGIN, SOCKET)},server=on,wait=off`];
 }
 
 /**
- * Returns the QMP socket that the domain's QEMU has once it uses our exports, and the names of the vbds' block nodes.
- * Undefined for a domain without qdisks.
+ * Returns the QMP socket that the VM's QEMU has once it uses our exports, and the names of the disks' block nodes.
+ * Undefined for a VM without qdisks.
  */
 export function qdisksOf(
   { id, config: text, vbds }: { id: string; config: string; vbds: readonly unknown[] },
@@ -91,10 +91,7 @@ export class XenQdisks implements XenDisks {
     return this.attach();
   }
 
-  /**
-   * Moves the domain's QEMU to our exports; the domain must be paused. A QEMU that is on them already reconnects by
-   * itself.
-   */
+  /** Moves the VM's QEMU to our exports; the VM must be paused. A QEMU that is on them already reconnects by itself. */
   async switchToExports(): Promise<void> {
     const begin = join(this.#folder, BEGIN);
     if (!existsSync(begin)) return;
@@ -113,8 +110,8 @@ export class XenQdisks implements XenDisks {
   }
 
   /**
-   * There is nothing to wait for. If QEMU still has requests of a suspended domain, it sends them to our exports,
-   * which soon refuse further writes. The guest repeats unanswered requests on the host where it continues.
+   * There is nothing to wait for. If QEMU still has requests of a suspended VM, it sends them to our exports, which
+   * soon refuse further writes. The guest repeats unanswered requests on the host where it continues.
    */
   async settled(): Promise<void> {}
 
@@ -124,7 +121,7 @@ export class XenQdisks implements XenDisks {
     return Object.fromEntries(this.#vbds.map(({ name }, index) => [name, `${this.#nodes[index]} (${how})`]));
   }
 
-  /** Kills the QEMU: it would keep a dead domain's memory while it waits for our exports. */
+  /** Kills the QEMU: it would keep a dead VM's memory while it waits for our exports. */
   async refuse(): Promise<void> {
     for (const pid of this.#processes()) {
       const isAlive = lifeOf(pid);
@@ -152,7 +149,7 @@ export class XenQdisks implements XenDisks {
     }
   }
 
-  /** Finds the domain's QEMU processes, also one that xl has told to quit but that still waits for an export. */
+  /** Finds the VM's QEMU processes, also one that xl has told to quit but that still waits for an export. */
   #processes(): number[] {
     return readdirSync("/proc").flatMap((name) => {
       if (!/^\d+$/.test(name)) return [];

@@ -1,6 +1,6 @@
 /**
- * The virtual disks (vbds) of a domain as devices of this host (see vbd-device.ts), and the files by which the block
- * script finds them: `<folder>/<vbd>` holds the device's path while the domain may run here.
+ * The virtual disks of a VM as devices of this host (see vbd-device.ts), and the files by which the block script finds
+ * them: `<folder>/<vbd>` holds the device's path while the VM may run here.
  */
 
 import { mkdir, rm, writeFile } from "node:fs/promises";
@@ -13,7 +13,7 @@ import { VbdDevice } from "../kernel/vbd-device.ts";
 const IDLE_POLL_MS = 5;
 const IDLE_TIMEOUT_MS = 10_000;
 
-/** A domain's vbds, whichever back end of Xen serves them. */
+/** A VM's disks, whichever back end of Xen serves them. */
 export type XenDisks = Pick<XenVbds, keyof XenVbds>;
 
 export class XenVbds {
@@ -27,7 +27,7 @@ export class XenVbds {
     this.#folder = join(DEVICES_FOLDER, domain);
   }
 
-  /** Creates the devices on existing exports, for a domain that starts here. */
+  /** Creates the devices on existing exports, for a VM that starts here. */
   attach(): Promise<void> {
     return this.#each((device, vbd) => device.createOnExport(vbd));
   }
@@ -46,7 +46,7 @@ export class XenVbds {
     return this.#devices.every(({ way }) => way !== undefined);
   }
 
-  /** Resolves when all requests that the domain issued before it was suspended have been answered. */
+  /** Resolves when all requests that the VM issued before it was suspended have been answered. */
   async settled(): Promise<void> {
     const deadline = performance.now() + IDLE_TIMEOUT_MS;
     // Check twice: the back end may take a request from its ring between two checks.
@@ -56,7 +56,7 @@ export class XenVbds {
     }
   }
 
-  /** Per vbd name: its device, and what the device leads to. */
+  /** Per disk name: its device, and what the device leads to. */
   describe(): Record<string, string> {
     return Object.fromEntries(
       this.#vbds.map(({ name }, index) => {
@@ -66,12 +66,12 @@ export class XenVbds {
     );
   }
 
-  /** Lets all present and future requests of the domain fail, so that it can end. */
+  /** Lets all present and future requests of the VM fail, so that it can end. */
   async refuse(): Promise<void> {
     await Promise.all(this.#devices.map((device) => device.refuse()));
   }
 
-  /** Removes the files first, so that no domain can attach the devices, then the devices. Idempotent. */
+  /** Removes the files first, so that no VM can attach the devices, then the devices. Idempotent. */
   async detach(): Promise<void> {
     await rm(this.#folder, { recursive: true, force: true });
     for (const device of this.#devices) await device.remove();

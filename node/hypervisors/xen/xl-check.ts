@@ -1,4 +1,4 @@
-/** Checks an imported domain as each of its hosts will, and names the line of xl's file that has to be changed. */
+/** Checks an imported VM as each of its hosts will, and names the line of xl's file that has to be changed. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { mistakes } from "../allowed-values.ts";

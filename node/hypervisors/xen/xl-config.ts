@@ -1,4 +1,4 @@
-/** Builds xl's configuration file from a domain's specification. */
+/** Builds xl's configuration file from a VM's specification. */
 
 import { existsSync } from "node:fs";
 import { join } from "node:path";
@@ -25,9 +25,9 @@ type Settings = Omit<XenConfig, "vifs"> & { vifs: readonly Vif[] };
 type Place = { backend?: string; script?: string; target: string };
 
 /**
- * Returns the text of xl's configuration file. `running`: further settings for a domain that arrives from another
- * host. Such a domain runs already, and needs its kernel only for its next boot. Throws `HYPERVISOR_BAD_SPEC` if this
- * host cannot run the domain.
+ * Returns the text of xl's configuration file. `running`: further settings for a VM that arrives from another host.
+ * Such a VM runs already, and needs its kernel only for its next boot. Throws `HYPERVISOR_BAD_SPEC` if this host cannot
+ * run the VM.
  */
 export function xlConfig(
   spec: DomainSpec,
@@ -47,7 +47,7 @@ export function xlConfig(
   });
 }
 
-/** The configuration with which xl alone runs the domain, on the files and devices that `spec` names. */
+/** The configuration with which xl alone runs the VM, on the files and devices that `spec` names. */
 export function plainConfig(spec: DomainSpec, config: XenConfig, host: XenHostOptions): string {
   checkXenSpec(spec);
   const places = spec.vbds.map(({ path = "" }): Place => {
@@ -85,14 +85,14 @@ function textOf(
     `disk = [ ${disks.map((disk) => `"${disk}"`).join(", ")} ]`,
     `vif = [ ${config.vifs.map((vif) => `"${vifOf(vif)}"`).join(", ")} ]`,
     ...optionLines({ ...options, ...running }, config.type),
-    // A crashed domain is kept unless its settings say otherwise, so that its state can be examined.
+    // A crashed VM is kept unless its settings say otherwise, so that its state can be examined.
     `on_crash = "${onCrash}"`,
     ...more,
     "",
   ].join("\n");
 }
 
-/** Throws `HYPERVISOR_BAD_SPEC` for a domain that no Xen host can run. */
+/** Throws `HYPERVISOR_BAD_SPEC` for a VM that no Xen host can run. */
 export function checkXenSpec({ id, name, memoryBytes, vbds }: DomainSpec): void {
   if (!/^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$/.test(id)) throw badSpec("id", "Xen wants a UUID");
   if (!isXenName(name)) {
@@ -126,7 +126,7 @@ function diskOf(
   ].join(", ");
 }
 
-/** How a vbd appears in xl's configuration: by domain and name, without any path of this host. */
+/** How a disk appears in xl's configuration: by VM and name, without any path of this host. */
 export function placeOf(
   { id, name }: { id: string; name: string },
   { backend }: Pick<XenConfig, "backend">,
@@ -142,8 +142,8 @@ function cdromOf({ vdev, image }: NonNullable<XenConfig["cdroms"]>[number], host
 }
 
 /**
- * Lines for a domain whose own QEMU serves its disks. That QEMU loses its record of the guest's writes when it ends.
- * So Sojourn, not xl, ends the domain and acts on a reboot.
+ * Lines for a VM whose own QEMU serves its disks. That QEMU loses its record of the guest's writes when it ends. So
+ * Sojourn, not xl, ends the VM and acts on a reboot.
  */
 function qdiskLines(id: string): string[] {
   const ends = ["on_poweroff", "on_reboot", "on_watchdog", "on_crash", "on_soft_reset"];
@@ -156,8 +156,8 @@ function qdiskLines(id: string): string[] {
 }
 
 /**
- * Returns the lines for the domain's `options`. An HVM domain has a graphics card, so the settings of its screen get
- * ordinary lines. Any other domain needs a separate device for its screen, which is the line `vfb`.
+ * Returns the lines for the VM's `options`. An HVM VM has a graphics card, so the settings of its screen get ordinary
+ * lines. Any other VM needs a separate device for its screen, which is the line `vfb`.
  */
 function optionLines(options: Readonly<Record<string, unknown>>, type: XenConfig["type"]): string[] {
   const lineOf = ([key, value]: [string, unknown]): string => `${key} = ${JSON.stringify(value)}`;

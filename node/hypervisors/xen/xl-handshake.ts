@@ -3,16 +3,16 @@
  *
  *   receiver ─▶ sender   banner                         ready for a stream
  *   sender ─▶ receiver   the stream                     ends with the guest suspended
- *   receiver ─▶ sender   "domain received, …"           restored, vbds connected, paused as NAME--incoming
+ *   receiver ─▶ sender   "domain received, …"           restored, disks connected, paused as NAME--incoming
  *   sender ─▶ receiver   "domain is yours, …"           xl's own point of no return
  *   receiver ─▶ sender   report                         renamed and unpaused
  *
- * We kill both xls before the last two messages: the sender when its stream is complete, the receiver when it has
- * said "received". Otherwise an xl could decide, after a lost connection, on which host the domain runs. Instead, the
- * host that owns the domain by the journal renames and unpauses it.
+ * We kill both xls before the last two messages: the sender when its stream is complete, the receiver when it has said
+ * "received". Otherwise an xl could decide, after a lost connection, on which host the VM runs. Instead, the host that
+ * owns the VM by the journal renames and unpauses it.
  *
- * So a restart of the daemon finds a suspended guest at the source and a paused one at the destination. One process
- * of the receiver remains: like that of `xl create`, it waits for the domain's end and carries out a reboot.
+ * So a restart of the daemon finds a suspended guest at the source and a paused one at the destination. One process of
+ * the receiver remains: like that of `xl create`, it waits for the VM's end and carries out a reboot.
  */
 
 import { badStream } from "../errors.ts";
@@ -20,7 +20,7 @@ import { badStream } from "../errors.ts";
 export const BANNER = "xl migration receiver ready, send binary domain data.\n";
 export const RECEIVED = "domain received, ready to unpause\0";
 
-/** xl appends this to the name of a domain that is being received. */
+/** xl appends this to the name of a VM that is being received. */
 export const INCOMING_SUFFIX = "--incoming";
 
 /** Follows what `xl migrate-receive` writes, and checks it byte by byte. */
@@ -32,7 +32,7 @@ export class ReceiverWords {
     return this.#said.length >= BANNER.length;
   }
 
-  /** True if the receiver has the complete domain. */
+  /** True if the receiver has the complete VM. */
   get hasReceived(): boolean {
     return this.#said.length === BANNER.length + RECEIVED.length;
   }

@@ -1,7 +1,7 @@
 /**
- * Reads a domain from xl's configuration file, for `create`. What xl ignores is left out, with a note. A setting that
- * Sojourn cannot take to another host is refused with its line and a remedy; otherwise the user would learn too late that
- * the domain lacks something.
+ * Reads a VM from xl's configuration file, for `create`. What xl ignores is left out, with a note. A setting that
+ * Sojourn cannot take to another host is refused with its line and a remedy; otherwise the user would learn too late
+ * that the VM lacks something.
  */
 
 import { basename } from "node:path";
@@ -27,13 +27,13 @@ export type XlImport = {
   notes: string[];
 };
 
-/** How a PV domain is converted: `pvh` boots its kernel directly as PVH, `pvshim` boots it inside a small nested Xen. */
+/** How a PV VM is converted: `pvh` boots its kernel directly as PVH, `pvshim` boots it inside a small nested Xen. */
 export type PvWay = "pvh" | "pvshim";
 
 export type XlImportOptions = {
   defaults?: XlDefaults;
   type?: PvWay;
-  /** The domain's name here, if it is not the one in the file. */
+  /** The VM's name here, if it is not the one in the file. */
   name?: string;
   /** The path of the file, for remedies. */
   file?: string;
@@ -51,10 +51,7 @@ export class XlImportError extends Error {
 
 const MIB = 1 << 20;
 const TSC_MODES = ["default", "always_emulate", "native"] as const;
-/**
- * Kernels that read a guest's own GRUB menu: those in `PV_GRUBS` are for PV domains, and `PVH_GRUB` is for PVH
- * domains.
- */
+/** Kernels that read a guest's own GRUB menu: those in `PV_GRUBS` are for PV VMs, and `PVH_GRUB` is for PVH VMs. */
 const PV_GRUBS = new Set(["grub-x86_64-xen.bin", "grub-i386-xen.bin"]);
 const PVH_GRUB = "grub-i386-xen_pvh.bin";
 const LOOPBACK = new Set(["127.0.0.1", "localhost", "::1", ""]);
@@ -74,8 +71,8 @@ type Draft = XlImport & {
 type Taker = (value: XlValue, draft: Draft) => void;
 
 /**
- * For each setting of xl: the function that takes its value over into the new domain. Most leave out a value that is
- * the default anyway, because hosts with an earlier version do not know all settings.
+ * For each setting of xl: the function that takes its value over into the new VM. Most leave out a value that is the
+ * default anyway, because hosts with an earlier version do not know all settings.
  */
 const TAKERS: Record<string, Taker> = {
   name: (value, draft) => {
@@ -100,7 +97,7 @@ const TAKERS: Record<string, Taker> = {
     draft.config.cpus = numberOf(value);
   },
   kernel: (value, draft) => {
-    // Leave out `hvmloader`. Older files of HVM domains name it as the kernel, but xl ignores that.
+    // Leave out `hvmloader`. Older files of HVM VMs name it as the kernel, but xl ignores that.
     if (basename(textOf(value)) !== "hvmloader") draft.kernel = textOf(value);
   },
   ramdisk: (value, draft) => {
@@ -142,7 +139,7 @@ const TAKERS: Record<string, Taker> = {
     if (action !== "destroy") carry(draft, "on_watchdog", action);
   },
   on_crash: (value, draft) => {
-    // Take over only `restart`. In all other cases a crashed domain is kept, so that its state can be examined.
+    // Take over only `restart`. In all other cases a crashed VM is kept, so that its state can be examined.
     if (afterFailure(value, "on_crash", draft) === "restart") carry(draft, "on_crash", "restart");
   },
   vnclisten: (value, draft) => {
@@ -152,7 +149,7 @@ const TAKERS: Record<string, Taker> = {
       draft.notes.push(`its screen listens on 127.0.0.1 and not on ${address}, whichever host it is on`);
   },
   vncunused: (_value, draft) => {
-    // Let xl choose a free VNC display: on another host, another domain may have the present one.
+    // Let xl choose a free VNC display: on another host, another VM may have the present one.
     carry(draft, "vncunused", 1);
   },
   vfb: (value, draft) => {
@@ -173,7 +170,7 @@ const TAKERS: Record<string, Taker> = {
   },
 };
 
-/** Reads a domain from the text of xl's file. Throws `XlImportError` with everything that cannot be taken over. */
+/** Reads a VM from the text of xl's file. Throws `XlImportError` with everything that cannot be taken over. */
 export function importXl(text: string, options: XlImportOptions = {}): XlImport {
   const { defaults = {}, type: way, file = "FILE" } = options;
   const draft: Draft = {
@@ -281,8 +278,8 @@ const AFTER_FAILURE = {
 } as const;
 
 /**
- * Returns what xl does with a domain that has failed. Sojourn knows only three such actions, so a similar one is
- * returned for the others, if necessary with a note for the user.
+ * Returns what xl does with a VM that has failed. Sojourn knows only three such actions, so a similar one is returned
+ * for the others, if necessary with a note for the user.
  */
 function afterFailure(value: XlValue, key: string, { notes }: Draft): "destroy" | "restart" | "preserve" {
   const wanted = oneOf(value, Object.keys(AFTER_FAILURE) as (keyof typeof AFTER_FAILURE)[], key);
@@ -292,7 +289,7 @@ function afterFailure(value: XlValue, key: string, { notes }: Draft): "destroy" 
   return action;
 }
 
-/** Takes over the settings for the screen of a PV domain, such as `vnc=1, keymap=de`. */
+/** Takes over the settings for the screen of a PV VM, such as `vnc=1, keymap=de`. */
 function takeScreen(text: string, draft: Draft): void {
   const fields = text.split(",").map((part) => part.split("=").map((word) => word.trim()));
   carry(draft, "vnc", 1);
@@ -341,8 +338,8 @@ function takeCdroms({ name, disks, config, notes }: Draft): void {
 }
 
 /**
- * Debian's Xen cannot migrate a running PV domain. If the user has chosen another type for the domain (`way`),
- * changes the domain to that type. Otherwise adds a note that tells the user of this possibility.
+ * Debian's Xen cannot migrate a running PV VM. If the user has chosen another type for the VM (`way`), changes the VM
+ * to that type. Otherwise adds a note that tells the user of this possibility.
  */
 function takePv(draft: Draft, way: PvWay | undefined): void {
   const { config, notes } = draft;
@@ -415,7 +412,7 @@ function kernelOf(path: string, { notes }: Draft): string {
   return name;
 }
 
-/** Takes over the domain's kernel and initial ramdisk. A ramdisk without a kernel is left out. */
+/** Takes over the VM's kernel and initial ramdisk. A ramdisk without a kernel is left out. */
 function takeKernel(draft: Draft): void {
   const { kernel, ramdisk, config, notes } = draft;
   if (kernel === "") return;

@@ -1,4 +1,4 @@
-/** Parses `xl list -v`, and translates xl's domain states into ours. */
+/** Parses `xl list -v`, and translates xl's VM states into ours. */
 
 import { HypervisorError } from "../errors.ts";
 import type { DomainStatus } from "../hypervisor.ts";
@@ -13,17 +13,17 @@ export type XenDomain = {
   isPaused: boolean;
   isShutdown: boolean;
   isDying: boolean;
-  /** Why the domain has shut down: one of Xen's SHUTDOWN_* numbers. */
+  /** Why the VM has shut down: one of Xen's SHUTDOWN_* numbers. */
   reason: number | undefined;
 };
 
 /** Xen's shutdown reasons. `softReset`: the guest's kernel starts another one, with the memory as it is. */
 export const SHUTDOWN = { poweroff: 0, reboot: 1, suspend: 2, crash: 3, watchdog: 4, softReset: 5 } as const;
 
-/** A rebooting domain counts as running: it is created anew in a moment. */
+/** A rebooting VM counts as running: it is created anew in a moment. */
 export const REBOOTS: DomainStatus = { state: "running", detail: "it reboots" };
 
-/** What xl does with a domain that has shut down: it removes the domain, creates it anew, or leaves it as it is. */
+/** What xl does with a VM that has shut down: it removes the VM, creates it anew, or leaves it as it is. */
 export function afterShutdown(
   reason: number | undefined,
   { on_reboot, on_crash, on_watchdog }: XenConfig["options"] = {},
@@ -44,8 +44,8 @@ const LINE = /^(.*\S)?\s+(\d+)\s+(\d+)\s+(\d+)\s+(\S{6,})\s+([\d.]+)\s+([0-9a-f-
 const UUID = /\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b/;
 
 /**
- * Returns all domains except dom0. Throws HYPERVISOR_PROCESS_FAILED if a domain's line cannot be parsed: without that line,
- * a running domain would count as off and could be started a second time.
+ * Returns all Xen domains except dom0. Throws HYPERVISOR_PROCESS_FAILED if a VM's line cannot be parsed: without that
+ * line, a running VM would count as off and could be started a second time.
  */
 export function parseXlList(text: string): XenDomain[] {
   return text.split("\n").flatMap((line) => {
@@ -71,8 +71,8 @@ export function parseXlList(text: string): XenDomain[] {
 }
 
 /**
- * Translates the state of a domain in Xen. `isWhole`: true if a received domain has its complete state. `options`: the
- * domain's own, which say whether it restarts after a shutdown.
+ * Translates the state of a VM in Xen. `isWhole`: true if a received VM has its complete state. `options`: the VM's
+ * own, which say whether it restarts after a shutdown.
  */
 export function statusOf(
   { name, isPaused, isShutdown, isDying, reason }: XenDomain,
@@ -86,14 +86,14 @@ export function statusOf(
     if (reason === SHUTDOWN.crash) return { state: "crashed", detail: "the guest crashed" };
     if (reason === SHUTDOWN.watchdog)
       return { state: "crashed", detail: "the guest was stopped by its watchdog" };
-    // The domain must not count as ended for a reason that we do not know, because it could then be started twice.
+    // The VM must not count as ended for a reason that we do not know, because it could then be started twice.
     return { state: "suspended", detail: `Xen has stopped it, with the reason ${reason ?? "unknown"}` };
   }
   if (name.endsWith(INCOMING_SUFFIX) && !isWhole) return { state: "incoming" };
   return { state: isPaused ? "suspended" : "running" };
 }
 
-/** Returns the `ids` whose domains have ended or are rebooting. `domains`: all that Xen has. */
+/** Returns the `ids` whose VMs have ended or are rebooting. `domains`: all that Xen has. */
 export function endedAmong(ids: Iterable<string>, domains: readonly XenDomain[]): string[] {
   return [...ids].filter((id) => {
     const domain = domains.find(({ uuid }) => uuid === id);

@@ -1,7 +1,7 @@
 /**
- * The settings of xl.cfg that Sojourn does not take over. If a domain can do without a setting, it is left out with a
- * note; otherwise it is refused with a remedy. Files in use may also have names that xl does not know, because xl
- * ignores them.
+ * The settings of xl.cfg that Sojourn does not take over. If a VM can do without a setting, it is left out with a note;
+ * otherwise it is refused with a remedy. Files in use may also have names that xl does not know, because xl ignores
+ * them.
  */
 
 /** Settings that are refused, each with the reason and the remedy. A setting that is switched off is not refused. */
@@ -30,7 +30,7 @@ export const REFUSED: Record<string, readonly [reason: string, remedy: string]> 
   ),
 };
 
-/** Settings that are left out because a domain can do without them, each with a note for the user. */
+/** Settings that are left out because a VM can do without them, each with a note for the user. */
 export const LEFT_OUT: Record<string, string> = {
   device_model: "xl ignores it, too",
   vif2: "xl ignores it, too",
@@ -49,7 +49,7 @@ export const LEFT_OUT: Record<string, string> = {
  */
 const BESIDE_OTHERS = /^(?:pci_\w+|spice\w+|opengl|display|xauthority|rdm\w*|stubdomain_\w+)$/;
 
-/** Other settings that xl knows. They are refused too, because without them the domain would not be the same. */
+/** Other settings that xl knows. They are refused too, because without them the VM would not be the same. */
 const KNOWN_TO_XL = new Set([
   ...["init_seclabel", "seclabel", "oos", "pvshim_cmdline", "pvshim_extra", "period", "slice", "latency"],
   ...["extratime", "vuart", "vnuma", "max_grant_version", "e820_host", "passthrough", "device_tree"],

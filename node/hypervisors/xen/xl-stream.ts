@@ -50,7 +50,7 @@ const RECORD_BYTES_MAX = 128 << 20;
 const PAGE_NUMBER_BITS = 52;
 /** The highest four bits of the word, if the page does not exist. */
 const NO_PAGE_TYPE = 0xf;
-/** Where libxc's headers have the kind of the domain, and the value for HVM and PVH domains. */
+/** Where libxc's headers have the kind of the VM, and the value for HVM and PVH VMs. */
 const KIND = { at: 24, hvm: 2 } as const;
 
 type Expecting =
@@ -75,7 +75,7 @@ export function xlStreamHead(config: string): Buffer {
 
 export class XlStreamReader {
   readonly progress: StreamProgress = { pass: 0, nextPage: 0 };
-  /** xl's configuration of the domain, and where it ends in the stream; undefined until it has been read. */
+  /** xl's configuration of the VM, and where it ends in the stream; undefined until it has been read. */
   config: { text: string; end: number } | undefined;
   #expecting: Expecting = "xl-header";
   #wanted = XL_HEADER_BYTES;
@@ -222,7 +222,7 @@ export class XlStreamReader {
     progress.nextPage = numberAt(numbers.length - PAGE_NUMBER_BYTES) + 1;
     this.#contentsBytes = this.#pageRecordBytes - PAGES_HEAD_BYTES - numbers.length;
     this.#toSkip = this.#contentsBytes;
-    // The receiver of a PV domain keeps each page's type, so it needs every record.
+    // The receiver of a PV VM keeps each page's type, so it needs every record.
     if (this.#isHvm && this.#contentsBytes === 0 && namesNoPage(numbers)) this.#undecided = [];
   }
 

@@ -110,7 +110,7 @@ function macOf(text: string | undefined, notes: string[]): string {
 
 /**
  * Chooses a fixed MAC address for a network interface that has none. xl would invent a new address at every boot, so
- * the address would change when the domain boots on another host.
+ * the address would change when the VM boots on another host.
  */
 function randomMac(notes: string[]): string {
   const bytes = [...XEN_MAC, randomBytes(1)[0]! & 0x7f, ...randomBytes(2)];

@@ -29,7 +29,9 @@ export class Xl {
     this.#command = command;
   }
 
-  /** Returns all domains except dom0. Callers that ask at once, as for the status of every domain, share one process. */
+  /**
+   * Returns all Xen domains except dom0. Callers that ask at once, as for the status of every VM, share one process.
+   */
   list(): Promise<readonly XenDomain[]> {
     this.#nextList ??= (async () => {
       await setImmediate();
@@ -39,14 +41,14 @@ export class Xl {
     return this.#nextList;
   }
 
-  /** Finds the first domain with this UUID. There may be two while a host receives a domain from itself. */
+  /** Finds the first VM with this UUID. There may be two while a host receives a VM from itself. */
   async find(uuid: string): Promise<XenDomain | undefined> {
     return (await this.list()).find((domain) => domain.uuid === uuid);
   }
 
   /**
-   * Creates a domain from a configuration file; it runs at once unless `isPaused`. Has no time limit: an xl that may take
-   * memory from dom0 (`autoballoon`) creates no domain while it receives another one, however long that takes.
+   * Creates a VM from a configuration file; it runs at once unless `isPaused`. Has no time limit: an xl that may take
+   * memory from dom0 (`autoballoon`) creates no VM while it receives another one, however long that takes.
    */
   async create(path: string, { isPaused = false } = {}): Promise<void> {
     await this.#run(["create", "-q", ...(isPaused ? ["-p"] : []), path], { timeout: 0 });
@@ -82,8 +84,8 @@ export class Xl {
   }
 
   /**
-   * Returns the features of the processor that Xen shows to this domain, as text from `xen-cpuid --policy`. Without
-   * `domid`, returns the features that Xen could show to a domain on this host. Empty if Xen's tools cannot tell.
+   * Returns the features of the processor that Xen shows to this VM, as text from `xen-cpuid --policy`. Without
+   * `domid`, returns the features that Xen could show to a VM on this host. Empty if Xen's tools cannot tell.
    */
   async cpuPolicy(domid?: number): Promise<string> {
     const { xen_major: major, xen_minor: minor } = await this.info();
@@ -111,7 +113,7 @@ export class Xl {
   }
 
   /**
-   * Renames a domain, at the lowest CPU priority: it has just begun to run, and its devices need dom0's CPU to reconnect.
+   * Renames a VM, at the lowest CPU priority: it has just begun to run, and its devices need dom0's CPU to reconnect.
    */
   async rename(domid: number, name: string): Promise<void> {
     await this.#run(["rename", String(domid), name], { isUrgent: false });
@@ -144,16 +146,16 @@ export class Xl {
 }
 
 /**
- * True if the xl that created or received the domain `name` still runs. That process waits for the domain's end, and creates
- * it anew after a reboot. It is found by its log file, because its arguments do not name a received domain.
+ * True if the xl that created or received the VM `name` still runs. That process waits for the VM's end, and creates it
+ * anew after a reboot. It is found by its log file, because its arguments do not name a received VM.
  */
 export function hasItsXl(name: string): boolean {
   return logsOfXl(name).length > 0;
 }
 
 /**
- * Call this when a running domain has got another name: renames the log of its xl, so that `hasItsXl` finds that process
- * by the new name.
+ * Call this when a running VM has got another name: renames the log of its xl, so that `hasItsXl` finds that process by
+ * the new name.
  */
 export function renameLogOfXl(before: string, name: string): void {
   for (const log of logsOfXl(before).filter(existsSync)) {
@@ -164,7 +166,7 @@ export function renameLogOfXl(before: string, name: string): void {
   }
 }
 
-/** The open logs of all processes of xl that created or received a domain of this name. */
+/** The open logs of all processes of xl that created or received a VM of this name. */
 function logsOfXl(name: string): string[] {
   const logs = [`xl-${name}`, `xl-${name}${INCOMING_SUFFIX}`];
   return readdirSync("/proc").flatMap((pid) => {

@@ -41,7 +41,7 @@ function sectionOf(command: Command): string[] {
   ];
 }
 
-/** Returns the command's arguments with their descriptions, without those that are just a domain's or host's name. */
+/** Returns the command's arguments with their descriptions, without those that are just a VM's or host's name. */
 export function explainedArguments({ registeredArguments }: Command): [name: string, text: string][] {
   return registeredArguments.flatMap((argument) => {
     const text = argument.description;
