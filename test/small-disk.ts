@@ -1,7 +1,7 @@
 /** Makes a small file system on a loop device, for tests of what happens when a disk is full. */
 
 import { execFileSync, spawnSync } from "node:child_process";
-import { mkdirSync, mkdtempSync, rmSync, statfsSync, truncateSync, writeFileSync } from "node:fs";
+import { mkdirSync, mkdtempSync, renameSync, rmSync, statfsSync, truncateSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { isInstalled } from "../testnet/is-installed.ts";
@@ -52,6 +52,15 @@ export class SmallDisk {
     // itself.
     if (leftBytes === 0) spawnSync("dd", ["if=/dev/zero", `of=${path}.rest`, "bs=4k", "conv=fsync"]);
     return path;
+  }
+
+  /** Mounts the file system again with only what had reached the disk, as after a power cut. No file may be open. */
+  cutPower(): void {
+    const [image, saved] = [join(this.#folder, "image"), join(this.#folder, "saved")];
+    execFileSync("cp", ["--sparse=always", image, saved]);
+    execFileSync("umount", [this.path]);
+    renameSync(saved, image);
+    execFileSync("mount", ["-o", "loop", image, this.path]);
   }
 
   remove(): void {

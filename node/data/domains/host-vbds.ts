@@ -31,7 +31,7 @@ import {
 import { WritesSince } from "../attachment/writes-since.ts";
 import { generationContexts } from "./generation-contexts.ts";
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
-import { changeOf, identified } from "./vbd-identity.ts";
+import { changeOf, identifiedDurably } from "./vbd-identity.ts";
 
 export type HostVbdsDeps = {
   self: string;
@@ -246,7 +246,7 @@ export class HostVbds {
     // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
     // points.
     await shortenClosed(await this.filesOf({ config: "", ...record }));
-    const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identified(vbd)));
+    const vbds = await Promise.all((await this.vbdsOf(record)).map(identifiedDurably));
     if (attachment !== undefined) this.#closedAs.set(attachment, vbds);
     return vbds;
   }

@@ -5,6 +5,7 @@
  */
 
 import { randomBytes } from "node:crypto";
+import { open } from "node:fs/promises";
 import {
   compareIdentity,
   type FileIdentity,
@@ -24,6 +25,18 @@ export async function identified({ identity: _identity, ...vbd }: VbdRecord): Pr
   } catch {
     return vbd;
   }
+}
+
+/**
+ * Like `identified`, but first syncs the file's times. A flush syncs only data, so a power cut could set the times back,
+ * and that would look like another program's write.
+ */
+export async function identifiedDurably(vbd: VbdRecord): Promise<VbdRecord> {
+  // Ignore the errors: the file is missing, or at worst its identity differs later, and it is not trusted then.
+  const file = await open(vbd.path, "r").catch(() => undefined);
+  await file?.sync().catch(() => undefined);
+  await file?.close();
+  return identified(vbd);
 }
 
 /** Why the file's data may have changed since it was closed; undefined if it has not. */
