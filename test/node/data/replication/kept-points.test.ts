@@ -417,6 +417,7 @@ test("an own end that another program has written to stays, and says so for good
 /** Does what a migration to beta does to its replica: sets points aside, and lets a guest overwrite the disks. */
 async function moveToBeta(): Promise<void> {
   const { metadata, paths } = hosts.beta;
+  await hosts.points.settle(ID);
   await hosts.points.setAside(ID, new AbortController().signal);
   await metadata.journal.commit({
     domain: { ...(await metadata.domains.get(ID))!, owner: "beta", generation: 4 },

@@ -184,7 +184,10 @@ test.each(["--off", "a release"])(
     const remove = () => hosts.alpha.metadata.domains.remove(ID, { sync: true });
     if (how === "--off") await protections.unprotect("web", "beta");
     else await protections.without(ID, () => protections.removing(ID, remove));
-    await expect.poll(() => hosts.points.leftOver()).toHaveLength(2);
+    // A point that was being sent at that moment is offered, too.
+    const older = async () =>
+      (await hosts.points.leftOver()).filter(({ reason }) => !reason.includes("cut short"));
+    await expect.poll(older).toHaveLength(2);
     await hosts.points.stop();
     await hosts.points.removeLeftOver(ID);
     expect(await hosts.points.list(ID)).toHaveLength(1);
