@@ -169,7 +169,7 @@ export const COMMAND_GROUPS: readonly Group[] = [
       },
       up: { line: "run the daemon in the foreground", load: up },
       down: {
-        line: "stop the daemon; the VMs keep running",
+        line: "stop the daemon; only VMs without failover keep running",
         load: async () => (await import("./down.ts")).addDown,
       },
       drain: {

@@ -30,7 +30,7 @@ type DownReport = {
 
 export function addDown(program: Command): void {
   addApiCommand(program, "down", {
-    summary: "end this host's daemon; its VMs run on, and `sojourn up` takes them over again",
+    summary: "end this host's daemon; VMs without failover run on, and `sojourn up` takes them over again",
     example: "sojourn down",
   })
     .option(

@@ -24,7 +24,7 @@ export const ACTIVITY_AREA_BYTES = SECTORS * SECTOR_BYTES;
 /** How many regions the list has room for. The last slot is not counted: it is reserved for `ALL_REGIONS`. */
 export const ACTIVITY_SLOTS_MAX = SECTORS * SLOTS_PER_SECTOR - 1;
 const ALL_SLOT = ACTIVITY_SLOTS_MAX;
-/** In the list, this number means that all regions are active. It is larger than any real region's number. */
+/** Stored in place of a region's number: the guest may have written anywhere. No real region has this number. */
 export const ALL_REGIONS = 0xffff_fffe;
 
 export class ActivityArea {

@@ -47,7 +47,9 @@ export type DirtyLogOptions = {
   /** The id of the kernel's current boot. If the log has another one, its unsynced writes may be lost. */
   bootId: string;
   /**
-   * The trackers that still exist. A tracker records a guest's writes outside this process (for example in QEMU), and
+   * The names of the write trackers that still exist, and so may own this log.
+   *
+   * A tracker records a guest's writes outside this process (for example in QEMU), and
    * its record is added to the log later. The log's header names the tracker that it belongs to, if any. If that
    * tracker no longer exists, the log lacks writes, and is not trusted. "any": trust the log for now, and ask its
    * tracker later.

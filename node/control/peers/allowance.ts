@@ -8,7 +8,7 @@ export type AllowanceLimits = { readonly burst: number; readonly perSecond: numb
 export class Allowance {
   readonly #limits: AllowanceLimits;
   readonly #now: () => number;
-  /** How much each host (or each caller, in the audit log) may still use. Entries are never removed. */
+  /** The tokens left in the bucket of each host (or each caller, in the audit log). Entries are never removed. */
   readonly #left = new Map<string, { amount: number; atMs: number }>();
 
   constructor(limits: AllowanceLimits, now: () => number = () => performance.now()) {

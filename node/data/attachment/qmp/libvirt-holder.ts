@@ -1,6 +1,6 @@
 /**
  * Controls the disks of a VM that libvirt started: see `qmp/libvirt-disks.ts`. QEMU's dirty bitmaps are on libvirt's
- * own block nodes, because all writes that bypass our exports go through them.
+ * own block nodes, because those nodes see every write that does not go to our NBD server.
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";

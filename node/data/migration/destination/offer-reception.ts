@@ -22,8 +22,8 @@ type LackingMessage = Extract<DestinationMessage, { type: "lacking" }>;
  */
 const OPEN_MAX = 1024;
 /**
- * Blocks that were found wait in memory until the source has sent the other blocks of the same offer. When they take
- * more memory than this, no further blocks are looked for.
+ * Blocks that this host found on its own disks by their digests wait in memory until the source has sent the rest of
+ * the same batch. When they take more memory than this, the search stops.
  */
 const FOUND_BYTES_MAX = 32 << 20;
 
