@@ -51,7 +51,7 @@ function notesOf({ copy, point, isFirst }: Line): string {
   const ofPoint = [
     point?.isFrozen && "frozen",
     point?.isChanged && "changed by another program",
-    point?.setAsideUntil && `set aside until ${point.setAsideUntil.slice(0, 10)}`,
+    point?.setAsideUntil && `set aside until ${point.setAsideUntil.slice(0, 10)} at the latest`,
     until !== undefined && `${hostName}'s own end, kept until ${until}`,
     point?.laterStateUntil &&
       `later than the domain's own state, kept until ${point.laterStateUntil.slice(0, 10)}`,

@@ -188,12 +188,14 @@ export class SetAsidePoints {
         const names = statesOf(held).map(nameOfState);
         const points = names.length === 1 ? `point ${names[0]}` : `points ${names.at(-1)} to ${names[0]}`;
         const files = await readdir(folder).catch(() => []);
+        const isReplaceable = statesOf(held).every(({ ownEndUntilMs }) => ownEndUntilMs === undefined);
+        const sooner = isReplaceable ? " or until newer points are set aside here" : "";
         found.push({
           domain,
           path: folder,
           bytes: bytesIn(files.map((name) => join(folder, name))),
           generation: point?.generation ?? generation,
-          reason: `${points}, set aside when the VM came here, kept until ${new Date(untilMs).toISOString().slice(0, 10)}`,
+          reason: `${points}, set aside when the VM came here, kept until ${new Date(untilMs).toISOString().slice(0, 10)}${sooner}`,
         });
       }
     }

@@ -464,11 +464,13 @@ test("an own end is set aside as plain images, once, however often a migration i
   expect(await setAsideFolders(hosts.beta.paths, ID)).toEqual(folders);
   expect(readdirSync(folders[0]!).sort()).toEqual(["data.raw", "points.json", "root.raw"]);
   await expectSetAside(["3.1"]);
+  expect((await hosts.points.leftOver())[0]?.reason).toMatch(/kept until [\d-]+$/);
 });
 
 test("newer points that are set aside replace older ones, and without room the VM is refused", async () => {
   await send(2, 2);
   await hosts.points.setAside(ID, new AbortController().signal);
+  expect((await hosts.points.leftOver())[0]?.reason).toMatch(/ or until newer points are set aside here$/);
   await send(2, 2);
   hosts.beta.limits.freeBytesMin = FULL;
   await expect(moveToBeta()).rejects.toThrow(/beta keeps an older point of web.*it can spare 0/);
