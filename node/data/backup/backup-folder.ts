@@ -33,7 +33,7 @@ import {
   stampOf,
   writeList,
 } from "./backup-list.ts";
-import { FolderImage, temporaryFilesOf } from "./folder-image.ts";
+import { FolderImage, lostFileOf, temporaryFilesOf } from "./folder-image.ts";
 import type { TakeSpace } from "./image-blocks.ts";
 
 /** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
@@ -95,8 +95,16 @@ export class BackupFolder {
     if (list?.next === undefined) return;
     for (const { file, ...image } of list.next.vbds)
       this.#images.set(file, new FolderImage(this.#pathOf(file), image, () => undefined));
+    if (lostFileOf(this.path, list.next) !== undefined) return this.#giveUp(list);
     for (const image of this.#images.values()) await image.reserve();
     await this.#finish(list.next);
+  }
+
+  /** Forgets a backup that cannot be finished. The list then names no point, so the whole disks are read again. */
+  async #giveUp({ next: _next, ...list }: BackupList): Promise<void> {
+    await this.#write(list);
+    await this.#removeTemporary();
+    this.#images.clear();
   }
 
   /** The recovery point that the images hold; undefined if there are no images, or another program has changed them. */
@@ -146,7 +154,9 @@ export class BackupFolder {
     const images = [...this.#images.values()];
     for (const image of images) await image.patchClone();
     const vbds = imagesOf(backup).map(({ name, file, sizeBytes }) => {
-      return { name, file, sizeBytes, how: this.#images.get(file)!.how };
+      const { how } = this.#images.get(file)!;
+      const [newFile] = temporaryFilesOf(this.#pathOf(file));
+      return { name, file, sizeBytes, how, ...(how === "new" && { asWritten: stampOf(newFile) }) };
     });
     const next: NextBackup = {
       point,

@@ -36,12 +36,19 @@ const described = {
 /**
  * A backup that is completely in the folder, but not yet in the images. An image with `how: "new"` is in `FILE.new`
  * until that is renamed. For one with `how: "changes"`, `FILE.changes` has the blocks that differ from the former
- * backup. `retired`: the images of disks that the VM no longer has, with their new names.
+ * backup. `asWritten` is that of `FILE.new`, which the rename keeps. `retired`: the images of disks that the VM no
+ * longer has, with their new names.
  */
 const NextBackup = z.object({
   ...described,
   vbds: z.array(
-    z.object({ name: z.string(), file: ImageName, sizeBytes: z.int(), how: z.enum(["new", "changes"]) }),
+    z.object({
+      name: z.string(),
+      file: ImageName,
+      sizeBytes: z.int(),
+      how: z.enum(["new", "changes"]),
+      asWritten: z.string().optional(),
+    }),
   ),
   retired: z.array(z.object({ from: ImageName, to: ImageName })),
 });

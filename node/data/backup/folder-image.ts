@@ -6,6 +6,7 @@
 
 import { closeSync, constants, existsSync, fstatSync, ftruncateSync, lstatSync } from "node:fs";
 import { copyFile, open, rename, rm } from "node:fs/promises";
+import { join } from "node:path";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
@@ -16,7 +17,7 @@ import { NbdClient } from "../../../storage/nbd/client.ts";
 import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
 import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
-import { formatOf } from "./backup-list.ts";
+import { formatOf, type NextBackup, stampOf } from "./backup-list.ts";
 import { Changes, ChangesWriter } from "./changes-file.ts";
 import {
   contentsOf,
@@ -217,6 +218,18 @@ export class FolderImage {
 
 export function temporaryFilesOf(image: string): [newFile: string, changesFile: string] {
   return [`${image}.new`, `${image}.changes`];
+}
+
+/** Returns a temporary file that an unfinished backup needs, and that somebody has deleted. */
+export function lostFileOf(folder: string, { vbds }: NextBackup): string | undefined {
+  for (const { file, how, asWritten } of vbds) {
+    const image = join(folder, file);
+    const [newFile, changesFile] = temporaryFilesOf(image);
+    const needed = how === "new" ? newFile : changesFile;
+    const isRenamed = how === "new" && asWritten !== undefined && asWritten === stampOf(image);
+    if (!isRenamed && !existsSync(needed)) return needed;
+  }
+  return undefined;
 }
 
 /** Returns false if the file system cannot share blocks between files. */

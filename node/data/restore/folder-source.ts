@@ -21,7 +21,7 @@ import {
   stampOf,
 } from "../backup/backup-list.ts";
 import { ChangedImage, Changes } from "../backup/changes-file.ts";
-import { temporaryFilesOf } from "../backup/folder-image.ts";
+import { lostFileOf, temporaryFilesOf } from "../backup/folder-image.ts";
 import { readImage } from "../backup/image-blocks.ts";
 import { type RestoreSource, sourceOf } from "./restore-source.ts";
 
@@ -52,6 +52,9 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
   const { point, takenAt, hypervisor, memoryBytes, config } = list.next ?? list;
   if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
     refuse(folder, "its backup was interrupted, and the images may be a mixture of two states", OTHER_BACKUP);
+  const lost = list.next && lostFileOf(folder, list.next);
+  if (lost !== undefined)
+    refuse(folder, `its backup was interrupted, and ${lost} is missing`, `put it back, or ${OTHER_BACKUP}`);
   const images =
     list.next?.vbds.map((image) => openUnfinished(folder, image, later)) ??
     list.vbds.flatMap(({ name, ...image }) => (name ? [openImage(folder, { ...image, name }, later)] : []));

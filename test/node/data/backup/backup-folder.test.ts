@@ -97,6 +97,38 @@ test("a backup that is interrupted between two images can be restored, and is fi
   expect(readdirSync(folder).sort()).toEqual(["backup.json", "data.raw", "root.raw"]);
 });
 
+test.each(["root.raw.new", "data.raw.changes"])(
+  "an interrupted backup without its %s is not restored, and the next backup is whole",
+  async (lost) => {
+    vm.add("data", MIB);
+    await vm.backUp(folder);
+    // A smaller disk gets a new image. A folder in the place of the first image stops the merge.
+    vm.disks.clear();
+    vm.add("first", MIB)
+      .add("root", 8 * MIB)
+      .add("data", MIB)
+      .write("root", 0, MIB);
+    const beforeCommit = (): void => void mkdirSync(join(folder, "first.raw", "x"), { recursive: true });
+    await expect(vm.backUp(folder, { beforeCommit })).rejects.toThrow();
+    rmSync(join(folder, "first.raw"), { recursive: true });
+    // An image that has been renamed is not taken for a lost one.
+    renameSync(join(folder, "first.raw.new"), join(folder, "first.raw"));
+    const digests = [...vm.disks.keys()].map((name) => digestOf(vm.contents(name)));
+    expect(await restored()).toEqual(digests);
+
+    // A file system that clones files has patched a clone, and needs that in place of the changes.
+    const isCloned = listOf().next.vbds[2].how === "new";
+    const file = isCloned ? lost.replace("changes", "new") : lost;
+    rmSync(join(folder, file));
+    await expect.soft(restored()).rejects.toThrow(`${file} is missing`);
+    const opened = await BackupFolder.open(folder);
+    expect.soft(opened.base).toBeUndefined();
+    await opened.close();
+    await vm.backUp(folder, { isWhole: true });
+    expect(await restored()).toEqual(digests);
+  },
+);
+
 test("a copy made with `cp -al` keeps its contents, also one made during the backup", async () => {
   await vm.backUp(folder);
   for (const isDuring of [false, true]) {
