@@ -38,10 +38,14 @@ export class LibvirtConnections {
     try {
       return await this.#qmp.acquire(uuid);
     } catch (error) {
-      const isAbsent = error instanceof QmpError && "isAbsent" in error.detail && error.detail.isAbsent;
-      if (isAbsent) throw error;
+      if (isAbsent(error)) throw error;
       await this.#libvirt.version().catch(() => Promise.reject(error));
       return this.#qmp.acquire(uuid);
     }
   }
+}
+
+/** True if `acquire` has failed because the VM has no QEMU. */
+export function isAbsent(error: unknown): boolean {
+  return error instanceof QmpError && "isAbsent" in error.detail && error.detail.isAbsent;
 }

@@ -5,6 +5,7 @@
  */
 
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
+import { isAbsent } from "./connections.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { Libvirt } from "./libvirt.ts";
 
@@ -14,6 +15,18 @@ export type FrozenDeps = {
   elsewhere: Pick<Elsewhere, "mayBeElsewhere" | "all">;
   log?: { warn(message: string, fields?: Record<string, unknown>): void };
 };
+
+export type WatchOptions = {
+  /** Called if the guest ends, or libvirt cannot reach it. Without it, the watch waits for libvirt to return. */
+  lost?(): void;
+  /** The caller has just seen the guest stop. QEMU is then not asked for its state: it is busy with the last memory. */
+  isJustStopped?: boolean;
+};
+
+/** `mayHaveMissed`: the guest may have been resumed while nothing listened. */
+type Watch = { signal: AbortSignal; end(): void; retries: boolean; mayHaveMissed: boolean };
+
+const RETRY_MS = 1_000;
 
 export class FrozenGuests {
   readonly #deps: FrozenDeps;
@@ -36,23 +49,28 @@ export class FrozenGuests {
     await Promise.all(unwatched.map((uuid) => this.watch(uuid)));
   }
 
-  /** Ends the guest if it is resumed before `release`. Calls `lost` if the guest ends for any reason. Never rejects. */
-  async watch(uuid: string, lost = (): void => undefined): Promise<void> {
+  /** Ends the guest if it runs before `release`. Never rejects. */
+  async watch(uuid: string, { lost, isJustStopped = false }: WatchOptions = {}): Promise<void> {
     this.release(uuid);
     const watch = new AbortController();
     this.#watches.set(uuid, watch);
     const end = (): void => {
-      if (!watch.signal.aborted) lost();
+      if (!watch.signal.aborted) lost?.();
       watch.abort();
     };
-    await this.#listen(uuid, { signal: watch.signal, end, isAgain: false });
+    const retries = lost === undefined;
+    await this.#listen(uuid, { signal: watch.signal, end, retries, mayHaveMissed: !isJustStopped });
   }
 
-  /** Listens for the guest's RESUME event. `isAgain`: the last connection was lost, so the event may have been missed. */
-  async #listen(uuid: string, watch: { signal: AbortSignal; end(): void; isAgain: boolean }): Promise<void> {
+  /** Listens for the guest's RESUME event. */
+  async #listen(uuid: string, watch: Watch): Promise<void> {
     const { libvirt, qmp, elsewhere, log } = this.#deps;
-    const { signal, end, isAgain } = watch;
-    const lease = await qmp.acquire(uuid).catch(end);
+    const { signal, end, retries, mayHaveMissed } = watch;
+    const again = (): unknown => signal.aborted || this.#listen(uuid, { ...watch, mayHaveMissed: true });
+    const lease = await qmp.acquire(uuid).catch((error: unknown) => {
+      if (retries && !isAbsent(error)) setTimeout(again, RETRY_MS).unref();
+      else end();
+    });
     if (lease === undefined || signal.aborted) return lease?.release();
     const { client } = lease;
     const runs = (): void => {
@@ -68,14 +86,14 @@ export class FrozenGuests {
       client.onLoss(() => {
         lease.release();
         // Reconnect in the next turn of the event loop, when `qmp` has dropped the lost connection.
-        setImmediate(() => signal.aborted || void this.#listen(uuid, { ...watch, isAgain: true }));
+        setImmediate(again);
       }),
       lease.release,
     ];
     signal.addEventListener("abort", () => {
       for (const stop of stops) stop();
     });
-    if (isAgain && (await client.execute("query-status").catch(() => undefined))?.status === "running")
+    if (mayHaveMissed && (await client.execute("query-status").catch(() => undefined))?.status === "running")
       runs();
   }
 

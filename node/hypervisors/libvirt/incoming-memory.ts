@@ -89,10 +89,11 @@ export class LibvirtTaker implements StreamTaker {
     } finally {
       close(attempt);
     }
-    void this.#deps.frozen.watch(this.#deps.uuid, () => {
+    const lost = (): void => {
       this.#isLost = true;
       for (const listener of this.#lossListeners) listener();
-    });
+    };
+    void this.#deps.frozen.watch(this.#deps.uuid, { lost });
   }
 
   onLoss(listener: () => void): void {

@@ -347,8 +347,15 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       await this.#end(uuid);
       return this.#staysAway(file.spec);
     }
-    if (await elsewhere.hasLeft(uuid)) await this.#definitions.take(uuid);
-    await this.#end(uuid);
+    if (!(await elsewhere.hasLeft(uuid))) return this.#end(uuid);
+    try {
+      await this.#definitions.take(uuid);
+      await this.#end(uuid);
+    } catch (error) {
+      // The frozen guest may still be here, and `virsh resume` would make the VM run twice.
+      void this.#frozen.watch(uuid);
+      throw error;
+    }
   }
 
   /** Undoes an arrival that was given up: libvirt must not start the VM here. */

@@ -58,7 +58,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     await this.#recording;
     await this.#memory.freeze();
     this.#isFrozen = true;
-    void this.#deps.frozen.watch(this.#deps.uuid);
+    void this.#deps.frozen.watch(this.#deps.uuid, { isJustStopped: true });
   }
 
   isStopped(): boolean {

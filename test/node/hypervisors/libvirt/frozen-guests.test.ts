@@ -58,7 +58,7 @@ describe("a frozen guest of libvirt", () => {
 
   it("counts as lost when its QEMU ends", async () => {
     const lost = Promise.withResolvers<string>();
-    await frozen.watch(UUID, () => lost.resolve("lost"));
+    await frozen.watch(UUID, { lost: () => lost.resolve("lost") });
     host.fail("qemu-monitor-command", "Domain läuft nicht", 55);
     host.server.emitStopped({ name: "vm", uuid: UUID, id: -1 });
     expect(await lost.promise).toBe("lost");
@@ -71,6 +71,21 @@ describe("a frozen guest of libvirt", () => {
     await new Promise((resolve) => lease.client.onLoss(resolve));
     host.server.start();
     await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
+  });
+
+  it("ends if it was resumed before the watch began", async () => {
+    host.giveQemu(UUID, { "query-status": { return: { status: "running" } } });
+    await frozen.watch(UUID);
+    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 5_000);
+  });
+
+  it("is watched again after libvirt has failed to reach its QEMU", async () => {
+    lease.release();
+    host.fail("qemu-monitor-command", "cannot acquire state change lock", 68);
+    await frozen.watch(UUID);
+    host.giveQemu(UUID, { "query-status": { return: { status: "running" } } });
+    host.recover("qemu-monitor-command");
+    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 5_000);
   });
 
   it("runs on once Sojourn has let it, or its domain is here again", async () => {

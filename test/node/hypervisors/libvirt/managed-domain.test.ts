@@ -221,6 +221,14 @@ test("nothing is started, closed or removed while libvirt does not answer", asyn
   expect(existsSync(disk)).toBe(true);
 });
 
+test("the old guest of a VM that has left stays watched if libvirt fails to end it", async () => {
+  await elsewhere.leaves(UUID, [disk]);
+  host.giveQemu(UUID, { "query-status": { return: { status: "running" } } });
+  host.disconnectAt("undefine");
+  await expect(hypervisor.destroy(ID)).rejects.toThrow("closed the connection");
+  await sees("the end of the resumed guest", () => asked("destroy").length > 0);
+});
+
 test("a start ends a preserved crashed guest first, and leaves no paused guest if it fails", async () => {
   says("crashed (panicked)");
   // The recorded host has no QEMU to connect to.
