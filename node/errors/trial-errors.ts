@@ -1,4 +1,4 @@
-/** Errors of backups, restores and test boots. After each of them, the VM's disks and its replicas are unchanged. */
+/** Errors of backups, restores and test boots. Only after RESTORE_UNFINISHED have the VM's disks changed. */
 
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";
@@ -39,6 +39,13 @@ export const TRIAL_ERRORS = {
     "A restore ended before it changed any disk.",
     ({ reason }) => `the restore failed: ${reason}; no disk was changed`,
     () => "remove the cause, and run the same command again",
+  ),
+  RESTORE_UNFINISHED: entry<{ domain: string; reason: string }>(
+    1,
+    "The VM has its restored disks, but libvirt may still have its former definition and saved memory.",
+    ({ domain, reason }) => `${domain} has its restored disks, but its restore is not finished: ${reason}`,
+    ({ domain }) =>
+      `when \`virsh list\` works, ${toType`sojourn start ${domain}`} finishes it and boots the VM`,
   ),
   TRIAL_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,

@@ -35,7 +35,7 @@ export type RestoreSide = {
   /** Copies the disks to new files. The VM may run meanwhile. */
   fetch(id: string): Promise<void>;
   progress(id: string): Promise<{ doneBytes: number; totalBytes: number }>;
-  /** Gives the VM the new files and settings, all at once. The VM must be off. */
+  /** Gives the VM the new files and settings, all at once. The VM must be off. Throws RESTORE_UNFINISHED. */
   commit(id: string): Promise<RestoreOutcome>;
   /** Ends the restore, and deletes its files unless it was committed. Does nothing if there is no such restore. */
   end(id: string): Promise<void>;

@@ -95,7 +95,8 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
     domain === undefined ? [] : await stop(deps, { domain, name, force: params.force === true });
   const outcome = await restores.commit(id).catch((error: unknown) => {
     // If the data process has died, it is not known whether the commit was written.
-    if (!isOn || nodeErrorOf(error).code === "DATA_PROCESS_DOWN") throw error;
+    const { code } = nodeErrorOf(error);
+    if (!isOn || code === "DATA_PROCESS_DOWN" || code === "RESTORE_UNFINISHED") throw error;
     const remedy = `it is off now: run the same command again, or ${toType`sojourn start ${name}`} boots it as it was`;
     throw new NodeError("RESTORE_REFUSED", { domain: name, reason: nodeErrorOf(error).message, remedy });
   });

@@ -61,6 +61,8 @@ export class HostDomains {
   readonly vbds: HostVbds;
   readonly locks = new HostLocks();
   readonly startUp: StartUpChecks;
+  /** By VM: a restore whose disks are in use, while the VM's manager may still have the state from before. */
+  readonly unfinishedRestores = new Map<string, { stamp: string; settle(): Promise<readonly string[]> }>();
 
   constructor(deps: HostDomainsDeps) {
     this.vbds = new HostVbds(deps);
@@ -113,6 +115,13 @@ export class HostDomains {
     if (record.owner !== self)
       throw new NodeError("DOMAIN_ELSEWHERE", { domain: record.name, host: record.owner });
     return record;
+  }
+
+  /** Throws RESTORE_UNFINISHED if the definition and saved memory that the VM's manager has may not fit its disks. */
+  refuseHalfRestored({ id, name, hypervisor }: DomainRecord): void {
+    if (!this.unfinishedRestores.has(id)) return;
+    const reason = `${hypervisor} has not taken its definition`;
+    throw new NodeError("RESTORE_UNFINISHED", { domain: name, reason });
   }
 
   /**
@@ -234,6 +243,7 @@ export class HostDomains {
    * VM that is off is checked only if another program can change it.
    */
   async survey(record: DomainRecord): Promise<DomainRecord> {
+    this.refuseHalfRestored(record);
     const hypervisor = this.hypervisor(record.hypervisor);
     if (hypervisor.compatibility === undefined) return record;
     if (hypervisor.manager === undefined && isOff((await hypervisor.status(record.id)).state)) return record;
@@ -258,6 +268,8 @@ export class HostDomains {
   async start(query: string): Promise<DomainRecord> {
     const found = await this.mine(query);
     return this.exclusive(found.id, async () => {
+      for (const note of (await this.unfinishedRestores.get(found.id)?.settle()) ?? [])
+        this.#deps.log.warn("an interrupted restore was finished with a problem", { domain: found.id, note });
       const record = await this.mine(found.id);
       const hypervisor = this.hypervisor(record.hypervisor);
       const { state } = await hypervisor.status(record.id);
@@ -278,6 +290,7 @@ export class HostDomains {
    * off.
    */
   async boot(known: DomainRecord): Promise<void> {
+    this.refuseHalfRestored(known);
     const record = await this.fit(known);
     const hypervisor = this.hypervisor(record.hypervisor);
     const vbds = await this.vbds.vbdsOf(record);

@@ -14,6 +14,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { closing } from "../../system/closing.ts";
 import type { Log } from "../../system/log.ts";
@@ -79,7 +80,7 @@ export class PendingRestores {
    */
   async settleAll(): Promise<void> {
     const { log } = this.#deps;
-    for (const name of await readdir(this.#folder).catch(() => [])) {
+    for (const name of (await readdir(this.#folder).catch(() => [])).toSorted()) {
       const file = join(this.#folder, name);
       try {
         if (!name.endsWith(".json")) await rm(file, { force: true });
@@ -94,42 +95,75 @@ export class PendingRestores {
     }
   }
 
-  /** Finishes the restore if it was committed, and else deletes its files. Returns notes for the user. */
+  /**
+   * Finishes the restore if it was committed, and else deletes its files. Returns notes for the user. Throws
+   * RESTORE_UNFINISHED if the VM's manager, such as libvirt, may still have the VM's former state. The restore then
+   * stays noted, and `sojourn start` settles it again.
+   */
   async settle(pending: PendingRestore): Promise<string[]> {
-    const { metadata, self } = this.#deps;
-    const record = await metadata.domains.get(pending.domain);
-    const vbds = await metadata.vbds.list(pending.domain);
-    const { switching, moves } = pending;
+    const { metadata, domains, self } = this.#deps;
+    const { domain, stamp, switching } = pending;
+    const record = await metadata.domains.get(domain);
+    const vbds = await metadata.vbds.list(domain);
     const isCommitted = switching?.tokens.every((token) =>
       vbds.some(({ exportToken }) => exportToken === token),
     );
-    const isUnused = ({ staged }: Move): boolean =>
-      existsSync(staged) && vbds.every(({ path }) => path !== staged);
-    // If an error has left the note behind, the VM may have run or migrated since. Then its files stay where they are.
-    if (!isCommitted && (switching === undefined || moves.every(isUnused))) await this.#undo(pending, record);
-    const isWaiting = isCommitted && record?.owner === self && (await this.#isOff(record));
-    const notes = isWaiting ? await this.#finish(pending, record) : [];
+    let notes: string[] = [];
+    if (!isCommitted) await this.#undo(pending, { record, vbds });
+    else if (record?.owner === self && record.state === "stopped") {
+      const isManaged = domains.hypervisor(record.hypervisor).manager !== undefined;
+      if (isManaged) domains.unfinishedRestores.set(domain, { stamp, settle: () => this.settle(pending) });
+      try {
+        if (await this.#staysOff(pending, record)) notes = await this.#finish(pending, record);
+      } catch (cause) {
+        if (!isManaged) throw cause;
+        throw new NodeError(
+          "RESTORE_UNFINISHED",
+          { domain: record.name, reason: messageOf(cause) },
+          { cause },
+        );
+      }
+    }
     await rm(this.#fileOf(pending), { force: true });
     // Sync the removal: after the VM has started, its files must not be moved again.
     if (existsSync(this.#folder)) syncDirectoryOf(this.#fileOf(pending));
+    if (domains.unfinishedRestores.get(domain)?.stamp === stamp) domains.unfinishedRestores.delete(domain);
     return notes;
   }
 
-  async #isOff({ id, hypervisor, state }: DomainRecord): Promise<boolean> {
-    return state === "stopped" && isOff((await this.#deps.domains.hypervisor(hypervisor).status(id)).state);
+  /** Returns true if the VM is off; its manager then cannot start it. Throws if the manager does not answer. */
+  async #staysOff({ isNew }: PendingRestore, record: DomainRecord): Promise<boolean> {
+    const { domains } = this.#deps;
+    const hypervisor = domains.hypervisor(record.hypervisor);
+    const resting = isNew ? undefined : hypervisor.manager?.resting;
+    const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
+    // Repeat this: after a reboot of the host, the adapter may have no folder by which to find the VM.
+    await resting?.leaves(spec);
+    const { state, isSilent } = await hypervisor.status(record.id);
+    if (isSilent && hypervisor.manager !== undefined) throw new Error(`${hypervisor.kind} does not answer`);
+    if (!isOff(state)) await resting?.stays(spec);
+    return isOff(state);
   }
 
+  /** Deletes the new files last: as long as all of them are there, it is certain that there was no commit. */
   async #undo(
     { domain, stamp, isNew, moves, switching }: PendingRestore,
-    record: DomainRecord | undefined,
+    { record, vbds }: { record: DomainRecord | undefined; vbds: readonly VbdRecord[] },
   ): Promise<void> {
     const { domains, paths, self } = this.#deps;
-    for (const { staged } of moves) await rm(staged, { force: true });
-    await removeReplaced(replacedFolder(paths, domain, stamp));
-    if (isNew && record === undefined) await rm(paths.domainFolder(domain), { recursive: true, force: true });
-    if (switching === undefined || record?.owner !== self) return;
-    const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
-    await domains.hypervisor(record.hypervisor).manager?.resting.stays(spec);
+    const used = vbds.flatMap(({ path, kept = [] }) => [path, ...kept.map((copy) => copy.path)]);
+    const unused = moves.filter(({ staged }) => existsSync(staged) && !used.includes(staged));
+    // If an error has left the note behind, the VM may have run or migrated since. Then its files stay where they are.
+    const isUntouched = switching === undefined || unused.length === moves.length;
+    if (isUntouched) await removeReplaced(replacedFolder(paths, domain, stamp));
+    // An earlier restore that is unfinished still keeps the VM's manager from starting it.
+    if (isUntouched && switching && record?.owner === self && !domains.unfinishedRestores.has(domain)) {
+      const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
+      await domains.hypervisor(record.hypervisor).manager?.resting.stays(spec);
+    }
+    for (const { staged } of unused) await rm(staged, { force: true });
+    if (isNew && record === undefined && (isUntouched || unused.length > 0))
+      await rm(paths.domainFolder(domain), { recursive: true, force: true });
   }
 
   async #finish({ moves, switching, isNew }: PendingRestore, committed: DomainRecord): Promise<string[]> {
@@ -156,16 +190,10 @@ export class PendingRestores {
     const record = await domains.fitIfPossible(committed);
     const vbds = await Promise.all((await domains.vbds.vbdsOf(record)).map(identified));
     const hypervisor = domains.hypervisor(record.hypervisor);
-    try {
-      // The VM's manager, such as libvirt, forgets the VM as when it leaves this host, and gets the restored definition
-      // as when it arrives.
-      if (hypervisor.manager !== undefined && !isNew) await hypervisor.destroy(record.id);
-      await hypervisor.manager?.resting.arrives(domains.vbds.spec(record, vbds));
-    } catch (error) {
-      notes.push(
-        `${hypervisor.kind} has not taken the VM's definition: ${messageOf(error)}; \`sojourn start\` tries again`,
-      );
-    }
+    // The VM's manager, such as libvirt, forgets the VM as when it leaves this host, and gets the restored definition
+    // as when it arrives.
+    if (hypervisor.manager !== undefined && !isNew) await hypervisor.destroy(record.id);
+    await hypervisor.manager?.resting.arrives(domains.vbds.spec(record, vbds));
     await domains.store({ domain: record, vbds });
     return notes;
   }

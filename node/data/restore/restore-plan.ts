@@ -5,6 +5,7 @@ import { accessSync, constants, existsSync, realpathSync, statSync } from "node:
 import { dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -25,6 +26,7 @@ export type PlanDeps = {
   domains: HostDomains;
   paths: HostPaths;
   clock: Clock;
+  nameOf(host: string): Promise<string>;
 };
 
 type SavedDisk = RestoredState["vbds"][number];
@@ -143,6 +145,7 @@ async function planOver(
   if (config !== before.config) losses.push("its settings become those in the backup");
 
   const vbds = await domains.vbds.vbdsOf(before);
+  losses.push(...(await lossesOfMissingDisks(deps, { record: before, vbds, state })));
   const formatOf = (vbd: VbdRecord): string => (qcow2Names(before).includes(vbd.name) ? "qcow2" : "raw");
   const notes: string[] = [];
   const disks = state.vbds.map((saved, index) => {
@@ -171,6 +174,28 @@ async function planOver(
     if (present === undefined && existsSync(path) && removed.every((vbd) => vbd.path !== path))
       refuse(name, `${path} is in the way`, "move that file away");
   return { record, before: { record: before, vbds }, keepsSettings, disks, stamp, config, losses, notes };
+}
+
+/** The replaced state lacks disks whose files are gone. So a replica may have the only copy of their newer contents. */
+async function lossesOfMissingDisks(
+  { metadata, nameOf }: PlanDeps,
+  { record, vbds, state }: { record: DomainRecord; vbds: readonly VbdRecord[]; state: RestoredState },
+): Promise<string[]> {
+  const missing = vbds.filter(({ path }) => !existsSync(path)).map(({ name }) => name);
+  if (missing.length === 0) return [];
+  const losses = [
+    `the present contents of ${missing.join(", ")} cannot be kept, because no file has them here`,
+  ];
+  for (const { host, point } of await metadata.protections.list(record.id)) {
+    if (point !== undefined && point.atMs <= state.atMs) continue;
+    const what = point === undefined ? "the replica" : `point ${nameOfPoint(point)}`;
+    const hostName = await nameOf(host);
+    const backUp = toType`sojourn backup ${record.name} --point ${point === undefined ? "POINT" : nameOfPoint(point)} --to FOLDER`;
+    losses.push(
+      `${what} on ${hostName} may be the only newer copy of ${missing.join(", ")}, and new points replace it; to keep it, first type ${backUp} there`,
+    );
+  }
+  return losses;
 }
 
 /**

@@ -43,7 +43,6 @@ export type RestoresDeps = SwitchDeps &
     network: Pick<Network, "dial" | "handle">;
     room: Pick<ReceptionRoom, "reserves">;
     addressOf(host: string): Promise<string>;
-    nameOf(host: string): Promise<string>;
     /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
     refuseBusy(domain: DomainRecord): void;
     /** Ends the VM's snapshots, and lets none begin until `work` has ended. */
@@ -190,9 +189,10 @@ export class Restores implements RestoreSide {
           await this.#settle(run);
           throw error;
         }
-        return this.#settle(run).catch((error: unknown) => [
-          `the restore is done, but its files were not all put in their places: ${messageOf(error)}`,
-        ]);
+        return this.#settle(run).catch((error: unknown) => {
+          if (error instanceof NodeError && error.code === "RESTORE_UNFINISHED") throw error;
+          return [`the restore is done, but its files were not all put in their places: ${messageOf(error)}`];
+        });
       };
       const notes = await withoutPoints(domain, () => domains.exclusive(domain, work));
       const replaced = replacedFolder(paths, domain, plan.stamp);

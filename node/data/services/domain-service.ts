@@ -100,7 +100,7 @@ export class DomainService implements DomainSide {
     const { domains } = this.#deps;
     const record = await domains.mine(id);
     const release = async (): Promise<ReleasedHere> => {
-      await domains.mine(id);
+      domains.refuseHalfRestored(await domains.mine(id));
       return releaseDomain(this.#deps, await this.#settled(id));
     };
     return this.#withoutPoints(id, () =>

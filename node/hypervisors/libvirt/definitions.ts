@@ -94,7 +94,8 @@ export class Definitions {
       // libvirt refuses with "operationInvalid" if the VM runs without a definition.
       await unlessRefused(this.#libvirt.undefine(uuid), "noDomain", "operationInvalid");
     } catch (error) {
-      if (!isRefusal(error)) throw error;
+      // Saved memory must not outlast the disks that it belongs to. A VM that has some has no guest to end.
+      if (!isRefusal(error) || (await unlessRefused(this.#libvirt.hasManagedSave(uuid)))) throw error;
       // Do not throw: the caller must still end the guest, and the hook keeps the VM from starting.
       this.#log?.warn("libvirt keeps the definition of a domain that has left", {
         uuid,

@@ -37,6 +37,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
     reason: "the backup is of another VM, db",
     remedy: "name another folder",
   },
+  RESTORE_UNFINISHED: { domain: "web", reason: "libvirt does not answer" },
   RESTORE_FAILED: { reason: "the connection to beta was lost" },
   BACKUP_FOLDER: { folder: "/backup/web", reason: "another backup writes there now", remedy: "wait for it" },
   TRIAL_REFUSED: {

@@ -1,6 +1,6 @@
 /** Tests restores of a VM to a recovery point, without daemons, and what its replica gets afterwards. */
 
-import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, symlinkSync } from "node:fs";
+import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { Replication } from "../../../../node/data/replication/replication.ts";
@@ -142,4 +142,39 @@ test("a device behind a link in the VM's folder is written to, not replaced by a
   };
   const { disks } = await planRestore(parts, { state, target: { domain: ID }, isPoint: true });
   expect(disks[0]).toMatchObject({ isFixed: true, staged: expect.stringContaining(paths.domainFolder(ID)) });
+});
+
+test("the plan names a replica's newer point if the disk's file is lost", async () => {
+  await sendPoint();
+  const older = await restores.open("run", { host: "beta", domain: ID, point: "3.1" });
+  await restores.end("run");
+  await hosts.write(0, 0, 2);
+  await replication.protect("web", { host: "beta", name: "beta", everyMs: 20, keep: 1000 });
+  const { metadata, parts } = hosts.alpha;
+  const newest = async () => (await metadata.protections.list(ID))[0]?.point;
+  await expect.poll(async () => (await newest())?.atMs).toBeGreaterThan(older.atMs);
+  await replication.stop();
+  const { number, atMs } = (await newest())!;
+  const lossesOf = async (state: typeof older): Promise<string> =>
+    (await planRestore(parts, { state, target: { domain: ID }, isPoint: true })).losses.join("\n");
+  expect(await lossesOf(older)).toBe("");
+  rmSync(await rootPath());
+  expect(await lossesOf(older)).toContain(`point 3.${number} on beta may be the only newer copy of root`);
+  expect(await lossesOf({ ...older, atMs })).toMatch(/^the present contents of root cannot be kept[^\n]*$/);
+});
+
+test("an undo that was interrupted between two disks is finished", async () => {
+  const { paths, parts } = hosts.alpha;
+  const moves = ["root", "data"].map((name) => {
+    const path = paths.vbdFile(ID, name);
+    return { name, staged: `${path}.restore-1`, path, place: path, isFixed: false };
+  });
+  writeFileSync(moves[1]!.staged, "blocks");
+  const switching = { tokens: ["never", "committed"], renames: [] };
+  await new PendingRestores(parts).note({ domain: ID, stamp: "1", isNew: false, moves, switching });
+  await new PendingRestores(parts).settleAll();
+  expect(moves.map(({ staged, path }) => [existsSync(staged), existsSync(path)])).toEqual([
+    [false, true],
+    [false, true],
+  ]);
 });

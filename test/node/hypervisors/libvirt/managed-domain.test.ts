@@ -1,6 +1,6 @@
 /** Tests how a host starts, stops, guards and removes a domain of libvirt, on libvirt's recorded answers. */
 
-import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
@@ -17,6 +17,7 @@ import { hostLeases } from "../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../node/data/leases/leases.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
 import { DomainRecovery, type DomainRecoveryDeps } from "../../../../node/data/recovery/domain-recovery.ts";
+import { PendingRestores } from "../../../../node/data/restore/pending-restores.ts";
 import { readSaved } from "../../../../node/fencing/orders.ts";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
@@ -174,6 +175,44 @@ test("a start by `virsh` is seen after a start by Sojourn has failed", async () 
   await expect(domains.start(id)).rejects.toThrow("is not active");
   says("running (booted)");
   expect(await hypervisor.status(id)).toEqual({ state: "running" });
+});
+
+test.each([
+  { fault: "does not answer", call: "domstate", begin: fallsSilent },
+  { fault: "dies", call: "undefine", begin: () => host.disconnectAt("undefine") },
+  {
+    fault: "refuses",
+    call: "undefine",
+    begin: () => host.fail("undefine", "cannot remove the saved memory"),
+  },
+])("a restored VM does not start with its old saved memory if libvirt $fault", async ({ call, begin }) => {
+  const { id } = await takeOver();
+  const [vbd] = await metadata.vbds.list(id);
+  const restores = new PendingRestores({ ...deps(), nameOf: async (name) => name });
+  const moves = [{ name: "vda", staged: `${disk}.restore-1`, path: disk, place: disk, isFixed: false }];
+  const switching = { tokens: [vbd!.exportToken], renames: [] };
+  const pending = { domain: id, stamp: "1", isNew: false, moves, switching };
+  await restores.note(pending);
+  host.change("dominfo", (text) => text.replace(/(?<=Managed save:\s+)no/, "yes"));
+  begin();
+  const unfinished = { code: "RESTORE_UNFINISHED" };
+  await expect(restores.settle(pending)).rejects.toMatchObject(unfinished);
+
+  // The next daemon finds the restore, too.
+  domains.unfinishedRestores.clear();
+  await restores.settleAll();
+  const known = await domains.mine(id);
+  for (const refused of [() => domains.start(id), () => domains.boot(known), () => domains.survey(known)])
+    await expect(refused()).rejects.toMatchObject(unfinished);
+  expect([asked("define", "start"), await elsewhere.hasLeft(UUID)]).toEqual([[], true]);
+
+  host.recover(call);
+  host.put("answers/asked", "");
+  // The recorded host has no QEMU to start.
+  host.fail("start", "no QEMU");
+  await expect(domains.start(id)).rejects.toThrow("no QEMU");
+  expect(asked("undefine", "define", "start")).toEqual(["undefine", "define", "start"]);
+  expect(readdirSync(join(paths.dataDir, "restores"))).toEqual([]);
 });
 
 test("a running domain is taken over with its present memory, not with that of its next start", async () => {
