@@ -49,8 +49,8 @@
 #define BEAT_ETHERTYPE 0x88b5
 
 static struct {
-	long memory_mib, pages_per_s, blocks_per_s, files_per_s, files, beat_ms;
-} options = {24, 2000, 100, 20, 64, 2};
+	long memory_mib, pages_per_s, blocks_per_s, files_per_s, files, beat_ms, status_ms;
+} options = {24, 2000, 100, 20, 64, 2, 500};
 
 static struct {
 	volatile unsigned long errors, pages_written, blocks_written, blocks_read, files_written, files_read, beats;
@@ -445,7 +445,7 @@ static void status(void)
 
 static void *report(void *unused)
 {
-	for (;; usleep(500000)) status();
+	for (;; usleep(options.status_ms * 1000)) status();
 	return unused;
 }
 
@@ -486,6 +486,7 @@ static void read_options(void)
 		{"work.memory_mib=%ld", &options.memory_mib}, {"work.pages_per_s=%ld", &options.pages_per_s},
 		{"work.blocks_per_s=%ld", &options.blocks_per_s}, {"work.files_per_s=%ld", &options.files_per_s},
 		{"work.files=%ld", &options.files}, {"work.beat_ms=%ld", &options.beat_ms},
+		{"work.status_ms=%ld", &options.status_ms},
 	};
 	for (char *word = strtok(text, " \n"); word; word = strtok(0, " \n"))
 		for (unsigned i = 0; i < sizeof known / sizeof known[0]; i++) sscanf(word, known[i].name, known[i].value);
@@ -538,7 +539,7 @@ int main(void)
 	if (options.blocks_per_s > 0 && block_count > 0) pthread_create(&thread, 0, write_blocks, new_buffer());
 	if (options.files_per_s > 0) pthread_create(&thread, 0, write_files, new_buffer());
 	if (options.beat_ms > 0) pthread_create(&thread, 0, beat, 0);
-	pthread_create(&thread, 0, report, 0);
+	if (options.status_ms > 0) pthread_create(&thread, 0, report, 0);
 	for (;;) {
 		char c;
 		if (read(console, &c, 1) != 1) continue;

@@ -1,0 +1,20 @@
+#!/bin/bash
+# Copies the hosts' disk, and installs Sojourn's package on the copy. An emulated host would need minutes for that.
+#   install-package.sh DISK PACKAGE COPY
+set -euo pipefail
+[ -n "${IS_PRIVATE:-}" ] || IS_PRIVATE=1 exec unshare --mount "$0" "$@"
+DISK=$1 PACKAGE=$2 COPY=$3 ROOT=$3.mount
+export DEBIAN_FRONTEND=noninteractive LC_ALL=C
+
+cp --sparse=always "$DISK" "$COPY"
+mkdir -p "$ROOT"
+mount -o loop,nobarrier "$COPY" "$ROOT"
+mount -t proc proc "$ROOT/proc"
+cp "$PACKAGE" "$ROOT/tmp/sojourn.deb"
+chroot "$ROOT" apt-get install -y /tmp/sojourn.deb
+rm "$ROOT/tmp/sojourn.deb"
+# A real host does not boot between the installation and `sojourn init`. Without its key, the daemon would fail.
+mkdir "$ROOT/etc/systemd/system/sojourn.service.d"
+printf '[Unit]\nConditionPathExists=/var/lib/sojourn/host.key\n' >"$ROOT/etc/systemd/system/sojourn.service.d/lab.conf"
+umount -R "$ROOT"
+rmdir "$ROOT"
