@@ -7,11 +7,14 @@ import type { NodeConfig } from "../../config/config.ts";
 import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
 import { libbpf } from "../../hypervisors/kernel/libbpf.ts";
 import { hasLibvirt } from "../../hypervisors/libvirt/elsewhere.ts";
-import { isOlder, QEMU_EMULATING_MIN, versionIn, whyTooOld } from "../../hypervisors/qemu/version.ts";
+import { isOlder, versionIn, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { XEN_CAPABILITIES, xenRole } from "../../hypervisors/xen/dom0.ts";
 import { type Finding, type Run, run } from "./finding.ts";
 import { howToInstallQemu } from "./qemu-package.ts";
 import { examineSandbox } from "./qemu-sandbox.ts";
+
+/** The oldest QEMU that `npm run kvm` runs, that of Debian 12. */
+const QEMU_TESTED_MIN = { major: 7, minor: 2 };
 
 /** The system files that the checks read. Tests replace them by files of their own. */
 export type SystemPaths = {
@@ -102,12 +105,11 @@ export async function examineQemu(
     return { what, state: "missing", found, costs, remedy: await install() };
   }
   if (acceleration === "kvm") {
-    if (isKvmUsable && isOlder(version, QEMU_EMULATING_MIN)) {
-      const costs =
-        "Sojourn's own tests have moved no busy guest with a version before 9.0, and none with KVM";
+    if (isKvmUsable && isOlder(version, QEMU_TESTED_MIN)) {
+      const costs = "Sojourn's own tests have moved no guest with a version before 7.2";
       return { what, state: "limited", found, costs, remedy: "move a domain that you can spare first" };
     }
-    if (isKvmUsable) return { what, state: "ok", found: `${found}; Sojourn's own tests ran without KVM` };
+    if (isKvmUsable) return { what, state: "ok", found };
     const costs = "no domain of kind qemu starts without KVM";
     const remedy = 'follow the remedy of the line KVM, or set qemu.acceleration to "tcg"';
     return { what, state: "missing", found, costs, remedy };

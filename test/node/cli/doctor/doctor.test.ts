@@ -65,12 +65,13 @@ describe("when `doctor` checks QEMU", () => {
     expect(await host("10.0.2", false, "kvm")).toMatchObject({ state: "missing" });
   });
 
-  test("an older QEMU needs KVM, and the report says that its migrations were not tried", async () => {
+  test("an older QEMU needs KVM, and before 7.2 the report says that its migrations were not tried", async () => {
+    expect(await host("6.2.0", true, "kvm")).toMatchObject({
+      state: "limited",
+      costs: expect.stringContaining("no guest with a version before 7.2"),
+    });
+    expect(await host("7.2.22", true, "kvm")).toMatchObject({ state: "ok" });
     for (const version of ["6.2.0", "7.2.22", "8.2.1"]) {
-      expect(await host(version, true, "kvm")).toMatchObject({
-        state: "limited",
-        costs: expect.stringContaining("none with KVM"),
-      });
       expect(await host(version, false, "tcg")).toMatchObject({
         state: "missing",
         costs: expect.stringContaining("damage the memory"),
