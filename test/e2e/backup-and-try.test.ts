@@ -154,7 +154,7 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
     const serving = await begin(alpha, ["backup", "web", "--json"], /^}/m);
     expect(await writeSome()).not.toBe(atCut);
     expect(hashOfExport(JSON.parse(serving.printed))).toBe(atCut);
-    await refusal(alpha, ["backup", "web", "--run", "true"], "BACKUP_REFUSED");
+    expect((await sojourn(alpha, "backup", "web", "--run", "true")).code).toBe(0);
     await guests.resume(web);
     await expectUnharmed(alpha, "web");
     await alpha.call("destroy", { domain: "web" });
@@ -187,7 +187,7 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
     expect(() => hashOfExport(JSON.parse(serving.printed))).toThrow();
     expect(await serving.ended).toMatchObject({
       code: 1,
-      stderr: expect.stringContaining("the domain was started"),
+      stderr: expect.stringContaining("the VM was started"),
     });
   }, 120_000);
 });
