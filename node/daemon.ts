@@ -31,7 +31,7 @@ import { freeBytesOf, type HostPaths, hostPaths } from "./config/host-paths.ts";
 import { listenMultiaddrs } from "./config/listen.ts";
 import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
 import { tooLongForDomains } from "./config/socket-path.ts";
-import type { AskedChange, ClusterEvent, MigrationSummary } from "./contract/api.ts";
+import type { AskedChange, Happening, MigrationSummary } from "./contract/api.ts";
 import { withDomainName } from "./contract/audited-calls.ts";
 import { AuditLog } from "./control/audit/audit-log.ts";
 import { DomainMoves } from "./control/audit/domain-moves.ts";
@@ -78,7 +78,7 @@ type Host = {
   audit: AuditLog;
   visitors: Visitors;
   events: EventFile;
-  past: readonly ClusterEvent[];
+  past: readonly Happening[];
   putAway: SingleCopyDomains;
   allowed: AllowedHosts;
   shutdown: HostShutdown;

@@ -3,11 +3,11 @@
  * a host (a drain) as one line.
  */
 
-import type { ClusterEvent } from "../contract/schemas/records.ts";
+import type { Happening } from "../contract/schemas/records.ts";
 import { clock } from "./words.ts";
 
 /** One line of the history. If it stands for several events, `began` is the time of the first. */
-export type Line = Omit<ClusterEvent, "kind"> & { began?: string };
+export type Line = Omit<Happening, "kind"> & { began?: string };
 
 const NAMES_MAX = 5;
 /** If VMs leave a host with at most this time between them, they count as one drain. */
@@ -18,7 +18,7 @@ const DRAIN_MIN = 3;
  * Leaves out two kinds of events about a completed migration: that it began, and that the VM is now on another host.
  * The event about its end says both.
  */
-export function outcomes(items: readonly ClusterEvent[]): readonly ClusterEvent[] {
+export function outcomes(items: readonly Happening[]): readonly Happening[] {
   const ended = new Set<string>();
   const moved = new Set<string>();
   return items.filter(({ kind, migration, domainId = "", from, isWrong }) => {
@@ -33,8 +33,8 @@ export function outcomes(items: readonly ClusterEvent[]): readonly ClusterEvent[
 }
 
 /** Replaces the events of a drain by one line. `items` must be sorted with the newest first, and so is the result. */
-export function drainsAsOne(items: readonly ClusterEvent[]): Line[] {
-  const groups: ClusterEvent[][] = [];
+export function drainsAsOne(items: readonly Happening[]): Line[] {
+  const groups: Happening[][] = [];
   for (const event of items) {
     const last = groups.at(-1)?.at(-1);
     if (last !== undefined && isSameDrain(last, event)) groups.at(-1)!.push(event);
@@ -43,7 +43,7 @@ export function drainsAsOne(items: readonly ClusterEvent[]): Line[] {
   return groups.flatMap((events): Line[] => (events.length < DRAIN_MIN ? events : [lineOf(events)]));
 }
 
-function lineOf(events: readonly ClusterEvent[]): Line {
+function lineOf(events: readonly Happening[]): Line {
   const [newest, oldest] = [events[0]!, events.at(-1)!];
   const { number, at, from: host = "" } = newest;
   const names = events.map(({ domain }) => domain).reverse();
@@ -60,8 +60,8 @@ function lineOf(events: readonly ClusterEvent[]): Line {
   };
 }
 
-function isSameDrain(newer: ClusterEvent, older: ClusterEvent): boolean {
-  const isMove = ({ from, host, isWrong }: ClusterEvent): boolean =>
+function isSameDrain(newer: Happening, older: Happening): boolean {
+  const isMove = ({ from, host, isWrong }: Happening): boolean =>
     !isWrong && from !== undefined && from !== host;
   return (
     isMove(newer) &&

@@ -1,7 +1,7 @@
 /** Shows what has happened, with the newest events first and a heading for each day. */
 
 import { useState } from "preact/hooks";
-import type { ClusterEvent } from "../contract/schemas/records.ts";
+import type { Happening } from "../contract/schemas/records.ts";
 import type { List } from "./client.ts";
 import { drainsAsOne, type Line, outcomes } from "./event-lines.ts";
 import { found, sought } from "./find.tsx";
@@ -42,7 +42,7 @@ function Subject({ line: { domain, migration, host } }: { line: Line }) {
 }
 
 /** Shows the last few events, for the overview. */
-export function Lately({ items }: { items: readonly ClusterEvent[] }) {
+export function Lately({ items }: { items: readonly Happening[] }) {
   if (items.length === 0) return null;
   return (
     <>
@@ -57,7 +57,7 @@ export function Lately({ items }: { items: readonly ClusterEvent[] }) {
 
 export function History() {
   const [isWrongOnly, setWrongOnly] = useState(false);
-  const known = useResource<List<ClusterEvent>>(`/events?limit=1000${isWrongOnly ? "&wrong=true" : ""}`);
+  const known = useResource<List<Happening>>(`/events?limit=1000${isWrongOnly ? "&wrong=true" : ""}`);
   if (known.value === undefined) return <Waiting known={known} />;
   const { items, next, answeredBy } = known.value;
   const fitting = items.filter(({ says }) => found(says));

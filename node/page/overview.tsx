@@ -4,7 +4,7 @@
  */
 
 import type { Status } from "../contract/api.ts";
-import type { ClusterEvent } from "../contract/schemas/records.ts";
+import type { Happening } from "../contract/schemas/records.ts";
 import type { List } from "./client.ts";
 import { Everything } from "./everything.tsx";
 import { Lately } from "./history.tsx";
@@ -15,7 +15,7 @@ import { Waiting } from "./states.tsx";
 
 export function Overview() {
   const status = useResource<Status>("/status");
-  const events = useResource<List<ClusterEvent>>("/events?limit=100");
+  const events = useResource<List<Happening>>("/events?limit=100");
   const moves = useMoves();
   if (status.value === undefined) return <Waiting known={status} />;
   const { sentence, wants, hostName, counts } = status.value;

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import type { ClusterEvent } from "../../node/contract/schemas/records.ts";
+import type { Happening } from "../../node/contract/schemas/records.ts";
 import { drainsAsOne, outcomes } from "../../node/page/event-lines.ts";
 
 let number = 100;
@@ -8,7 +8,7 @@ let number = 100;
  * Makes the event that a migration of `domain` has ended. Events are listed from the newest to the oldest, so each
  * call uses a lower number.
  */
-function moved(domain: string, minute: number, more: Partial<ClusterEvent> = {}): ClusterEvent {
+function moved(domain: string, minute: number, more: Partial<Happening> = {}): Happening {
   return {
     number: number--,
     at: `2026-01-02T02:${String(minute).padStart(2, "0")}:00Z`,

@@ -3,8 +3,8 @@
 import { appendFile, readFile } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { ClusterEvent } from "../../contract/api.ts";
-import { ClusterEvent as EventSchema } from "../../contract/schemas/records.ts";
+import type { Happening } from "../../contract/api.ts";
+import { Happening as EventSchema } from "../../contract/schemas/records.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { EventLog } from "./event-log.ts";
@@ -33,7 +33,7 @@ export class EventFile {
   }
 
   /** Reads the file, if there is one. Leaves out damaged lines. */
-  async load(): Promise<ClusterEvent[]> {
+  async load(): Promise<Happening[]> {
     const text = await readFile(this.#path, "utf8").catch((error: NodeJS.ErrnoException) => {
       if (error.code !== "ENOENT") this.#warn("the history of events cannot be read", error);
       return "";
@@ -55,7 +55,7 @@ export class EventFile {
     return this.#turns.idle();
   }
 
-  #add(event: ClusterEvent): void {
+  #add(event: Happening): void {
     this.#waiting.push(textOf(event));
     // An event reported by another host belongs between earlier events, so the whole file has to be rewritten.
     if (event.toldBy !== undefined) this.#isWhole = false;
@@ -91,11 +91,11 @@ export class EventFile {
   }
 }
 
-function textOf(event: ClusterEvent): string {
+function textOf(event: Happening): string {
   return `${JSON.stringify(event)}\n`;
 }
 
-function readLine(text: string): ClusterEvent | undefined {
+function readLine(text: string): Happening | undefined {
   try {
     return EventSchema.parse(JSON.parse(text));
   } catch {

@@ -3,7 +3,7 @@
  * sends them.
  */
 
-import type { ClusterEvent, CustodyReport } from "../../contract/api.ts";
+import type { Happening, CustodyReport } from "../../contract/api.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { Peers } from "../../control/peers/peers.ts";
 import type { DomainView, HostPlacements } from "../../control/placement/host-placements.ts";
@@ -13,7 +13,7 @@ import type { BookedMigration, MigrationBook } from "../migrations/migration-boo
 export type EventLogDeps = {
   hostName: string;
   /** The events from before the daemon's restart, the oldest first. */
-  past?: readonly ClusterEvent[];
+  past?: readonly Happening[];
   membership: Pick<HostMembership, "onChange" | "views">;
   placements: Pick<HostPlacements, "onChange" | "views" | "view">;
   peers: Pick<Peers, "nameOf">;
@@ -23,7 +23,7 @@ export type EventLogDeps = {
   now(): number;
 };
 
-type News = Omit<ClusterEvent, "number" | "at">;
+type News = Omit<Happening, "number" | "at">;
 
 /** A time during which this host did not hear of events, in milliseconds since 1970. */
 export type Absence = { fromMs: number; toMs: number };
@@ -48,9 +48,9 @@ type Known = { name: string; hostName: string; generation: number; state: string
 export class EventLog {
   readonly #deps: EventLogDeps;
   /** All kept events, the oldest first. */
-  #events: ClusterEvent[] = [];
+  #events: Happening[] = [];
   #count = 0;
-  readonly #listeners = new Set<(event: ClusterEvent) => void>();
+  readonly #listeners = new Set<(event: Happening) => void>();
   /** The members that are dead or have left the cluster, as the last event about each of them said. */
   readonly #away = new Map<string, "dead" | "left">();
   readonly #domains = new Map<string, Known>();
@@ -88,7 +88,7 @@ export class EventLog {
   }
 
   /** Returns all kept events, the newest first. */
-  newest(): readonly ClusterEvent[] {
+  newest(): readonly Happening[] {
     return newestOf(this.#events).toReversed();
   }
 
@@ -101,11 +101,11 @@ export class EventLog {
    * Adds the events that another host saw in a period that this host missed. Skips duplicates of events that are known
    * already. If the list gets too long, only the newest events are kept.
    */
-  addTold(told: readonly ClusterEvent[], { toldBy, fromMs, toMs }: Absence & { toldBy: string }): void {
+  addTold(told: readonly Happening[], { toldBy, fromMs, toMs }: Absence & { toldBy: string }): void {
     this.#missed = { fromMs, toMs };
     const numbers = new Set(this.#events.map(({ number }) => number));
     const known = Map.groupBy(this.#events, ({ says }) => says);
-    const news = new Set<ClusterEvent>();
+    const news = new Set<Happening>();
     for (const event of told.toSorted((a, b) => Date.parse(a.at) - Date.parse(b.at))) {
       const atMs = Date.parse(event.at);
       const same = known.get(event.says) ?? [];
@@ -135,13 +135,13 @@ export class EventLog {
    * only when it reconnects. If another host reports the same event with its real time, this host's own event is
    * dropped.
    */
-  #isLate({ at, kind, toldBy }: Pick<ClusterEvent, "at" | "kind" | "toldBy">): boolean {
+  #isLate({ at, kind, toldBy }: Pick<Happening, "at" | "kind" | "toldBy">): boolean {
     const sinceMs = Date.parse(at) - (this.#missed?.toMs ?? Number.POSITIVE_INFINITY);
     return kind === "domain" && toldBy === undefined && sinceMs >= 0 && sinceMs < SAME_MS;
   }
 
   /** Calls `listener` with each new event. Returns a function that removes the listener. */
-  onEvent(listener: (event: ClusterEvent) => void): () => void {
+  onEvent(listener: (event: Happening) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   }
@@ -149,7 +149,7 @@ export class EventLog {
   #add(news: News): void {
     const nowMs = this.#deps.now();
     const at = new Date(nowMs).toISOString();
-    const isTold = (event: ClusterEvent): boolean =>
+    const isTold = (event: Happening): boolean =>
       event.toldBy !== undefined &&
       event.says === news.says &&
       Date.parse(event.at) >= (this.#missed?.fromMs ?? nowMs);
@@ -246,7 +246,7 @@ export class EventLog {
 }
 
 /** Trims the list to the newest KEPT_MAX events, with at most KEPT_OF_HOST_MAX about one host. */
-function newestOf(events: readonly ClusterEvent[]): ClusterEvent[] {
+function newestOf(events: readonly Happening[]): Happening[] {
   if (events.length <= KEPT_MAX) return [...events];
   const counts = new Map<string | undefined, number>();
   const kept = events.toReversed().filter(({ host }) => {

@@ -6,7 +6,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { isPlainName } from "../../../protocol/names.ts";
 import { isName } from "../../../protocol/wire/fields.ts";
-import type { ClusterEvent } from "../../contract/api.ts";
+import type { Happening } from "../../contract/api.ts";
 import { type FarReader, isShort } from "../../control/commands/far-reading.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { Peers } from "../../control/peers/peers.ts";
@@ -124,7 +124,7 @@ async function askFor(deps: MissedEventsDeps, host: string, time: Absence): Prom
 }
 
 /** Whether the event's host and VM names are valid. A correct host sends no other names. */
-function hasHonestNames({ host, from, domain }: ClusterEvent): boolean {
+function hasHonestNames({ host, from, domain }: Happening): boolean {
   const hosts = [host, from].filter((name) => name !== undefined);
   return hosts.every(isName) && (domain === undefined || isPlainName(domain));
 }

@@ -12,7 +12,7 @@ import {
   PlanRow,
   Progress,
 } from "../../contract/schemas/migrations.ts";
-import { ClusterEvent, Migration } from "../../contract/schemas/records.ts";
+import { Happening, Migration } from "../../contract/schemas/records.ts";
 import { Status, Want } from "../../contract/schemas/status.ts";
 import { VERSION } from "../../version.ts";
 import { Problem } from "./problem.ts";
@@ -92,7 +92,7 @@ const NAMED = {
   DomainRow,
   DomainRowState,
   Forecast,
-  ClusterEvent,
+  Happening,
   HistoryRow,
   HopReport,
   MemberRow,

@@ -7,7 +7,7 @@ import { DomainRow, DomainRowState } from "../../contract/schemas/domains.ts";
 import { HostHears, MemberRow } from "../../contract/schemas/hosts.ts";
 import { HostDetail, SeenDomain } from "../../contract/schemas/http.ts";
 import { PlanRow } from "../../contract/schemas/migrations.ts";
-import { ClusterEvent, Migration } from "../../contract/schemas/records.ts";
+import { Happening, Migration } from "../../contract/schemas/records.ts";
 import { VbdMap } from "../../contract/schemas/vbd-map.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import { ListQuery, listOf, partOf } from "./lists.ts";
@@ -215,7 +215,7 @@ function recordRoutes(list: List): Route[] {
     route({
       ...view,
       path: "/events",
-      answers: { 200: listOf(ClusterEvent) },
+      answers: { 200: listOf(Happening) },
       summary: "What has happened, the newest first",
       query: z.strictObject({
         host: PathPart.describe("a host's name").exactOptional(),

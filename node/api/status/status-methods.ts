@@ -2,7 +2,7 @@
 
 import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
-import type { Api, ApiHandlers, ClusterEvent, DomainRow, Migration, Status } from "../../contract/api.ts";
+import type { Api, ApiHandlers, Happening, DomainRow, Migration, Status } from "../../contract/api.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { placedState } from "../cluster/placed-rows.ts";
@@ -129,10 +129,10 @@ async function putAway(
   return { domain: found.id, name: found.name, isPutAway: !back };
 }
 
-function events({ eventLog }: ApiDeps, params: Api["events"]["params"]): readonly ClusterEvent[] {
+function events({ eventLog }: ApiDeps, params: Api["events"]["params"]): readonly Happening[] {
   const { host, domain, since, wrong, before = Infinity, limit = 100 } = params;
   const sinceMs = since === undefined ? 0 : Date.parse(since);
-  const fits = (event: ClusterEvent): boolean =>
+  const fits = (event: Happening): boolean =>
     event.number < before &&
     (host === undefined || event.host === host || event.from === host) &&
     (domain === undefined || event.domain === domain || event.domainId === domain) &&

@@ -4,7 +4,7 @@ import { z } from "zod";
 import { noParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
-import { ClusterEvent } from "../schemas/records.ts";
+import { Happening } from "../schemas/records.ts";
 import { Status } from "../schemas/status.ts";
 import { GenerationNumber } from "../schemas/values.ts";
 
@@ -57,7 +57,7 @@ export const statusMethods = {
   /** Lists the events that this host has kept, the newest first. */
   events: method({
     params: events,
-    result: z.array(ClusterEvent).readonly(),
+    result: z.array(Happening).readonly(),
     audited: false,
     isOpenToMembers: true,
     findsRemovedDomains: true,

@@ -28,7 +28,7 @@ export const Migration = z.strictObject({
 export type Migration = z.infer<typeof Migration>;
 
 /** A change in the cluster that this host has noticed. */
-export const ClusterEvent = z.strictObject({
+export const Happening = z.strictObject({
   number: Count.describe("puts the events in order: a later event has a higher number"),
   at: Time,
   kind: z.enum(["host", "domain", "migration"]),
@@ -44,4 +44,4 @@ export const ClusterEvent = z.strictObject({
     .describe("the host that noticed this, while the answering host did not run or did not hear of it")
     .exactOptional(),
 });
-export type ClusterEvent = z.infer<typeof ClusterEvent>;
+export type Happening = z.infer<typeof Happening>;

@@ -10,7 +10,7 @@ import { learnMissedEvents } from "../../../node/api/events/missed-events.ts";
 import { AskedMigrations } from "../../../node/api/migrations/asked-migrations.ts";
 import { FarMigrations, type FarMigrationsDeps } from "../../../node/api/migrations/far-migrations.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
-import type { ClusterEvent, HistoryRow, Migration } from "../../../node/contract/api.ts";
+import type { Happening, HistoryRow, Migration } from "../../../node/contract/api.ts";
 import type { MembershipChange } from "../../../node/control/membership/host-membership.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
@@ -20,7 +20,7 @@ const STARTED_MS = Date.parse("2026-01-02T12:00:00Z");
 const at = (minutes: number): string => new Date(STARTED_MS + minutes * 60_000).toISOString();
 
 describe("events that other hosts tell", () => {
-  const own = (number: number, minutes: number, says: string): ClusterEvent => {
+  const own = (number: number, minutes: number, says: string): Happening => {
     return { number, at: at(minutes), kind: "domain", isWrong: false, says };
   };
 
@@ -61,7 +61,7 @@ describe("events that other hosts tell", () => {
   });
 
   /** Asks other hosts for events, with `read`, as `change` says that they are lost and heard again. */
-  function learn(eventLog: EventLog, read: (host: string) => Promise<ClusterEvent[]>) {
+  function learn(eventLog: EventLog, read: (host: string) => Promise<Happening[]>) {
     const clock = { nowMs: STARTED_MS + 10 * 60_000 };
     let listener: (change: MembershipChange) => void = () => undefined;
     const onChange = (added: typeof listener) => {
@@ -122,10 +122,10 @@ describe("events that other hosts tell", () => {
   test("are asked for from a few hosts at once, however many come back", async () => {
     const hosts = Array.from({ length: 16 }, (_, index) => `host-${index}`);
     const asked: string[] = [];
-    const open: PromiseWithResolvers<ClusterEvent[]>[] = [];
+    const open: PromiseWithResolvers<Happening[]>[] = [];
     const { lose, hear } = learn(begin(), (host) => {
       asked.push(host);
-      const answer = Promise.withResolvers<ClusterEvent[]>();
+      const answer = Promise.withResolvers<Happening[]>();
       open.push(answer);
       return answer.promise;
     });
@@ -175,7 +175,7 @@ describe("events that other hosts tell", () => {
     }
     expect(eventLog.newest()).toHaveLength(5000);
     // An event that is older than all of these has no place, so nobody hears of it either.
-    const announced: ClusterEvent[] = [];
+    const announced: Happening[] = [];
     eventLog.onEvent((event) => void announced.push(event));
     eventLog.addTold([own(1, -50, "web left beta")], { toldBy: "beta", ...away });
     expect(announced).toEqual([]);

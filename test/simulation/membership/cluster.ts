@@ -67,7 +67,7 @@ export type SimulatedHost = {
   slowUntilMs: number;
 };
 
-type ClusterEvent =
+type Happening =
   | { kind: "timer"; host: SimulatedHost; timer: MembershipTimer; setting: number; life: number }
   | { kind: "message"; from: SimulatedHost; to: SimulatedHost; life: number; message: MembershipMessage }
   | { kind: "call"; act: () => void };
@@ -83,7 +83,7 @@ export class SimulatedCluster {
   observe: Observer = () => {};
   messages = 0;
   bytes = 0;
-  readonly #calendar = new Calendar<ClusterEvent>();
+  readonly #calendar = new Calendar<Happening>();
   readonly #byId = new Map<HostId, SimulatedHost>();
   readonly #config: MembershipConfig;
   readonly #streamFreeMs = new Map<number, number>();
@@ -225,7 +225,7 @@ export class SimulatedCluster {
     return atMs - this.nowMs;
   }
 
-  #happen(happening: ClusterEvent): void {
+  #happen(happening: Happening): void {
     switch (happening.kind) {
       case "timer": {
         const { host, timer, setting, life } = happening;
