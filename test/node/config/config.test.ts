@@ -172,7 +172,7 @@ test("every setting has a description, and every default has a reason", () => {
 test("the configuration reference names every setting with its default and the reason", () => {
   const text = configReference(NodeConfigSchema);
   expect(text).toContain(
-    "migration.iterationsMax\n    most pre-copy iterations; then the domain's memory is copied, however many blocks are left\n    default 30: as in Xen",
+    "migration.iterationsMax\n    most pre-copy iterations; then the VM's memory is copied, however many blocks are left\n    default 30: as in Xen",
   );
   for (const { path } of optionsOf(NodeConfigSchema)) expect(text).toContain(`${path.join(".")}\n`);
 });
