@@ -53,6 +53,9 @@ async function state(): Promise<unknown> {
  * that the error must suggest.
  */
 const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][]>> = {
+  "restore domain": [["restore wbe --point 1.1 --yes", "web"]],
+  "restore --on": [["restore web --point 1.1 --on betta --yes", "beta"]],
+  "status --acknowledge": [["status --acknowledge wbe", "web"]],
   "revoke host": [
     ["revoke betta --yes", "beta"],
     ["revoke 1 --yes --force", ""],

@@ -88,7 +88,7 @@ const OPTIONS: Record<keyof typeof XenOptions.shape, string | number> = {
 };
 
 /** The folder with complete configurations, as people use them. */
-const FILES_IN_USE = join(import.meta.dirname, "..", "node", "data", "hypervisor", "xen", "xl-files");
+const FILES_IN_USE = join(import.meta.dirname, "..", "node", "hypervisors", "xen", "xl-files");
 
 const FILES: Record<string, string> = {
   "PV with a kernel": `kernel = "/boot/vmlinuz"\nroot = "/dev/xvda1"\nextra = "ro quiet"`,
