@@ -3,7 +3,7 @@
  * sends them.
  */
 
-import type { Happening, CustodyReport } from "../../contract/api.ts";
+import type { CustodyReport, Happening } from "../../contract/api.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { Peers } from "../../control/peers/peers.ts";
 import type { DomainView, HostPlacements } from "../../control/placement/host-placements.ts";

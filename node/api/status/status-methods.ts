@@ -2,7 +2,7 @@
 
 import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
-import type { Api, ApiHandlers, Happening, DomainRow, Migration, Status } from "../../contract/api.ts";
+import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { placedState } from "../cluster/placed-rows.ts";
