@@ -44,7 +44,7 @@ export type DrainPlan = {
   noteStopped?(row: DomainRow): Promise<void>;
 };
 
-/** What has become of one VM. */
+/** The result of a drain for one VM. */
 export type DrainedVm = Drain["domains"][number];
 
 const POLL_MS = 500;

@@ -22,7 +22,7 @@ const Ms = z.exactOptional(z.number().min(0).max(8e15));
  * `from`.
  */
 const FailoverFacts = z.object({
-  /** What the new owner started from: `replica`, or the guest of an interrupted migration. */
+  /** The state that the new owner started from: `replica`, or the guest of an interrupted migration. */
   from: z.string(),
   pointAtMs: Ms,
   /** When the former host's next request for a lease was due, and did not come. */

@@ -28,7 +28,7 @@ export type RestoreNews = z.infer<typeof RestoreNews>;
 
 const Text = z.string().max(4096);
 
-/** What is known of a VM's backups, on whichever host they were made. */
+/** The status of a VM's backups, on whichever host they were made. */
 export const BackupRecord = z.strictObject({
   domain: z.string().max(256),
   last: z

@@ -15,7 +15,7 @@ export type DiskSnapshot = {
    * known.
    */
   changed?: readonly BlockBitmap[];
-  /** What the user must be told: another program has, or may have, changed the disks. */
+  /** A warning for the user: another program has, or may have, changed the disks. */
   warning?: string | undefined;
   /** Call this when all is read. Rejects if another program has written to a replica meanwhile. */
   refuseChanged?(): Promise<void>;

@@ -49,7 +49,7 @@ export class FolderImage {
   readonly #take: TakeSpace;
   /** Where the next backup of this disk is until `finish`. */
   how: "new" | "changes";
-  /** What `reserve` has added to the image: the holes that it has filled, and the size before. */
+  /** The space that `reserve` has added to the image: the holes that it has filled, and the size before. */
   #reserved: { holes: ByteRange[]; sizeBytes: number } | undefined;
 
   constructor(

@@ -14,7 +14,7 @@ import type { WriteTracker } from "../snapshot/write-tracking.ts";
 /** `state` names the state of the replica, as its host has reported it. */
 export type LackingCopy = Lacking & { state: string };
 
-/** What the VM has written in its present generation. */
+/** The blocks that the VM has written in its present generation. */
 export type GenerationWrites = Pick<Attachment, "written" | "untrusted">;
 
 type SincePoint = { point: Point; writes: WriteTracker };

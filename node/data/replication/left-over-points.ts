@@ -15,7 +15,7 @@ import type { KeptPoints } from "./kept-points.ts";
 
 export type LeftOverDeps = CopyStateDeps & { kept: KeptPoints; domains: Pick<HostDomains, "hypervisor"> };
 
-/** What `purge` may delete of one replica. */
+/** The data of one replica that `purge` may delete. */
 export type Unwanted = {
   held: KeptPointsRecord | undefined;
   isScheduled: boolean;

@@ -51,7 +51,7 @@ export type OutgoingPointDeps = SnapshotDeps & {
   addressOf(host: string): Promise<string>;
 };
 
-/** What is sent, and to whom. */
+/** The recovery point to send, and its receiver. */
 export type PointRequest = {
   domain: DomainRecord;
   protection: ReplicationRecord;

@@ -32,7 +32,7 @@ export type PinnedPoint = {
    * Rises whenever a log is rolled back into the replica. A read of the replica's file during that has to be repeated.
    */
   readonly rollBacks: number;
-  /** What the user must be told: another program has, or may have, changed the point's disks. */
+  /** A warning for the user: another program has, or may have, changed the point's disks. */
   readonly warning?: string | undefined;
   /** Call this when all is read. Throws POINT_CHANGED if another program has written to the replica meanwhile. */
   refuseChanged(): Promise<void>;

@@ -63,7 +63,7 @@ const Manifest = z.object({ untilMs: z.number(), domain: DomainRecord, held: Kep
 /** A folder with points that were set aside. */
 export type Shelf = z.infer<typeof Manifest> & { folder: string };
 
-/** What would be set aside. `skipped`: the states whose logs lead from the replica's files to `held.newest`. */
+/** The states to set aside. `skipped`: the states whose logs lead from the replica's files to `held.newest`. */
 type Plan = {
   domain: DomainRecord;
   files: (CopyFile & { name: string })[];
