@@ -1,0 +1,73 @@
+/** What the daemon's records of networks ask of the links between hosts, and what the links report back. */
+
+import type { Socket } from "node:net";
+
+/** This host's part in one network. */
+export type LinkPlan = {
+  /** The network's id, which is the same on all hosts. At most 256 characters. */
+  network: string;
+  /** The network's name, for messages. */
+  name: string;
+  /** The network's bridge on this host. It must exist. */
+  bridge: string;
+  /** How the settings of a VM name this network here, such as `bridge:office` or `network:default`. */
+  cardNetworks: readonly string[];
+  /** True if `bridge` is joined to the network's LAN. */
+  isTied: boolean;
+  /** The hosts that may have a link into this network. A link with any other host is refused, or cut. */
+  admitted: readonly string[];
+  /** The admitted hosts with which this host wants links, if it needs any. */
+  peers: readonly string[];
+  /** True if this host needs links even without a VM on the network: it is tied, a gateway, or keeps a replica. */
+  isNeeded: boolean;
+};
+
+/** How a link's connection reaches the other host. `by` is the id of the host that relays it. */
+export type LinkWay = { kind: "direct" | "punched" | "relayed"; by?: string | undefined };
+
+/**
+ * One link of this host. `up`: it carries frames. `standby`: it is connected and carries only claims, because the host
+ * that is not tied reaches the LAN through another tied host. `down`: it is wanted, but not connected, or silent.
+ */
+export type LinkState = {
+  network: string;
+  peer: string;
+  state: "up" | "standby" | "down";
+  /** When the link came into this state, in milliseconds since 1970. */
+  sinceMs: number;
+  /** Why the link is down. Missing during the first attempt. */
+  reason?: string;
+  /** The following are missing while the link has no connection. */
+  way?: LinkWay;
+  isPeerTied?: boolean;
+  roundTripMs?: number;
+  counts?: LinkCounts;
+};
+
+/** Counted since the link was connected. */
+export type LinkCounts = {
+  sentBytes: number;
+  receivedBytes: number;
+  /** Frames that were dropped because they had waited too long for the connection. */
+  lateFrames: number;
+  /** Frames that were dropped because another host has claimed their source address. */
+  staleFrames: number;
+  /** Broadcast and multicast frames that were dropped because there were too many. */
+  floodFrames: number;
+};
+
+/** A plain TCP connection with a member. Its bytes are neither encrypted nor authenticated. */
+export type PlainConnection = { socket: Socket; way: LinkWay };
+
+/** The links of all networks of this host. */
+export interface NetworkLinks {
+  /**
+   * Replaces the plans of all networks. Resolves when every link that they forbid is cut; new links follow later.
+   * Until the first call, the links from before the daemon's start stay as they are, and no new ones are accepted.
+   */
+  set(plans: readonly LinkPlan[]): Promise<void>;
+  /** Returns the links that are wanted or connected. The figures are at most a second old. */
+  states(): readonly LinkState[];
+  /** Calls `listener` whenever the `state` of a link changes. */
+  onChange(listener: () => void): void;
+}
