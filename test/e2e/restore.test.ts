@@ -181,9 +181,11 @@ test("after a resize and changes of disks and memory, the VM is as in the backup
 test("a VM goes back to a point that another host keeps; replica and incremental backup follow", async () => {
   const [disk, folder] = [newDisk("mail"), inFolder("of-mail")];
   await createOff("mail", { root: disk });
-  const [good, point] = [sha256(disk), await sendPoint("mail", 2)];
+  // The start below sends a point, too, which must not displace the first one.
+  const keep = 5;
+  const [good, point] = [sha256(disk), await sendPoint("mail", keep)];
   write(disk, 1, 3 * MIB);
-  await sendPoint("mail", 2);
+  await sendPoint("mail", keep);
   await sojournJson(beta, "backup", "mail", "--to", folder);
   await refusal(alpha, ["restore", "mail", "--point", "1.99", "--yes"], "RESTORE_REFUSED");
 

@@ -5,6 +5,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import {
@@ -22,6 +23,7 @@ const DOUBT_POLL_MS = 100;
 
 export type AdoptionDeps = CopiesDeps & {
   clock: Clock;
+  metadata: Pick<Metadata, "domains">;
   nameOf(host: string): string;
   /** Whether the host is alive according to gossip. It may be alive and still not answer this host's requests. */
   isAlive(host: string): boolean;
@@ -47,22 +49,40 @@ export async function refuseAlive(deps: AdoptionDeps, peer: string): Promise<voi
 
 /**
  * Refuses the adoption if another host has a newer copy of the VM. That copy contains writes that this host's copy
- * lacks, and the next recovery point or migration would overwrite them. With `althoughOlder` it refuses nothing.
+ * lacks, and the next recovery point or migration would overwrite them. With `althoughOlder` it refuses no copy. An
+ * operator who names an older `point` has chosen to give up the later ones of that generation, on whichever host.
+ * Throws POINT_UNKNOWN.
  * Returns what the operator has to know: the newer copy that is given up, and the copies that could not be compared.
  */
 export async function refuseOlder(
   deps: AdoptionDeps,
   id: string,
-  { mine, althoughOlder }: { mine: Testimony; althoughOlder: boolean },
+  { mine, althoughOlder, point }: { mine: Testimony; althoughOlder: boolean; point: string | undefined },
 ): Promise<string[]> {
+  const goesBack = point !== undefined && (await isEarlierPoint(deps, id, { host: mine.host, point }));
   const { newer, own, silent } = await compareWithOthers(deps, id, mine);
   const notes = silent.length === 0 ? [] : [unheardText(silent.map(deps.nameOf))];
   if (newer === undefined) return notes;
   const host = deps.nameOf(newer.host);
-  if (althoughOlder) return [`${host} has a newer copy, ${describeCopy(newer)}, which is given up`, ...notes];
+  const isGivenUp = althoughOlder || (goesBack && newer.generation === own?.generation);
+  if (isGivenUp) return [`${host} has a newer copy, ${describeCopy(newer)}, which is given up`, ...notes];
   const here = own === undefined ? "there is none here" : `the one here is ${describeOwn(own, newer)}`;
   const reason = `${host} has a copy ${describeCopy(newer)}, and ${here}: adopt the domain on ${host}. Where this copy is to go on nevertheless, add --although-older`;
   throw new NodeError("USAGE", { reason });
+}
+
+/** Whether `host` keeps `point`, and a newer one as well. Throws POINT_UNKNOWN if it keeps only other points. */
+async function isEarlierPoint(
+  deps: AdoptionDeps,
+  id: string,
+  { host, point }: { host: string; point: string },
+): Promise<boolean> {
+  const held = await deps.pointsOf(host, id, AbortSignal.timeout(DOUBTED_WITHIN_MS));
+  const points = held.points.map(({ name }) => name);
+  if (points.length === 0) return false;
+  if (points.includes(point)) return points[0] !== point;
+  const domain = (await deps.metadata.domains.get(id))?.name ?? id;
+  throw new NodeError("POINT_UNKNOWN", { domain, host: deps.nameOf(host), point, points });
 }
 
 function describeOwn(own: Copy, newer: Copy): string {

@@ -406,7 +406,7 @@ export class Recovery {
     if (!isNeeded) return undefined;
     if (rival === undefined && peer !== undefined && althoughAlive !== true)
       await refuseAlive(this.#deps, peer);
-    const found = await refuseOlder(this.#deps, id, { mine, althoughOlder });
+    const found = await refuseOlder(this.#deps, id, { mine, althoughOlder, point: word.point });
     const known = Math.max(heard, mine.had ?? 0);
     const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, heard: known, rival });
     const { did } = await (guards?.adopting(id, adopt) ?? adopt());

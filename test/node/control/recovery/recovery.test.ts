@@ -30,6 +30,8 @@ let placed: { host: string; generation: number }[];
 let points: Record<string, { name: string; atMs: number }>;
 /** The hosts with a copy, as the domain's host has published them. */
 let published: string[];
+/** The names of the older recovery points that this host keeps. */
+let earlier: string[];
 let did: string[];
 let aliveFor: number;
 let recovery: Recovery;
@@ -39,7 +41,7 @@ let later: Placement | undefined;
 beforeEach(async () => {
   [theirs, copyOfC, placed, did, aliveFor] = [undefined, undefined, [], [], 0];
   later = undefined;
-  [points, published] = [{}, []];
+  [points, published, earlier] = [{}, [], []];
   const metadata = new MemoryMetadata();
   const vbds = { vbds: [], memoryBytes: 1, config: "{}", hypervisor: "wasm", createdAt: 0 };
   await metadata.domains.put(
@@ -95,9 +97,11 @@ beforeEach(async () => {
     living: () => ["C"],
     claimants: () => placed,
     copiesOf: () => published,
-    pointsOf: async (host) => ({
-      points: points[host] ? [{ ...points[host], isFrozen: false, bytes: 0 }] : [],
-    }),
+    pointsOf: async (host) => {
+      const older = host === "A" ? earlier.map((name) => ({ name, atMs: 0 })) : [];
+      const all = points[host] ? [points[host], ...older] : [];
+      return { points: all.map((point) => ({ ...point, isFrozen: false, bytes: 0 })) };
+    },
     heardOf: () => undefined,
     ownPast: async () => {},
     laterStay: () => later,
@@ -169,6 +173,20 @@ describe("if a domain was handed over to a host that does not answer", () => {
     expect(did).toEqual([]);
     const { found } = await recovery.recover("web", { adopt: { ...word, althoughOlder: true } });
     expect(found.join()).toMatch(/C has a newer copy, .* which is given up/);
+  });
+
+  test("an earlier point that the operator names is adopted, unless a later generation is elsewhere", async () => {
+    points = { A: { name: "1.5", atMs: EARLY }, C: { name: "1.7", atMs: LATE } };
+    earlier = ["1.4"];
+    const adopt = (point: string) => recovery.recover("web", { adopt: { ...word, point } });
+    copyOfC = 2;
+    await expect(adopt("1.4")).rejects.toMatchObject({ code: "USAGE" });
+    copyOfC = 1;
+    await expect(adopt("1.9")).rejects.toMatchObject({ code: "POINT_UNKNOWN" });
+    await expect(adopt("1.5")).rejects.toMatchObject({ code: "USAGE" });
+    expect(did).toEqual([]);
+    expect((await adopt("1.4")).found.join()).toMatch(/C has a newer copy, .* which is given up/);
+    expect(did).toEqual(["adopted above 0"]);
   });
 
   test("the newest recovery point is adopted, and a replica that could not be compared is named", async () => {
