@@ -24,14 +24,20 @@ try {
 
 function again(status) {
   const { testResults } = JSON.parse(readFileSync(results, "utf8"));
-  const failed = testResults
-    .filter((file) => file.status === "failed")
-    .map(({ name }) => relative(".", name));
+  const files = testResults.filter((file) => file.status === "failed");
+  const failed = files.map(({ name }) => relative(".", name));
   if (failed.length === 0 || failed.length > FILES_MAX) return status;
   console.log(`\nOnce more, alone: ${failed.join(" ")}\n`);
-  // The summary of `.ci/run` repeats these names.
-  if (process.env.SECOND_RUNS) appendFileSync(process.env.SECOND_RUNS, `${failed.join("\n")}\n`);
+  // The summary of `.ci/run` repeats these lines.
+  if (process.env.SECOND_RUNS) appendFileSync(process.env.SECOND_RUNS, files.map(firstFailure).join(""));
   return vitest(["--no-file-parallelism", ...failed]);
+}
+
+/** One line that names the file, its first failed test, and how that failed. */
+function firstFailure({ name, message, assertionResults }) {
+  const test = assertionResults.find(({ status }) => status === "failed");
+  const [reason] = (test?.failureMessages[0] ?? message).split("\n");
+  return `${relative(".", name)}: ${test?.title ?? "before its tests"}: ${reason.slice(0, 200)}\n`;
 }
 
 function vitest(args) {
