@@ -7,6 +7,7 @@ import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
+import { withToldRestarts } from "../failover/told-restarts.ts";
 import { rowCalled } from "../names.ts";
 import { adviceOf, alarmOf, revocationAdvice } from "./advice.ts";
 import { reportsOf } from "./domain-reports.ts";
@@ -16,7 +17,8 @@ import { spaceWarnings } from "./space-warnings.ts";
 import { withoutSecrets } from "./without-secrets.ts";
 
 export async function showDomain(deps: ApiDeps, query: string): Promise<DomainDetail> {
-  const detail = withRevocation(deps, await detailOf(deps, query));
+  const [told] = await withToldRestarts(deps, [await detailOf(deps, query)]);
+  const detail = withRevocation(deps, told!);
   return {
     ...detail,
     ...(deps.putAway.has(detail.id) && { isCopyPutAway: true }),

@@ -5,6 +5,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 import { toldOff } from "../failover/failover-commands.ts";
+import { withToldRestarts } from "../failover/told-restarts.ts";
 import { domainHere } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
 import { changeDomain } from "./change-domain.ts";
@@ -73,8 +74,10 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     release: async ({ domain }) => release(deps, await domainHere(deps, domain)),
     "left-over": ({ domain }) => leftOver(deps, domain),
     "remove-left-over": ({ domain }) => removeLeftOver(deps, domain),
-    list: async () =>
-      (await withGuestSizes(deps, await domainRows(deps))).map((row) => withRevocation(deps, row)),
+    list: async () => {
+      const rows = await withToldRestarts(deps, await domainRows(deps));
+      return (await withGuestSizes(deps, rows)).map((row) => withRevocation(deps, row));
+    },
     show: ({ domain }) => showDomain(deps, domain),
     replicas: ({ domain }) => replicaRows(deps, domain),
     verify: async ({ domain }) => deps.data().domains.verify(await domainHere(deps, domain)),

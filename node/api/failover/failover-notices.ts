@@ -1,6 +1,7 @@
 /**
  * Finds the failovers that no operator has acknowledged yet. A VM's host, its voters and the hosts with a replica
- * report them. They ask each other for acknowledgements, so one on any of them counts for all.
+ * know them. They ask each other for acknowledgements, so one on any of them counts for all. Other hosts ask the VM's
+ * host.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -11,6 +12,7 @@ import type { Acknowledgements } from "../acknowledgements.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";
 import { type Failover, failoverOf, failoverText } from "./failovers.ts";
+import { ToldFailovers } from "./told-failovers.ts";
 
 type Deps = Pick<ApiDeps, "self" | "guards" | "placements" | "membership" | "recovery" | "reader">;
 
@@ -27,15 +29,25 @@ type Lookup = { generation: number; retryAtMs: number; failover: Promise<Failove
 export class FailoverNotices {
   readonly #deps: Deps;
   readonly #acknowledgements: Acknowledgements;
+  readonly #told: ToldFailovers;
   readonly #lookups = new Map<string, Lookup>();
   readonly #answers = new AnswerCache(ANSWERS_KEPT_MS, () => performance.now());
 
   constructor(deps: Deps, acknowledgements: Acknowledgements) {
     this.#deps = deps;
     this.#acknowledgements = acknowledgements;
+    this.#told = new ToldFailovers(deps);
   }
 
-  /** Returns the last failover of each VM, unless it is acknowledged. */
+  /** Like `open`, for all VMs of the cluster. */
+  async ofCluster(): Promise<Failover[]> {
+    const { claims } = this.#deps.guards;
+    const [own, told] = await Promise.all([this.open(), this.#told.open((domain) => claims.has(domain))]);
+    const open = await this.#unacknowledged(told);
+    return [...own, ...open.map((failover): Failover => ({ ...failover, isTold: true }))];
+  }
+
+  /** Returns the last failover of each VM whose failover group this host knows, unless it is acknowledged. */
   async open(): Promise<Failover[]> {
     // Skip VMs that cannot have failed over: only an election raises the term, and only a later failover group resets
     // it.
@@ -102,7 +114,8 @@ export function failoverWants({ domains, failovers = [], now }: Facts): Want[] {
     const row = domains.find(({ id }) => id === failover.domain);
     if (row === undefined) return [];
     const { name, host, hostName } = row;
-    const { from, fromName } = failover;
+    const { from, fromName, isTold } = failover;
+    const where = isTold ? ` on ${hostName}` : "";
     const back = `${toType`sojourn migrate ${name} ${fromName}`} on ${hostName} moves it back, once ${fromName} is well; `;
     return [
       {
@@ -111,7 +124,7 @@ export function failoverWants({ domains, failovers = [], now }: Facts): Want[] {
         domain: name,
         host: hostName,
         says: failoverText(name, failover, now),
-        remedy: `${host === from ? "" : back}${toType`sojourn status --acknowledge ${name}`} ends this notice`,
+        remedy: `${host === from ? "" : back}${toType`sojourn status --acknowledge ${name}`}${where} ends this notice`,
       },
     ];
   });

@@ -2,18 +2,13 @@
 
 import { z } from "zod";
 import type { CustodyReport } from "../../contract/api.ts";
+import type { PastFailover } from "../../contract/schemas/failover.ts";
 import { roughly } from "../words.ts";
 
-export type Failover = {
-  domain: string;
-  /** The generation that began with the failover. */
-  generation: number;
-  atMs: number;
-  /** The id of the host that had the VM before. */
-  from: string;
-  fromName: string;
-  toName: string;
-} & FailoverFacts;
+export type Failover = PastFailover & {
+  /** This host is outside the VM's failover group, so an acknowledgement here does not count elsewhere. */
+  isTold?: true;
+};
 
 const Ms = z.exactOptional(z.number().min(0).max(8e15));
 
@@ -30,7 +25,6 @@ const FailoverFacts = z.object({
   /** The former host was up, and had stopped asking for leases. */
   wasUp: z.exactOptional(z.boolean()),
 });
-type FailoverFacts = Omit<z.infer<typeof FailoverFacts>, "from"> & { isFromReplica: boolean };
 
 /** Returns the failover that a certificate records; undefined if it records something else. */
 export function failoverOf(certificate: CustodyReport["certificates"][number]): Failover | undefined {

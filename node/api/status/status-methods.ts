@@ -3,6 +3,7 @@
 import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
 import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
+import type { statusMethods } from "../../contract/methods/status.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { placedState } from "../cluster/placed-rows.ts";
@@ -10,6 +11,7 @@ import type { ApiDeps } from "../deps.ts";
 import { domainRows } from "../domains/domain-rows.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
+import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
 import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
@@ -19,8 +21,7 @@ import type { TriedCopies } from "../trials/tried-copies.ts";
 import type { ClockFacts } from "./clock-problems.ts";
 import { failureText, statusOf } from "./status.ts";
 
-type Methods =
-  "status" | "put-away" | "acknowledge" | "acknowledged" | "events" | "migrations" | "rates" | "metrics";
+type Methods = keyof typeof statusMethods | "migrations" | "rates";
 
 type Notices = { acknowledgements: Acknowledgements; failovers: FailoverNotices };
 
@@ -38,6 +39,8 @@ export function statusHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandl
       [...(await acknowledgements.all())].flatMap(([domain, { failover }]) =>
         failover === undefined ? [] : [{ domain, generation: failover }],
       ),
+    failovers: () => notices.failovers.open(),
+    restarts: async ({ owner }) => restartsOf(deps, owner),
     events: (params) => events(deps, params),
     migrations: async ({ migration, lately }, { caller }) => {
       if (lately) return latelyMoving(deps);
@@ -55,7 +58,8 @@ async function status(
   deps: ApiDeps,
   { since, tried, notices }: { since: StateClock; tried: TriedCopies; notices: Notices },
 ): Promise<Status> {
-  const [domains, members] = [await domainRows(deps), listedMembers(deps, await memberRows(deps))];
+  const domains = await withToldRestarts(deps, await domainRows(deps));
+  const members = listedMembers(deps, await memberRows(deps));
   const { bavail, blocks, bsize } = await statfs(deps.dataDir);
   return statusOf({
     hostName: deps.hostName,
@@ -63,7 +67,7 @@ async function status(
     members,
     domains,
     migrations: await unacknowledgedMigrations(deps, notices, domains),
-    failovers: await notices.failovers.open(),
+    failovers: await notices.failovers.ofCluster(),
     stateSeconds: since.of(domains),
     isPutAway: (domain) => deps.putAway.has(domain),
     http: { url: deps.httpUrl(), takenAddress: deps.httpTaken() },
@@ -95,7 +99,7 @@ async function acknowledge(
 ): Promise<Api["acknowledge"]["result"]> {
   const row = rowCalled(await domainRows(deps), query, deps.self);
   const { id, name } = row;
-  const failover = (await notices.failovers.open()).find(({ domain }) => domain === id);
+  const failover = (await notices.failovers.ofCluster()).find(({ domain }) => domain === id);
   const failed = (await unacknowledgedMigrations(deps, notices, [row])).find(
     ({ state }) => state === "failed",
   );

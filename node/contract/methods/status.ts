@@ -3,6 +3,7 @@
 import { z } from "zod";
 import { noParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
+import { PastFailover, Restart } from "../schemas/failover.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
 import { Happening } from "../schemas/records.ts";
 import { Status } from "../schemas/status.ts";
@@ -51,6 +52,20 @@ export const statusMethods = {
   acknowledged: method({
     params: noParams,
     result: z.array(z.strictObject({ domain: z.string(), generation: GenerationNumber })).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+  }),
+  /** Lists the failovers that nobody has acknowledged, of the VMs in whose failover groups this host is. */
+  failovers: method({
+    params: noParams,
+    result: z.array(PastFailover).readonly(),
+    audited: false,
+    isOpenToMembers: true,
+  }),
+  /** Lists the failover summaries of the VMs of the host `owner`, as far as this host is in their failover groups. */
+  restarts: method({
+    params: z.strictObject({ owner: reference }),
+    result: z.array(z.strictObject({ domain: z.string(), restart: Restart })).readonly(),
     audited: false,
     isOpenToMembers: true,
   }),

@@ -51,3 +51,20 @@ export const Restarting = z.strictObject({
   restart: Restart.describe("absent if the domain does not restart by itself").exactOptional(),
 });
 export type Restarting = z.infer<typeof Restarting>;
+
+const Ms = z.number().min(0).max(8e15);
+
+/** A failover that has happened, as the VM's signed ownership history records it. */
+export const PastFailover = z.strictObject({
+  domain: z.string(),
+  generation: z.int().min(1).describe("the generation that began with the failover"),
+  atMs: Ms,
+  from: z.string().describe("the id of the host that had the VM before"),
+  fromName: z.string(),
+  toName: z.string(),
+  isFromReplica: z.boolean().describe("false if the guest of an interrupted migration went on"),
+  pointAtMs: Ms.exactOptional(),
+  silentSinceMs: Ms.describe("when the former host's next request for a lease was due").exactOptional(),
+  wasUp: z.boolean().describe("the former host was up, and had stopped asking for leases").exactOptional(),
+});
+export type PastFailover = z.infer<typeof PastFailover>;

@@ -88,6 +88,8 @@ const METHODS: { [M in ApiMethod]: true } = {
   "put-away": true,
   acknowledge: true,
   acknowledged: true,
+  failovers: true,
+  restarts: true,
   events: true,
   migrations: true,
   rates: true,

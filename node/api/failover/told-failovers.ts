@@ -1,0 +1,58 @@
+/**
+ * Tells a host outside a VM's failover group that the VM has failed over. It asks a host once whenever a VM has come to
+ * that host, and again only while a failover there is not acknowledged.
+ */
+
+import type { ApiDeps } from "../deps.ts";
+import type { Failover } from "./failovers.ts";
+
+type Deps = Pick<ApiDeps, "self" | "placements" | "membership" | "reader">;
+
+/** `status` is asked often, and must not wait long for other hosts. */
+const ANSWER_MS = 2_000;
+const ANSWERS_KEPT_MS = 2_000;
+/** A host that did not answer, or runs an earlier version, is asked again after this long. */
+const RETRY_MS = 60_000;
+
+/** `arrivals` names the VMs that the host had when it was asked, each with its generation and state. */
+type Answer = { arrivals: string; againAtMs: number; failovers: Promise<readonly Failover[]> };
+
+export class ToldFailovers {
+  readonly #deps: Deps;
+  readonly #answers = new Map<string, Answer>();
+
+  constructor(deps: Deps) {
+    this.#deps = deps;
+  }
+
+  /** Returns the unacknowledged failovers that other hosts report of their own VMs, except VMs that `isKnown`. */
+  async open(isKnown: (domain: string) => boolean): Promise<Failover[]> {
+    const { self, placements, membership } = this.#deps;
+    const moved = placements
+      .views()
+      .map(({ claim }) => claim)
+      .filter(({ domain, host, generation }) => generation > 1 && host !== self && !isKnown(domain));
+    const answers = [...Map.groupBy(moved, ({ host }) => host)].map(async ([host, claims]) => {
+      if (membership.statusOf(host) !== "alive") return [];
+      const arrivals = claims.map(({ domain, generation, state }) => `${domain} ${generation} ${state}`);
+      const failovers = await this.#ask(host, arrivals.toSorted().join());
+      return failovers.filter(({ domain }) => claims.some((claim) => claim.domain === domain));
+    });
+    return (await Promise.all(answers)).flat();
+  }
+
+  #ask(host: string, arrivals: string): Promise<readonly Failover[]> {
+    const known = this.#answers.get(host);
+    if (known?.arrivals === arrivals && performance.now() < known.againAtMs) return known.failovers;
+    const failovers = this.#deps.reader.read(host, { method: "failovers", params: {} }, ANSWER_MS).then(
+      (open) => {
+        answer.againAtMs = open.length === 0 ? Infinity : performance.now() + ANSWERS_KEPT_MS;
+        return open;
+      },
+      () => [],
+    );
+    const answer: Answer = { arrivals, againAtMs: performance.now() + RETRY_MS, failovers };
+    this.#answers.set(host, answer);
+    return failovers;
+  }
+}

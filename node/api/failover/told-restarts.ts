@@ -1,0 +1,48 @@
+/**
+ * Tells a host outside a VM's failover group that the VM is about to fail over. Placement records do not say whether a
+ * VM has failover, so this host would otherwise advise `recover` for every VM of a lost host.
+ */
+
+import type { Api, DomainRow } from "../../contract/api.ts";
+import { revocationOf } from "../cluster/member-rows.ts";
+import type { ApiDeps } from "../deps.ts";
+import { withRestart } from "./failover-rows.ts";
+
+/** `status` is asked often, and must not wait long for other hosts. */
+const ANSWER_MS = 2_000;
+
+/** Returns the failover summaries of the VMs of `owner`, as far as this host is in their failover groups. */
+export function restartsOf(deps: ApiDeps, owner: string): Api["restarts"]["result"] {
+  return deps.guards.domains.flatMap((id) => {
+    const placement = deps.placements.view(id)?.claim;
+    if (placement?.host !== owner) return [];
+    const { name, memoryBytes } = placement;
+    const { restart } = withRestart(deps, { id, name, memoryBytes, state: "unknown" });
+    return restart === undefined ? [] : [{ domain: id, restart }];
+  });
+}
+
+/** Adds the failover summary to the rows of lost hosts' VMs. Asks the live hosts that have their replicas. */
+export async function withToldRestarts<Row extends DomainRow>(
+  deps: ApiDeps,
+  rows: readonly Row[],
+): Promise<Row[]> {
+  const { self, membership, placements, reader } = deps;
+  const isLost = (host: string): boolean =>
+    host !== self && (membership.statusOf(host) !== "alive" || revocationOf(deps, host) !== undefined);
+  const orphans = rows.filter(({ host, restart }) => restart === undefined && isLost(host));
+  const asked = [...Map.groupBy(orphans, ({ host }) => host)].flatMap(([owner, ofOwner]) => {
+    const replicas = ofOwner.flatMap(({ id }) => placements.view(id)?.claim.replicas ?? []);
+    const hosts = new Set(replicas.map(({ host }) => host).filter((host) => host !== self && !isLost(host)));
+    // Ignore the error: the host runs an earlier version, or `status` will name it as silent.
+    return [...hosts].map((host) =>
+      reader.read(host, { method: "restarts", params: { owner } }, ANSWER_MS).catch(() => []),
+    );
+  });
+  const told = new Map((await Promise.all(asked)).flat().map(({ domain, restart }) => [domain, restart]));
+  const ids = new Set(orphans.map(({ id }) => id));
+  return rows.map((row) => {
+    const restart = ids.has(row.id) ? told.get(row.id) : undefined;
+    return restart === undefined ? row : { ...row, restart };
+  });
+}
