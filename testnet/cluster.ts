@@ -8,8 +8,8 @@
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { closeSync, mkdtempSync, openSync, rmSync, statSync } from "node:fs";
-import { readFile, rm, writeFile } from "node:fs/promises";
+import { closeSync, mkdtempSync, openSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { readFile, rm } from "node:fs/promises";
 import { constants, tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import type { Api, ApiMethod, MemberRow } from "../node/contract/api.ts";
@@ -109,9 +109,7 @@ export class Cluster {
    * daemon answers.
    */
   static async launch(options: ClusterOptions): Promise<Cluster> {
-    const folder = mkdtempSync(join(resolve(options.within ?? tmpdir()), "sojourn-"));
-    doomed.add(folder);
-    watchOurEnd();
+    const folder = makeClusterFolder(options);
     try {
       return await form(folder, options);
     } catch (error) {
@@ -120,7 +118,7 @@ export class Cluster {
     }
   }
 
-  /** Makes the object for a cluster that `form` has started. No other code calls this. */
+  /** Makes the object for hosts that run already, in a folder from `makeClusterFolder`. */
   static of(parts: { folder: string; hosts: readonly ClusterHost[]; links: readonly Link[] }): Cluster {
     return new Cluster(parts);
   }
@@ -376,9 +374,17 @@ export class ClusterHost {
 
 // The functions from here on form the cluster.
 
+/** Creates the folder of a cluster. The end of this process removes it, with the processes that use it. */
+export function makeClusterFolder({ names, within }: Pick<ClusterOptions, "names" | "within">): string {
+  const folder = mkdtempSync(join(resolve(within ?? tmpdir()), "sojourn-"));
+  writeFileSync(join(folder, MARKER), `${JSON.stringify({ names, pid: process.pid })}\n`);
+  doomed.add(folder);
+  watchOurEnd();
+  return folder;
+}
+
 async function form(folder: string, options: ClusterOptions): Promise<Cluster> {
   const { names, links: linked, config = {}, env = {}, build = "sources", startTimeoutMs } = options;
-  await writeFile(join(folder, MARKER), `${JSON.stringify({ names, pid: process.pid })}\n`);
   const ports = await freePorts((linked === undefined ? 2 : 4) * names.length);
   const links: Link[] = [];
   const plans: HostPlan[] = [];
@@ -442,7 +448,8 @@ export function removeCluster(folder: string): void {
   doomed.delete(folder);
 }
 
-function watchOurEnd(): void {
+/** Turns the signals that end this process into an exit, so that handlers of `exit` can clean up. */
+export function watchOurEnd(): void {
   if (isWatching) return;
   isWatching = true;
   process.on("exit", () => {

@@ -46,7 +46,10 @@ export async function joinHost(plan: HostPlan, token: string): Promise<string> {
  * Changes settings for which no command has an option, as an operator would with an editor. Call it before the daemon
  * runs.
  */
-export async function editConfig({ dataDir }: HostPlan, settings: Record<string, unknown>): Promise<void> {
+export async function editConfig(
+  { dataDir }: Pick<HostPlan, "dataDir">,
+  settings: Record<string, unknown>,
+): Promise<void> {
   const file = configFile(dataDir);
   const config = (await readConfigFile(file)) as Record<string, unknown>;
   await writeFile(file, `${JSON.stringify({ ...settings, ...config }, null, 2)}\n`);

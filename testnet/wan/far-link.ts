@@ -18,7 +18,7 @@ import type { Place } from "../cluster.ts";
 const TUNSETIFF = 0x400454ca;
 const TUNSETOFFLOAD = 0x400454d0;
 const TAP_FLAGS = 0x0002 | 0x1000 | 0x4000; // IFF_TAP, IFF_NO_PI, IFF_VNET_HDR
-const OFFLOADS = 0x01 | 0x02; // TUN_F_CSUM, TUN_F_TSO4
+const OFFLOADS = 0x01 | 0x02 | 0x04; // TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6
 const NAME_BYTES = 16;
 const REQUEST_BYTES = 40;
 const FRAME_BYTES_MAX = 1 << 17;
@@ -112,8 +112,7 @@ export class FarLink {
     run("ip", ["-n", namespace, "addr", "add", `${this.#address(name)}/24`, "dev", "eth0"]);
     run("ip", ["-n", namespace, "link", "set", "eth0", "up"]);
     const { bitsPerSecond, congestionControl } = this.#options;
-    const frameBytes = Math.max(FRAME_BYTES_MIN, (bitsPerSecond / 8 / 1000) * FRAME_MS);
-    const gso = ["gso_max_size", `${Math.floor(Math.min(GSO_BYTES_MAX, frameBytes))}`];
+    const gso = ["gso_max_size", `${frameBytesAt(bitsPerSecond)}`];
     run("ip", ["-n", namespace, "link", "set", "eth0", ...gso]);
     if (congestionControl !== undefined) {
       const setting = `net.ipv4.tcp_congestion_control=${congestionControl}`;
@@ -131,11 +130,17 @@ export class FarLink {
   }
 }
 
+/** Returns the size of the largest frame that a host should hand to a link of this rate. */
+export function frameBytesAt(bitsPerSecond: number): number {
+  const frameBytes = Math.max(FRAME_BYTES_MIN, (bitsPerSecond / 8 / 1000) * FRAME_MS);
+  return Math.floor(Math.min(GSO_BYTES_MAX, frameBytes));
+}
+
 /**
  * Creates a network card (a tap) and returns its other end as a file descriptor. Closing the descriptor removes the
  * card.
  */
-function openTap(name: string): number {
+export function openTap(name: string): number {
   const calls = ioctls();
   if (calls === undefined) throw new Error("a far link needs Linux and the package koffi");
   const fd = openSync("/dev/net/tun", "r+");
@@ -151,14 +156,9 @@ function openTap(name: string): number {
 
 /**
  * Passes frames from one tap to the other, at the link's rate and after its delay, until the tap is removed. Drops frames
- * for which the queue has no room.
+ * for which the queue has no room. The caller may change `link` meanwhile.
  */
-function carry(
-  from: number,
-  to: number,
-  { bitsPerSecond, roundTripMs, lossShare = 0, queueMs = QUEUE_MS }: FarLinkOptions,
-): void {
-  const bytesPerMs = bitsPerSecond / 8 / 1000;
+export function carry(from: number, to: number, link: FarLinkOptions): void {
   /** When the link will have sent all frames in the queue. */
   let sentAtMs = 0;
   const queue: { dueMs: number; frame: Buffer }[] = [];
@@ -178,6 +178,8 @@ function carry(
   const next = (): void =>
     read(from, room, 0, room.length, null, (error, length) => {
       if (error !== null) return;
+      const { bitsPerSecond, roundTripMs, lossShare = 0, queueMs = QUEUE_MS } = link;
+      const bytesPerMs = bitsPerSecond / 8 / 1000;
       const now = performance.now();
       if (sentAtMs - now <= queueMs && Math.random() >= lossShare) {
         sentAtMs = Math.max(sentAtMs, now - CATCH_UP_MS) + length / bytesPerMs;
