@@ -33,7 +33,7 @@ export const commandParams = z.strictObject({ domain: reference, generation });
  */
 export const anywhere = z
   .boolean()
-  .describe("if another host has the domain, have that host carry this out")
+  .describe("if another host has the VM, have that host carry this out")
   .exactOptional();
 export const travellingParams = z.strictObject({ ...commandParams.shape, anywhere });
 
@@ -49,7 +49,7 @@ export const bandwidth = z
       bytesPerSecond: z.int().min(1),
       hours: z
         .strictObject({ from: hour, to: hour })
-        .describe("by the clock of the domain's host, `to` not included: 22 to 6 is a night")
+        .describe("by the clock of the VM's host, `to` not included: 22 to 6 is a night")
         .exactOptional(),
     }),
   )

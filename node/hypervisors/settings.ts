@@ -32,7 +32,7 @@ export const Qcow2Names = z
   .array(z.string().max(NAME_LENGTH_MAX))
   .max(VBDS_MAX)
   .optional()
-  .describe("the vbds that are qcow2 images; `create` and `set` fill this in");
+  .describe("the disks that are qcow2 images; `create` and `set` fill this in");
 
 /** A file in this host's kernel folder. A peer must not be able to name any other file. */
 export const KernelName = z

@@ -36,7 +36,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       verb: "put",
       path: "/domains/{domain}/power",
       body: Power,
-      summary: "Start a domain, or shut it down",
+      summary: "Start a VM, or shut it down",
       answers: { 200: Done, 202: Done },
       run: ({ path: { domain = "" }, body, call }) => power(domain, body, call),
     }),
@@ -44,7 +44,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       ...command,
       verb: "put",
       path: "/domains/{domain}/copy-hint",
-      summary: "Whether `status` reminds of it while the domain has no copy on a second host",
+      summary: "Whether `status` reminds of it while the VM has no copy on a second host",
       body: z.strictObject({ shown: z.boolean() }),
       answers: { 200: METHODS["put-away"].result },
       run: async ({ path: { domain = "" }, body: { shown }, call }) => {
@@ -55,7 +55,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       ...command,
       verb: "post",
       path: "/domains/{domain}/acknowledge",
-      summary: "End the notices about the domain's last failover and its last failed migration",
+      summary: "End the notices about the VM's last failover and its last failed migration",
       body: z.strictObject({}),
       answers: { 200: METHODS.acknowledge.result },
       run: async ({ path: { domain = "" }, call }) => ({
@@ -68,7 +68,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       verb: "post",
       path: "/migrations",
       body: METHODS.migrate.params.omit({ anywhere: true }),
-      summary: "Move a domain to another host",
+      summary: "Move a VM to another host",
       answers: { 200: Migration, 202: Migration },
       run: async ({ body, call }) => {
         const running = await runningMigration(body, call);
@@ -81,7 +81,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       verb: "post",
       path: "/migrations/{migration}/cancel",
       body: z.strictObject({}),
-      summary: "Cancel a migration; answers when it is certain that the domain stays where it is",
+      summary: "Cancel a migration; answers when it is certain that the VM stays where it is",
       answers: { 200: Migration },
       run: async ({ path: { migration = "" }, call }) => {
         const { domain, name, state, domainIs, toName } = await migrationOf(migration, call);

@@ -24,7 +24,7 @@ type DrainDeps = { hostName: string; apiPath: string; now(): number };
 
 const DrainRequest = z.strictObject({
   host: PathPart.describe("the host to empty; by default the one that is asked").exactOptional(),
-  to: PathPart.describe("where the domains go").exactOptional(),
+  to: PathPart.describe("where the VMs go").exactOptional(),
   nearest: z
     .literal(true)
     .describe(
@@ -33,7 +33,7 @@ const DrainRequest = z.strictObject({
     .exactOptional(),
   all: z
     .literal(true)
-    .describe("with `to` or `nearest`: the domains that are off move, too, and stay off")
+    .describe("with `to` or `nearest`: the VMs that are off move, too, and stay off")
     .exactOptional(),
 });
 
@@ -50,7 +50,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
       path: "/drains",
       role: "operate",
       answers: { 202: Drain },
-      summary: "Move all running domains of a host to another one, or shut them down",
+      summary: "Move all running VMs of a host to another one, or shut them down",
       body: DrainRequest,
       run: async ({ body, call }) => {
         const { drain, work } = await drainFor(body, { call, now });
@@ -84,7 +84,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
       path: "/drains/{drain}/cancel",
       role: "operate",
       answers: { 200: Drain },
-      summary: "Move no further domain, and cancel the migrations that can be",
+      summary: "Move no further VM, and cancel the migrations that can be",
       body: z.strictObject({}),
       run: async ({ path }) => {
         const { drain, work } = find(path.drain);

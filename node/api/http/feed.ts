@@ -84,7 +84,7 @@ export class Feed {
       path: "/events/stream",
       role: "view",
       answers: { 200: undefined },
-      summary: "Changes as server-sent events: status, host, domain, migration, happened, reset",
+      summary: "Changes as server-sent events: status, host, VM, migration, happened, reset",
       run: async ({ header, token }) => ({
         status: 200,
         text: this.#open(token, header("last-event-id")),

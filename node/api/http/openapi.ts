@@ -34,8 +34,7 @@ export function openApi(routes: readonly Route[], basePath: string): Json {
     info: {
       title: "Sojourn",
       version: VERSION,
-      description:
-        "Moves running domains, local disks and all, between hosts that share nothing but a network.",
+      description: "Moves running VMs, local disks and all, between hosts that share nothing but a network.",
       license: { name: "Apache 2.0", identifier: "Apache-2.0" },
     },
     servers: [{ url: "/" }],

@@ -123,15 +123,15 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
       ...view,
       path: "/domains",
       answers: { 200: listOf(DomainRow) },
-      summary: "The domains of the cluster",
+      summary: "The VMs of the cluster",
       query: ListQuery.extend({
-        host: PathPart.describe("only domains of the host with this name or id").exactOptional(),
+        host: PathPart.describe("only VMs of the host with this name or id").exactOptional(),
         state: DomainRowState.exactOptional(),
-        name: z.string().max(256).describe("only domains whose name contains this").exactOptional(),
+        name: z.string().max(256).describe("only VMs whose name contains this").exactOptional(),
         find: z
           .string()
           .max(256)
-          .describe("only domains whose name, or whose host's name, contains this in any letter case")
+          .describe("only VMs whose name, or whose host's name, contains this in any letter case")
           .exactOptional(),
       }),
       run: async ({ call, query: { host, state, name, find, ...part } }) => {
@@ -150,7 +150,7 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
       ...view,
       path: "/domains/{domain}",
       answers: { 200: SeenDomain },
-      summary: "All that this host knows of one domain",
+      summary: "All that this host knows of one VM",
       run: async ({ call, path: { domain = "" } }) => ok(seenDomain(await call("show", { domain }))),
     }),
     route({
@@ -161,7 +161,7 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
         "What a migration to each host would send, and how long it would take; asked anew at most every 10 s",
       query: z.strictObject({
         nearest: QueryCount.refine((count) => count >= 1, "must be 1 or more")
-          .describe("asks the hosts that lack least of the domain, until this many would take it")
+          .describe("asks the hosts that lack least of the VM, until this many would take it")
           .exactOptional(),
       }),
       run: async ({ call, path: { domain = "" }, query }) => {
@@ -193,7 +193,7 @@ function recordRoutes(list: List): Route[] {
       path: "/migrations",
       query: ListQuery,
       answers: { 200: listOf(Migration) },
-      summary: "Migrations of this host's domains, running and past, the newest first",
+      summary: "Migrations of this host's VMs, running and past, the newest first",
       run: async ({ call, query }) => {
         const rows = await call("migrations", {});
         const keys = new Map(rows.map((row) => [row.id, newestFirst(row.startedAt, row.id)]));
@@ -219,7 +219,7 @@ function recordRoutes(list: List): Route[] {
       summary: "What has happened, the newest first",
       query: z.strictObject({
         host: PathPart.describe("a host's name").exactOptional(),
-        domain: PathPart.describe("a domain's name or id").exactOptional(),
+        domain: PathPart.describe("a VM's name or id").exactOptional(),
         since: z.iso.datetime({ offset: true }).exactOptional(),
         wrong: z.enum(["true", "false"]).exactOptional(),
         limit: ListQuery.shape.limit,

@@ -30,7 +30,7 @@ export function replicationRoutes({ hostName, now }: { hostName: string; now(): 
       verb: "put",
       path: "/domains/{domain}/replication/{host}",
       role: "operate",
-      summary: "Replicate a domain to a host, or replace the schedule of that host",
+      summary: "Replicate a VM to a host, or replace the schedule of that host",
       body: Schedule,
       answers: { 200: Protected },
       run: async ({ path: { domain = "", host = "" }, body: { everySeconds = 60, ...rest }, call }) => ({
@@ -87,7 +87,7 @@ export function replicationRoutes({ hostName, now }: { hostName: string; now(): 
       verb: "get",
       path: "/domains/{domain}/trials",
       role: "view",
-      summary: "The test boots of the domain's replicas: the schedule and the last result of each",
+      summary: "The test boots of the VM's replicas: the schedule and the last result of each",
       answers: { 200: listOf(TriedCopy) },
       run: async ({ path: { domain = "" }, call }) => {
         const { id } = await call("show", { domain });

@@ -90,12 +90,10 @@ const create = z.strictObject({
 
 const set = z.strictObject({
   domain: reference,
-  name: name.describe("the domain's new name; all other changes need a domain that is off").exactOptional(),
+  name: name.describe("the VM's new name; all other changes need a VM that is off").exactOptional(),
   memoryBytes: sizeBytes.exactOptional(),
   cpus: z.int().min(1).exactOptional(),
-  vbds: vbds
-    .describe("new disks; one that the domain has already is enlarged to `sizeBytes`")
-    .exactOptional(),
+  vbds: vbds.describe("new disks; one that the VM has already is enlarged to `sizeBytes`").exactOptional(),
   renamedVbds: z
     .array(z.strictObject({ from: reference, to: name }))
     .max(VBDS_MAX)
@@ -108,7 +106,7 @@ const set = z.strictObject({
   nics: z
     .array(z.strictObject({ mac: z.string().min(1).max(64).exactOptional(), bridge: reference }))
     .max(64)
-    .describe("new network cards; one whose address the domain has already gets another bridge")
+    .describe("new network cards; one whose address the VM has already gets another bridge")
     .exactOptional(),
   removedNics: z.array(z.string().min(1).max(64)).max(64).exactOptional(),
   config: config
@@ -122,7 +120,7 @@ export type VbdRequest = z.output<typeof vbd>;
 
 const Ended = Done.extend({
   notes: Texts.describe(
-    "says if the voters of a domain that restarts by itself have not heard of it",
+    "says if the voters of a VM that restarts by itself have not heard of it",
   ).exactOptional(),
 });
 
@@ -130,7 +128,7 @@ export const domainMethods = {
   create: method({
     params: create,
     result: Done.extend({
-      notes: Texts.describe("how the new domain differs from the request").exactOptional(),
+      notes: Texts.describe("how the new VM differs from the request").exactOptional(),
     }),
     audited: ["hypervisor", "memoryBytes", "vbds"],
   }),
@@ -138,9 +136,9 @@ export const domainMethods = {
     params: travellingParams,
     result: Done.extend({
       unheard: Texts.describe(
-        "hosts that do not answer; if one of them has adopted the domain, it runs there, too",
+        "hosts that do not answer; if one of them has adopted the VM, it runs there, too",
       ).exactOptional(),
-      notes: Texts.describe("disks that another program wrote while the domain was off").exactOptional(),
+      notes: Texts.describe("disks that another program wrote while the VM was off").exactOptional(),
     }),
     audited: [],
   }),
@@ -168,7 +166,7 @@ export const domainMethods = {
       domain: z.string(),
       name: z.string(),
       vbd: z.string(),
-      sizeBytes: z.int().describe("the vbd's new size, which may be rounded up"),
+      sizeBytes: z.int().describe("the disk's new size, which may be rounded up"),
     }),
     audited: ["vbd", "sizeBytes"],
   }),
@@ -177,7 +175,7 @@ export const domainMethods = {
     params: set,
     result: z.strictObject({
       domain: z.string(),
-      name: z.string().describe("the domain's name from now on"),
+      name: z.string().describe("the VM's name from now on"),
       notes: Texts.describe("what else the user has to know, such as where the file of a removed disk is"),
     }),
     audited: [
@@ -268,7 +266,7 @@ export const domainMethods = {
     isOpenToMembers: true,
     http: {
       path: "/domains/{domain}/stays",
-      summary: "The domain's stays on hosts, and what each migration has cost",
+      summary: "The VM's stays on hosts, and what each migration has cost",
     },
   }),
   custody: method({
@@ -277,7 +275,7 @@ export const domainMethods = {
     audited: false,
     http: {
       path: "/domains/{domain}/custody",
-      summary: "The signed record of the domain's moves, and its problems",
+      summary: "The signed record of the VM's moves, and its problems",
     },
   }),
   verify: method({

@@ -30,7 +30,7 @@ const migrateOptions = z.strictObject({
     .number()
     .min(0)
     .max(0.95)
-    .describe("the part of its write rate by which the domain may be slowed down")
+    .describe("the part of its write rate by which the VM may be slowed down")
     .exactOptional(),
   withinSeconds: z
     .int()
@@ -41,7 +41,7 @@ const migrateOptions = z.strictObject({
     .exactOptional(),
   dropPoints: z
     .boolean()
-    .describe("the destination may give up the older points that it keeps of the domain")
+    .describe("the destination may give up the older points that it keeps of the VM")
     .exactOptional(),
   bandwidthMaxBytesPerSecond: z.int().min(1).exactOptional(),
   bandwidth: bandwidth.describe("limits by the hour, instead of bandwidthMaxBytesPerSecond").exactOptional(),
@@ -103,7 +103,7 @@ export const migrationMethods = {
       domain: z.string(),
       name: z.string(),
       migration: z.string(),
-      hostName: z.string().describe("where the domain certainly stays"),
+      hostName: z.string().describe("where the VM certainly stays"),
     }),
     audited: [],
   }),

@@ -11,7 +11,7 @@ import { GenerationNumber } from "../schemas/values.ts";
 
 const events = z.strictObject({
   host: reference.describe("a host's name").exactOptional(),
-  domain: reference.describe("a domain's name or id").exactOptional(),
+  domain: reference.describe("a VM's name or id").exactOptional(),
   since: z.iso.datetime({ offset: true }).exactOptional(),
   wrong: z.boolean().describe("only what somebody may have to do something about").exactOptional(),
   before: z.int().min(0).describe("only events with a lower number").exactOptional(),

@@ -42,7 +42,7 @@ const asked = {
     ),
   domain: z
     .string()
-    .describe("the domain's name; as the caller wrote it if the domain was not found")
+    .describe("the VM's name; as the caller wrote it if the VM was not found")
     .exactOptional(),
   domainId: z.string().exactOptional(),
   parameters: z

@@ -53,7 +53,7 @@ export const Revoked = z.strictObject({
   domains: z
     .array(z.strictObject({ name: z.string(), copies: z.array(z.string()).readonly() }))
     .readonly()
-    .describe("the revoked host's domains, each with the hosts that have a copy"),
+    .describe("the revoked host's VMs, each with the hosts that have a copy"),
   excluded: z
     .array(z.string())
     .readonly()
@@ -108,14 +108,14 @@ export const WatchEvent = z.discriminatedUnion("kind", [
     at: Time,
     domain: z.string(),
     name: z.string().exactOptional(),
-    host: z.string().describe("the domain's host; absent when the domain is gone").exactOptional(),
+    host: z.string().describe("the VM's host; absent when the VM is gone").exactOptional(),
     hostName: z.string().exactOptional(),
     generation: GenerationNumber.exactOptional(),
     state: DomainRowState.exactOptional(),
     conflict: z
       .array(z.string())
       .readonly()
-      .describe("names of the other hosts that claim the domain")
+      .describe("names of the other hosts that claim the VM")
       .exactOptional(),
   }),
   z.strictObject({

@@ -40,7 +40,7 @@ export const DrainedDomain = z.strictObject({
   name: z.string(),
   generation: z
     .int()
-    .describe("the domain's generation then; absent if an earlier version noted it")
+    .describe("the VM's generation then; absent if an earlier version noted it")
     .exactOptional(),
 });
 export type DrainedDomain = z.infer<typeof DrainedDomain>;

@@ -24,7 +24,7 @@ const Certificate = z.strictObject({
   ).exactOptional(),
   fromSignature: z
     .string()
-    .describe("signature of the giving host over the certificate's octets, in hexadecimal digits")
+    .describe("signature of the giving host over the certificate's bytes, in hexadecimal digits")
     .exactOptional(),
   toSignature: z.string().exactOptional(),
 });
@@ -45,7 +45,7 @@ export const CustodyChain = z.strictObject({
     "generations whose certificate does not link to an earlier one, because the giving host knew none",
   ),
   cutOff: Generations.describe(
-    "generations that an adoption discarded: the domain continued from an earlier one",
+    "generations that an adoption discarded: the VM continued from an earlier one",
   ),
 });
 export type CustodyChain = z.infer<typeof CustodyChain>;
@@ -57,7 +57,7 @@ export const CustodyReport = z.strictObject({
   name: z.string(),
   unreached: z
     .string()
-    .describe("the domain's host, if it did not answer; it may know later generations")
+    .describe("the VM's host, if it did not answer; it may know later generations")
     .exactOptional(),
   ...Seen,
 });
@@ -70,11 +70,11 @@ export const RecoverReport = z.strictObject({
   found: Texts.describe("what each of the two hosts said at first"),
   did: Texts,
   decision: z.string().describe("the last decision; nothing when nothing is left to do"),
-  where: z.string().describe("the name of the domain's host, unknown or conflict"),
+  where: z.string().describe("the name of the VM's host, unknown or conflict"),
   advice: z.string().exactOptional(),
   adoption: z
     .strictObject({ from: z.string(), generation: GenerationNumber })
-    .describe("what recover --adopt would run the domain from, and under which generation")
+    .describe("what recover --adopt would run the VM from, and under which generation")
     .exactOptional(),
 });
 export type RecoverReport = z.infer<typeof RecoverReport>;

@@ -11,7 +11,7 @@ import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Seen, Time } fro
 export const DomainRowState = z
   .enum(["running", "suspended", "incoming", "shutoff", "crashed", "undecided", "gone", "unknown"])
   .describe(
-    "undecided: only recover can tell where the domain runs; gone: its host purged it, and an old copy is here; " +
+    "undecided: only recover can tell where the VM runs; gone: its host purged it, and an old copy is here; " +
       "unknown: its host does not answer",
   );
 export type DomainRowState = z.infer<typeof DomainRowState>;
@@ -29,7 +29,7 @@ export const ReplicaSummary = z.strictObject({
   dirtyBlocks: Count.describe(
     "blocks that a migration to the replica's host would have to send now",
   ).exactOptional(),
-  ageSeconds: Seconds.describe("how long ago the domain's host counted these blocks").exactOptional(),
+  ageSeconds: Seconds.describe("how long ago the VM's host counted these blocks").exactOptional(),
 });
 export type ReplicaSummary = z.infer<typeof ReplicaSummary>;
 
@@ -66,16 +66,16 @@ export const DomainRow = z.strictObject({
   protection: z
     .array(Protection)
     .readonly()
-    .describe("copies that are kept fresh while the domain runs; only the domain's own host reports this")
+    .describe("copies that are kept fresh while the VM runs; only the VM's own host reports this")
     .exactOptional(),
   restart: Restart.describe(
-    "the domain restarts by itself; only its voters and the hosts with a copy report this",
+    "the VM restarts by itself; only its voters and the hosts with a copy report this",
   ).exactOptional(),
   migration: MigrationSummary.exactOptional(),
   fullDisks: z
     .array(FullDisk)
     .readonly()
-    .describe("disks whose writes wait for space, then continue; only the domain's own host reports this")
+    .describe("disks whose writes wait for space, then continue; only the VM's own host reports this")
     .exactOptional(),
   untrusted: z
     .string()
@@ -87,27 +87,25 @@ export const DomainRow = z.strictObject({
   endsAtReboot: z
     .literal(true)
     .describe(
-      "an earlier version of Sojourn moved the domain to this host, so its QEMU ends when the guest reboots, and the " +
+      "an earlier version of Sojourn moved the VM to this host, so its QEMU ends when the guest reboots, and the " +
         "domain is booted again; another move mends that; only the domain's own host reports this",
     )
     .exactOptional(),
   restarting: z
     .literal(true)
-    .describe("the domain's host is restarting its data process, so the state comes from the journal")
+    .describe("the VM's host is restarting its data process, so the state comes from the journal")
     .exactOptional(),
   waitsForDisk: z
     .literal(true)
     .describe(
-      "the domain's host waits for a disk, for example during a snapshot of its file system, so the state comes from " +
+      "the VM's host waits for a disk, for example during a snapshot of its file system, so the state comes from " +
         "the journal",
     )
     .exactOptional(),
   conflict: z
     .array(z.strictObject({ host: z.string(), hostName: z.string(), generation: GenerationNumber }))
     .readonly()
-    .describe(
-      "hosts that claim the domain; only recover settles that, and until then no host changes the data",
-    )
+    .describe("hosts that claim the VM; only recover settles that, and until then no host changes the data")
     .exactOptional(),
   older: z
     .strictObject({
@@ -120,11 +118,11 @@ export const DomainRow = z.strictObject({
         .describe("newer copies on other hosts, the newest first"),
     })
     .describe(
-      "the domain's host has an older state than it had before, for example from a backup of its data folder: " +
+      "the VM's host has an older state than it had before, for example from a backup of its data folder: " +
         "recover offers each copy; only that host reports this",
     )
     .exactOptional(),
-  revoked: Revocation.describe("the domain's host was revoked, and may still run it").exactOptional(),
+  revoked: Revocation.describe("the VM's host was revoked, and may still run it").exactOptional(),
   ...Seen,
 });
 export type DomainRow = z.infer<typeof DomainRow>;
@@ -145,7 +143,7 @@ export type VbdFile = z.infer<typeof VbdFile>;
 /** A left-over file: one of a VM's files that is still on this host, although the host does not use it any more. */
 export const LeftOver = z.strictObject({
   domain: z.string(),
-  name: z.string().describe("the domain's name, or its id if no host names it"),
+  name: z.string().describe("the VM's name, or its id if no host names it"),
   path: z.string(),
   bytes: Bytes,
   generation: z.int().min(0).describe("the last generation that is complete in the file; 0 if there is none"),
@@ -158,20 +156,18 @@ export const DomainDetail = z.strictObject({
   ...DomainRow.shape,
   hypervisor: z.string(),
   config: z.string().exactOptional(),
-  createdAt: Time.describe(
-    "when the domain was created, or first came to the host that answers",
-  ).exactOptional(),
+  createdAt: Time.describe("when the VM was created, or first came to the host that answers").exactOptional(),
   stateDetail: z.string().exactOptional(),
   vbdFiles: z.array(VbdFile).readonly().exactOptional(),
   guest: z
     .record(z.string(), z.unknown())
     .describe("figures about the guest itself; each hypervisor has its own")
     .exactOptional(),
-  lastHop: HopReport.exactOptional().describe("the last migration of the domain away from this host"),
+  lastHop: HopReport.exactOptional().describe("the last migration of the VM away from this host"),
   lastMove: z
     .strictObject({ generation: GenerationNumber, fromName: z.string(), at: Time })
     .exactOptional()
-    .describe("how the domain came here, if it is here; the host that it left knows what that cost"),
+    .describe("how the VM came here, if it is here; the host that it left knows what that cost"),
   backup: LastBackup.describe("absent if no backup of it is known").exactOptional(),
   isCopyPutAway: z
     .literal(true)
@@ -180,7 +176,7 @@ export const DomainDetail = z.strictObject({
   kept: z
     .array(LeftOver)
     .readonly()
-    .describe("older copies of the domain that this host keeps beside the present one")
+    .describe("older copies of the VM that this host keeps beside the present one")
     .exactOptional(),
   warnings: z
     .array(z.string())
@@ -189,7 +185,7 @@ export const DomainDetail = z.strictObject({
       "one line for each disk of this host that is nearly full: its path, the consequence, the remedy",
     )
     .exactOptional(),
-  advice: z.string().describe("where the domain's only valid copy is, and what is safe to do now"),
+  advice: z.string().describe("where the VM's only valid copy is, and what is safe to do now"),
 });
 export type DomainDetail = z.infer<typeof DomainDetail>;
 
@@ -200,7 +196,7 @@ export const ReplicaRow = z.strictObject({
   hostName: z.string(),
   generation: GenerationNumber,
   ownerGeneration: GenerationNumber.describe(
-    "the domain's present generation; the replica lacks all writes since its own one",
+    "the VM's present generation; the replica lacks all writes since its own one",
   ),
   dirtyBlocks: Count.exactOptional(),
   dirtyBytes: Bytes.exactOptional(),
@@ -225,9 +221,9 @@ export const Released = z.strictObject({
   vbds: z
     .array(z.strictObject({ name: z.string(), path: z.string() }))
     .readonly()
-    .describe("the domain's disks, as files and devices of this host"),
-  file: z.string().describe("the domain's configuration for its own toolstack").exactOptional(),
-  lines: z.array(z.string()).readonly().describe("how to start the domain now"),
+    .describe("the VM's disks, as files and devices of this host"),
+  file: z.string().describe("the VM's configuration for its own toolstack").exactOptional(),
+  lines: z.array(z.string()).readonly().describe("how to start the VM now"),
   replicas: z.array(z.string()).readonly().describe("hosts with an older copy"),
 });
 export type Released = z.infer<typeof Released>;

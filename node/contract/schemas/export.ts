@@ -22,7 +22,7 @@ export type Exported = z.infer<typeof Exported>;
 export const Imported = z.strictObject({
   ...carried,
   at: at.exactOptional(),
-  sourceName: z.string().describe("the host that has exported the domain"),
+  sourceName: z.string().describe("the host that has exported the VM"),
   hostName: z.string().describe("this host"),
   isWhole: z
     .boolean()

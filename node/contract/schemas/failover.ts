@@ -6,7 +6,7 @@ import { Bytes, Count, Seconds } from "./values.ts";
 export const RestartState = z
   .enum(["ready", "no-copy", "stopped", "cut-off", "electing", "restarting", "waits", "gave-up", "paused"])
   .describe(
-    "ready: another host would take over; no-copy: none could; stopped: the domain was shut down, and is not restarted; " +
+    "ready: another host would take over; no-copy: none could; stopped: the VM was shut down, and is not restarted; " +
       "cut-off: its host has no lease; electing: its host is silent; restarting: it is about to boot; waits: its host is " +
       "silent, and no other one may take over; gave-up: it has crashed too often; paused: its voters have shut down, so " +
       "it runs without them, and no host would take over",
@@ -22,7 +22,7 @@ export const Restart = z.strictObject({
       z.strictObject({
         host: z.string(),
         hostName: z.string(),
-        answers: z.boolean().describe("only the domain's own host knows this").exactOptional(),
+        answers: z.boolean().describe("only the VM's own host knows this").exactOptional(),
       }),
     )
     .readonly(),
@@ -30,17 +30,17 @@ export const Restart = z.strictObject({
   term: Count.describe("rises with each election"),
   takesOver: z.string().describe("the name of the host that would take over first").exactOptional(),
   losesSeconds: Seconds.describe(
-    "the age of that host's copy; only the domain's own host knows this",
+    "the age of that host's copy; only the VM's own host knows this",
   ).exactOptional(),
   freeMemoryBytes: Bytes.describe(
-    "the free memory of that host; only the domain's own host knows this",
+    "the free memory of that host; only the VM's own host knows this",
   ).exactOptional(),
   leaseSeconds: Seconds.describe(
     "how long the guest may run on if no voter answers any more",
   ).exactOptional(),
   problem: z
     .string()
-    .describe("what is wrong with the fuse or the clocks, or why the last boot failed")
+    .describe("what is wrong with the fencing process or the clocks, or why the last boot failed")
     .exactOptional(),
 });
 export type Restart = z.infer<typeof Restart>;
@@ -48,7 +48,7 @@ export type Restart = z.infer<typeof Restart>;
 export const Restarting = z.strictObject({
   domain: z.string(),
   name: z.string(),
-  restart: Restart.describe("absent if the domain does not restart by itself").exactOptional(),
+  restart: Restart.describe("absent if the VM does not restart by itself").exactOptional(),
 });
 export type Restarting = z.infer<typeof Restarting>;
 

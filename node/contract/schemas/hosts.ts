@@ -54,7 +54,7 @@ export const MemberRow = z.strictObject({
   conflicts: z
     .array(z.string())
     .readonly()
-    .describe("names of domains that both this host and another one claim to own")
+    .describe("names of VMs that both this host and another one claim to own")
     .exactOptional(),
   isTwice: z
     .boolean()

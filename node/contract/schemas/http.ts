@@ -19,13 +19,13 @@ export const SeenDomain = z.strictObject({
 export type SeenDomain = z.infer<typeof SeenDomain>;
 
 const Loss = z.strictObject({
-  domain: z.string().describe("the domain's id"),
+  domain: z.string().describe("the VM's id"),
   name: z.string(),
   state: DomainRowState,
   restartsOn: z.string().describe("the host on which it restarts by itself").exactOptional(),
   copyOn: z
     .string()
-    .describe("the host with the newest copy; absent if the domain would be lost")
+    .describe("the host with the newest copy; absent if the VM would be lost")
     .exactOptional(),
   copyGeneration: GenerationNumber.exactOptional(),
   copyLacksBlocks: Count.describe("blocks of 4 KiB written since that copy").exactOptional(),
@@ -37,19 +37,19 @@ export const HostDetail = z.strictObject({
   ifItDied: z
     .array(Loss)
     .readonly()
-    .describe("this host's domains, and what is left of each if the host is lost"),
+    .describe("this host's VMs, and what is left of each if the host is lost"),
   copies: z
     .array(
       z.strictObject({
         domain: z.string(),
         name: z.string(),
         generation: GenerationNumber,
-        hostName: z.string().describe("the domain's host"),
+        hostName: z.string().describe("the VM's host"),
         lacksBlocks: Count.describe("blocks of 4 KiB written since this copy").exactOptional(),
       }),
     )
     .readonly()
-    .describe("copies of other hosts' domains that it keeps"),
+    .describe("copies of other hosts' VMs that it keeps"),
 });
 
 export type HostDetail = z.infer<typeof HostDetail>;
@@ -59,19 +59,19 @@ export const Drain = z.strictObject({
   state: z.enum(["running", "completed", "cancelled"]),
   startedAt: z.iso.datetime(),
   hostName: z.string().describe("the host that is emptied"),
-  to: z.string().describe("the host to which all domains go").exactOptional(),
-  nearest: z.literal(true).describe("each domain goes to the host that lacks least of it").exactOptional(),
+  to: z.string().describe("the host to which all VMs go").exactOptional(),
+  nearest: z.literal(true).describe("each VM goes to the host that lacks least of it").exactOptional(),
   problem: z.string().describe("why `domains` may be incomplete").exactOptional(),
   domains: z.array(
     z.strictObject({
-      domain: z.string().describe("the domain's id"),
+      domain: z.string().describe("the VM's id"),
       name: z.string(),
       outcome: z.enum(["waiting", "moved", "stopped", "failed"]),
       to: z.string().describe("the host to which it goes").exactOptional(),
       migration: z.string().exactOptional(),
       reason: z
         .string()
-        .describe("why it failed, and the domain runs on; otherwise, what did not go as asked")
+        .describe("why it failed, and the VM runs on; otherwise, what did not go as asked")
         .exactOptional(),
     }),
   ),

@@ -22,7 +22,7 @@ export const Forecast = z.strictObject({
   total: Expected.describe("from its begin until the destination has every block"),
   downtime: Expected.describe("how long the guest will stand still"),
   followsBytes: Bytes.describe(
-    "the domain writes faster than the link carries: about so much of its disks follows after the handover",
+    "the VM writes faster than the link carries: about so much of its disks follows after the handover",
   ).exactOptional(),
   restsOn: z.array(z.string()).readonly().describe("where its figures come from, the link's rate first"),
 });
@@ -114,7 +114,7 @@ export const HopReport = z.strictObject({
   ).exactOptional(),
   memoryContentBytes: Bytes.describe("the same of the memory").exactOptional(),
   pagesFound: Count.describe(
-    "pages of memory that were not sent, because the destination had kept them since the domain's last stay there",
+    "pages of memory that were not sent, because the destination had kept them since the VM's last stay there",
   ).exactOptional(),
   downtimeMs: Milliseconds,
   disruptionMs: Milliseconds,
@@ -126,18 +126,18 @@ export const HopReport = z.strictObject({
   protectionLost: z
     .boolean()
     .describe(
-      "true if the domain was protected, and the destination runs a version that does not go on with that",
+      "true if the VM was protected, and the destination runs a version that does not go on with that",
     )
     .exactOptional(),
   wasOff: z
     .boolean()
-    .describe("true if the domain was off: only its disks and its definition moved, and it stays off")
+    .describe("true if the VM was off: only its disks and its definition moved, and it stays off")
     .exactOptional(),
   writeShare: z
     .number()
-    .describe("the fraction of its write rate that the domain kept in pre-copy; 1 if it was not slowed"),
+    .describe("the fraction of its write rate that the VM kept in pre-copy; 1 if it was not slowed"),
   blocksLeft: Count.describe(
-    "blocks unsent when the domain was frozen: sent in post-copy, or overwritten by the guest first",
+    "blocks unsent when the VM was frozen: sent in post-copy, or overwritten by the guest first",
   ),
   forecast: Forecast.describe(
     "as it was when the migration began; absent if the link had not been measured",
@@ -162,7 +162,7 @@ export type PlanVbd = z.infer<typeof PlanVbd>;
 /** Something that a host lacks to run a VM. */
 export const HostDifference = z.strictObject({
   text: z.string(),
-  isFatal: z.boolean().describe("the domain cannot run there, so it is not moved there"),
+  isFatal: z.boolean().describe("the VM cannot run there, so it is not moved there"),
 });
 
 export type HostDifference = z.infer<typeof HostDifference>;
@@ -179,20 +179,20 @@ export const PlanRow = z.strictObject({
   forecast: Forecast.exactOptional(),
   noForecast: z.string().describe("why there is no forecast").exactOptional(),
   accuracy: Accuracy.describe(
-    "how good the forecasts of this domain's migrations from here were",
+    "how good the forecasts of this VM's migrations from here were",
   ).exactOptional(),
-  refusal: z.string().describe("why the destination would refuse the domain").exactOptional(),
+  refusal: z.string().describe("why the destination would refuse the VM").exactOptional(),
   protection: Protection.describe("the fresh copy that the host keeps").exactOptional(),
   protectionLost: z
     .boolean()
     .describe(
-      "true if the domain is protected, and the destination runs a version that would not go on with that",
+      "true if the VM is protected, and the destination runs a version that would not go on with that",
     )
     .exactOptional(),
   differences: z
     .array(HostDifference)
     .readonly()
-    .describe("what the destination lacks of what the running domain needs")
+    .describe("what the destination lacks of what the running VM needs")
     .exactOptional(),
 });
 export type PlanRow = z.infer<typeof PlanRow>;
@@ -215,7 +215,7 @@ export const HistoryRow = z.strictObject({
   hostName: z.string(),
   startedAt: Time.exactOptional(),
   hop: HopReport.describe(
-    "the cost of the migration that began this stay; only the host that the domain left knows it",
+    "the cost of the migration that began this stay; only the host that the VM left knows it",
   ).exactOptional(),
   custody: z
     .strictObject({ kind: z.string(), fromName: z.string(), signedBy: z.array(z.string()).readonly() })

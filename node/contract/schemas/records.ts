@@ -7,14 +7,14 @@ import { Count, Time } from "./values.ts";
 /** A migration of one of this host's VMs. It may still be running. */
 export const Migration = z.strictObject({
   id: z.string(),
-  domain: z.string().describe("the domain's id"),
+  domain: z.string().describe("the VM's id"),
   name: z.string(),
   fromName: z.string(),
   toName: z.string(),
   state: z.enum(["running", "completed", "failed", "cancelled", "undecided"]),
   domainIs: z
     .enum(["at-source", "at-destination", "undecided"])
-    .describe("where the domain is now, or was left when the migration ended"),
+    .describe("where the VM is now, or was left when the migration ended"),
   startedAt: Time.describe("when this daemon first knew of it").exactOptional(),
   endedAt: Time.exactOptional(),
   progress: Progress.describe("the last known progress").exactOptional(),
@@ -34,9 +34,9 @@ export const Happening = z.strictObject({
   kind: z.enum(["host", "domain", "migration"]),
   isWrong: z.boolean().describe("true if somebody may have to do something about it"),
   says: z.string().describe("what happened, as a sentence"),
-  host: z.string().describe("the host's name; for a domain, where it is now").exactOptional(),
-  from: z.string().describe("the host that the domain came from").exactOptional(),
-  domain: z.string().describe("the domain's name").exactOptional(),
+  host: z.string().describe("the host's name; for a VM, where it is now").exactOptional(),
+  from: z.string().describe("the host that the VM came from").exactOptional(),
+  domain: z.string().describe("the VM's name").exactOptional(),
   domainId: z.string().exactOptional(),
   migration: z.string().exactOptional(),
   toldBy: z

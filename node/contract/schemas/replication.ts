@@ -4,7 +4,7 @@ import { z } from "zod";
 import { Bytes, Count, Seconds, Time } from "./values.ts";
 
 const Point = z.strictObject({
-  name: z.string().describe("such as 7.412: the domain's generation, and the number of the point"),
+  name: z.string().describe("such as 7.412: the VM's generation, and the number of the point"),
   at: Time.describe("when it was taken: a start from this copy loses all later writes"),
   ageSeconds: Seconds,
 });
@@ -13,10 +13,10 @@ const KeptPoint = Point.extend({
   bytes: Bytes.describe("how much the next newer point has changed; 0 for the newest one"),
   isFrozen: z.boolean().describe("whether the guest's file systems were frozen"),
   ownEndUntil: Time.describe(
-    "only for what the host had when another one adopted the domain: until when it is kept",
+    "only for what the host had when another one adopted the VM: until when it is kept",
   ).exactOptional(),
   laterStateUntil: Time.describe(
-    "only for the last point before the domain's host went back to an earlier state: until when it is kept",
+    "only for the last point before the VM's host went back to an earlier state: until when it is kept",
   ).exactOptional(),
   setAsideUntil: Time.describe(
     "only for a point that was set aside when the VM came to run on the host: until when it is kept",
@@ -28,7 +28,7 @@ export const Protection = z.strictObject({
   host: z.string().describe("the host with the copy"),
   hostName: z.string(),
   everySeconds: Seconds.describe(
-    "how often it gets a point; only the domain's own host knows this",
+    "how often it gets a point; only the VM's own host knows this",
   ).exactOptional(),
   keep: Count.describe("how many points it keeps; absent for one").exactOptional(),
   quiesce: z.boolean().describe("true if the guest's file systems are frozen for each point").exactOptional(),
@@ -40,9 +40,9 @@ export const Protection = z.strictObject({
     .describe("only from `points`: all points there, the newest first; absent if the host does not say")
     .exactOptional(),
   behindBytes: Bytes.describe(
-    "how much the domain has changed since the last point, if that is known",
+    "how much the VM has changed since the last point, if that is known",
   ).exactOptional(),
-  isLast: z.boolean().describe("true if the domain is off, and the last point lacks nothing").exactOptional(),
+  isLast: z.boolean().describe("true if the VM is off, and the last point lacks nothing").exactOptional(),
   isFailing: z
     .boolean()
     .describe("true if the copy is late because the last attempt has failed")

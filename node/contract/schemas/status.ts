@@ -41,12 +41,12 @@ export const Want = z.strictObject({
   isUrgent: z.boolean(),
   says: z.string().describe("one sentence: what is so, and what follows from it"),
   remedy: z.string().describe("what to do, as a command where there is one").exactOptional(),
-  domain: z.string().describe("the name of the domain that this is about").exactOptional(),
+  domain: z.string().describe("the name of the VM that this is about").exactOptional(),
   host: z.string().describe("the name of the host that this is about").exactOptional(),
   domains: z
     .array(z.string())
     .readonly()
-    .describe("if this is about several domains: the names of the first 100")
+    .describe("if this is about several VMs: the names of the first 100")
     .exactOptional(),
 });
 export type Want = z.infer<typeof Want>;
@@ -61,7 +61,7 @@ export const Status = z.strictObject({
     hostsAlive: Count,
     domains: Count,
     domainsRunning: Count,
-    migrations: Count.describe("migrations of this host's domains that go on or wait for their turn"),
+    migrations: Count.describe("migrations of this host's VMs that go on or wait for their turn"),
   }),
   hostName: z.string().describe("the host that says this; another host may see the cluster differently"),
   at: Time,

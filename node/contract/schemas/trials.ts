@@ -12,7 +12,7 @@ const ReadPoint = z.strictObject({
 
 export const Backup = z.strictObject({
   ...ReadPoint.shape,
-  source: z.enum(["copy", "running", "off"]).describe("this host's copy, or its own domain"),
+  source: z.enum(["copy", "running", "off"]).describe("this host's copy, or its own VM"),
   since: z.string().describe("the earlier point; if absent, every block counts as changed").exactOptional(),
   generation: Count.describe("the generation in which the point was taken").exactOptional(),
   isCurrent: z

@@ -10,10 +10,7 @@ export const Bytes = z.int().min(0);
 export const Seconds = z.number().min(0);
 export const Milliseconds = z.number().min(0);
 export const Time = z.iso.datetime();
-export const GenerationNumber = z
-  .int()
-  .min(0)
-  .describe("counts how often the domain has changed hosts, from 1");
+export const GenerationNumber = z.int().min(0).describe("counts how often the VM has changed hosts, from 1");
 
 /**
  * Fields that say which host reported a row, and how long ago. Add them to each row about something that another host

@@ -27,7 +27,7 @@ export const VbdMap = z.strictObject({
         first: GenerationNumber,
         last: GenerationNumber,
         open: z.literal(true).describe("the generation that has not ended").exactOptional(),
-        hostName: z.string().describe("where the domain was in the lane's one generation").exactOptional(),
+        hostName: z.string().describe("where the VM was in the lane's one generation").exactOptional(),
         startedAt: Time.exactOptional(),
         ...Drawn,
       }),
@@ -39,7 +39,7 @@ export const VbdMap = z.strictObject({
     ),
   missing: z
     .strictObject(Drawn)
-    .describe("what the destination lacks, while the domain migrates")
+    .describe("what the destination lacks, while the VM migrates")
     .exactOptional(),
   copies: z
     .array(

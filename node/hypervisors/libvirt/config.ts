@@ -36,7 +36,7 @@ export const LibvirtConfig = z.strictObject({
     .max(XML_MAX)
     .default("")
     .describe("the machine at the next start; read from libvirt before each move"),
-  autostart: z.boolean().default(false).describe("whether libvirt starts the domain when its host boots"),
+  autostart: z.boolean().default(false).describe("whether libvirt starts the VM when its host boots"),
   state: FirmwareState.optional().describe("its UEFI variables and its TPM; read before each move"),
   media: z
     .record(z.string(), z.string().max(64))

@@ -47,14 +47,14 @@ export type Nic = z.infer<typeof Nic>;
 
 export const QemuConfig = z.strictObject({
   machine: Word.default(DEFAULT_MACHINE).describe(
-    "with its version: both ends must build the same machine. `create` stores an older one in new domains if a host of the cluster needs it",
+    "with its version: both ends must build the same machine. `create` stores an older one in new VMs if a host of the cluster needs it",
   ),
   cpus: z.int().min(1).max(CPUS_MAX).default(1).describe("virtual processors"),
   cpuModel: Word.default("qemu64").describe(
     `the processor that the guest sees; every host must have its features. \`create\` stores ${NEW_CPU_MODEL} in new domains`,
   ),
   kernel: KernelName.optional().describe(
-    "boots this file of the host's folder of kernels; without it the first vbd is booted",
+    "boots this file of the host's folder of kernels; without it the first disk is booted",
   ),
   initrd: KernelName.optional().describe("the kernel's initial ramdisk, from the same folder"),
   append: z.string().max(TEXT_MAX).default("").describe("the kernel's command line"),
@@ -86,7 +86,7 @@ export const QemuConfig = z.strictObject({
   nodes: z
     .array(Word)
     .optional()
-    .describe("with qmp: the raw block nodes of the vbds, in their order, where they are not vbd0, vbd1, …"),
+    .describe("with qmp: the raw block nodes of the disks, in their order, where they are not vbd0, vbd1, …"),
   qcow2: Qcow2Names,
 });
 export type QemuConfig = z.infer<typeof QemuConfig>;

@@ -14,18 +14,20 @@ export const GuestConfig = z.strictObject({
   workload: z
     .enum(["idle", "web", "video", "diabolical"])
     .default("web")
-    .describe("what the guest does with its vbds once they are filled: idle, web, video or diabolical"),
+    .describe("what the guest does with its disks once they are filled: idle, web, video or diabolical"),
   seed: z.int().min(1).default(1).describe("seeds the guest's choices and every stamp it writes"),
   fillBytes: z
     .int()
     .min(0)
     .default(16 * 2 ** 20)
-    .describe("bytes written in order to every vbd before the workload begins"),
+    .describe("bytes written in order to every disk before the workload begins"),
   workingSetBytes: z
     .int()
     .min(0)
     .default(0)
-    .describe("bytes of every vbd that the guest uses, spread over all of it; 0: as many as it can remember"),
+    .describe(
+      "bytes of every disk that the guest uses, spread over all of it; 0: as many as it can remember",
+    ),
   opsPerSecond: rate.optional().describe("disk operations; the default depends on the workload"),
   memoryPagesPerSecond: rate
     .optional()
@@ -40,7 +42,7 @@ export const GuestConfig = z.strictObject({
     .array(z.string())
     .max(VBDS_MAX)
     .default([])
-    .describe("vbds with a user's own data: only read, and compared with what was read first"),
+    .describe("disks with a user's own data: only read, and compared with what was read first"),
   wholeBlocks: z
     .boolean()
     .default(false)

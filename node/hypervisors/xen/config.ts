@@ -29,7 +29,7 @@ const Settings = z.strictObject({
   type: z.enum(["pvh", "hvm", "pv"]).default("pvh").describe("pvh, hvm or pv"),
   cpus: z.int().min(1).max(CPUS_MAX).default(1).describe("virtual processors"),
   kernel: KernelName.optional().describe(
-    "boots this file of the host's folder of kernels; without it a loader of the domain's type",
+    "boots this file of the host's folder of kernels; without it a loader of the VM's type",
   ),
   initrd: KernelName.optional().describe("the kernel's initial ramdisk, from the same folder"),
   append: z
@@ -61,7 +61,7 @@ const Settings = z.strictObject({
     .array(Vdev)
     .max(VDEVS_MAX)
     .default([])
-    .describe("what the guest calls its disks, in the order of the vbds; xvda, xvdb and so on without it"),
+    .describe("what the guest calls its disks, in the order of the disks; xvda, xvdb and so on without it"),
   readOnly: z.array(Vdev).max(VDEVS_MAX).exactOptional().describe("disks that the guest can only read"),
   noDiscard: z
     .array(Vdev)
@@ -72,11 +72,11 @@ const Settings = z.strictObject({
     .array(z.strictObject({ vdev: Vdev, image: KernelName.exactOptional() }))
     .max(4)
     .exactOptional()
-    .describe("drives of an HVM domain; each is empty on a host whose folder of kernels lacks the image"),
+    .describe("drives of an HVM guest; each is empty on a host whose folder of kernels lacks the image"),
   backend: z
     .enum(["phy", "qdisk"])
     .default("phy")
-    .describe("who serves the disks to the guest: phy, the kernel; or qdisk, a QEMU of the domain's own"),
+    .describe("who serves the disks to the guest: phy, the kernel; or qdisk, a QEMU of the VM's own"),
   bootloader: z
     .enum(["pygrub"])
     .exactOptional()
