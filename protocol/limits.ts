@@ -47,6 +47,9 @@ export const BLOCKS_PER_MESSAGE_MAX = 256;
 /** One `memory` message has at most this many bytes of the hypervisor's memory stream. */
 export const MEMORY_CHUNK_SIZE_MAX = 256 << 10;
 
+/** For the ability `page-changes`, each host caches at most this many pages of a migrating VM's memory: 256 MiB. */
+export const CACHED_PAGES_MAX = 1 << 16;
+
 /** Largest message in total, except for its bitmaps. A message larger than one frame is split. */
 export const MESSAGE_SIZE_MAX = 64 << 20;
 

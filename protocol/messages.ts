@@ -210,7 +210,24 @@ export type SourceMessage =
       places: readonly number[];
       digests: Uint8Array;
       data: Uint8Array;
+    }
+  /**
+   * Like `memory`, but the destination caches `pages`, and `data` may have a page's changes in place of the page.
+   * `digest` is that of the whole part of the stream. Sent only to a destination with the ability `page-changes`.
+   */
+  | {
+      type: "memory-changes";
+      offset: number;
+      pages: readonly CachedPage[];
+      digest: Uint8Array;
+      data: Uint8Array;
     };
+
+/**
+ * A page of 4 KiB that begins at `place` of a part of the memory stream, and goes into `slot` of the destination's cache.
+ * `isChanges`: the message has the page's changes to what the slot holds (`page-changes.ts`).
+ */
+export type CachedPage = { place: number; slot: number; isChanges: boolean };
 
 /** An optional feature of the protocol. The destination lists those that it supports in the message `abilities`. */
 export type Ability =
@@ -219,6 +236,7 @@ export type Ability =
   | "zstd-long"
   | "known-blocks"
   | "known-pages"
+  | "page-changes"
   | "sparse-sums"
   | "off-domains"
   | "schedules"
@@ -269,8 +287,8 @@ export type DestinationMessage =
    */
   | { type: "known-pages"; digests: Uint8Array }
   /**
-   * The destination does not find a page that the source has left out of the memory stream of `attempt`. The source
-   * sends the stream again from `offset` on, and leaves out no more pages.
+   * The destination does not find a page that the source has left out of the memory stream of `attempt`, or has sent
+   * as changes. The source sends the stream again from `offset` on, with whole pages.
    */
   | { type: "lacking-pages"; attempt: number; offset: number }
   /**

@@ -21,6 +21,7 @@ import type {
 } from "../messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../units.ts";
 import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape } from "./fields.ts";
+import { MEMORY_CHANGES_BODY } from "./memory-changes-body.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
 import { readSchedules, writeSchedules } from "./point-fields.ts";
@@ -262,6 +263,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     },
     read: readMemoryShort,
   },
+  "memory-changes": MEMORY_CHANGES_BODY,
 };
 
 function readMemoryShort(from: FieldReader): Extract<SourceMessage, { type: "memory-short" }> {

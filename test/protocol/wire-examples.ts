@@ -159,6 +159,18 @@ export const EXAMPLES = {
     },
     { type: "memory-short", offset: 0, places: [0], digests: bytes(DIGEST_SIZE_BYTES), data: bytes(0) },
   ],
+  "memory-changes": [
+    {
+      type: "memory-changes",
+      offset: 2 ** 33,
+      pages: [
+        { place: 12, slot: 65_535, isChanges: true },
+        { place: 9000, slot: 3, isChanges: false },
+      ],
+      digest: bytes(DIGEST_SIZE_BYTES),
+      data: bytes(9100),
+    },
+  ],
   packed: [{ type: "packed", sizeBytes: 70_000, data: bytes(300) }],
   "packed-next": [{ type: "packed-next", isFirst: true, sizeBytes: 70_000, data: bytes(300) }],
   accept: [

@@ -93,7 +93,7 @@ describe("messages of the migration protocol", () => {
     const body = bytes!.subarray(FRAME_HEADER_SIZE);
     const type = new DataView(bytes!.buffer).getUint16(0);
     // These messages have no fixed length, so one octet more or less is no error.
-    if (["memory", "memory-short", "packed", "packed-next"].includes(message.type)) return;
+    if (["memory", "memory-short", "memory-changes", "packed", "packed-next"].includes(message.type)) return;
     expect(() => decoderOf(message.type).decode(frame(type, 0, [...body, 0]))).toThrow(ProtocolError);
     if (body.length === 0) return;
     expect(() => decoderOf(message.type).decode(frame(type, 0, body.subarray(0, -1)))).toThrow(ProtocolError);

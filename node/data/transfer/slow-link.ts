@@ -10,6 +10,18 @@ import type { RateLimiter } from "./rate-limiter.ts";
  */
 const LINK_BYTES_PER_SECOND_MAX = 30e6;
 
+/** Comparing a page with its older version is this many times faster than hashing it and looking for it. */
+const COMPARING_SPEED = 5;
+
+/** Whether comparing pages with their older versions is faster than sending them: up to a little over 1 Gbit/s. */
+export function isSlowerThanComparing(
+  link: Pace | undefined,
+  limiter: Pick<RateLimiter, "bytesPerSecond">,
+  slowness = coreSlowness(),
+): boolean {
+  return isSlow(link, limiter, slowness / COMPARING_SPEED);
+}
+
 export function isSlow(
   link: Pace | undefined,
   limiter: Pick<RateLimiter, "bytesPerSecond">,

@@ -4,12 +4,17 @@
  */
 
 import { ProtocolError, toError } from "../../../../protocol/errors.ts";
+import type { SourceMessage } from "../../../../protocol/messages.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { UnpackingStream } from "../../transfer/packing/zstd-stream.ts";
+import { PageCache } from "../page-cache.ts";
 import { decode } from "../session.ts";
 import type { ShortMemory } from "./kept-pages.ts";
+import { withChangesApplied } from "./received-pages.ts";
+
+type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-short" | "memory-changes" }>;
 
 export const MEMORY_LOST = "the domain that was being received has ended";
 
@@ -36,6 +41,8 @@ export class IncomingStream {
   #isWaiting = false;
   #turn: Promise<void> = Promise.resolve();
   #unpacking: UnpackingStream | undefined;
+  /** The pages whose changes the source may send; undefined after `end`. */
+  #cache: PageCache | undefined = new PageCache();
   readonly #onTaken: (offset: number) => void;
   readonly #kept: KeptPages | undefined;
   #onLost: ((error: Error) => void) | undefined;
@@ -82,7 +89,7 @@ export class IncomingStream {
       if (this.#unpacking !== unpacking) return;
       const message = await decode(decoder, frame, unpacking);
       if (message === undefined) continue;
-      if (message.type !== "memory" && message.type !== "memory-short") {
+      if (message.type !== "memory" && message.type !== "memory-short" && message.type !== "memory-changes") {
         throw new ProtocolError({
           code: "PROTOCOL_UNEXPECTED_MESSAGE",
           phase: "memory stream",
@@ -91,9 +98,11 @@ export class IncomingStream {
       }
       // The channels of two sessions may overlap for a moment, so take one chunk at a time.
       const turn = this.#turn.then(async () => {
+        // A message of an older channel must not overwrite pages that the newer one has put into the cache.
+        if (this.#unpacking !== unpacking) return;
         isBehind &&= message.offset > this.taken;
         if (isBehind) return;
-        const data = message.type === "memory" ? message.data : await this.#kept?.completed(message);
+        const data = await this.#dataOf(message);
         if (data !== undefined) return this.#take(message.offset, data);
         isBehind = true;
         this.#kept?.lacking(this.taken);
@@ -101,6 +110,19 @@ export class IncomingStream {
       this.#turn = turn.catch(() => undefined);
       await turn;
     }
+  }
+
+  /** Returns the part of the stream that the message stands for; undefined if this host lacks a page for that. */
+  #dataOf(message: MemoryMessage): Promise<Uint8Array | undefined> | Uint8Array | undefined {
+    if (message.type === "memory") return message.data;
+    if (message.type === "memory-short") return this.#kept?.completed(message);
+    return this.#cache && withChangesApplied(message, this.#cache);
+  }
+
+  /** Frees the cached pages. Call this when no more of the stream is needed. */
+  end(): void {
+    this.#cache?.free();
+    this.#cache = undefined;
   }
 
   /** Resolves when the hypervisor has taken everything before `offset`. Only the latest caller is notified. */

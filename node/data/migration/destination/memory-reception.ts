@@ -87,6 +87,7 @@ export class MemoryReception {
     await preparing?.catch(() => undefined);
     const incoming = this.#incoming;
     this.#incoming = undefined;
+    incoming?.end();
     await incoming?.memory.discard();
     await deps.discardMemory(domain);
   }
@@ -127,6 +128,9 @@ export class MemoryReception {
 
   /** Call this when the VM runs: its memory stream is no longer needed, and the memory kept here is outdated. */
   finish(): void {
+    const incoming = this.#incoming;
+    // Freeing hundreds of MiB takes milliseconds, which must not delay the answer to the source.
+    setImmediate(() => incoming?.end());
     this.#incoming = undefined;
     void this.#kept.close();
     void this.#run.deps.keptMemory.forget();

@@ -2,7 +2,7 @@
 
 import { MEMORY_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import type { Channel, Connection } from "../../../network/network.ts";
+import type { Channel, Connection, Pace } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
 
 /** Connects to the destination before the connection is needed. */
@@ -62,6 +62,10 @@ export class MemoryConnection {
 
   constructor(connection: Connection) {
     this.#connection = connection;
+  }
+
+  pace(): Pace | undefined {
+    return this.#connection.pace();
   }
 
   /** Opens the channel for the memory. `opening` names the memory stream and the offset at which it continues. */

@@ -8,7 +8,8 @@ import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { SourceState } from "../../../../protocol/source.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { MemoryFile } from "../../domains/kept-memory.ts";
-import { isSlow, paceFrom } from "../../transfer/slow-link.ts";
+import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
+import { isSlow, isSlowerThanComparing, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { rehearseHandover } from "../rehearsal.ts";
 import type { Session } from "../session.ts";
@@ -42,6 +43,7 @@ export class MemoryCopy {
   readonly #flushAhead: FlushAhead;
   readonly #standstill: Standstill;
   readonly #known = new KnownPages();
+  readonly #hasMemoryForChanges = hasMemoryForLong(process.availableMemory());
   /** The file in which this host keeps the VM's memory for its return. */
   #file: MemoryFile | undefined;
   /** Resolves when the file of an attempt that was cancelled is deleted. */
@@ -114,12 +116,13 @@ export class MemoryCopy {
     // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the VM could
     // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
+    const wantsChanges = (pass: number): boolean => this.#wantsChanges(pass);
     const relay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
       limiter,
       hasSparseSums: () => this.#link.has("sparse-sums"),
-      pages: isSlow && source.extents && new MemoryPages(source.extents, { known: this.#known, file }),
+      pages: source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges }),
     });
     this.#stream = { attempt, source, relay };
     source.onPass(({ converged, remainingBytes }) => {
@@ -295,6 +298,16 @@ export class MemoryCopy {
 
   get #isSlow(): boolean {
     return isSlow(this.#link.pace, this.#run.limiter);
+  }
+
+  /**
+   * Whether to cache the pages of this pass, counted from 0, and to send their changes. On a link that is not slow, most
+   * guests need no cache, so it begins only with the pages that are sent again.
+   */
+  #wantsChanges(pass: number): boolean {
+    if (!this.#hasMemoryForChanges || !this.#link.has("page-changes")) return false;
+    const pace = paceFrom(this.#connection?.pace(), this.#link.pace);
+    return (pass === 0 ? isSlow : isSlowerThanComparing)(pace, this.#run.limiter);
   }
 
   /** Deletes the file with the VM's memory: the VM stays here. */

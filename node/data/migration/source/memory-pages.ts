@@ -1,6 +1,6 @@
 /**
  * Inspects the outgoing memory stream on a slow link. Leaves out the pages that the destination has kept since the VM
- * last ran there, and keeps the memory here for the VM's return.
+ * last ran there, sends only the changes of pages that were sent before, and keeps the memory here for the VM's return.
  */
 
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
@@ -10,12 +10,22 @@ import { digestOf } from "../../../../storage/blocks/digests.ts";
 import type { ExtentFinder, MemoryExtent } from "../../../hypervisors/memory-extents.ts";
 import type { MemoryFile } from "../../domains/kept-memory.ts";
 import { DigestTable } from "../digest-table.ts";
+import { SentPages, type StreamPage } from "./sent-pages.ts";
 
 type Piece = { offset: number; data: Uint8Array };
+type ShortMessage = Extract<SourceMessage, { type: "memory-short" }>;
+type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-short" | "memory-changes" }>;
+
+/** The first refusal may only mean that the destination's file with kept pages is gone. The second one is about changes. */
+const REFUSALS_MAX = 2;
 
 /** The digests of the pages that the destination has kept. */
 export class KnownPages {
   #table: DigestTable | undefined;
+
+  get isEmpty(): boolean {
+    return this.#table === undefined;
+  }
 
   add(digests: Uint8Array): void {
     this.#table ??= new DigestTable();
@@ -37,26 +47,37 @@ export class KnownPages {
   }
 }
 
+export type MemoryPagesDeps = {
+  known: KnownPages;
+  file: MemoryFile | undefined;
+  /** Whether to send the changes of pages in this pass over the memory, counted from 0. */
+  wantsChanges?: (pass: number) => boolean;
+};
+
 export class MemoryPages {
   #finder: ExtentFinder | undefined;
   readonly #known: KnownPages;
   readonly #file: MemoryFile | undefined;
+  readonly #wantsChanges: (pass: number) => boolean;
+  readonly #sent = new SentPages();
   /** Extents of guest memory whose data has not completely appeared in the stream yet. */
   #open: MemoryExtent[] = [];
-  /** Where whole pages begin in the stream, in order; only those that the destination may still need. */
-  #starts: number[] = [];
-  /**
-   * The `memory-short` messages that the destination has not taken yet: where each ends in the stream, and how many
-   * bytes it leaves out.
-   */
+  /** The whole pages in the stream, in order; only those that the destination may still need. */
+  readonly #pages: StreamPage[] = [];
+  #last = { address: -1, pass: 0 };
+  /** The shortened messages that the destination has not taken yet: where each ends, and how many bytes it leaves out. */
   #short: { end: number; leftOutBytes: number }[] = [];
-  #isRefused = false;
+  /** How often the destination has lacked a page. */
+  #refusals = 0;
+  /** Once changes are wanted, they stay so: they leave the link idle, and its measured speed then means nothing. */
+  #sendsChanges = false;
   #takenBytes = 0;
 
-  constructor(finder: ExtentFinder, { known, file }: { known: KnownPages; file: MemoryFile | undefined }) {
+  constructor(finder: ExtentFinder, deps: MemoryPagesDeps) {
     this.#finder = finder;
-    this.#known = known;
-    this.#file = file;
+    this.#known = deps.known;
+    this.#file = deps.file;
+    this.#wantsChanges = deps.wantsChanges ?? (() => false);
   }
 
   /** Bytes left out of the messages that the destination has not taken yet. */
@@ -73,16 +94,15 @@ export class MemoryPages {
   see({ offset, data }: Piece): void {
     const end = offset + data.length;
     const found = this.#find(data);
+    for (const extent of found) this.#notePages(extent);
+    this.#sendsChanges ||= this.#refusals < REFUSALS_MAX && this.#wantsChanges(this.#last.pass);
+    if (this.#file === undefined) return;
     const extents = [...this.#open, ...found];
     this.#open = extents.filter((extent) => extent.offset + extent.length > end);
-    for (const extent of found) {
-      for (let at = 0; at + PAGE_BYTES <= extent.length; at += PAGE_BYTES)
-        this.#starts.push(extent.offset + at);
-    }
     for (const extent of extents) {
       const from = Math.max(offset, extent.offset);
       const part = data.subarray(from - offset, extent.offset + extent.length - offset);
-      if (part.length > 0) this.#file?.write(extent.address + from - extent.offset, part);
+      if (part.length > 0) this.#file.write(extent.address + from - extent.offset, part);
     }
   }
 
@@ -96,28 +116,73 @@ export class MemoryPages {
     }
   }
 
-  /** From now on, sends all pages: the destination has lost some of those that it had kept. */
+  #notePages({ offset, length, address }: MemoryExtent): void {
+    const last = this.#last;
+    if (address <= last.address) last.pass += 1;
+    last.address = address;
+    for (let at = 0; at + PAGE_BYTES <= length; at += PAGE_BYTES) {
+      const number = Math.floor((address + at) / PAGE_BYTES);
+      this.#pages.push({ offset: offset + at, number, pass: last.pass });
+    }
+  }
+
+  /**
+   * Call this when the destination lacks a page. No more pages are left out, and both hosts fill their caches anew. After
+   * `REFUSALS_MAX` calls, no more changes are sent either.
+   */
   refuse(): void {
-    this.#isRefused = true;
+    this.#refusals += 1;
+    this.#sent.clear();
+    if (this.#refusals >= REFUSALS_MAX) this.#sendsChanges = false;
+  }
+
+  /** False if `messageOf` would send every piece as it is. */
+  mayLeaveOut(): boolean {
+    return this.#sendsChanges || this.#hasKnownPages;
+  }
+
+  get #hasKnownPages(): boolean {
+    return this.#refusals === 0 && !this.#known.isEmpty;
   }
 
   /** Returns how much of this piece to send now: a page that is cut off at its end waits for the next message. */
   lengthOf({ offset, data }: Piece): number {
     const end = offset + data.length;
-    const cut = this.#starts.findLast((start) => start < end);
+    const cut = this.#pages[this.#indexFrom(end) - 1]?.offset;
     return cut !== undefined && cut > offset && cut + PAGE_BYTES > end ? cut - offset : data.length;
   }
 
   /** Returns the message that brings this piece of the stream to the destination. */
-  messageOf({ offset, data }: Piece): Extract<SourceMessage, { type: "memory" | "memory-short" }> {
+  messageOf(piece: Piece): MemoryMessage {
+    const { offset, data } = piece;
+    const message = this.mayLeaveOut() ? this.#shortened(piece) : undefined;
+    if (message === undefined) return { type: "memory", offset, data };
+    this.#short.push({ end: offset + data.length, leftOutBytes: data.length - message.data.length });
+    return message;
+  }
+
+  /** A message either leaves out kept pages or has changes. Chooses the kind that promises to save more. */
+  #shortened(piece: Piece): MemoryMessage | undefined {
+    const end = piece.offset + piece.data.length;
+    const pages = this.#pages.slice(this.#indexFrom(piece.offset), this.#indexFrom(end - PAGE_BYTES + 1));
+    const short = this.#hasKnownPages ? this.#withoutKnown(piece, pages) : undefined;
+    if (!this.#sendsChanges) return short;
+    if (short !== undefined) {
+      // The guest is likely to write the pages of a later pass again, so these should get into the cache.
+      const rivals = pages[0]!.pass === 0 ? 0 : pages.length / 2;
+      const cached = pages.filter((page) => this.#sent.has(page)).length;
+      if (short.places.length > Math.max(rivals, cached)) return short;
+    }
+    return this.#sent.messageOf(piece, pages) ?? short;
+  }
+
+  #withoutKnown({ offset, data }: Piece, pages: readonly StreamPage[]): ShortMessage | undefined {
     const places: number[] = [];
     const digests: Uint8Array[] = [];
     const rest: Uint8Array[] = [];
     let from = 0;
-    for (const start of this.#isRefused ? [] : this.#starts) {
-      const place = start - offset;
-      if (place < 0) continue;
-      if (place + PAGE_BYTES > data.length) break;
+    for (const page of pages) {
+      const place = page.offset - offset;
       const digest = this.#known.digestOf(data.subarray(place, place + PAGE_BYTES));
       if (digest === undefined) continue;
       places.push(place);
@@ -125,9 +190,8 @@ export class MemoryPages {
       rest.push(data.subarray(from, place));
       from = place + PAGE_BYTES;
     }
-    if (places.length === 0) return { type: "memory", offset, data };
+    if (places.length === 0) return undefined;
     rest.push(data.subarray(from));
-    this.#short.push({ end: offset + data.length, leftOutBytes: places.length * PAGE_BYTES });
     return {
       type: "memory-short",
       offset,
@@ -137,17 +201,37 @@ export class MemoryPages {
     };
   }
 
+  /** Returns the index of the first page that begins at `offset` of the stream, or later. */
+  #indexFrom(offset: number): number {
+    let low = 0;
+    let high = this.#pages.length;
+    while (low < high) {
+      const middle = (low + high) >>> 1;
+      if (this.#pages[middle]!.offset < offset) low = middle + 1;
+      else high = middle;
+    }
+    return low;
+  }
+
   /** Call this when the destination has taken the stream up to `offset`. */
   taken(offset: number): void {
     const isTaken = ({ end }: { end: number }): boolean => end <= offset;
     for (const { leftOutBytes } of this.#short.filter(isTaken)) this.#takenBytes += leftOutBytes;
     this.#short = this.#short.filter((message) => !isTaken(message));
-    const first = this.#starts.findIndex((start) => start >= offset);
-    this.#starts = first < 0 ? [] : this.#starts.slice(first);
+    this.#pages.splice(0, this.#indexFrom(offset));
   }
 
-  /** Call this when the stream is sent again from the first byte that the destination has not taken. */
-  again(): void {
+  /** Call this when the stream is sent again from `offset` on, the first byte that the destination has not taken. */
+  again(offset: number): void {
     this.#short = [];
+    this.#sent.forgetFrom(offset);
+  }
+
+  /** Frees the cached pages. Call this when the stream is over. */
+  end(): void {
+    this.#refusals = REFUSALS_MAX;
+    this.#sendsChanges = false;
+    // Freeing hundreds of MiB takes milliseconds, and a frozen guest may be waiting to run again.
+    setImmediate(() => this.#sent.clear());
   }
 }

@@ -49,7 +49,7 @@ export type MemoryRelayHooks = {
   limiter: RateLimiter;
   /** Whether the destination has the ability `sparse-sums`. */
   hasSparseSums?: () => boolean;
-  /** Leaves out the pages that the destination already has. Absent on a fast link. */
+  /** Leaves out the pages, and the parts of pages, that the destination already has. */
   pages?: MemoryPages | false | undefined;
 };
 
@@ -144,8 +144,10 @@ export class MemoryRelay {
         this.#sent = chunk.offset + chunk.data.length;
         const message = this.#pages?.messageOf(chunk) ?? ({ type: "memory", ...chunk } as const);
         this.#onSent?.(chunk.data.length, message.type === "memory-short" ? message.places.length : 0);
+        // What was left out does not fill the link, so the hypervisor may produce more.
+        if (message.type !== "memory") this.#wakeUp();
         for (const whole of codec.encode(message, { isSparse: this.#hasSparseSums() })) {
-          const frame = await pack(whole, { stream: packing });
+          const frame = await pack(whole, { stream: packing, hasChanges: message.type === "memory-changes" });
           const wait = this.#limiter.take(lengthOf(frame));
           if (wait !== undefined) await wait;
           await sending;
@@ -211,8 +213,8 @@ export class MemoryRelay {
   }
 
   /**
-   * Sends the stream again from `offset` on, without leaving out any page: the destination does not find a page that
-   * was left out.
+   * Sends the stream again from `offset` on, with whole pages: the destination does not find a page that was left out,
+   * or whose changes were sent.
    */
   sendAgain(offset: number): void {
     if (offset < this.#taken || offset > this.#sent) return;
@@ -223,6 +225,7 @@ export class MemoryRelay {
 
   stop(): void {
     this.#stopped = true;
+    this.#pages?.end();
     this.#channel = undefined;
     this.#wakeUp();
   }
@@ -232,8 +235,8 @@ export class MemoryRelay {
   }
 
   #restart(offset: number): void {
-    this.#pages?.again();
     this.#sent = Math.max(offset, this.#taken);
+    this.#pages?.again(this.#sent);
     this.#next = 0;
   }
 
@@ -251,7 +254,7 @@ export class MemoryRelay {
     if (first === undefined) return undefined;
     const { offset, data } = first;
     const part = { offset: this.#sent, data: data.subarray(this.#sent - offset) };
-    if (this.#pages === undefined) return part;
+    if (this.#pages?.mayLeaveOut() !== true) return part;
     const bytesMax = Math.min(MEMORY_CHUNK_SIZE_MAX, Math.max(part.data.length, this.#limiter.pieceBytesMax));
     const parts = [part.data];
     let length = part.data.length;

@@ -32,6 +32,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
     "qcow2",
     ...(HAS_ZSTD ? (["zstd", "zstd-stream"] as const) : []),
     ...(HAS_ZSTD && hasMemoryForLong(freeBytes) ? (["zstd-long"] as const) : []),
+    ...(hasMemoryForLong(freeBytes) ? (["page-changes"] as const) : []),
   ];
 }
 
@@ -39,6 +40,8 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
  * Frames that are smaller than this are not compressed, because that would take longer than to send them as they are.
  */
 const FRAME_BYTES_MIN = 8 << 10;
+/** The same limit for a frame with changes of pages. These are short and alike, and a frozen guest may wait for thousands. */
+const CHANGES_BYTES_MIN = 256;
 
 export type PackerDeps = {
   clock: Clock;
@@ -49,7 +52,7 @@ export type PackerDeps = {
   codec: Codec;
 };
 
-export type PackOptions = { stream?: PackingStream | undefined; readMs?: number };
+export type PackOptions = { stream?: PackingStream | undefined; readMs?: number; hasChanges?: boolean };
 
 export class Packer {
   readonly #deps: PackerDeps;
@@ -91,11 +94,13 @@ export class Packer {
   async pack(
     frame: Frame,
     connection: Pick<Connection, "pace">,
-    { stream, readMs = 0 }: PackOptions = {},
+    { stream, readMs = 0, hasChanges = false }: PackOptions = {},
   ): Promise<Frame> {
     const sizeBytes = lengthOf(frame);
-    if (!this.#isUnderstood || sizeBytes < FRAME_BYTES_MIN || sizeBytes > FRAME_BODY_SIZE_MAX) return frame;
+    const bytesMin = hasChanges ? CHANGES_BYTES_MIN : FRAME_BYTES_MIN;
+    if (!this.#isUnderstood || sizeBytes < bytesMin || sizeBytes > FRAME_BODY_SIZE_MAX) return frame;
     const link = connection.pace();
+    if (sizeBytes < FRAME_BYTES_MIN && !isSlow(link, this.#deps.limiter, this.#coreSlowness)) return frame;
     const probe = this.#probeOf(connection);
     const { packed, tookMs } = probe.next(this.#worthATry(link), { sizeBytes, readMs })
       ? { packed: frame, tookMs: 0 }
@@ -170,6 +175,8 @@ export class Packer {
   #took(sizeBytes: number, { level, tookMs }: { level: number; tookMs: number }): void {
     const neededMs = millisecondsOf(sizeBytes, level) * this.#coreSlowness;
     this.#deps.cores.used(neededMs);
+    // The time of a small frame is mostly the wait for a thread.
+    if (sizeBytes < FRAME_BYTES_MIN) return;
     this.#slowness = slownessAfter(this.#slowness, { tookMs, neededMs });
   }
 }

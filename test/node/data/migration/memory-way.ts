@@ -85,6 +85,7 @@ type Way = {
   knownPagesMin?: number;
   /** Returns what is sent instead of a frame. */
   pack?: PackFrame;
+  wantsChanges?: (pass: number) => boolean;
 };
 
 /** Sends pages again as differences from what was sent before. */
@@ -103,6 +104,7 @@ export async function send(
     finder = new WasmExtents(),
     knownPagesMin = 0,
     pack = async (frame) => frame,
+    wantsChanges = () => false,
   }: Way = {},
 ): Promise<{ arrived: Buffer; sentBytes: number; pagesLeftOut: number }> {
   const hub = new MemoryHub();
@@ -111,7 +113,7 @@ export async function send(
   const kept = await keptIn(file, known, knownPagesMin);
   damage?.();
   const { memory, taken, whole } = hypervisor(pieces.reduce((sum, piece) => sum + piece.length, 0));
-  const pages = new MemoryPages(finder, { known, file: undefined });
+  const pages = new MemoryPages(finder, { known, file: undefined, wantsChanges });
   const relay = new MemoryRelay(outgoing(pieces), {
     onLost: () => undefined,
     limiter,

@@ -1,0 +1,53 @@
+/**
+ * How the message `memory-changes` is written and read. Each page's place and slot are written as the distance from those
+ * of the page before it. These distances repeat, and so compress well.
+ */
+
+import { assert } from "../errors.ts";
+import { CACHED_PAGES_MAX, DIGEST_SIZE_BYTES, MEMORY_CHUNK_SIZE_MAX } from "../limits.ts";
+import type { CachedPage, SourceMessage } from "../messages.ts";
+import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../units.ts";
+import type { MessageBody } from "./message-body.ts";
+
+export const MEMORY_CHANGES_BODY: MessageBody<Extract<SourceMessage, { type: "memory-changes" }>> = {
+  number: 0x0030,
+  write({ offset, pages, digest, data }, to) {
+    assert(data.length <= MEMORY_CHUNK_SIZE_MAX, "a chunk of memory over its limit");
+    assert(digest.length === DIGEST_SIZE_BYTES, "a digest of another length");
+    to.integer(offset);
+    to.integer(pages.length);
+    let end = 0;
+    let lastSlot = 0;
+    for (const { place, slot, isChanges } of pages) {
+      to.integer(place - end);
+      to.integer((slot - lastSlot + CACHED_PAGES_MAX) % CACHED_PAGES_MAX);
+      to.integer(isChanges ? 1 : 0);
+      end = place + PAGE_BYTES;
+      lastSlot = slot;
+    }
+    const rest = new Uint8Array(DIGEST_SIZE_BYTES + data.length);
+    rest.set(digest);
+    rest.set(data, DIGEST_SIZE_BYTES);
+    return rest;
+  },
+  read(from) {
+    const offset = from.integer("offset");
+    const count = from.integer("pages", { min: 1, max: MEMORY_CHUNK_SIZE_MAX / PAGE_BYTES });
+    const pages: CachedPage[] = [];
+    let end = 0;
+    let slot = 0;
+    while (pages.length < count) {
+      const place = end + from.integer("pages.place", { min: 0, max: MEMORY_CHUNK_SIZE_MAX });
+      end = place + PAGE_BYTES;
+      if (end > MEMORY_CHUNK_SIZE_MAX) throw from.wrong("pages.place", "beyond the end of a chunk");
+      slot = (slot + from.integer("pages.slot", { min: 0, max: CACHED_PAGES_MAX - 1 })) % CACHED_PAGES_MAX;
+      pages.push({ place, slot, isChanges: from.integer("pages.isChanges", { min: 0, max: 1 }) === 1 });
+    }
+    const rest = from.rest("data", {
+      min: DIGEST_SIZE_BYTES,
+      max: DIGEST_SIZE_BYTES + MEMORY_CHUNK_SIZE_MAX,
+    });
+    const digest = rest.subarray(0, DIGEST_SIZE_BYTES);
+    return { type: "memory-changes", offset, pages, digest, data: rest.subarray(DIGEST_SIZE_BYTES) };
+  },
+};
