@@ -1,7 +1,7 @@
 /**
  * `npm run bench -- migrate`: moves a Linux with its disks there and back, in three ways on one machine: with Sojourn;
  * with QEMU alone (`blockdev-mirror` to NBD and `migrate`, both over TLS); and with rsync, which copies the image but
- * moves no guest. Each way uses the same guest with the same disks, one after the other.
+ * moves no guest. Each way uses the same guest with the same disks, one after the other. QEMU can also use `multifd`.
  */
 
 import { execFile } from "node:child_process";
@@ -10,7 +10,7 @@ import { closeSync, fstatSync, openSync, readFileSync, writeSync } from "node:fs
 import { mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { Command } from "commander";
+import { Command, Option } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
@@ -19,7 +19,7 @@ import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { Cluster, ClusterHost } from "../cluster.ts";
-import { processesOf } from "../processes.ts";
+import { argumentsOf, processesOf } from "../processes.ts";
 import { BeatListener } from "../qemu/beat-listener.ts";
 import { GuestConsole } from "../qemu/guest-console.ts";
 import { makeFileSystem } from "../qemu/guest-disk.ts";
@@ -33,7 +33,19 @@ import { StatusLine } from "../status-line.ts";
 import { pause } from "../waiting.ts";
 import { ProcessMeter } from "./process-meter.ts";
 
-type Options = { diskSize: number; fill: number; memory: number; blocksPerSecond: number; json?: boolean };
+const WAYS = ["sojourn", "qemu", "multifd", "rsync"] as const;
+
+type Options = {
+  diskSize: number;
+  fill: number;
+  memory: number;
+  memoryInUse: number;
+  memoryAlone?: boolean;
+  blocksPerSecond: number;
+  way: (typeof WAYS)[number][];
+  warm?: boolean;
+  json?: boolean;
+};
 
 type Row = {
   way: string;
@@ -49,13 +61,18 @@ type Row = {
   /** The guest's work per second during the migration, as a fraction of its work before. */
   guestSpeed: number | undefined;
   cpuSeconds: number;
+  /** The most memory that a data process of the two daemons has had since its start. */
+  daemonBytes?: number;
 };
 
 const SECOND_BYTES = 64 << 20;
-const WORK = { hotMemory: 24 << 20, pagesPerSecond: 1000, filesPerSecond: 5 };
+const WORK = { pagesPerSecond: 1000, filesPerSecond: 5 };
+const MEMORY_IN_USE_BYTES = 24 << 20;
+/** The guest needs this much memory besides what its workload uses, and a twentieth of that for its tables. */
+const SYSTEM_MEMORY_BYTES = 168 << 20;
+const SMALL_DISK_BYTES = 64 << 20;
 /** How long the guest's normal speed is measured, before it migrates. */
 const WATCH_MS = 4_000;
-const DOMAIN = "linux";
 /**
  * How many blocks to change before rsync copies the disk back. The guest writes about as many between its two
  * migrations with Sojourn.
@@ -72,11 +89,15 @@ export async function runMigrate(argv: readonly string[]): Promise<boolean> {
   const bench = new Bench({ cluster, options, netPath, status });
   try {
     const image = await bench.makeImage();
-    const rows = [
-      ...(await bench.ours(image)),
-      ...(await bench.qemusOwn(image, deps.packages.executable)),
-      ...(await bench.rsync(image)),
-    ];
+    const { executable } = deps.packages;
+    const rows: Row[] = [];
+    if (options.way.includes("sojourn")) {
+      rows.push(...(await bench.ours(image, "sojourn")));
+      if (options.warm) rows.push(...(await bench.ours(image, "sojourn, warm")));
+    }
+    if (options.way.includes("qemu")) rows.push(...(await bench.qemusOwn(image, executable, "QEMU")));
+    if (options.way.includes("multifd")) rows.push(...(await bench.qemusOwn(image, executable, "multifd")));
+    if (options.way.includes("rsync") && !options.memoryAlone) rows.push(...(await bench.rsync(image)));
     status.end();
     if (options.json) process.stdout.write(`${JSON.stringify({ rows, errors: bench.errors })}\n`);
     else process.stdout.write(report(rows, bench.errors));
@@ -96,6 +117,7 @@ class Bench {
   readonly #netPath: string;
   readonly #status: StatusLine;
   #guest: PlainGuest | undefined;
+  #domains = 0;
 
   constructor({
     cluster,
@@ -121,11 +143,12 @@ class Bench {
     return path;
   }
 
-  async ours(image: string): Promise<Row[]> {
+  async ours(image: string, whose: string): Promise<Row[]> {
+    const name = `linux-${++this.#domains}`;
     const [a, b] = [this.#cluster.host("A"), this.#cluster.host("B")];
     this.#status.update("the guest boots under our daemons");
     const { domain } = await a.call("create", {
-      name: DOMAIN,
+      name,
       hypervisor: "qemu",
       memoryBytes: this.#options.memory,
       vbds: [
@@ -138,26 +161,28 @@ class Bench {
     const pids = (): readonly number[] => processesOf(this.#cluster.folder);
     const rows: Row[] = [];
     for (const [from, to, way] of [
-      [a, b, "sojourn, first visit"],
-      [b, a, "sojourn, back"],
+      [a, b, `${whose}, first visit`],
+      [b, a, `${whose}, back`],
     ] as const) {
       rows.push(
         await this.#measured(way, { pids, before: consoleOf(from), after: consoleOf(to) }, async () => {
-          const report = await from.call("migrate", { domain: DOMAIN, to: to.name });
+          const report = await from.call("migrate", { domain: name, to: to.name });
           const { pauseMs } = await pauseOf({ source: from, destination: to, domain });
           const { totalMs, diskBytesSent: diskBytes, memoryBytesSent: memoryBytes } = report;
           const lackedBytes = (report.blocksChanged + report.blocksResent) * BLOCK_SIZE_BYTES;
-          return { totalMs, diskBytes, lackedBytes, memoryBytes, pauseMs };
+          const daemonBytes = Math.max(...pids().filter(isDataProcess).map(peakMemoryOf));
+          return { totalMs, diskBytes, lackedBytes, memoryBytes, pauseMs, daemonBytes };
         }),
       );
     }
-    await this.#verify("sojourn", consoleOf(a));
-    await a.call("destroy", { domain: DOMAIN });
+    await this.#verify(whose, consoleOf(a));
+    await a.call("destroy", { domain: name });
     return rows;
   }
 
-  async qemusOwn(image: string, executable: string): Promise<Row[]> {
-    const folder = join(this.#cluster.folder, "plain");
+  async qemusOwn(image: string, executable: string, whose: "QEMU" | "multifd"): Promise<Row[]> {
+    const isMultifd = whose === "multifd";
+    const folder = join(this.#cluster.folder, whose);
     await mkdir(folder);
     const files = (place: string): { name: string; path: string }[] =>
       ["root", "second"].map((name) => ({ name, path: join(folder, `${name}-${place}.img`) }));
@@ -177,19 +202,27 @@ class Bench {
     this.#guest = guest;
     const rows: Row[] = [];
     for (const [place, way] of [
-      ["there", "QEMU: mirror over TLS"],
-      ["back", "QEMU, back"],
+      ["there", `${whose} over TLS, first visit`],
+      ["back", `${whose} over TLS, back`],
     ] as const) {
       const there = files(place);
       await FileBlockStore.create(there[0]!.path, { sizeBytes: this.#options.diskSize }).close();
       await FileBlockStore.create(there[1]!.path, { sizeBytes: SECOND_BYTES }).close();
       const before = guest.current.serialPath;
-      const work = (): Promise<Omit<Row, "way" | "guestSpeed" | "cpuSeconds">> => migrateWhole(guest, there);
+      const work = async (): Promise<Omit<Row, "way" | "guestSpeed" | "cpuSeconds">> => {
+        if (!this.#options.memoryAlone) return migrateWhole(guest, there, { isMultifd });
+        const { bytes, ...times } = await guest.migrateMemory({
+          isEncrypted: true,
+          isOverTcp: true,
+          isMultifd,
+        });
+        return { ...times, diskBytes: 0, memoryBytes: bytes };
+      };
       const pids = (): readonly number[] => processesOf(folder);
       rows.push(await this.#measured(way, { pids, before, after: () => guest.current.serialPath }, work));
     }
-    await this.#verify("QEMU", guest.current.serialPath);
-    guest.rest();
+    await this.#verify(whose, guest.current.serialPath);
+    await guest.end();
     return rows;
   }
 
@@ -212,7 +245,10 @@ class Bench {
       const args = ["--inplace", "--no-whole-file", "--ignore-times", "--stats", from, to];
       const stdout = await outputOf("rsync", args);
       const [totalMs, cpuSeconds] = [performance.now() - begunMs, meter.end()];
-      if (stdout === undefined) return [];
+      if (stdout === undefined) {
+        process.stderr.write("rsync is not installed here (apt-get install rsync): no line of it\n");
+        return [];
+      }
       const sent = /Total bytes sent: ([\d,]+)/.exec(stdout)?.[1]?.replaceAll(",", "");
       const none = { memoryBytes: undefined, pauseMs: undefined, guestSpeed: undefined };
       rows.push({ way, totalMs, diskBytes: Number(sent), ...none, cpuSeconds });
@@ -258,8 +294,17 @@ class Bench {
   }
 
   #config(): Record<string, unknown> {
-    return guestConfig({ ...WORK, blocksPerSecond: this.#options.blocksPerSecond }, this.#netPath);
+    const { blocksPerSecond, memoryInUse } = this.#options;
+    return guestConfig({ ...WORK, blocksPerSecond, hotMemory: memoryInUse }, this.#netPath);
   }
+}
+
+function isDataProcess(pid: number): boolean {
+  return argumentsOf(pid).some((argument) => /\/main\.[jt]s$/.test(argument));
+}
+
+function peakMemoryOf(pid: number): number {
+  return 1024 * Number(/VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${pid}/status`, "latin1"))?.[1]);
 }
 
 function isRsync(pid: number): boolean {
@@ -323,11 +368,19 @@ function speedOf(from: Work, to: Work): number {
 
 const NOTHING = "-";
 
-/** Compares Sojourn's times with QEMU's times from the same run. */
-function ratios(rows: readonly Row[]): string {
-  const [first, back, qemusFirst, qemusBack] = rows.map(({ totalMs }) => totalMs);
-  const of = (ours = Number.NaN, theirs = Number.NaN): string => (ours / theirs).toFixed(2);
-  return `sojourn's time / QEMU's own: first visit ${of(first, qemusFirst)}, back ${of(back, qemusBack)}\n`;
+/** Compares each of Sojourn's migrations with the same one of QEMU, from the same run. */
+function ratios(rows: readonly Row[]): string[] {
+  const hopOf = ({ way }: Row): string | undefined => way.split(", ").at(-1);
+  const ours = rows.filter(({ way }) => way.startsWith("sojourn"));
+  const peers = rows.filter(({ way }) => way.includes("over TLS"));
+  return peers.flatMap((peer) =>
+    ours
+      .filter((row) => hopOf(row) === hopOf(peer))
+      .map((row) => {
+        const [time, cpu] = [row.totalMs / peer.totalMs, row.cpuSeconds / peer.cpuSeconds];
+        return `${row.way} / ${peer.way}: time ${time.toFixed(2)}, CPU ${cpu.toFixed(2)}\n`;
+      }),
+  );
 }
 
 const COLUMNS: readonly Column<Row>[] = [
@@ -362,27 +415,39 @@ const COLUMNS: readonly Column<Row>[] = [
     cell: ({ cpuSeconds, diskBytes, memoryBytes = 0 }) =>
       ((1e9 * cpuSeconds) / (diskBytes + memoryBytes)).toFixed(1),
   },
+  {
+    title: "DATA PROCESS'S PEAK",
+    align: "right",
+    cell: ({ daemonBytes }) => (daemonBytes === undefined ? NOTHING : formatSize(daemonBytes)),
+  },
 ];
 
 function report(rows: readonly Row[], errors: readonly string[]): string {
-  const hasRsync = rows.some(({ memoryBytes }) => memoryBytes === undefined);
   return [
     formatTable(COLUMNS, rows),
-    ratios(rows),
-    hasRsync ? "" : "rsync is not installed here (apt-get install rsync): no line of it\n",
+    ...ratios(rows),
     "the threads that run the guest's code are not counted among the processors' seconds\n",
     ...errors.map((error) => `${error}\n`),
   ].join("");
 }
 
 function parse(argv: readonly string[]): Options {
-  return new Command("migrate")
+  const options = new Command("migrate")
     .description("a guest with its disks, there and back: ours, QEMU's own way, rsync")
     .option("--disk-size <size>", "of the vbd with the file system", size, 2 * 2 ** 30)
     .option("--fill <size>", "files that lie on it from the beginning", size, 2 ** 30)
-    .option("--memory <size>", "of the guest", size, 192 << 20)
+    .option("--memory <size>", "of the guest (default: enough for --memory-in-use)", size)
+    .option("--memory-in-use <size>", "that the guest fills, and writes to", size, MEMORY_IN_USE_BYTES)
+    .option("--memory-alone", "small disks, which QEMU does not copy")
+    .addOption(
+      new Option("--way <names...>", "to measure").choices(WAYS).default(["sojourn", "qemu", "rsync"]),
+    )
+    .option("--warm", "move a second guest with the same daemons")
     .option("--blocks-per-second <n>", "that the guest reads and writes", integer({ min: 1 }), 200)
     .option("--json", "one JSON object")
     .parse(argv, { from: "user" })
-    .opts<Options>();
+    .opts<Omit<Options, "memory"> & { memory?: number }>();
+  const tablesBytes = Math.ceil((options.memoryInUse - MEMORY_IN_USE_BYTES) / 20 / 2 ** 20) * 2 ** 20;
+  const memory = options.memory ?? SYSTEM_MEMORY_BYTES + options.memoryInUse + tablesBytes;
+  return { ...options, memory, ...(options.memoryAlone && { diskSize: SMALL_DISK_BYTES, fill: 0 }) };
 }

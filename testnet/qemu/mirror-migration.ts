@@ -9,17 +9,28 @@ import { promisify } from "node:util";
 import type { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
 import { vbdNode } from "../../node/hypervisors/qmp/vbd-nodes.ts";
 import { freePorts } from "../free-ports.ts";
-import { DOWNTIME_LIMIT_MS, type PlainGuest, type PlainQemu, type PlainVbd } from "./plain-guest.ts";
+import {
+  DOWNTIME_LIMIT_MS,
+  type PlainGuest,
+  type PlainQemu,
+  type PlainVbd,
+  useMultifd,
+} from "./plain-guest.ts";
 import { CLIENT_KEY, SERVER_KEY } from "./tls-keys.ts";
 
 export type WholeHop = { pauseMs: number; totalMs: number; diskBytes: number; memoryBytes: number };
 
 /** Migrates the guest with its disks. `vbds` are files of the right size for the disks at the destination. */
-export async function migrateWhole(guest: PlainGuest, vbds: readonly PlainVbd[]): Promise<WholeHop> {
+export async function migrateWhole(
+  guest: PlainGuest,
+  vbds: readonly PlainVbd[],
+  { isMultifd = false } = {},
+): Promise<WholeHop> {
   const begunMs = performance.now();
   const [nbdPort, migratePort] = await freePorts(2);
   const source = guest.current;
   const destination = await guest.launch("incoming", vbds, { waits: true });
+  if (isMultifd) await useMultifd([source, destination]);
   await listen(destination.client, { nbdPort: nbdPort!, migratePort: migratePort!, count: vbds.length });
   await mirror(source.client, { nbdPort: nbdPort!, count: vbds.length });
   const hop = await migrate({

@@ -12,6 +12,7 @@ import { launchQemu } from "../../node/hypervisors/qemu/qemu-process.ts";
 import type { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
 import { QmpConnections, type QmpLease } from "../../node/hypervisors/qmp/qmp-connections.ts";
 import { childNode, nativeOptions, upperOptions, vbdNode } from "../../node/hypervisors/qmp/vbd-nodes.ts";
+import { freePorts } from "../free-ports.ts";
 import { isRunning } from "../processes.ts";
 import { pause } from "../waiting.ts";
 import { GuestConsole } from "./guest-console.ts";
@@ -123,13 +124,20 @@ export class PlainGuest {
 
   /**
    * Migrates only the guest's memory, with QEMU alone. Both processes use the same disk files. `isEncrypted`: sends
-   * the memory over TLS; the guest must have been booted with `tlsArguments`.
+   * the memory over TLS; the guest must have been booted with `tlsArguments`. `isOverTcp`: instead of a Unix socket.
    */
-  async migrateMemory({ isEncrypted = false } = {}): Promise<MemoryHop> {
+  async migrateMemory({
+    isEncrypted = false,
+    isOverTcp = false,
+    isMultifd = false,
+  } = {}): Promise<MemoryHop> {
     const begunMs = performance.now();
     const source = this.#current;
     const destination = await this.launch("incoming", this.#options.vbds);
-    const uri = `unix:${join(destination.folder, "stream")}`;
+    const uri = isOverTcp
+      ? `tcp:127.0.0.1:${(await freePorts(1))[0]}`
+      : `unix:${join(destination.folder, "stream")}`;
+    if (isMultifd) await useMultifd([source, destination]);
     await destination.client.execute("migrate-set-parameters", {
       "tls-creds": isEncrypted ? SERVER_KEY : "",
     });
@@ -179,6 +187,12 @@ export class PlainGuest {
     while (isRunning(qemu.pid)) await pause(ENDED_POLL_MS);
     qemu.lease.release();
   }
+}
+
+/** Lets the next migration use several connections, each with its own threads: two, by QEMU's default. */
+export async function useMultifd(ends: readonly PlainQemu[]): Promise<void> {
+  const capabilities = [{ capability: "multifd", state: true }];
+  for (const { client } of ends) await client.execute("migrate-set-capabilities", { capabilities });
 }
 
 /** Migrates the guest with pre-copy to a QEMU that waits at `uri`. Resolves when the guest runs there. */
