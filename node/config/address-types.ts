@@ -42,13 +42,14 @@ export const Announce = words(z.array(Address).max(ADDRESSES_MAX), { begin: /\//
 /** Addresses of members, as a list or as one text. */
 export const Seeds = words(z.array(PeerAddress).max(64), { begin: /\// });
 
-const Network = z.string().regex(/^(?:user|(?:bridge|network|tap|vif|stream):\S+)$/, {
-  message: "must be such as bridge:br0, tap:tap*, vif:web0, network:default, stream:/run/net.sock or user",
+const Network = z.string().regex(/^(?:user|(?:bridge|network|macvtap|tap|vif|stream):\S+)$/, {
+  message:
+    "must be such as bridge:br0, tap:tap*, vif:web0, network:default, macvtap:eth0, stream:/run/net.sock or user",
 });
 
 /** Networks to which guests may connect their cards, as a list or as one text. An empty text allows none. */
 export const Networks = words(z.array(Network).max(256), {
-  begin: /(?:bridge|network|tap|vif|stream):|user\b/,
+  begin: /(?:bridge|network|macvtap|tap|vif|stream):|user\b/,
   none: "",
 });
 

@@ -172,8 +172,8 @@ const Migration = z.strictObject({
   networksAllowed: option(z.exactOptional(Networks), {
     description:
       "what VMs from other hosts may connect their network cards to, with commas between: bridge:NAME, tap:NAME, " +
-      "vif:NAME (Xen's vifname), network:NAME (libvirt's), stream:SOCKET, user; * at the end stands for any rest. " +
-      "What a VM of this host uses is allowed, too. Unless set, all but streams",
+      "vif:NAME (Xen's vifname), network:NAME (libvirt's), macvtap:INTERFACE, stream:SOCKET, user; * at the end stands for any rest. " +
+      "What a VM of this host uses is allowed, too. Unless set, all but streams and macvtap",
     placeholder: "networks",
   }),
 });

@@ -190,7 +190,7 @@ export interface Compatibility {
   tryOut(domain: ArrivingDomain): Promise<void>;
   /**
    * Returns what a running VM needs of a host besides its settings, such as features of the processor. Another host
-   * passes this text to `differences`. Undefined if the settings say everything.
+   * passes this text to `differences`. Undefined if the settings say everything. With a `Manager`, the VM may be off.
    */
   needs(id: string): Promise<string | undefined>;
   /**
@@ -224,6 +224,8 @@ export interface Manager {
   uuidOf(config: string): string;
   /** Returns the memory that these settings give a VM. The manager can change it. */
   memoryBytesOf(config: string): number | undefined;
+  /** Returns how much of that memory is in huge pages, which the kernel does not count as free memory. */
+  hugePageBytesOf(config: string): number;
   /**
    * Asks the manager for the state of the guest with this `uuid`. Unlike this, `Hypervisor.status` relies on the VM's
    * folder, and may report `incoming` or `shutoff` for a running guest.

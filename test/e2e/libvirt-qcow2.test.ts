@@ -105,7 +105,7 @@ describe.skipIf(LACK !== undefined)(
       "is refused above a backing file, with the command that mends it",
       async () => {
         await virsh(alpha, "snapshot-create-as", "vm", "outer", "--disk-only", "--no-metadata");
-        await expect(takeOver()).rejects.toThrow("virsh blockcommit DOMAIN vda --active --pivot");
+        await expect(takeOver()).rejects.toThrow("virsh blockpull DOMAIN vda");
         await virsh(alpha, "blockcommit", "vm", "vda", "--active", "--pivot");
         await takeOver();
         await works(alpha);

@@ -6,11 +6,11 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import type { LibvirtHostOptions } from "../../hypervisors/libvirt/config.ts";
-import { refuseChains } from "../../hypervisors/libvirt/disks.ts";
-import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
 import { HOOK_PATH, hasHook, hasLibvirt, hookText } from "../../hypervisors/libvirt/elsewhere.ts";
 import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
-import { LibvirtError, unlessRefused } from "../../hypervisors/libvirt/libvirt-error.ts";
+import { isRefusal, LibvirtError, unlessRefused } from "../../hypervisors/libvirt/libvirt-error.ts";
+import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts";
+import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { MARK } from "../../system/marked-file.ts";
 import type { Finding } from "./finding.ts";
@@ -90,18 +90,12 @@ async function examineDomains(libvirt: Libvirt, qemu: Version | undefined): Prom
   const all = await libvirt.domains();
   const checked = all.toSorted((a, b) => a.name.localeCompare(b.name)).slice(0, DOMAINS_MAX);
   const findings: Finding[] = [];
-  for (const { name, uuid } of checked) {
-    const xml = await unlessRefused(libvirt.xml(uuid, { isMigratable: true }));
-    const obstacle = xml === undefined ? undefined : obstacleOf(xml, qemu);
+  for (const domain of checked) {
+    const obstacle = await obstacleOf(libvirt, domain, qemu);
     if (obstacle === undefined) continue;
-    const [what, costs] = ["libvirt's domains", `${name} cannot move`];
-    findings.push({
-      what,
-      state: "limited",
-      found: `${name}: ${obstacle.reason}`,
-      costs,
-      remedy: obstacle.remedy,
-    });
+    const { reason, remedy, costs = `${domain.name} cannot move` } = obstacle;
+    const found = `${domain.name}: ${reason}`;
+    findings.push({ what: "libvirt's domains", state: "limited", found, costs, remedy });
   }
   if (checked.length === findings.length) return findings;
   const of = all.length > checked.length ? `the first ${checked.length}` : checked.length;
@@ -115,16 +109,22 @@ async function examineDomains(libvirt: Libvirt, qemu: Version | undefined): Prom
   ];
 }
 
-function obstacleOf(xml: string, qemu: Version | undefined): { reason: string; remedy: string } | undefined {
+async function obstacleOf(
+  libvirt: Libvirt,
+  { name, uuid }: DomainRef,
+  qemu: Version | undefined,
+): Promise<{ reason: string; remedy: string; costs?: string } | undefined> {
   try {
-    const { type } = readDomain(xml);
-    refuseChains(xml);
-    const reason = qemu && whyTooOld(qemu, { isEmulating: type !== "kvm" });
-    return reason === undefined
-      ? undefined
-      : { reason, remedy: "install a newer QEMU, and start the domain anew" };
+    const { now } = await examineDomain(libvirt, uuid);
+    const reason = qemu && whyTooOld(qemu, { isEmulating: now.type !== "kvm" });
+    if (reason === undefined) return undefined;
+    const costs = `${name} cannot move while it runs`;
+    return { reason, costs, remedy: "install a newer QEMU, and start the domain anew" };
   } catch (error) {
+    if (error instanceof LibvirtError && !isRefusal(error)) throw error;
     if (error instanceof HypervisorError && error.detail.code === "HYPERVISOR_IMMOVABLE") return error.detail;
-    return { reason: messageOf(error), remedy: "`virsh edit` shows its XML" };
+    if (!isForbidden(error)) return { reason: messageOf(error), remedy: "`virsh edit` shows its XML" };
+    const costs = `it is unknown whether ${name} can move`;
+    return { reason: "this user may not read its files", costs, remedy: "sudo sojourn doctor" };
   }
 }

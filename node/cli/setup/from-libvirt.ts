@@ -2,10 +2,11 @@
 
 import { configuredPath, defaultDataDir } from "../../config/socket-path.ts";
 import type { CreateParams } from "../../contract/api.ts";
-import { qcow2Of, refuseChains } from "../../hypervisors/libvirt/disks.ts";
+import { qcow2Of } from "../../hypervisors/libvirt/disks.ts";
 import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
 import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { isRefusal, LibvirtError } from "../../hypervisors/libvirt/libvirt-error.ts";
+import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { UsageError } from "../output.ts";
@@ -17,9 +18,12 @@ export async function readLibvirtDomain(
   libvirt = new Libvirt(configuredPath(defaultDataDir(), "libvirt", "socketFolder")),
 ): Promise<CreateParams> {
   const { uuid } = await findDomain(libvirt, domain);
+  await examineDomain(libvirt, uuid).catch((error: unknown) => {
+    // This user may not read the VM's files. The daemon may, and examines the VM too.
+    if (!isForbidden(error)) throw error;
+  });
   const xml = await libvirt.xml(uuid, { isInactive: true, withSecrets: true });
   const { name: called, memoryBytes, disks } = readDomain(xml);
-  if (disks.some(({ isQcow2 }) => isQcow2)) refuseChains(await libvirt.xml(uuid));
   return {
     name: name ?? called,
     hypervisor: "libvirt",

@@ -19,6 +19,7 @@ import type { ControlSide } from "../../ipc/control-side.ts";
 /**
  * The networks that an arriving VM may join if this host's configuration has no list of them: any bridge, any network
  * of libvirt and any network interface. Sockets are not allowed, because they belong to other programs of this host.
+ * Nor is macvtap, which would put a guest on a network that this host has never offered to guests.
  */
 const ALLOWED_BY_DEFAULT = ["bridge:*", "network:*", "tap:*", "vif:*", "user"] as const;
 

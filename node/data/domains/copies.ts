@@ -65,7 +65,8 @@ export async function examineCopies(
   },
 ): Promise<ExaminedCopies> {
   const { metadata, paths, self, hostName, control, room } = deps;
-  const memoryBytes = isOff ? 0 : domain.memoryBytes;
+  const hugePageBytes = hypervisor.manager?.hugePageBytesOf(domain.config) ?? 0;
+  const memoryBytes = isOff ? 0 : Math.max(0, domain.memoryBytes - hugePageBytes);
   refuseUnsafeNames(domain);
   await refuseNetworks(deps, { domain, generation, source });
   const known = await metadata.domains.get(domain.id);

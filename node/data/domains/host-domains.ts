@@ -191,7 +191,8 @@ export class HostDomains {
     try {
       const mayBeOpen = hypervisor.adoption?.adopts(params.config) ?? false;
       const qcow2 = qcow2Among(params.vbds, { hypervisor, config: params.config });
-      const vbds = await newVbds(params.vbds, { domain: id, paths, mayBeOpen, qcow2, note });
+      const knowsFormats = hypervisor.manager !== undefined;
+      const vbds = await newVbds(params.vbds, { domain: id, paths, mayBeOpen, knowsFormats, qcow2, note });
       const settings = withQcow2Names(sparingConfig(params, { hypervisor, note }), qcow2);
       const requested: DomainRecord = {
         id,

@@ -29,6 +29,8 @@ export type NewVbdDeps = {
   paths: HostPaths;
   /** True if the VM runs already and has its disks open. */
   mayBeOpen: boolean;
+  /** True if another program, such as libvirt, has said which disks are raw. Their contents do not matter then. */
+  knowsFormats?: boolean;
   /** The disks whose existing files are used as qcow2 images: see `qcow2Among`. */
   qcow2?: readonly string[];
   /** Tells the user how the result differs from the request. */
@@ -64,7 +66,7 @@ export async function newVbds(requests: readonly VbdRequest[], deps: NewVbdDeps)
 
 async function newVbd(
   { name, sizeBytes: wantedBytes, path, image, flatten = false }: VbdRequest,
-  { domain, paths, mayBeOpen, qcow2 = [], note }: NewVbdDeps,
+  { domain, paths, mayBeOpen, knowsFormats, qcow2 = [], note }: NewVbdDeps,
 ): Promise<VbdRecord> {
   if (!isVbdName(name)) {
     throw usage(`"${name}" cannot be a vbd's name: letters, digits, ".", "_" and "-", at most 64`);
@@ -76,7 +78,7 @@ async function newVbd(
     if (!existsSync(path)) throw usage(`there is no ${path}`);
     if (!mayBeOpen) await refuseOpenElsewhere(path, { isNew: true });
     if (qcow2.includes(name)) return recordOf({ domain, name, path, sizeBytes: qcow2SizeOf(path) });
-    refuseImage(path, name);
+    if (!knowsFormats) refuseImage(path, name);
     refuseOddSize(path);
   } else if (image !== undefined) {
     if (!existsSync(image)) throw usage(`there is no ${image}`);

@@ -73,7 +73,9 @@ export class MigrationService implements MigrationSide {
     const record = await this.#deps.domains.mine(id);
     const hypervisor = this.#deps.domains.hypervisor(record.hypervisor);
     const { state } = await hypervisor.status(record.id);
-    return state === "running" ? hypervisor.compatibility?.needs(record.id) : undefined;
+    // A VM that is off has needs too if its manager has settings that belong to a host.
+    const hasNeeds = state === "running" || hypervisor.manager !== undefined;
+    return hasNeeds ? hypervisor.compatibility?.needs(record.id) : undefined;
   }
 
   async differences({ domain, needs }: Needy): Promise<readonly HostDifference[]> {

@@ -14,7 +14,8 @@ import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import { refuseOtherDefinition } from "./namesakes.ts";
 import { refreshPools } from "./pools.ts";
 import { giveSnapshots } from "./snapshots.ts";
-import { parseXml } from "./xml.ts";
+import { withoutVolumes, withVolumes } from "./volumes.ts";
+import { parseXml, type XmlTree } from "./xml.ts";
 
 export type DefinitionsDeps = {
   libvirt: Libvirt;
@@ -52,23 +53,25 @@ export class Definitions {
    */
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
-    const { here, nvram } = this.#placeOf(spec);
-    const xml = here(config[machine]);
+    const { here, nvram, own } = this.#placeOf(spec);
+    const placed = here(config[machine]);
+    // A guest that is being received opens its disks by their paths, so that it does not depend on a pool.
+    const xml = machine === "xml" ? withoutVolumes(placed) : await withVolumes(this.#libvirt, placed, own);
     await this.#states.write(config.uuid, config.state, nvram);
     return xml;
   }
 
   /**
    * `here` checks a machine's XML, and writes it anew with this host's own settings (host-parts.ts) and paths. `nvram`:
-   * its UEFI variables.
+   * its UEFI variables. `own`: its definition when it left this host.
    */
-  #placeOf(spec: DomainSpec): { here(machine: string): string; nvram: string } {
+  #placeOf(spec: DomainSpec): { here(machine: string): string; nvram: string; own: XmlTree | undefined } {
     const { uuid } = parseLibvirtConfig(spec.config);
     const own = this.#stays.definitionOf(uuid, spec);
     const nvram = this.#states.nvramOf(uuid, own && firmwareOf(own));
     const paths = new Map(spec.vbds.map(({ name, path = "" }) => [name, path]));
     const host = { own, root: this.#root };
-    return { nvram, here: (machine) => withNvram(withPaths(forThisHost(machine, host), paths), nvram) };
+    return { nvram, own, here: (machine) => withNvram(withPaths(forThisHost(machine, host), paths), nvram) };
   }
 
   /**
@@ -78,10 +81,12 @@ export class Definitions {
   async give(spec: DomainSpec, { isNew }: { isNew: boolean }): Promise<void> {
     const { uuid, autostart } = parseLibvirtConfig(spec.config);
     if (!isNew && (await unlessRefused(this.#libvirt.isPersistent(uuid), "noDomain"))) return;
+    // Refresh first: a disk can be a volume only if its pool lists it.
+    await refreshPools(this.#libvirt, spec);
     await this.#libvirt.define(await this.settle(spec, "definition"));
     await this.#libvirt.setAutostart(uuid, autostart);
-    await refreshPools(this.#libvirt, spec);
-    for (const reason of await giveSnapshots(this.#libvirt, spec.config, this.#placeOf(spec).here))
+    const { here } = this.#placeOf(spec);
+    for (const reason of await giveSnapshots(this.#libvirt, spec.config, (xml) => withoutVolumes(here(xml))))
       this.#log?.warn("libvirt refuses its record of a snapshot", { domain: spec.id, reason });
   }
 

@@ -51,7 +51,8 @@ const DISK: Rule = device("type model snapshot", {
   attributes: { device: oneOf("disk cdrom floppy") },
   children: {
     source: element("startupPolicy", {
-      attributes: { file: ANY_TEXT, dev: ANY_TEXT, index: HOSTS },
+      // volumes.ts removes or replaces `pool` and `volume`.
+      attributes: { ...each("file dev pool volume", ANY_TEXT), index: HOSTS },
       children: { seclabel: HOSTS_ELEMENT },
     }),
     driver: element(
@@ -104,6 +105,8 @@ const NETWORKS = new Map<string, Rule>([
     "bridge",
     element("macTableManager", { attributes: { bridge: NAME, ...each("network portgroup portid", HOSTS) } }),
   ],
+  // macvtap. The mode "passthrough" would take the interface from its host.
+  ["direct", { attributes: { dev: NAME, mode: oneOf("bridge vepa private") } }],
   // The interface of the host from which passt takes its addresses.
   ["user", HOSTS_ELEMENT],
 ]);
@@ -142,16 +145,19 @@ const CARD_PARTS: Rule["children"] = {
   ),
 };
 
-function cardRule({ attributes: { type = "" } }: XmlTree): Rule {
+function cardRule(card: XmlTree): Rule {
+  const { type = "" } = card.attributes;
+  if (type === "direct" && attributeAt(card, "mode", "source") === "passthrough")
+    return refused("the card takes an interface of this host for itself", "use `mode='bridge'`");
   const source = NETWORKS.get(type);
   if (source === undefined)
     return refused("another host may not have this network", "use a bridge or a network of libvirt");
   return device("type trustGuestRxFilters", {
     children: { ...CARD_PARTS, source },
-    takesFrom: havingSame((card) => [
-      card.attributes.type,
-      attributeAt(card, "address", "mac"),
-      attributeAt(card, "type", "backend"),
+    takesFrom: havingSame((it) => [
+      it.attributes.type,
+      attributeAt(it, "address", "mac"),
+      attributeAt(it, "type", "backend"),
     ]),
   });
 }
@@ -160,6 +166,8 @@ function cardRule({ attributes: { type = "" } }: XmlTree): Rule {
 const PORT_ENDS = new Map<string, Rule>([
   ["pty", HOSTS_ELEMENT],
   ["unix", HOSTS_ELEMENT],
+  // port-logs.ts chooses the path of this file, and that of a `<log>`.
+  ["file", element("append", { attributes: { path: HOSTS }, children: { seclabel: HOSTS_ELEMENT } })],
   ["null", {}],
   ["spicevmc", {}],
   ["spiceport", element("channel")],
@@ -170,7 +178,10 @@ function portRule(port: XmlTree): Rule {
   const { type = "" } = port.attributes;
   const source = PORT_ENDS.get(type);
   if (source === undefined)
-    return refused("it uses a file or a connection of this host", "`<serial type='pty'>` serves as well");
+    return refused(
+      "it uses a pipe, a device or a connection of this host",
+      "`<serial type='pty'>` serves as well",
+    );
   const isSocket = type === "unix";
   // libvirt chooses a socket's path only for a virtio channel. Other ports get a terminal, which the guest cannot tell apart.
   const isChannel = port.name === "channel" && attributeAt(port, "type", "target") === "virtio";
@@ -185,7 +196,7 @@ function portRule(port: XmlTree): Rule {
         children: { model: element("name") },
       }),
       protocol: { attributes: { type: oneOf("raw") } },
-      log: refused("it writes to a file of this host"),
+      log: element("append", { attributes: { file: HOSTS } }),
     },
     takesFrom: havingSame((it) => [
       ["pty", "unix"].includes(it.attributes.type ?? "") || it.attributes.type,

@@ -31,6 +31,11 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
   const format = attributeAt(disk, "type", "driver");
   yield* otherFilesOf(disk);
   const path = type === "file" ? source?.attributes.file : source?.attributes.dev;
+  if (type === "volume") {
+    const { pool = "", volume = "" } = source?.attributes ?? {};
+    const remedy = `${toType`virsh pool-start ${pool}`} or ${toType`virsh pool-refresh ${pool}`} finds it, unless the pool is on a server`;
+    yield { element: disk, why: `libvirt knows no file or device of the volume ${volume}`, remedy };
+  }
   if ((type !== "file" && type !== "block") || path === undefined || elementsAt(disk, "source").length > 1) {
     const remedy = "name its file or its block device with `virsh edit`";
     yield { element: disk, why: `a disk of the type "${type}" does not move yet`, remedy };
@@ -63,13 +68,12 @@ export function refuseChains(xml: string): void {
 
 function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {
   const target = attributeAt(disk, "dev", "target");
-  const commit = toType`virsh blockcommit DOMAIN ${target} --active --pivot`;
   const pull = toType`virsh blockpull DOMAIN ${target} --wait`;
   for (const element of elementsAt(disk, "backingStore").filter(({ children }) => children.length > 0))
     yield {
       element,
       why: "the disk is a snapshot above another file",
-      remedy: `${commit} makes it one file, while the guest runs. That changes the lower file: if other domains use it, type ${pull} instead`,
+      remedy: `${pull} makes it one file while the guest runs, and leaves the lower files as they are`,
     };
   for (const element of elementsAt(disk, "source").flatMap(({ children }) => children)) {
     if (element.name === "seclabel") continue;

@@ -22,7 +22,7 @@ import {
   WORD,
 } from "./xml-rules.ts";
 
-/** A set of processors, such as `0-3,^2`. */
+/** A set of processors or NUMA nodes, such as `0-3,^2`. */
 const CPU_SET = /^[\d,^ -]*$/;
 /** A text that libvirt passes on as the value of one of QEMU's options. */
 const OPTION_VALUE = /^[^,\p{Cc}]*$/u;
@@ -141,7 +141,15 @@ export const DOMAIN: Rule = {
         source: element("type"),
         access: element("mode"),
         allocation: element("mode threads"),
-        hugepages: refused("another host may lack huge pages"),
+        hugepages: {
+          children: { page: elements("size", { attributes: { unit: oneOf("KiB"), nodeset: CPU_SET } }) },
+        },
+      },
+    },
+    numatune: {
+      children: {
+        memory: element("mode placement", { attributes: { nodeset: CPU_SET } }),
+        memnode: elements("cellid mode", { attributes: { nodeset: CPU_SET } }),
       },
     },
     vcpu: element("placement current", { attributes: { cpuset: CPU_SET }, text: WORD }),

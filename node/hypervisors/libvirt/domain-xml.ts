@@ -145,5 +145,6 @@ function isLibvirts(path: string): boolean {
 function networkOf(card: XmlElement): string {
   const source = elementsAt(card, "source")[0]?.attributes ?? {};
   if (card.attributes.type === "network") return `network:${source.network ?? ""}`;
+  if (card.attributes.type === "direct") return `macvtap:${source.dev ?? ""}`;
   return card.attributes.type === "bridge" ? `bridge:${source.bridge ?? ""}` : "user";
 }

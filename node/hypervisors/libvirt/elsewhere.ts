@@ -162,6 +162,19 @@ while [ -n "$above" ] && [ ! -e "$folder" ]; do
 done`;
 }
 
+/**
+ * A shell function that succeeds if the VM's XML names a disk. The XML of a volume has no path, so the function finds the
+ * pool of the disk's folder in the files that libvirt keeps of its active pools.
+ */
+const USES_DISK = `uses() {
+  case $xml in *"'$1'"*) return 0 ;; *" volume='\${1##*/}'"*) ;; *) return 1 ;; esac
+  for pool in /run/libvirt/storage/*.xml; do
+    name=\${pool##*/}
+    case $xml in *" pool='\${name%.xml}' volume='\${1##*/}'"*) grep -qsF "<path>\${1%/*}</path>" "$pool" && return 0 ;; esac
+  done
+  return 1
+}`;
+
 function shellQuoted(text: string): string {
   return `'${text.replaceAll("'", "'\\''")}'`;
 }
@@ -179,6 +192,7 @@ ${folderLine(dataDir)}
 case $2 in prepare | migrate) ;; *) exit 0 ;; esac
 xml=$(cat)
 ${readableLines(dataDir)}
+${USES_DISK}
 arrives=
 for file in "$folder"/*-*; do
   case $file in *.new) continue ;; esac
@@ -197,7 +211,7 @@ for file in "$folder"/*-*; do
     exit 1 ;;
   esac
   sed 1d "$file" | while read -r disk; do
-    case $xml in *"'$disk'"*) echo "$disk is an old copy of a disk whose domain is on another host now" >&2; exit 1 ;; esac
+    if uses "$disk"; then echo "$disk is an old copy of a disk whose domain is on another host now" >&2; exit 1; fi
   done || exit 1
 done
 ${guardedLines(dataDir)}`;

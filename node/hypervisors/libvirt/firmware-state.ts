@@ -59,11 +59,7 @@ export class FirmwareStates {
    */
   async read(uuid: string, machines: readonly Firmware[]): Promise<FirmwareState | undefined> {
     if (machines.every(({ nvram, tpm }) => nvram === undefined && tpm === undefined)) return undefined;
-    const [nvram, other] = new Set(machines.flatMap((machine) => machine.nvram?.path ?? []));
-    if (other !== undefined) {
-      const reason = `its UEFI variables are in ${nvram} now, and in ${other} from its next start on`;
-      throw immovable(reason, "shut the guest down, and start it again");
-    }
+    const [nvram] = machines.flatMap((machine) => machine.nvram?.path ?? []);
     const state: FirmwareState = { mark: (await this.#note(uuid)).mark };
     for (const [key, path] of this.#files(uuid, nvram)) {
       const bytes = await settled(path);

@@ -13,6 +13,7 @@ import type { EarlierStays } from "./earlier-stays.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import { checkState } from "./firmware-state.ts";
 import { changesHere, emulatorHere, forOtherHosts } from "./host-parts.ts";
+import { memoryLacks, processorLacks, Resources, resourcesOf } from "./host-resources.ts";
 import type { Libvirt, MachineKind } from "./libvirt.ts";
 import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts";
 import { refuseNamesakes } from "./namesakes.ts";
@@ -29,7 +30,7 @@ export type CheckedHost = {
 };
 
 /**
- * A running VM needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
+ * A VM needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
  * does not check whether the next host has the same features.
  */
 const Needs = z.object({
@@ -38,6 +39,8 @@ const Needs = z.object({
   isHostsCpu: z.boolean(),
   loader: z.object({ path: z.string(), sizeBytes: z.int() }).optional(),
   hasGenid: z.boolean(),
+  /** Missing from hosts of earlier versions. `now` is missing for a VM that is off; `next` applies from its next start on. */
+  resources: z.object({ now: Resources.optional(), next: Resources }).optional(),
 });
 type Needs = z.infer<typeof Needs>;
 
@@ -79,7 +82,10 @@ async function lacksFor(
     if (kind === "network" && !(await libvirt.isNetworkActive(name)))
       lacks.push(`libvirt's network ${name} (${toType`virsh net-start ${name}`}, if it is defined)`);
     if (kind === "bridge" && !existsSync(join(root, "sys/class/net", name))) lacks.push(`the bridge ${name}`);
+    if (kind === "macvtap" && !existsSync(join(root, "sys/class/net", name)))
+      lacks.push(`the interface ${name} for its macvtap card`);
   }
+  lacks.push(...memoryLacks(resourcesOf(domain), { root }));
   for (const { attributes } of elementsAt(domain.element, "devices", "interface", "filterref")) {
     const { filter = "" } = attributes;
     if (!(await libvirt.hasNetworkFilter(filter))) lacks.push(`the network filter ${filter}`);
@@ -87,7 +93,7 @@ async function lacksFor(
   for (const { attributes } of elementsAt(domain.element, "devices", "interface", "target")) {
     const { dev = "" } = attributes;
     // libvirt replaces a name such as vnet3, which it has chosen itself. Any other name would be taken from its interface.
-    if (dev !== "" && !dev.startsWith("vnet") && existsSync(join(root, "sys/class/net", dev)))
+    if (dev !== "" && !/^(?:vnet|macvtap|macvlan)/.test(dev) && existsSync(join(root, "sys/class/net", dev)))
       lacks.push(
         `the free name ${dev} for its card's tap device (\`virsh edit\` at the source changes <target dev>)`,
       );
@@ -146,10 +152,19 @@ async function canBuild(libvirt: Libvirt, kind: MachineKind): Promise<boolean> {
 }
 
 /** See `Compatibility.needs`. */
-export async function needsOf({ libvirt, root = "/" }: CheckedHost, uuid: string): Promise<string> {
-  const xml = forOtherHosts(await libvirt.xml(uuid, { isMigratable: true }), root);
+export async function needsOf(
+  { libvirt, root = "/" }: CheckedHost,
+  uuid: string,
+  { isOff = false } = {},
+): Promise<string> {
+  const definition = await libvirt.xml(uuid, { isInactive: true });
+  const xml = forOtherHosts(isOff ? definition : await libvirt.xml(uuid, { isMigratable: true }), root);
   const domain = readDomain(xml);
   const { type, emulator, machine, element, firmware } = domain;
+  const next = resourcesOf(readDomain(definition));
+  // A guest that boots at the next host gets the processor and the firmware of that host.
+  const booting = { machine: { type, emulator, machine }, cpu: "", isHostsCpu: false, hasGenid: false };
+  if (isOff) return JSON.stringify({ ...booting, resources: { next } } satisfies Needs);
   const isHostsCpu = ["host-passthrough", "maximum"].includes(attributeAt(element, "mode", "cpu"));
   const [cpu] = elementsAt(element, "cpu");
   const sizeBytes = statSync(join(root, firmware.loader), { throwIfNoEntry: false })?.size;
@@ -160,6 +175,7 @@ export async function needsOf({ libvirt, root = "/" }: CheckedHost, uuid: string
     ...(firmware.loader !== "" &&
       sizeBytes !== undefined && { loader: { path: firmware.loader, sizeBytes } }),
     hasGenid: elementsAt(element, "genid").length > 0,
+    resources: { now: resourcesOf(domain), next },
   } satisfies Needs);
 }
 
@@ -199,8 +215,22 @@ export async function differencesHere(
       "libvirt gives the guest a new <genid> there, which a Windows domain controller takes for a restore";
     differences.push({ text, isFatal: false });
   }
+  for (const lack of resourceLacks(needs, host.root))
+    differences.push({ text: `it lacks ${lack}`, isFatal: true });
   const changes = changesHere(element, { own: host.stays.definitionOf(uuid), root: host.root });
   return [...differences, ...changes.map((text) => ({ text, isFatal: false }))];
+}
+
+/**
+ * These lacks prevent a migration, but not replication, so `tryHere` leaves them out: free huge pages come and go, and
+ * replicas of pinned VMs exist on smaller hosts.
+ */
+function resourceLacks({ resources }: Needs, root = "/"): Set<string> {
+  if (resources === undefined) return new Set();
+  const { now, next } = resources;
+  const running =
+    now === undefined ? [] : [...processorLacks(now, root), ...memoryLacks(now, { root, isNow: true })];
+  return new Set([...running, ...processorLacks(next, root)]);
 }
 
 /** False if libvirt says that this host's processor cannot be the guest's. Throws if libvirt does not answer. */

@@ -1,6 +1,6 @@
 /**
- * Some parts of a VM's XML belong to its host: security labels, the emulator, sockets' paths, where a screen listens, and
- * real-time priorities. No other host chooses them for this one. An arriving VM gets the ones that it had here when it left
+ * Some parts of a VM's XML belong to its host: security labels, the emulator, the paths of sockets and logs, where a screen
+ * listens, and real-time priorities. No other host chooses them for this one. An arriving VM gets the ones that it had here when it left
  * (earlier-stays.ts), and otherwise libvirt's defaults.
  */
 
@@ -9,6 +9,7 @@ import { join } from "node:path";
 import { offlineKindOf, PORTABLE_AUDIO } from "./device-rules.ts";
 import { DOMAIN } from "./domain-rules.ts";
 import { readDomain } from "./domain-xml.ts";
+import { hasPortLogs, LOG_FOLDER, withPortLogs } from "./port-logs.ts";
 import {
   attributeAt,
   changedAt,
@@ -40,7 +41,7 @@ export function forThisHost(xml: string, { own, root }: ThisHost): string {
   const emulator = emulatorHere(element, { own, root });
   // libvirt puts in its default for a missing <emulator>.
   const chosen = emulator === undefined ? [] : treeOf("emulator", {}, emulator);
-  return writeXml(changedAt(domain, ["devices", "emulator"], () => chosen));
+  return writeXml(changedAt(withPortLogs(domain), ["devices", "emulator"], () => chosen));
 }
 
 /**
@@ -136,6 +137,7 @@ const LEFT_BEHIND: readonly { isSet(domain: XmlTree): boolean; text: string }[] 
       elementsAt(domain, "devices", "serial").some(({ attributes }) => attributes.type === "unix"),
     text: "its serial port is a terminal there (`virsh console`), not a socket",
   },
+  { isSet: hasPortLogs, text: `its ports write their logs to new files in ${LOG_FOLDER} there` },
 ];
 
 function hasChosenAddress(screen: XmlTree): boolean {

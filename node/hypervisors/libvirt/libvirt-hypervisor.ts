@@ -44,6 +44,7 @@ import type { Elsewhere } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { FrozenGuests } from "./frozen-guests.ts";
 import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
+import { resourcesOf } from "./host-resources.ts";
 import { LibvirtTaker } from "./incoming-memory.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
@@ -139,7 +140,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   async needs(id: string): Promise<string> {
-    return needsOf(this.#host, parseLibvirtConfig((await this.#specOf(id)).config).uuid);
+    const { uuid } = parseLibvirtConfig((await this.#specOf(id)).config);
+    return needsOf(this.#host, uuid, { isOff: isOff((await this.#ask(uuid)).state) });
   }
 
   differences({ config }: Pick<DomainSpec, "config">, needs: string): Promise<HostDifference[]> {
@@ -158,6 +160,12 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   memoryBytesOf(config: string): number | undefined {
     const { xml } = parseLibvirtConfig(config);
     return xml === "" ? undefined : readDomain(xml).memoryBytes;
+  }
+
+  hugePageBytesOf(config: string): number {
+    const { xml } = parseLibvirtConfig(config);
+    const parts = xml === "" ? [] : resourcesOf(readDomain(xml)).hugeMemory;
+    return parts.reduce((sum, { bytes }) => sum + bytes, 0);
   }
 
   /** Takes over the VM as it is. A VM that is off stays off. */

@@ -4,6 +4,7 @@ import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
 import { RpcPool } from "./rpc-pool.ts";
 import { type DomainRef, domainArgument, readDomainRef } from "./rpc-protocol.ts";
+import { withVolumePaths } from "./volumes.ts";
 import * as xdr from "./xdr.ts";
 
 const SOCKET_FOLDER = "/run/libvirt";
@@ -25,6 +26,7 @@ const RESTORE_PAUSED = 4;
 const LIST_PAUSED_DOMAINS = 32;
 const LIST_ACTIVE_POOLS = 2;
 const LIST_PARENTS_FIRST = 1024;
+const VOLUME_TYPE = { file: 0, block: 1 };
 const CPU_INCOMPATIBLE = 0;
 
 /** `isMigratable`: the running machine, in a form that another host accepts. `withSecrets`: with the screen's password. */
@@ -87,14 +89,14 @@ export class Libvirt {
     return readDomainRef(await this.#rpc.call("DOMAIN_LOOKUP_BY_UUID", xdr.uuid(uuid)));
   }
 
+  /** Returns the VM's XML, in which volumes have their paths (volumes.ts). */
   async xml(uuid: string, { isInactive, isMigratable, withSecrets }: XmlOptions = {}): Promise<string> {
     const flags =
       (withSecrets ? XML_FLAG.secure : 0) |
       (isInactive ? XML_FLAG.inactive : 0) |
       (isMigratable ? XML_FLAG.migratable : 0);
-    return (await this.#rpc.call("DOMAIN_GET_XML_DESC", domainArgument(uuid), xdr.int(flags)))
-      .string()
-      .trimEnd();
+    const reply = await this.#rpc.call("DOMAIN_GET_XML_DESC", domainArgument(uuid), xdr.int(flags));
+    return withVolumePaths(this, reply.string().trimEnd());
   }
 
   /** Returns libvirt's numbers: see domain-state.ts. */
@@ -226,10 +228,11 @@ export class Libvirt {
     return unlessRefused(call.then(readSnapshotName), "noSnapshot");
   }
 
-  /** The XML includes secrets. */
+  /** The XML includes secrets, and the paths of volumes. */
   async snapshotXml(uuid: string, name: string): Promise<string> {
     const values = [xdr.string(name), domainArgument(uuid), xdr.int(XML_FLAG.secure)];
-    return (await this.#rpc.call("DOMAIN_SNAPSHOT_GET_XML_DESC", ...values)).string().trimEnd();
+    const reply = await this.#rpc.call("DOMAIN_SNAPSHOT_GET_XML_DESC", ...values);
+    return withVolumePaths(this, reply.string().trimEnd());
   }
 
   /** Gives libvirt the record of a snapshot that exists in the VM's images. */
@@ -274,6 +277,28 @@ export class Libvirt {
 
   async refreshPool({ name, uuid }: PoolRef): Promise<void> {
     await this.#rpc.call("STORAGE_POOL_REFRESH", xdr.string(name), xdr.uuid(uuid), NO_FLAGS);
+  }
+
+  /** Returns the volume's file or device; undefined if no active pool has the volume, or if it is neither. */
+  volume(pool: string, name: string): Promise<{ path: string; isDevice: boolean } | undefined> {
+    const find = async (): Promise<{ path: string; isDevice: boolean } | undefined> => {
+      const owner = await this.#rpc.call("STORAGE_POOL_LOOKUP_BY_NAME", xdr.string(pool));
+      const values = [xdr.string(owner.string()), xdr.uuid(owner.uuid()), xdr.string(name)];
+      const found = await this.#rpc.call("STORAGE_VOL_LOOKUP_BY_NAME", ...values);
+      // libvirt names a volume by its pool, its name and a key.
+      const volume = [found.string(), found.string(), found.string()].map(xdr.string);
+      const type = (await this.#rpc.call("STORAGE_VOL_GET_INFO", ...volume)).int();
+      if (type !== VOLUME_TYPE.file && type !== VOLUME_TYPE.block) return undefined;
+      const path = (await this.#rpc.call("STORAGE_VOL_GET_PATH", ...volume)).string();
+      return { path, isDevice: type === VOLUME_TYPE.block };
+    };
+    return unlessRefused(find());
+  }
+
+  /** Returns the names of the volume at this path; undefined if no active pool lists it. */
+  async volumeAt(path: string): Promise<{ pool: string; volume: string } | undefined> {
+    const found = await unlessRefused(this.#rpc.call("STORAGE_VOL_LOOKUP_BY_PATH", xdr.string(path)));
+    return found && { pool: found.string(), volume: found.string() };
   }
 }
 

@@ -22,7 +22,7 @@ const IDLE_MS = 60_000;
  * `virtqemud` passes these calls on to other daemons. It connects to each once per client, and not again after that daemon
  * has restarted. So they get a new connection.
  */
-const OF_OTHER_DAEMONS = /NETWORK|NWFILTER|SECRET|STORAGE_POOL/;
+const OF_OTHER_DAEMONS = /NETWORK|NWFILTER|SECRET|STORAGE/;
 
 export class RpcPool {
   readonly #socketFolder: string;

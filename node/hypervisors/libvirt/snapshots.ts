@@ -8,11 +8,10 @@ import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
-import type { DomainSpec } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig, SNAPSHOTS_BYTES_MAX } from "./config.ts";
 import type { XmlDisk } from "./disks.ts";
 import { SNAPSHOT } from "./domain-rules.ts";
-import { readDomain } from "./domain-xml.ts";
+import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { fingerprintOf } from "./drives.ts";
 import { forOtherHosts } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
@@ -33,15 +32,12 @@ import { ruleObstacles } from "./xml-rules.ts";
 const MACHINES = ["domain", "inactiveDomain"];
 
 /**
- * Reads the VM's snapshots from libvirt, each after its parent. `name`: the VM's name in libvirt. Throws
- * HYPERVISOR_IMMOVABLE if one cannot move.
+ * Reads the VM's snapshots from libvirt, each after its parent. Throws HYPERVISOR_IMMOVABLE if one cannot move.
  */
 export async function surveySnapshots(
   libvirt: Libvirt,
-  spec: DomainSpec,
-  name: string,
+  { uuid, name, disks }: LibvirtDomain,
 ): Promise<Pick<LibvirtConfig, "snapshots">> {
-  const { uuid } = parseLibvirtConfig(spec.config);
   const [checkpoint] = await libvirt.checkpoints(uuid);
   if (checkpoint !== undefined) {
     const remedy = `${toType`virsh checkpoint-delete ${name} ${checkpoint}`} removes one; the next backup is then a full one`;
@@ -53,7 +49,7 @@ export async function surveySnapshots(
   const snapshots = [];
   for (const snapshot of names) {
     const xml = await libvirt.snapshotXml(uuid, snapshot);
-    const why = await whyImmovable(xml, spec);
+    const why = await whyImmovable(xml, disks);
     if (why !== undefined)
       throw immovable(`its snapshot ${snapshot} cannot move: ${why}`, forgetting(xml, name));
     snapshots.push({ xml: forOtherHosts(xml), isCurrent: snapshot === current });
@@ -65,11 +61,10 @@ export async function surveySnapshots(
   return { snapshots };
 }
 
-async function whyImmovable(xml: string, { vbds }: DomainSpec): Promise<string | undefined> {
+async function whyImmovable(xml: string, present: readonly XmlDisk[]): Promise<string | undefined> {
   const isVbd = (disk: XmlDisk): boolean =>
-    vbds.some(
-      ({ name, path, isQcow2 = false }) =>
-        name === disk.name && path === disk.path && isQcow2 === disk.isQcow2,
+    present.some(
+      ({ name, path, isQcow2 }) => name === disk.name && path === disk.path && isQcow2 === disk.isQcow2,
     );
   try {
     for (const { disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {

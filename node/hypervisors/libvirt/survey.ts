@@ -5,15 +5,15 @@ import { badSpec, HypervisorError } from "../errors.ts";
 import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { qcow2Of, refuseOtherFormats } from "./disks.ts";
-import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
-import { ejection, fingerprintOf } from "./drives.ts";
+import { readDomain } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import { hasHook } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { forOtherHosts } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isNoDomain, LibvirtError } from "./libvirt-error.ts";
-import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
+import { examineDomain } from "./movable.ts";
+import { snapshotMachines } from "./snapshots.ts";
 
 type SurveyDeps = { libvirt: Libvirt; states: FirmwareStates; stays: EarlierStays; root?: string };
 
@@ -67,25 +67,10 @@ async function settingsOf(
   { state }: DomainStatus,
 ): Promise<LibvirtConfig> {
   const { uuid } = parseLibvirtConfig(spec.config);
-  const definition = await libvirt.xml(uuid, { isInactive: true, withSecrets: true });
-  const xml = isOff(state) ? definition : await libvirt.xml(uuid, { isMigratable: true, withSecrets: true });
-  const domain = readDomain(xml);
-  const machines = [domain, readDomain(definition)];
-  for (const each of machines) refuseOtherDisks(spec, each);
-  if (await libvirt.hasManagedSave(uuid)) {
-    const remedy = `${toType`virsh start ${domain.name}`} goes on with it, ${toType`virsh managedsave-remove ${domain.name}`} drops it`;
-    throw immovable("libvirt has saved its memory to a file, which does not move", remedy);
-  }
-  const images = { ...qcow2Of(domain.disks), ...(await surveySnapshots(libvirt, spec, domain.name)) };
+  const examined = await examineDomain(libvirt, uuid, { ...spec, isOff: isOff(state) });
+  const { xml, definition, now, next, snapshots, media } = examined;
   const autostart = await libvirt.hasAutostart(uuid);
-  const firmware = await states.read(
-    uuid,
-    machines.map((machine) => machine.firmware),
-  );
-  const media = await fingerprintsOf([
-    ...machines,
-    ...snapshotMachines(JSON.stringify({ uuid, ...images })).map(readDomain),
-  ]);
+  const firmware = await states.read(uuid, [now.firmware, next.firmware]);
   await stays.remember(uuid, spec, definition);
   // Leave out unused fields, because hosts of an earlier version refuse fields that they do not know.
   return {
@@ -93,37 +78,11 @@ async function settingsOf(
     xml: forOtherHosts(xml, root),
     definition: forOtherHosts(definition, root),
     autostart,
-    ...images,
+    ...qcow2Of(now.disks),
+    ...(snapshots && { snapshots }),
     ...(firmware && { state: firmware }),
     ...(media && { media }),
   };
-}
-
-async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
-  const found: Record<string, string> = {};
-  for (const { name, media } of machines) {
-    for (const { drive, path } of media) {
-      const fingerprint = found[path] ?? (await fingerprintOf(path));
-      if (fingerprint === undefined)
-        throw immovable(`${path} in its drive is gone, or is not the image of a CD`, ejection(name, drive));
-      found[path] = fingerprint;
-    }
-  }
-  return Object.keys(found).length === 0 ? undefined : found;
-}
-
-function refuseOtherDisks({ name, vbds }: DomainSpec, { name: libvirtName, disks }: LibvirtDomain): void {
-  const isSame =
-    vbds.length === disks.length &&
-    vbds.every((vbd) =>
-      disks.some(
-        (disk) => disk.name === vbd.name && disk.path === vbd.path && disk.isQcow2 === (vbd.isQcow2 ?? false),
-      ),
-    );
-  if (isSame) return;
-  const theirs = disks.map((disk) => `${disk.name} (${disk.path})`).join(", ");
-  const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create ${name} --from-libvirt ${libvirtName}`}`;
-  throw immovable(`its disks in libvirt are others now: ${theirs}`, remedy);
 }
 
 function immovable(reason: string, remedy: string): HypervisorError {

@@ -7,7 +7,8 @@ import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { RecordedHost } from "../../hypervisors/libvirt/recorded-host.ts";
 
 const folder = mkdtempSync(join(tmpdir(), "sojourn-libvirt-"));
-const host = new RecordedHost(folder, "9.0", "/images");
+const host = new RecordedHost(folder, "9.0", join(folder, "images"));
+host.makeImages();
 afterAll(() => rmSync(folder, { recursive: true }));
 
 test("a mistyped domain of libvirt is refused, and the right name is suggested", async () => {

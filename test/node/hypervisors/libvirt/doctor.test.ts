@@ -13,7 +13,9 @@ describe.each(VERSIONS)("doctor with libvirt %s", (version) => {
   let host: RecordedHost;
 
   beforeEach(() => {
-    host = new RecordedHost(mkdtempSync(join(tmpdir(), "sojourn-doctor-")), version, "/images");
+    const root = mkdtempSync(join(tmpdir(), "sojourn-doctor-"));
+    host = new RecordedHost(root, version, join(root, "pool"));
+    host.makeImages();
     host.put("etc/libvirt/qemu.conf", "");
     host.put("images/web.img", "");
     host.put(HOOK_PATH, hookText("/data", MARK));

@@ -61,7 +61,7 @@ describe("the XML of a libvirt domain", () => {
     [
       "a snapshot",
       XML.replace("<backingStore/>", "<backingStore type='file'><source file='/b'/></backingStore>"),
-      "virsh blockcommit DOMAIN vda",
+      "virsh blockpull DOMAIN vda",
     ],
     ["a disk on a server", XML.replace("<disk type='file'", "<disk type='network'"), 'type \\"network\\"'],
     ["a SCSI device of this host", XML.replace("device='disk'", "device='lun'"), "commands to a device"],
@@ -88,14 +88,14 @@ describe("the XML of a libvirt domain", () => {
       "virsh change-media DOMAIN sda --eject",
     ],
     [
-      "a console in a file",
-      withDevice("<serial type='file'><source path='/etc/shadow'/></serial>"),
-      "file or a connection of this host",
+      "a console on a device",
+      withDevice("<serial type='dev'><source path='/dev/ttyS0'/></serial>"),
+      "a device or a connection of this host",
     ],
     [
-      "a log of the console",
-      XML.replace("<serial type='pty'>", "<serial type='pty'><log file='/etc/passwd'/>"),
-      "writes to a file of this host",
+      "a volume that no pool has",
+      XML.replace("<disk type='file'", "<disk type='volume'").replace(DISK, "<source pool='p' volume='v'"),
+      "virsh pool-start p",
     ],
     [
       "a socket with a path of its own",
@@ -108,8 +108,13 @@ describe("the XML of a libvirt domain", () => {
       "/dev/urandom",
     ],
     [
-      "a macvtap card",
-      withDevice("<interface type='direct'><source dev='eth0'/></interface>"),
+      "an interface of the host for itself",
+      withDevice("<interface type='direct'><source dev='eth0' mode='passthrough'/></interface>"),
+      "use `mode='bridge'`",
+    ],
+    [
+      "a card on a socket",
+      withDevice("<interface type='vhostuser'><source path='/run/x'/></interface>"),
       "may not have this network",
     ],
     [
@@ -126,7 +131,6 @@ describe("the XML of a libvirt domain", () => {
     ["variables from any file", withOs("<nvram template='/etc/shadow'/>"), "firmware is a file"],
     ["variables on a server", withOs("<nvram type='network'><source/></nvram>"), "not a plain file"],
     ["a firmware that it may change", withOs("<loader type='pflash'>/usr/share/a.fd</loader>"), "may write"],
-    ["huge pages", XML.replace("  <os>", "<memoryBacking><hugepages/></memoryBacking><os>"), "huge pages"],
     [
       "a file for its firmware",
       XML.replace("  <os>", "<sysinfo><entry file='/etc/shadow'/></sysinfo><os>"),

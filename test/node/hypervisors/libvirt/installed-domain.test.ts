@@ -207,7 +207,7 @@ describe("the XML of an arriving VM", () => {
 
   it("has its labels and files again when it returns to its old disks, and only then", async () => {
     const disk = spec.vbds[0]!.path!;
-    writeFileSync(disk, "blocks");
+    writeFileSync(disk, Buffer.alloc(4096));
     here.put("/srv/vars.fd", "variables");
     const label = `${disk}'><seclabel model='dac' relabel='no'/></source>`;
     edit((xml) =>

@@ -14,7 +14,8 @@ import {
   rmSync,
   writeFileSync,
 } from "node:fs";
-import { dirname, join } from "node:path";
+import { basename, dirname, join } from "node:path";
+import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { EarlierStays } from "../../../../node/hypervisors/libvirt/earlier-stays.ts";
 import { Elsewhere } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
@@ -38,6 +39,7 @@ const STATES: Record<string, [state: number, reason: number]> = {
 };
 const INTERNAL_ERROR = 1;
 const NO_NETWORK = 43;
+const NO_VOLUME = 50;
 
 export const VERSIONS = ["9.0", "11.3"] as const;
 
@@ -71,6 +73,14 @@ export class RecordedHost {
     this.states = new FirmwareStates(join(root, "data"), root);
     this.stays = new EarlierStays(join(root, "data"));
     this.elsewhere = new Elsewhere(join(root, "data"));
+  }
+
+  /** Creates the files that the recorded domain has as its disks and its CD. `imageFolder` is a folder of this machine. */
+  makeImages(): void {
+    const { disks, media } = readDomain(this.answer("dumpxml--inactive"));
+    mkdirSync(this.imageFolder, { recursive: true });
+    for (const { path } of disks) writeFileSync(path, Buffer.alloc(4096));
+    for (const { path } of media) writeFileSync(path, cd("tools"));
   }
 
   answer(name: string): string {
@@ -147,6 +157,14 @@ export class RecordedHost {
     return [xdr.int(Number(pattern.test(this.#ask(command))))];
   }
 
+  /** The pool "default" has the files in `imageFolder`. A volume's key is its path. */
+  #volume(path: string): Buffer[] {
+    this.#ask("vol-info");
+    if (dirname(path) !== this.imageFolder || !existsSync(path))
+      throw new LibvirtError("no volume", NO_VOLUME);
+    return ["default", basename(path), path].map(xdr.string);
+  }
+
   #hostHandlers(version: string): StandInLibvirt["handlers"] {
     const versionNumber = (text: string): Buffer => {
       const [major = 0, minor = 0, micro = 0] = text.split(".").map(Number);
@@ -185,6 +203,15 @@ export class RecordedHost {
       CONNECT_LIST_ALL_STORAGE_POOLS: () =>
         this.#list("pool-list", (uuid) => Buffer.concat([xdr.string("default"), xdr.uuid(uuid)])),
       STORAGE_POOL_GET_XML_DESC: () => [xdr.string(this.#ask("pool-dumpxml"))],
+      STORAGE_POOL_LOOKUP_BY_NAME: (values) => [
+        xdr.string(values.string()),
+        xdr.uuid(this.#ask("pool-list").trim()),
+      ],
+      STORAGE_VOL_LOOKUP_BY_NAME: (values) =>
+        this.#volume(join(this.imageFolder, [values.string(), values.uuid(), values.string()][2]!)),
+      STORAGE_VOL_LOOKUP_BY_PATH: (values) => this.#volume(values.string()),
+      STORAGE_VOL_GET_INFO: () => [xdr.int(0), hyper(0), hyper(0)],
+      STORAGE_VOL_GET_PATH: (values) => [xdr.string([values.string(), values.string(), values.string()][2]!)],
       STORAGE_POOL_REFRESH: (values) => this.#do(`pool-refresh ${[values.string(), values.uuid()][1]}`),
     };
   }
