@@ -23,6 +23,7 @@ export const program = defineConfig({
     bin: "node/bin.ts",
     main: "node/data/main.ts",
     fuse: "node/fencing/fuse.ts",
+    switch: "node/switch/switch.ts",
     "guest-process": "node/hypervisors/wasm/guest-process.ts",
     "libxl-resume": "node/hypervisors/xen/libxl-resume.ts",
   },

@@ -28,6 +28,7 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   data: ["api", "control", "cli"],
   hypervisors: ["api", "control", "data", "cli"],
   fencing: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
+  switch: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
   ipc: ["api", "control", "data", "cli"],
   page: ["api", "control", "data", "ipc", "network", "cli"],
   contract: ["api", "control", "data", "ipc", "network", "cli"],

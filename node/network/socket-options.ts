@@ -1,6 +1,7 @@
 /** Reads and sets options of a TCP socket for which Node has no function. */
 
 import type { Socket } from "node:net";
+import { descriptorOf } from "../system/descriptors.ts";
 import { systemCalls } from "../system/libc.ts";
 
 const SOL_SOCKET = 1;
@@ -161,14 +162,6 @@ function option(
   const value = Buffer.alloc(sizeBytes);
   const length = Uint32Array.of(sizeBytes);
   return calls.get(fd, IPPROTO_TCP, name, value, length) === 0 ? value.subarray(0, length[0]) : undefined;
-}
-
-/**
- * Returns the socket's file descriptor; -1 if the socket is closed. `_handle` is not public, but Node offers no other
- * way to the descriptor.
- */
-function descriptorOf(socket: Socket): number {
-  return (socket as unknown as { _handle?: { fd: number } | null })._handle?.fd ?? -1;
 }
 
 const socketCalls = systemCalls<SocketCalls>((libc) => ({

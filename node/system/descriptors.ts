@@ -3,6 +3,7 @@
  * kinds of handles, and only to other processes of Node.
  */
 
+import type { Socket } from "node:net";
 import { constants } from "node:os";
 import { systemCalls } from "./libc.ts";
 
@@ -35,8 +36,8 @@ export interface DescriptorCalls {
   send(socket: number, data: Uint8Array, passed: number): boolean;
   /** Takes the next descriptor that was sent to the socket, and returns it; undefined if none is waiting. */
   receive(socket: number): number | undefined;
-  /** Calls `ioctl`. The kernel reads and changes `argument`. */
-  ioctl(fd: number, request: number, argument: Buffer): void;
+  /** Calls `ioctl`. The kernel reads and changes `argument`, unless that is a plain number. */
+  ioctl(fd: number, request: number, argument: Buffer | number): void;
 }
 
 /**
@@ -51,6 +52,7 @@ export const descriptorCalls: () => DescriptorCalls | undefined = systemCalls((l
   const close = libc.func("int close(int fd)");
   const socketpair = libc.func("int socketpair(int domain, int type, int protocol, _Out_ int *fds)");
   const ioctl = libc.func("int ioctl(int fd, unsigned long request, void *argument)");
+  const ioctlWithNumber = libc.func("int ioctl(int fd, unsigned long request, unsigned long argument)");
   const Piece = koffi.struct({ data: "void *", length: "size_t" });
   const Message = koffi.struct({
     name: "void *",
@@ -136,7 +138,16 @@ export const descriptorCalls: () => DescriptorCalls | undefined = systemCalls((l
       return isDescriptor ? control.readInt32LE(CONTROL_HEAD_BYTES) : undefined;
     },
     ioctl(fd, request, argument) {
-      if (Number(ioctl(fd, request, argument)) < 0) throw failed("ioctl");
+      const call = typeof argument === "number" ? ioctlWithNumber : ioctl;
+      if (Number(call(fd, request, argument)) < 0) throw failed("ioctl");
     },
   };
 });
+
+/**
+ * Returns the socket's file descriptor; -1 if the socket is closed. `_handle` is not public, but Node offers no other
+ * way to the descriptor.
+ */
+export function descriptorOf(socket: Socket): number {
+  return (socket as unknown as { _handle?: { fd: number } | null })._handle?.fd ?? -1;
+}

@@ -1,6 +1,8 @@
 /** What the daemon's records of networks ask of the links between hosts, and what the links report back. */
 
-import type { Socket } from "node:net";
+import type { LinkCounts, LinkWay } from "../../switch/orders.ts";
+
+export type { LinkCounts, LinkWay };
 
 /** This host's part in one network. */
 export type LinkPlan = {
@@ -22,9 +24,6 @@ export type LinkPlan = {
   isNeeded: boolean;
 };
 
-/** How a link's connection reaches the other host. `by` is the id of the host that relays it. */
-export type LinkWay = { kind: "direct" | "punched" | "relayed"; by?: string | undefined };
-
 /**
  * One link of this host. `up`: it carries frames. `standby`: it is connected and carries only claims, because the host
  * that is not tied reaches the LAN through another tied host. `down`: it is wanted, but not connected, or silent.
@@ -43,21 +42,6 @@ export type LinkState = {
   roundTripMs?: number;
   counts?: LinkCounts;
 };
-
-/** Counted since the link was connected. */
-export type LinkCounts = {
-  sentBytes: number;
-  receivedBytes: number;
-  /** Frames that were dropped because they had waited too long for the connection. */
-  lateFrames: number;
-  /** Frames that were dropped because another host has claimed their source address. */
-  staleFrames: number;
-  /** Broadcast and multicast frames that were dropped because there were too many. */
-  floodFrames: number;
-};
-
-/** A plain TCP connection with a member. Its bytes are neither encrypted nor authenticated. */
-export type PlainConnection = { socket: Socket; way: LinkWay };
 
 /** The links of all networks of this host. */
 export interface NetworkLinks {

@@ -1,12 +1,11 @@
 /** Starts the host's fencing process (`sojourn-fuse`), and says where it keeps its socket and its deadlines. */
 
 import { execFile, spawn } from "node:child_process";
-import { createHash } from "node:crypto";
-import { lstatSync, mkdirSync, readFileSync, realpathSync } from "node:fs";
+import { readFileSync } from "node:fs";
 import type { Socket } from "node:net";
-import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { xenPath } from "../../hypervisors/xen/xl.ts";
+import { runFolder } from "../../system/run-folder.ts";
 
 export const FUSE_UNIT = "sojourn-fuse.service";
 
@@ -35,19 +34,7 @@ const UNIT_PROPERTIES = [
  * disk.
  */
 export function fencingFolder(dataDir: string): string {
-  const uid = process.geteuid?.();
-  const name = createHash("sha256").update(realpathSync(dataDir)).digest("hex").slice(0, 16);
-  return join(uid === 0 ? "/run/sojourn" : `/dev/shm/sojourn-${uid}`, `fuse-${name}`);
-}
-
-/** Makes the folder. Throws if another user could give orders to the fencing process there. */
-export function makeFencingFolder(folder: string): void {
-  mkdirSync(folder, { recursive: true, mode: 0o700 });
-  for (const path of [dirname(folder), folder]) {
-    const { uid, mode } = lstatSync(path);
-    if (uid !== process.geteuid?.() || (mode & 0o022) !== 0)
-      throw new Error(`another user can change ${path}`);
-  }
+  return runFolder("fuse", dataDir);
 }
 
 /**

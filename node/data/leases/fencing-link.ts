@@ -8,8 +8,9 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { type Answer, type Deadline, type Order, SOCKET_NAME } from "../../fencing/orders.ts";
 import { connectUnix } from "../../system/connect-unix.ts";
 import type { Log } from "../../system/log.ts";
+import { makeRunFolder } from "../../system/run-folder.ts";
 import { uptimeMs } from "../../system/uptime.ts";
-import { launchFuse, makeFencingFolder } from "./fencing-launch.ts";
+import { launchFuse } from "./fencing-launch.ts";
 
 export type FuseLinkDeps = {
   folder: string;
@@ -88,7 +89,7 @@ export class FencingLink {
     this.#isConnecting = true;
     while (!this.#isClosed && this.#socket === undefined) {
       try {
-        makeFencingFolder(this.#deps.folder);
+        makeRunFolder(this.#deps.folder);
         this.#socket = await connectUnix(join(this.#deps.folder, SOCKET_NAME)).catch(() => undefined);
         if (this.#socket === undefined) this.#launching ??= this.#launch();
       } catch (error) {

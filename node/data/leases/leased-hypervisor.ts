@@ -10,6 +10,7 @@ import {
   isOff,
   type OutgoingMemory,
 } from "../../hypervisors/hypervisor.ts";
+import { overridden } from "../../system/overridden.ts";
 import { uptimeMs } from "../../system/uptime.ts";
 import type { LeasedGuest } from "./leased-guest.ts";
 
@@ -90,17 +91,6 @@ function leasedStream(memory: OutgoingMemory, guest: LeasedGuest): OutgoingMemor
       const staysFrozen = guest.isQuiet && options?.mayRun !== true;
       await (staysFrozen ? memory.cancel(options) : guest.during(() => memory.cancel(options)));
       if (guest.stream === memory) guest.stream = undefined;
-    },
-  });
-}
-
-/** Returns a proxy of `target` in which the methods in `own` replace those of the same name. */
-function overridden<T extends object>(target: T, own: Partial<T>): T {
-  return new Proxy(target, {
-    get: (_, name) => {
-      if (Object.hasOwn(own, name)) return own[name as keyof T];
-      const value: unknown = target[name as keyof T];
-      return typeof value === "function" ? value.bind(target) : value;
     },
   });
 }

@@ -12,8 +12,9 @@ import { withPermit } from "../../hypervisors/libvirt-starts.ts";
 import { type Mark, readMarks, removeMark, writeMark } from "../../hypervisors/marks.ts";
 import type { FailoverCandidate, Lease, LeaseSide, LeaseStatus } from "../../ipc/lease-side.ts";
 import type { Log } from "../../system/log.ts";
+import { makeRunFolder } from "../../system/run-folder.ts";
 import { uptimeMs } from "../../system/uptime.ts";
-import { fencingFolder, makeFencingFolder } from "./fencing-launch.ts";
+import { fencingFolder } from "./fencing-launch.ts";
 import { FencingLink } from "./fencing-link.ts";
 import { GRACE_MS, LeasedGuest } from "./leased-guest.ts";
 import { leased } from "./leased-hypervisor.ts";
@@ -80,7 +81,7 @@ export class Leases implements LeaseSide {
     );
     const marks = readMarks(paths.dataDir);
     if (marks.size === 0) return;
-    makeFencingFolder(folder);
+    makeRunFolder(folder);
     const { order, endedAtMs } = readSaved(folder);
     for (const [id, mark] of marks) void this.#add(id, mark, order.wicks[id], endedAtMs[id]).tell();
   }

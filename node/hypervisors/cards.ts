@@ -1,0 +1,52 @@
+/** Finds a VM's network cards in its settings. */
+
+import type { DomainDescription } from "../../protocol/messages.ts";
+import { plainMac } from "../system/mac-address.ts";
+import type { HypervisorKind } from "./hypervisor.ts";
+import { parseLibvirtConfig } from "./libvirt/config.ts";
+import { cardNetworksOf } from "./libvirt/domain-xml.ts";
+import { attributeAt, elementsAt, parseXml } from "./libvirt/xml.ts";
+import { parseQemuConfig } from "./qemu/config.ts";
+import { parseXenConfig } from "./xen/config.ts";
+
+/** `network` has the form of `migration.networksAllowed`, such as `bridge:br0` or `network:default`. */
+export type NetworkCard = { mac: string; network: string };
+
+const MAC = /^[\da-f]{2}(:[\da-f]{2}){5}$/;
+
+const CARDS: Readonly<Record<HypervisorKind, (config: string) => NetworkCard[]>> = {
+  qemu: (config) =>
+    parseQemuConfig(config).nics.flatMap(({ mac, backend }) =>
+      backend.type === "bridge" ? [{ mac, network: `bridge:${backend.bridge}` }] : [],
+    ),
+  libvirt: (config) => {
+    const { xml, definition } = parseLibvirtConfig(config);
+    // `xml` describes the running guest, and `definition` the guest of the next start.
+    return [xml, definition].filter((text) => text !== "").flatMap(libvirtCardsOf);
+  },
+  wasm: () => [],
+  xen: (config) =>
+    parseXenConfig(config).vifs.map(({ mac, bridge }) => ({ mac, network: `bridge:${bridge}` })),
+};
+
+/**
+ * Returns the cards that are connected to a bridge, or to a network of libvirt. Returns none for a hypervisor that this
+ * version does not know. Throws if the settings are invalid.
+ */
+export function cardsOf({
+  hypervisor,
+  config,
+}: Pick<DomainDescription, "hypervisor" | "config">): NetworkCard[] {
+  const cards = Object.hasOwn(CARDS, hypervisor) ? CARDS[hypervisor as HypervisorKind](config) : [];
+  const valid = cards.filter(({ mac, network }) => MAC.test(mac) && network !== "user");
+  return [...new Map(valid.map((card) => [`${card.mac} ${card.network}`, card])).values()];
+}
+
+function libvirtCardsOf(text: string): NetworkCard[] {
+  const domain = parseXml(text);
+  const networks = cardNetworksOf(domain);
+  return elementsAt(domain, "devices", "interface").map((card, index) => ({
+    mac: plainMac(attributeAt(card, "address", "mac")),
+    network: networks[index]!,
+  }));
+}
