@@ -3,6 +3,7 @@
 import { closeSync, constants, existsSync, openSync, readFileSync, realpathSync, writeSync } from "node:fs";
 import { basename } from "node:path";
 import { ioctl, xen } from "./calls.ts";
+import { isSoftdog, softdogNoWayOut } from "./softdog.ts";
 
 const TIMEOUT_SECONDS = 5;
 /** After a longer time another host may run the VM already (GUARD.md §23.9). */
@@ -12,6 +13,7 @@ const WDIOC_GETTIMEOUT = 0x8004_5707;
 const CLASS = "/sys/class/watchdog";
 const IPMI_PARAMETERS = "/sys/module/ipmi_watchdog/parameters";
 const USE_SOFTDOG = "`modprobe softdog` makes another one, for restart.watchdogDevice";
+const SAY_SO = "put `options softdog nowayout=0` into /etc/modprobe.d/softdog.conf, and load softdog again";
 
 /** `seconds`: the device's timeout; undefined if it does not tell. */
 type Device = { path: string; fd: number; seconds: number | undefined };
@@ -74,9 +76,12 @@ export class Watchdog {
 /** Opens the device, which starts it. Throws instead if it could not be turned off again, or would reset nothing. */
 function openDevice(path: string): Device {
   const setting = settingsOf(path);
-  const noWayOut = setting("nowayout");
+  const isSoft = isSoftdog(nameOf(path).replace(/^watchdog$/, "watchdog0"));
+  const noWayOut = setting("nowayout") ?? (isSoft ? softdogNoWayOut() : undefined);
   if (noWayOut === undefined)
-    throw new Error(`the kernel does not tell whether ${path} can be turned off again; ${USE_SOFTDOG}`);
+    throw new Error(
+      `the kernel does not tell whether ${path} can be turned off again; ${isSoft ? SAY_SO : USE_SOFTDOG}`,
+    );
   if (noWayOut !== "0" && noWayOut !== "N")
     throw new Error(
       `${path} cannot be turned off, so it would reset the host after the last guest with failover; load its module with nowayout=0`,
@@ -97,11 +102,15 @@ function openDevice(path: string): Device {
  * IPMI's driver is such a one: there is no `watchdog0` then, and the settings are the module's parameters.
  */
 function settingsOf(device: string): (name: string) => string | undefined {
-  const name = basename(realpathSync(device));
+  const name = nameOf(device);
   const folders = name === "watchdog" ? [`${CLASS}/watchdog0`, IPMI_PARAMETERS] : [`${CLASS}/${name}`];
   const folder = folders.find((each) => existsSync(each));
   return (setting) => {
     const path = `${folder}/${setting}`;
     return folder !== undefined && existsSync(path) ? readFileSync(path, "latin1").trim() : undefined;
   };
+}
+
+function nameOf(device: string): string {
+  return basename(realpathSync(device));
 }

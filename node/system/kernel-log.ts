@@ -1,4 +1,4 @@
-/** Searches the kernel's log for the crash of a process that is not our child, whose exit status we cannot get. */
+/** Reads the kernel's log. It tells of the crash of a process that is not our child, whose exit status we cannot get. */
 
 import { closeSync, constants, openSync, readSync } from "node:fs";
 
@@ -15,7 +15,8 @@ export function crashedAt(address: number, threads: readonly number[]): boolean 
   return kernelLog().some((record) => wanted.some((text) => record.includes(text)));
 }
 
-function kernelLog(): string[] {
+/** Returns the records that the log still has; none if this process may not read it. */
+export function kernelLog(): string[] {
   const records: string[] = [];
   let fd: number | undefined;
   try {

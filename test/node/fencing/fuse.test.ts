@@ -223,6 +223,37 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
       expect(textOf("watchdog")).toBe("");
     },
   );
+
+  it.each([
+    ["the kernel's configuration", "echo CONFIG_WATCHDOG=y >/boot/config-$(uname -r)", undefined],
+    ["modprobe's options", "echo options softdog nowayout=0 >/run/modprobe.d/a.conf", undefined],
+    ["the kernel's configuration", "echo CONFIG_WATCHDOG_NOWAYOUT=y >/boot/config-$(uname -r)", "nowayout=0"],
+    [
+      "modprobe's options",
+      "echo options softdog soft_panic=1 nowayout=1 >/run/modprobe.d/a.conf",
+      "nowayout=0",
+    ],
+    ["nothing", "true", "into /etc/modprobe.d"],
+  ])(
+    "learns from %s whether softdog can be turned off, if sysfs does not tell (%#)",
+    async (_, line, problem) => {
+      const script = [
+        ...["/sys", "/boot", "/run"].map((path) => `mount -t tmpfs tmpfs ${path}`),
+        // Hide this kernel's /proc/config.gz.
+        "mkdir /run/proc /run/modprobe.d; mount --rbind /proc /run/proc; mount -t tmpfs tmpfs /proc",
+        "ln -s /run/proc/self /run/proc/sys /run/proc/uptime /run/proc/[0-9]* /proc",
+        `mkdir -p ${CLASS} /sys/module/softdog /sys/devices/virtual/watchdog/watchdog0; echo 5 >${CLASS}/timeout`,
+        line,
+        'exec "$@"',
+      ];
+      await startFuse(["unshare", "--mount", "sh", "-ec", script.join("; "), "sh"]);
+      const device = join(folder, "watchdog");
+      writeFileSync(device, "");
+      const { watchdogProblem } = await order({ web: deadline("web", LONG_MS) }, device);
+      expect(watchdogProblem).toEqual(problem && expect.stringContaining(problem));
+      expect(textOf("watchdog") !== "").toBe(problem === undefined);
+    },
+  );
 });
 
 it.skipIf(!isInstalled("cc") || !mayMount())(
