@@ -39,12 +39,16 @@ export class FrozenGuests {
     this.#deps = deps;
   }
 
-  /** Watches the guests that were frozen when this process started. Never rejects. */
-  async watchLeft(): Promise<void> {
-    const { libvirt, elsewhere } = this.#deps;
-    this.#left = new Set(elsewhere.all());
+  /** Watches the guests that were frozen when this process started. If libvirt is down, that begins when it is back. Never rejects. */
+  watchLeft(): Promise<void> {
+    this.#left = new Set(this.#deps.elsewhere.all());
+    return this.#watchPaused();
+  }
+
+  async #watchPaused(): Promise<void> {
     if (this.#left.size === 0) return;
-    const paused = await libvirt.domains({ onlyPaused: true }).catch(() => []);
+    const paused = await this.#deps.libvirt.domains({ onlyPaused: true }).catch(() => undefined);
+    if (paused === undefined) return void setTimeout(() => this.#watchPaused(), RETRY_MS).unref();
     const unwatched = [...this.#left].filter((uuid) => paused.some((domain) => domain.uuid === uuid));
     await Promise.all(unwatched.map((uuid) => this.watch(uuid)));
   }

@@ -17,12 +17,28 @@ import * as xdr from "./xdr.ts";
 /** The system's libvirt. Per-user VMs (`qemu:///session`) are not supported. */
 const URI = "qemu:///system";
 const AUTHENTICATION = { none: 0, polkit: 2 };
+/** While a call waits, libvirt is asked this often whether it lives. Its event loop answers, however busy its workers are. */
+export const PING_MS = 5_000;
+/** libvirt counts as hung after this much silence. */
+export const SILENCE_MS = 60_000;
+/** A libvirt that answers pings gets this long for a call. Its workers may be stuck, for example on a dead NFS server. */
+export const CALL_MS = 300_000;
+/** These calls last as long as a memory stream, a QEMU or a guest agent needs. Their callers set the limits. */
+const OPEN_ENDED: readonly Procedure[] = [
+  "DOMAIN_RESTORE_FLAGS",
+  "DOMAIN_MONITOR_COMMAND",
+  "DOMAIN_AGENT_COMMAND",
+];
+const RESTART = "`systemctl restart libvirtd` (or virtqemud) restarts it, and its guests run on";
 
+type Call = PromiseWithResolvers<xdr.XdrReader> & { procedure: Procedure; waitedMs: number };
 type Events = { event: [procedure: Procedure, body: xdr.XdrReader]; close: [] };
 
 export class RpcConnection extends EventEmitter<Events> {
   readonly #socket: Socket;
-  readonly #waiting = new Map<number, PromiseWithResolvers<xdr.XdrReader>>();
+  readonly #waiting = new Map<number, Call>();
+  readonly #pings = setInterval(() => this.#ping(), PING_MS).unref();
+  #silentMs = 0;
   #serial = 0;
   #loss: LibvirtError | undefined;
 
@@ -31,6 +47,7 @@ export class RpcConnection extends EventEmitter<Events> {
     this.#socket = socket;
     const splitter = new MessageSplitter();
     socket.on("data", (chunk: Buffer) => {
+      this.#silentMs = 0;
       try {
         for (const message of splitter.push(chunk)) this.#receive(message);
       } catch (cause) {
@@ -65,7 +82,7 @@ export class RpcConnection extends EventEmitter<Events> {
     if (this.#loss !== undefined) throw this.#loss;
     const serial = ++this.#serial;
     const reply = Promise.withResolvers<xdr.XdrReader>();
-    this.#waiting.set(serial, reply);
+    this.#waiting.set(serial, { ...reply, procedure, waitedMs: 0 });
     this.#socket.write(
       encodeMessage({ procedure, type: MESSAGE_TYPE.call, serial, status: STATUS.ok }, values),
     );
@@ -94,8 +111,30 @@ export class RpcConnection extends EventEmitter<Events> {
     await this.call("AUTH_POLKIT");
   }
 
+  /** Counts pings instead of reading a clock, so that a pause of this process is not taken for libvirt's. */
+  #ping(): void {
+    if (this.#waiting.size === 0) return;
+    const late = [...this.#waiting.values()].find(
+      ({ procedure, waitedMs }) => waitedMs >= CALL_MS && !OPEN_ENDED.includes(procedure),
+    );
+    if (this.#silentMs >= SILENCE_MS)
+      this.#lose(`libvirt has not answered for ${SILENCE_MS / 1000} s; ${RESTART}`);
+    else if (late !== undefined)
+      this.#lose(`libvirt has not finished ${late.procedure} in ${CALL_MS / 1000} s; ${RESTART}`);
+    if (this.isClosed) return;
+    this.#silentMs += PING_MS;
+    for (const call of this.#waiting.values()) call.waitedMs += PING_MS;
+    const ping = {
+      procedure: "KEEPALIVE_PING",
+      type: MESSAGE_TYPE.event,
+      serial: 0,
+      status: STATUS.ok,
+    } as const;
+    this.#socket.write(encodeMessage(ping, []));
+  }
+
   #receive({ procedure, type, serial, status, body }: Message): void {
-    if (this.isClosed || procedure === undefined) return;
+    if (this.isClosed || procedure === undefined || procedure === "KEEPALIVE_PONG") return;
     if (type === MESSAGE_TYPE.event) this.emit("event", procedure, body);
     const reply = type === MESSAGE_TYPE.reply ? this.#waiting.get(serial) : undefined;
     if (reply === undefined) return;
@@ -107,6 +146,7 @@ export class RpcConnection extends EventEmitter<Events> {
   #lose(text: string, cause?: unknown): void {
     if (this.#loss !== undefined) return;
     this.#loss = new LibvirtError(text, undefined, { cause });
+    clearInterval(this.#pings);
     this.#socket.destroy();
     for (const { reject } of this.#waiting.values()) reject(this.#loss);
     this.#waiting.clear();

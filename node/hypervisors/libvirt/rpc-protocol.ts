@@ -1,6 +1,6 @@
 /**
  * The part of libvirt's RPC protocol that Sojourn uses. libvirt never changes these numbers. Its files
- * `remote_protocol.x` and `qemu_protocol.x` define them under the same names.
+ * `remote_protocol.x`, `qemu_protocol.x` and `virkeepaliveprotocol.x` define them under the same names.
  *
  *     length | program | version | procedure | type | serial | status | arguments, result or error
  */
@@ -9,6 +9,7 @@ import * as xdr from "./xdr.ts";
 
 const REMOTE = 0x20008086;
 const QEMU = 0x20008087;
+const KEEPALIVE = 0x6b656570;
 const VERSION = 1;
 export const HEADER_BYTES = 28;
 /** libvirt's own limit. */
@@ -66,6 +67,8 @@ const PROCEDURES = {
   DOMAIN_AGENT_COMMAND: [QEMU, 3],
   CONNECT_DOMAIN_MONITOR_EVENT_REGISTER: [QEMU, 4],
   DOMAIN_MONITOR_EVENT: [QEMU, 6],
+  KEEPALIVE_PING: [KEEPALIVE, 1],
+  KEEPALIVE_PONG: [KEEPALIVE, 2],
 } as const;
 
 export type Procedure = keyof typeof PROCEDURES;

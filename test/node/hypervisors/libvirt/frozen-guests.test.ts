@@ -56,6 +56,15 @@ describe("a frozen guest of libvirt", () => {
     await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
   });
 
+  it("is watched as soon as libvirt answers, if it did not when this process started", async () => {
+    host.disconnectAt("list");
+    await frozen.watchLeft();
+    host.recover("list");
+    await vi.waitFor(() => expect(host.answer("asked")).toContain("query-status"), 20_000);
+    await resume();
+    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
+  });
+
   it("counts as lost when its QEMU ends", async () => {
     const lost = Promise.withResolvers<string>();
     await frozen.watch(UUID, { lost: () => lost.resolve("lost") });

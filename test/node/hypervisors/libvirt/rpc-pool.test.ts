@@ -5,9 +5,15 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, expect, it, onTestFinished } from "vitest";
+import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { LibvirtError } from "../../../../node/hypervisors/libvirt/libvirt-error.ts";
+import {
+  CALL_MS,
+  PING_MS,
+  type RpcConnection,
+  SILENCE_MS,
+} from "../../../../node/hypervisors/libvirt/rpc-connection.ts";
 import { encodeMessage, MessageSplitter } from "../../../../node/hypervisors/libvirt/rpc-protocol.ts";
 import * as xdr from "../../../../node/hypervisors/libvirt/xdr.ts";
 import { hyper, StandInLibvirt } from "./stand-in-libvirt.ts";
@@ -89,6 +95,52 @@ it("does not repeat a call that libvirt may have carried out", async () => {
   server.handlers.DOMAIN_DESTROY = () => Promise.reject(new LibvirtError("killed"));
   await expect(libvirt.destroy(UUID)).rejects.toMatchObject({ number: undefined });
   expect(server.calls.filter((call) => call === "DOMAIN_DESTROY")).toHaveLength(1);
+});
+
+describe("a call that libvirt does not answer", () => {
+  let server: StandInLibvirt;
+  let connection: RpcConnection;
+
+  beforeEach(async () => {
+    vi.useFakeTimers({ toFake: ["setInterval", "clearInterval"] });
+    server = serve(9_000_000);
+    server.handlers.DOMAIN_DESTROY = server.handlers.DOMAIN_RESTORE_FLAGS = () => new Promise(() => {});
+    connection = await libvirt.connect();
+  });
+
+  afterEach(() => vi.useRealTimers());
+
+  /** Lets this much time pass, in which libvirt answers each ping. */
+  async function passWithPongs(durationMs: number): Promise<void> {
+    for (let passedMs = 0; passedMs < durationMs; passedMs += PING_MS) {
+      vi.advanceTimersByTime(PING_MS);
+      await connection.call("CONNECT_GET_LIB_VERSION");
+    }
+  }
+
+  it("fails after a minute of silence, with the remedy; an idle connection stays", async () => {
+    server.isHung = true;
+    vi.advanceTimersByTime(2 * SILENCE_MS);
+    const call = connection.call("DOMAIN_RESTORE_FLAGS");
+    vi.advanceTimersByTime(SILENCE_MS);
+    expect(connection.isClosed).toBe(false);
+    vi.advanceTimersByTime(PING_MS);
+    await expect(call).rejects.toMatchObject({
+      number: undefined,
+      text: expect.stringMatching(/not answered for 60 s.*systemctl restart/),
+    });
+  });
+
+  it("fails after five minutes although libvirt answers pings, unless it is a restore", async () => {
+    connection.on("event", () => expect.unreachable("a pong is no event"));
+    connection.call("DOMAIN_RESTORE_FLAGS").catch(() => undefined);
+    await passWithPongs(2 * CALL_MS);
+    expect(server.calls).toContain("KEEPALIVE_PING");
+    const call = connection.call("DOMAIN_DESTROY");
+    await passWithPongs(CALL_MS);
+    vi.advanceTimersByTime(PING_MS);
+    await expect(call).rejects.toThrow("has not finished DOMAIN_DESTROY in 300 s");
+  });
 });
 
 it("ends a domain that is off without an error, by libvirt's number and not by its words", async () => {

@@ -29,6 +29,8 @@ export class StandInLibvirt {
     CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY: () => [xdr.int(1)],
   };
   readonly calls: Procedure[] = [];
+  /** While true, the server answers nothing, as a stopped process. */
+  isHung = false;
   readonly #path: string;
   /** Each connection, with the UUID of the domain whose events it gets. */
   readonly #clients = new Map<Socket, string | undefined>();
@@ -85,7 +87,10 @@ export class StandInLibvirt {
       void socket.write(
         encodeMessage({ procedure, type: MESSAGE_TYPE.reply, serial: message.serial, status }, values),
       );
+    if (this.isHung) return;
     this.calls.push(procedure);
+    if (procedure === "KEEPALIVE_PING")
+      return void socket.write(encodeMessage({ ...message, procedure: "KEEPALIVE_PONG" }, []));
     if (procedure === "CONNECT_DOMAIN_MONITOR_EVENT_REGISTER") {
       this.#clients.set(socket, message.body.boolean() ? readDomainRef(message.body).uuid : undefined);
       return reply(STATUS.ok, [xdr.int(1)]);
