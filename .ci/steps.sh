@@ -6,7 +6,8 @@ prepare() {
     # Real NBD clients and QEMU for the tests that are skipped by name where these are absent; what builds the guest.
     need=()
     for tool in nbdinfo:libnbd-bin qemu-io:qemu-utils fio:fio nbdkit:nbdkit lvmconfig:lvm2 \
-      qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git sqlite3:sqlite3 chromium:chromium debootstrap:debootstrap; do
+      qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git sqlite3:sqlite3 chromium:chromium debootstrap:debootstrap \
+      nft:nftables conntrack:conntrack; do
       command -v "${tool%%:*}" >/dev/null || need+=("${tool##*:}")
     done
     # A C library's headers are only recommended by gcc.
@@ -21,6 +22,12 @@ prepare() {
       (cd "$unpacked" && { apt-get download -qq prometheus || { apt-get update -qq && apt-get download -qq prometheus; }; } &&
         dpkg-deb -x prometheus_*.deb . && install usr/bin/promtool /usr/local/bin/) || echo "there is no promtool: its test is skipped"
       rm -rf "$unpacked"
+    fi
+    # The same for miniupnpd, which a test runs on a router in a network namespace. nftables brings its libraries.
+    if [ ! -e .cache/miniupnpd/usr/sbin/miniupnpd ]; then
+      mkdir -p .cache/miniupnpd
+      (cd .cache/miniupnpd && { apt-get download -qq miniupnpd-nftables || { apt-get update -qq && apt-get download -qq miniupnpd-nftables; }; } &&
+        dpkg-deb -x miniupnpd-nftables_*.deb .) || echo "there is no miniupnpd: its tests are skipped"
     fi
   fi
 

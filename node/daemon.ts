@@ -28,7 +28,7 @@ import type { Doubt } from "./config/config-doubts.ts";
 import { allowedHostsFile, keyFile, tokenFile } from "./config/data-folder.ts";
 import { doubtsOfHooks } from "./config/hooks-folder.ts";
 import { freeBytesOf, type HostPaths, hostPaths } from "./config/host-paths.ts";
-import { listenMultiaddrs } from "./config/listen.ts";
+import { listenMultiaddrs, parseListen } from "./config/listen.ts";
 import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
 import { tooLongForDomains } from "./config/socket-path.ts";
 import type { AskedChange, Happening, MigrationSummary } from "./contract/api.ts";
@@ -56,6 +56,8 @@ import { nodeErrorOf } from "./errors/told-errors.ts";
 import { type Identity, loadOrCreateIdentity } from "./network/identity.ts";
 import type { KeyRing } from "./network/key-ring.ts";
 import { Libp2pNetwork } from "./network/libp2p-network.ts";
+import type { OuterAddress } from "./network/own-addresses.ts";
+import { OpenPorts } from "./network/upnp/open-ports.ts";
 import { systemClock } from "./system/clock.ts";
 import { beginDaemonProcess } from "./system/daemon-process.ts";
 import type { Log } from "./system/log.ts";
@@ -88,6 +90,8 @@ type Host = {
 
 type DaemonDeps = {
   network: Libp2pNetwork;
+  /** Undefined unless the setting `router.openPorts` asks for it. */
+  ports: OpenPorts | undefined;
   gossip: ClusterView;
   data: DataProcess;
   recovery: Recovery;
@@ -144,7 +148,9 @@ function buildDeps(host: Host): DaemonDeps {
   const { config, names, paths, log, identity, clock, metadata, cluster, events, past, stopped } = host;
   const { privateKey, hostId } = identity;
   const onFound: OnFound = (peer, addresses) => gossip.redial.found(peer, addresses);
-  const network = controlNetwork(config, { privateKey, log, keys: cluster.keys, onFound });
+  const ports = openPorts(host, () => tellAddresses(cluster, gossip));
+  const outerAddress = (): string | undefined => ports?.outerAddress("control");
+  const network = controlNetwork(config, { privateKey, log, keys: cluster.keys, onFound, outerAddress });
   const freeBytes = (): Promise<number> => freeBytesOf(paths);
   const domainCount = async (): Promise<number> =>
     (await metadata.domains.list()).filter(({ owner }) => owner === hostId).length;
@@ -188,6 +194,7 @@ function buildDeps(host: Host): DaemonDeps {
         watchers.tell(domain, progress);
       },
       onAddresses: () => tellAddresses(cluster, gossip),
+      outerAddress: () => ports?.outerAddress("data"),
       onFailure: (error) => stopped.reject(error),
     },
   );
@@ -209,7 +216,7 @@ function buildDeps(host: Host): DaemonDeps {
   });
   const counts = { freeBytes, domainCount };
   const far = { commands, reader, recovery, guards };
-  return { network, gossip, data, ...far, moves, watchers, migrations, eventLog, ...counts };
+  return { network, ports, gossip, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
 /**
@@ -227,6 +234,12 @@ function buildOwnership(
     failoverDeps(gossip, { ...local, ...leasing, shutdown, mayRun: (id) => recovery.mayRun(id) }),
   );
   return { recovery, guards };
+}
+
+function openPorts({ config, log }: Host, onChange: () => void): OpenPorts | undefined {
+  if (!config.router.openPorts) return undefined;
+  const listen = { control: parseListen(config.control.listen)!, data: parseListen(config.data.listen)! };
+  return new OpenPorts({ log, onChange }, { listen });
 }
 
 /** Tells the other hosts that this host's addresses have changed. */
@@ -271,6 +284,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     },
     data: () => data.service(),
     narrowPaths: () => data.narrowPaths(),
+    portsProblem: () => built.ports?.problem,
     addresses: () => reachableAt(network.addresses(), hostId),
     freeBytes,
     domainCount,
@@ -406,6 +420,7 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
     },
     { start: () => guards.start(), stop: () => guards.stop() },
     { start: () => recovery.start(), stop: () => recovery.stop() },
+    ...(deps.ports === undefined ? [] : [deps.ports]),
     {
       start: async () => {
         deps.eventLog.start();
@@ -476,13 +491,14 @@ async function runUntil(stopped: PromiseWithResolvers<void>, parts: readonly Par
 
 function controlNetwork(
   { control: { listen, announce }, discovery }: NodeConfig,
-  { keys, onFound, ...deps }: ControlNetworkDeps,
+  { keys, onFound, outerAddress, ...deps }: ControlNetworkDeps,
 ): Libp2pNetwork {
   const offences = new OffenceLog(deps.log, "gossip");
   return new Libp2pNetwork(deps, {
     role: "control",
     keys,
     listen: listenMultiaddrs(listen),
+    outerAddress,
     gossip: { onOffence: (peer, kind, detail) => offences.note(peer, kind, detail) },
     ...(announce === undefined ? {} : { announce }),
     ...(discovery.mdns ? { mdns: { onFound } } : {}),
@@ -494,6 +510,7 @@ type ControlNetworkDeps = {
   log: Log;
   keys: KeyRing;
   onFound: OnFound;
+  outerAddress: OuterAddress;
 };
 /** Called when mDNS finds a peer on the local network. */
 type OnFound = (peer: string, addresses: readonly string[]) => void;

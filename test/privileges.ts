@@ -33,3 +33,19 @@ export function mayNamespaces(): boolean {
     return false;
   }
 }
+
+/** Whether this process can build the sites of `testnet/sites`: namespaces with NAT, and taps between them. */
+export function maySites(): boolean {
+  const steps = [
+    "nft 'table ip t { chain c { type nat hook postrouting priority srcnat; masquerade; }; }'",
+    "conntrack -F",
+    "ip tuntap add wan mode tap",
+    "ip link add lan type bridge",
+  ];
+  try {
+    execFileSync("unshare", ["--net", "sh", "-ec", steps.join("\n")], { stdio: "ignore" });
+    return mayNamespaces();
+  } catch {
+    return false;
+  }
+}

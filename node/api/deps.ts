@@ -74,6 +74,8 @@ export type ApiDeps = {
   addresses(): readonly string[];
   /** The IP addresses to which large packets get lost on the way. */
   narrowPaths(): readonly string[];
+  /** Why the router does not open this host's ports, although `router.openPorts` asks for it. */
+  portsProblem(): string | undefined;
   domainCount(): Promise<number>;
   freeBytes(): Promise<number>;
   /** The hypervisors with which this host can run VMs now. */

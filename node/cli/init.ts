@@ -19,6 +19,7 @@ export type HostOptions = {
   dataListen?: string;
   announce?: string;
   dataAnnounce?: string;
+  openPorts?: boolean;
 };
 
 type InitOptions = HostOptions & { reference?: boolean; json?: boolean };
@@ -42,9 +43,10 @@ export function addHostOptions(command: Command): Command {
     .option("--data-listen <ip:port>", "address and port for migration data (default: 0.0.0.0:4702)")
     .option(
       "--announce <multiaddrs>",
-      "addresses that other hosts use instead of --listen, separated by commas; none if they cannot dial this host",
+      "addresses that other hosts use instead of --listen, separated by commas, such as those of forwarded ports",
     )
-    .option("--data-announce <multiaddrs>", "the same, instead of --data-listen");
+    .option("--data-announce <multiaddrs>", "the same, instead of --data-listen")
+    .option("--open-ports", "let the daemon ask this site's router by UPnP to forward both ports");
 }
 
 /**
@@ -125,7 +127,7 @@ async function reference(): Promise<string> {
  * always the folder in which the file lies.
  */
 function merge(existing: unknown, options: InitOptions): Record<string, unknown> {
-  const { name, listen, dataListen, announce, dataAnnounce } = options;
+  const { name, listen, dataListen, announce, dataAnnounce, openPorts } = options;
   const base = typeof existing === "object" && existing !== null ? (existing as Record<string, unknown>) : {};
   const control = { ...(listen && { listen }), ...(announce && { announce }) };
   const data = { ...(dataListen && { listen: dataListen }), ...(dataAnnounce && { announce: dataAnnounce }) };
@@ -134,6 +136,7 @@ function merge(existing: unknown, options: InitOptions): Record<string, unknown>
     ...(name === undefined ? {} : { name }),
     ...(isEmpty(control) ? {} : { control: { ...(base.control as object), ...control } }),
     ...(isEmpty(data) ? {} : { data: { ...(base.data as object), ...data } }),
+    ...(openPorts && { router: { ...(base.router as object), openPorts } }),
   };
 }
 

@@ -52,7 +52,7 @@ async function join(words: readonly string[], options: JoinOptions, command: Com
   const token = await readGiven(words.length === 0 ? undefined : words.join(" "));
   const sockets = socketsOf(options, command.getOptionValueSource("dataDir") === "cli");
   const { done, namesakes, config } =
-    (await joinRunning(token, sockets)) ?? (await joinFolder(token, options));
+    (await joinRunning(token, sockets, options)) ?? (await joinFolder(token, options));
   if (options.json) printJson(done);
   else {
     process.stdout.write(
@@ -122,13 +122,24 @@ function socketsOf({ address, dataDir }: JoinOptions, isFolderGiven: boolean): S
 }
 
 /** Asks the running daemon to join the cluster. Returns undefined if no daemon runs for this data folder. */
-function joinRunning(token: string, sockets: Sockets): Promise<Joining | undefined> {
+function joinRunning(token: string, sockets: Sockets, options: HostOptions): Promise<Joining | undefined> {
   return withDaemon(sockets, async (client) => {
+    if (options.openPorts) await refuseClosedPorts(client);
     const done = { ...(await client.call("join", { token })), running: true };
     // Ignore errors: the host has joined already, and hosts with the same name only cause a warning.
     const named = await namesakesOf(client, done.hostName).catch(() => ({ namesakes: [], config: "" }));
     return { done, ...named };
   });
+}
+
+/** Throws UsageError unless the running daemon is set to open the router's ports: it reads settings only at its start. */
+async function refuseClosedPorts(client: ControlClient): Promise<void> {
+  const { dataDir } = await client.call("info", {});
+  const { loadConfig } = await import("../config/config-file.ts");
+  if ((await loadConfig(dataDir)).config.router.openPorts) return;
+  throw new UsageError(
+    `this host's daemon runs already, so --open-ports comes too late, and nothing was changed: write "router": { "openPorts": true } into ${configFile(dataDir)}, restart the daemon, and run this again`,
+  );
 }
 
 async function namesakesOf(client: ControlClient, name: string): Promise<Omit<Joining, "done">> {

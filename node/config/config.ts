@@ -205,6 +205,14 @@ const Discovery = z.strictObject({
   }),
 });
 
+const Router = z.strictObject({
+  openPorts: option(z.boolean().default(false), {
+    description:
+      "ask this site's router by UPnP to forward the ports of control.listen and data.listen, and announce its address",
+    reason: "it changes the router, and shows both ports to the internet",
+  }),
+});
+
 const Wasm = z.strictObject({
   memoryMaxBytes: option(Size.default(1 << 30), {
     description: "most memory that one WebAssembly VM may be given",
@@ -366,6 +374,7 @@ export const NodeConfigSchema = z
       .prefault({}),
     http: Http.prefault({}),
     discovery: Discovery.prefault({}),
+    router: Router.prefault({}),
     membership: Membership.prefault({}),
     migration: Migration.prefault({}),
     wasm: Wasm.prefault({}),
@@ -427,6 +436,18 @@ function crossCheck(config: Omit<Parsed, never>, context: z.RefinementCtx): void
   }
   if (control.listen === data.listen && parseListen(data.listen)?.port !== 0) {
     refuse(["data", "listen"], "must differ from control.listen: each needs its own port");
+  }
+  for (const [name, { listen, announce }] of Object.entries(
+    config.router.openPorts ? { control, data } : {},
+  )) {
+    const own = parseListen(listen);
+    if (own !== undefined && (own.port === 0 || isLoopback(own) || own.host.includes(":"))) {
+      refuse(
+        ["router", "openPorts"],
+        `needs a fixed port and 0.0.0.0 or an IPv4 address of the LAN in ${name}.listen`,
+      );
+    }
+    if (announce?.length === 0) refuse(["router", "openPorts"], `has no use while ${name}.announce is none`);
   }
   if (migration.reconnectDelayMs.min > migration.reconnectDelayMs.max) {
     refuse(["migration", "reconnectDelayMs", "min"], "must not exceed migration.reconnectDelayMs.max");

@@ -13,6 +13,7 @@ import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts
 import type { DataSide } from "../ipc/data-side.ts";
 import type { LeaseSide } from "../ipc/lease-side.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
+import { type OuterAddress, withOuter } from "../network/own-addresses.ts";
 import type { Log } from "../system/log.ts";
 import { Rpc, RpcError, type RpcPort } from "../system/rpc.ts";
 import { DataReads } from "./data-reads.ts";
@@ -44,6 +45,8 @@ export type DataProcessOptions = {
   onProgress(domain: string, progress: MigrationSummary): void;
   /** Called when other hosts reach the data process at other addresses than before. */
   onAddresses(): void;
+  /** A further address of the data process, unless `data.announce` is set. */
+  outerAddress?: OuterAddress;
   /** Called when the data process has died so often in a row that it is not restarted any more. */
   onFailure(error: Error): void;
 };
@@ -76,7 +79,8 @@ export class DataProcess {
 
   /** The addresses at which this host accepts disk and memory data from other hosts. */
   addresses(): readonly string[] {
-    return this.#addresses;
+    const { config, outerAddress } = this.#options;
+    return withOuter(this.#addresses, config.data.announce === undefined ? outerAddress?.() : undefined);
   }
 
   /** The IP addresses to which large packets get lost on the way. */

@@ -30,7 +30,7 @@ import { CHANNELS_MAX, Libp2pConnection } from "./libp2p-connection.ts";
 import { NarrowPaths } from "./narrow-paths.ts";
 import type { ChannelHandler, Connection, HostId, Network } from "./network.ts";
 import type { NetworkLog } from "./network-log.ts";
-import { ipOf, OwnAddresses } from "./own-addresses.ts";
+import { ipOf, type OuterAddress, OwnAddresses } from "./own-addresses.ts";
 import { isFar } from "./pace.ts";
 import { tcpInfo } from "./socket-options.ts";
 
@@ -70,6 +70,8 @@ export type Libp2pNetworkOptions = AdmissionOptions & {
    * empty, no host can dial this one.
    */
   announce?: readonly string[];
+  /** A further address of this host, unless `announce` is set. */
+  outerAddress?: OuterAddress;
   /**
    * If set, announces this host's addresses on the local network by mDNS, and calls `onFound` for other hosts there.
    */
@@ -131,7 +133,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     };
     this.#gossip = options.gossip === undefined ? undefined : new GossipsubGossip(gossiped, options.gossip);
     this.#paths = new NarrowPaths(log, (address) => this.#carriesLarge(address));
-    this.#ownAddresses = new OwnAddresses(this.self, options.announce);
+    this.#ownAddresses = new OwnAddresses(this.self, options.announce, options.outerAddress);
     this.#addressWatch = new AddressWatch({
       addresses: () => this.addresses(),
       connections: () => this.#connections.values(),

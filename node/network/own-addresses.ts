@@ -33,10 +33,12 @@ export class OwnAddresses {
   readonly #announced: readonly string[] | undefined;
   readonly #self: string;
   readonly #listeners: Listener[] = [];
+  readonly #outer: OuterAddress | undefined;
 
   /** `announced`: multiaddrs that the administrator has set. They are used as they are, in their order. */
-  constructor(self: string, announced: readonly string[] | undefined) {
+  constructor(self: string, announced: readonly string[] | undefined, outer?: OuterAddress) {
     this.#self = self;
+    this.#outer = outer;
     this.#announced = announced;
   }
 
@@ -53,10 +55,17 @@ export class OwnAddresses {
    */
   all(): readonly string[] {
     const listened = this.#listeners.flatMap((listener) => listener.getAddrs());
-    return (this.#announced?.map((address) => multiaddr(address)) ?? inOrder(listened, ranksNow())).map(
-      (address) => named(address, this.#self),
-    );
+    const own = this.#announced ?? withOuter(inOrder(listened, ranksNow()).map(String), this.#outer?.());
+    return own.map((address) => named(multiaddr(address), this.#self));
   }
+}
+
+/** Returns the multiaddr at which the site's router leads to this host; undefined if there is none. */
+export type OuterAddress = () => string | undefined;
+
+/** Adds the router's address as the second best: the hosts of the same site should not go through the router. */
+export function withOuter(addresses: readonly string[], outer: string | undefined): readonly string[] {
+  return outer === undefined ? addresses : addresses.toSpliced(1, 0, outer);
 }
 
 function named(address: Multiaddr, self: string): string {

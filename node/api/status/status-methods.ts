@@ -78,6 +78,7 @@ async function status(
     tried: await tried.all(),
     self: deps.self,
     narrowPaths: deps.narrowPaths(),
+    portsProblem: deps.portsProblem(),
   });
 }
 

@@ -14,6 +14,7 @@ import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
+import { closedPorts } from "./way-problems.ts";
 
 /** Everything that `statusOf` looks at. */
 export type StatusFacts = {
@@ -36,6 +37,8 @@ export type StatusFacts = {
   clock?: ClockFacts;
   /** The IP addresses to which large packets get lost on the way. */
   narrowPaths?: readonly string[];
+  /** Why the router does not open this host's ports, although it is asked to. */
+  portsProblem?: string | undefined;
   /** Warnings about settings of this host that are probably mistakes. */
   doubts?: readonly Doubt[];
   /** The recovery points on this host that are newer than the state that the VM's owner has. */
@@ -174,6 +177,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     ];
   },
   narrowPath,
+  closedPorts,
   ({ hostName, disk: { freeBytes, sizeBytes } }) => {
     if (freeBytes >= sizeBytes * FREE_SHARE_MIN) return [];
     const percent = Math.floor((freeBytes / sizeBytes) * 100);

@@ -94,6 +94,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     httpTaken: () => undefined,
     clock: new ClusterClock(systemClock),
     narrowPaths: () => [],
+    portsProblem: () => undefined,
     data: () => ({ status: { problemOf: async () => undefined } }),
   };
   return apiHandlers({

@@ -114,6 +114,12 @@ describe("when a user asks for the status", () => {
       },
       "The clock of beta is at least 40 days ahead of that of alpha, so alpha does not see its domains",
     ],
+    [
+      "PORTS_NOT_OPENED",
+      false,
+      { portsProblem: "it refuses" },
+      "alpha cannot open its ports in its router: it refuses",
+    ],
     ["HOST_TWICE", true, { members: [{ ...alpha, isTwice: true }] }, "Two daemons run as alpha"],
     [
       "HOST_TWICE",

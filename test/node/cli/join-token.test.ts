@@ -13,6 +13,7 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import { formatToken, parseToken } from "../../../node/control/cluster/token.ts";
 import { environmentOf } from "../../../testnet/executable.ts";
 import { isInstalled } from "../../../testnet/is-installed.ts";
+import { hostInfo } from "../api/samples.ts";
 import { startTestDaemon, type TestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE, type Outcome, runSojourn } from "./run-sojourn.ts";
 
@@ -63,6 +64,12 @@ async function joinWithInput(
   ]);
   return { code, stdout, stderr };
 }
+
+test("`join --open-ports` does not join by a running daemon that would leave the ports closed", async () => {
+  await using daemon = await startTestDaemon({ info: () => ({ ...hostInfo, dataDir: folder }) });
+  const { code, stderr } = await runSojourn(["join", TOKEN, "--open-ports"], daemon);
+  expect({ code, stderr }).toEqual({ code: 2, stderr: expect.stringContaining('"openPorts": true') });
+});
 
 test("`join -` reads the token from standard input, even if a mail program or an editor has changed it", async () => {
   await using daemon = await daemonThatJoins();
