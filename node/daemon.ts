@@ -53,6 +53,7 @@ import { OffenceLog } from "./control/peers/offence-log.ts";
 import { takeOverFolder } from "./control/recovery/new-key.ts";
 import { Recovery } from "./control/recovery/recovery.ts";
 import { nodeErrorOf } from "./errors/told-errors.ts";
+import type { MeetingSide } from "./ipc/meeting-side.ts";
 import { type Identity, loadOrCreateIdentity } from "./network/identity.ts";
 import type { KeyRing } from "./network/key-ring.ts";
 import { Libp2pNetwork } from "./network/libp2p-network.ts";
@@ -161,7 +162,12 @@ function buildDeps(host: Host): DaemonDeps {
     domainCount: await domainCount(),
   });
   const dialBulk = (address: string, nonce: string): Promise<void> => data.service().dialBack(address, nonce);
-  const gossip = new ClusterView({ identity, network, metadata, clock, log, describe, dialBulk }, config);
+  const ofData = {
+    dialBulk,
+    dataMeetings: (): MeetingSide => data.service().meetings,
+    dataAddresses: (): readonly string[] => data.addresses(),
+  };
+  const gossip = new ClusterView({ identity, network, metadata, clock, log, describe, ...ofData }, config);
   const { peers, placements, membership } = gossip;
   const watchers = new ProgressWatchers();
   const now = clock.wallMs;
@@ -177,6 +183,7 @@ function buildDeps(host: Host): DaemonDeps {
       admission: () => cluster.snapshot(),
       peers,
       askToDial: (host, nonce) => gossip.dialBack.askForBulk(host, nonce),
+      meetings: gossip.reach.forData,
       mayRun: (domain) => recovery.mayRun(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
       lendLease: (domain, destination) => guards.lendLease(domain, destination),
@@ -283,6 +290,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       return clock.startedAtMs;
     },
     data: () => data.service(),
+    reach: gossip.reach,
     narrowPaths: () => data.narrowPaths(),
     portsProblem: () => built.ports?.problem,
     addresses: () => reachableAt(network.addresses(), hostId),
@@ -398,6 +406,7 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
       },
     },
     { start: () => audit.open().then(() => deps.moves.load()), stop: () => audit.close() },
+    { start: () => gossip.reach.usage.load(), stop: () => gossip.reach.usage.save() },
     { start: () => data.start(), stop: () => data.stop() },
     {
       start: async () => {

@@ -29,6 +29,10 @@ export const RESTORE_PROTOCOL = "/sojourn/restore/1.0.0";
 /** The libp2p protocol id of the requests that hosts send each other on their control connection. */
 export const HOSTS_PROTOCOL = "/sojourn/hosts/1.0.0";
 
+/** Requests about meetings at a relay, and about plain sockets between two hosts (CLUSTER.md §17.4). */
+export const MEETING_PROTOCOL = "/sojourn/meeting/1.0.0";
+export const SOCKETS_PROTOCOL = "/sojourn/sockets/1.0.0";
+
 /** The libp2p protocol id for the leases and votes of automatic failover. Uses the control network. */
 export const FAILOVER_PROTOCOL = "/sojourn/guard/1.0.0";
 

@@ -39,6 +39,7 @@ export const LONG_TESTS = [
   "test/node/api/http/connections.test.ts",
   "test/node/control/membership/host-membership.test.ts",
   "test/node/control/peers/redial.test.ts",
+  "test/node/control/reach/meetings.test.ts",
   "test/node/data/transfer/packing/link-probe.test.ts",
   "test/node/hypervisors/wasm/guest-machine.test.ts",
   "test/node/network/libp2p-{admission,traps}.test.ts",

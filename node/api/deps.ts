@@ -18,6 +18,7 @@ import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
 import type { Peers } from "../control/peers/peers.ts";
 import type { HostPlacements } from "../control/placement/host-placements.ts";
+import type { Reach } from "../control/reach/reach.ts";
 import type { Recovery } from "../control/recovery/recovery.ts";
 import type { DataSide } from "../ipc/data-side.ts";
 import type { Log } from "../system/log.ts";
@@ -38,6 +39,8 @@ export type ApiDeps = {
   cluster: Cluster;
   hostCluster: Pick<HostCluster, "invite" | "join" | "unaware">;
   peers: Peers;
+  /** The ways to hosts behind NAT, and what this host relays. */
+  reach: Reach;
   membership: HostMembership;
   clock: Pick<ClusterClock, "isSet" | "ahead">;
   placements: HostPlacements;

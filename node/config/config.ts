@@ -192,6 +192,26 @@ const Membership = z.strictObject({
   }),
 });
 
+const Relay = z.strictObject({
+  carries: option(choice("all", "control", "nothing").default("all"), {
+    description:
+      "what this host relays between members that cannot reach each other: all; control, for control messages only; " +
+      "or nothing. With control it still helps them to punch holes for their data",
+    reason: "one member that all can dial is then enough, and only members can use it",
+  }),
+  bandwidthMaxBytesPerSecond: option(z.exactOptional(Rate), {
+    description:
+      "most bytes per second that this host relays for all data connections together; unlimited unless set. Control messages never wait",
+    placeholder: "size",
+  }),
+  bytesPerMonthMax: option(z.exactOptional(Size), {
+    description:
+      "after relaying this much in a calendar month (UTC), this host relays only control messages; unlimited unless set. " +
+      "Each relayed byte counts once, though it both arrives and leaves",
+    placeholder: "size",
+  }),
+});
+
 const Discovery = z.strictObject({
   seeds: option(Seeds.default([]), {
     description:
@@ -376,6 +396,7 @@ export const NodeConfigSchema = z
     discovery: Discovery.prefault({}),
     router: Router.prefault({}),
     membership: Membership.prefault({}),
+    relay: Relay.prefault({}),
     migration: Migration.prefault({}),
     wasm: Wasm.prefault({}),
     qemu: Qemu.prefault({}),

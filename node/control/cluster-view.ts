@@ -9,9 +9,9 @@ import type { HostDescription } from "../../protocol/membership/messages.ts";
 import { hostNameOrId } from "../../protocol/names.ts";
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { NodeConfig } from "../config/config.ts";
+import type { MeetingSide } from "../ipc/meeting-side.ts";
 import { hostSigner, hostVerifier } from "../network/host-signer.ts";
 import type { Identity } from "../network/identity.ts";
-import type { KeyedNetwork } from "../network/key-ring.ts";
 import { verifyByHost } from "../network/signing.ts";
 import type { Log } from "../system/log.ts";
 import type { GossipClock } from "./membership/cluster-clock.ts";
@@ -21,10 +21,12 @@ import { Links } from "./peers/links.ts";
 import { Peers } from "./peers/peers.ts";
 import { Redial } from "./peers/redial.ts";
 import { HostPlacements } from "./placement/host-placements.ts";
+import { Reach } from "./reach/reach.ts";
+import type { MeetingNetwork } from "./reach/reach-deps.ts";
 
 export type GossipDeps = {
   identity: Identity;
-  network: KeyedNetwork;
+  network: MeetingNetwork;
   metadata: Metadata;
   clock: GossipClock;
   log: Log;
@@ -34,9 +36,13 @@ export type GossipDeps = {
    * from that request. It tells the other host which of its requests the connection answers.
    */
   dialBulk(address: string, nonce: string): Promise<void>;
+  /** The meetings of the data process. */
+  dataMeetings(): MeetingSide;
+  dataAddresses(): readonly string[];
 };
 
 const TIMINGS: Record<NodeConfig["membership"]["timings"], MembershipConfig> = { lan: LAN, wan: WAN };
+const ASK_TIMEOUT_MIN_MS = 3_000;
 const MEMBERSHIP_PURPOSE = "sojourn membership 1";
 
 export class ClusterView {
@@ -46,6 +52,7 @@ export class ClusterView {
   readonly peers: Peers;
   readonly dialBack: HostDialBack;
   readonly redial: Redial;
+  readonly reach: Reach;
 
   constructor(deps: GossipDeps, config: NodeConfig) {
     const { identity, network, metadata, clock, log, describe } = deps;
@@ -85,7 +92,28 @@ export class ClusterView {
       },
       { exchangeEveryMs: config.membership.placementExchangeMs, openTimeoutMs: dialTimeoutMs },
     );
-    this.membership.onChange(({ host, to }) => {
+    const members = (): string[] => this.peers.views().map(({ host }) => host);
+    this.reach = new Reach(
+      {
+        network,
+        links: this.links,
+        clock,
+        log,
+        members,
+        data: () => deps.dataMeetings(),
+        dataAddresses: () => deps.dataAddresses(),
+        nameOf: (host) => this.peers.nameOf(host),
+        viewOf: (host) => this.membership.view(host),
+      },
+      {
+        relay: config.relay,
+        usageFile: join(config.dataDir, "relayed.json"),
+        dialTimeoutMs,
+        askTimeoutMs: Math.max(ASK_TIMEOUT_MIN_MS, timings.probeIntervalMs),
+      },
+    );
+    this.membership.onChange(({ host, from, to }) => {
+      if (from !== to && (to === "suspect" || to === "dead")) this.reach.doubt(host);
       const view = to === undefined ? undefined : this.membership.view(host);
       if (view !== undefined) this.peers.learn(host, view);
     });
@@ -104,7 +132,8 @@ export class ClusterView {
         links: this.links,
         active,
         isMember: (host) => this.membership.isMember(host),
-        members: () => this.peers.views().map(({ host }) => host),
+        members,
+        reach: this.reach,
       },
       config.discovery,
     );
@@ -123,6 +152,7 @@ export class ClusterView {
   async serve(): Promise<void> {
     await this.membership.serve();
     await this.placements.serve();
+    await this.reach.serve();
   }
 
   /** Starts the gossip. Call it when the network listens and the member list was read. */
@@ -130,10 +160,12 @@ export class ClusterView {
     await this.placements.start();
     await this.membership.start();
     this.redial.start();
+    this.reach.start();
   }
 
   async stop(): Promise<void> {
     this.redial.stop();
+    this.reach.stop();
     await this.membership.stop();
     await this.placements.stop();
   }

@@ -19,11 +19,12 @@ import { listenForGuests } from "../hypervisors/qmp/guest-sockets.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
 import type { DataSide } from "../ipc/data-side.ts";
 import { type AdmissionSnapshot, ClusterKeys } from "../network/cluster-keys.ts";
-import { DialBackNetwork } from "../network/dial-back.ts";
+import type { DialBackNetwork } from "../network/dial-back.ts";
 import { hostSigner } from "../network/host-signer.ts";
 import { type Identity, loadOrCreateIdentity } from "../network/identity.ts";
 import type { KeyRing } from "../network/key-ring.ts";
 import { Libp2pNetwork } from "../network/libp2p-network.ts";
+import type { MeetingPoint } from "../network/meeting/meeting-point.ts";
 import { type Clock, systemClock } from "../system/clock.ts";
 import { beginDaemonProcess } from "../system/daemon-process.ts";
 import { closeInheritedDescriptors } from "../system/inherited-descriptors.ts";
@@ -42,6 +43,7 @@ import { watchSizes } from "./domains/size-watch.ts";
 import { Seeding } from "./export/seeding.ts";
 import { Forecasts } from "./forecast/forecasts.ts";
 import { answerMeasurements, measureLink } from "./forecast/link-measurement.ts";
+import { reachingHiddenHosts } from "./hidden-hosts.ts";
 import { Hooks } from "./hooks/hooks.ts";
 import { hypervisorsOf } from "./hypervisors.ts";
 import { hostLeases } from "./leases/host-leases.ts";
@@ -91,6 +93,7 @@ type HostDeps = {
   faults: FaultPoints;
   changed(domain: string): void;
   network: DialBackNetwork;
+  meetings: MeetingPoint;
   sign: ReturnType<typeof hostSigner>;
   hooks: Hooks;
   forecasts: Forecasts;
@@ -144,8 +147,7 @@ async function openHost(config: NodeConfig): Promise<HostDeps> {
   });
   listening.onAddresses((addresses) => rpc.notify("addresses", { addresses } satisfies DataReady));
   listening.onNarrowPaths((ips) => rpc.notify("narrow", ips));
-  const ask = (host: string, nonce: string): Promise<void> => control.askToDial(host, nonce);
-  const network = new DialBackNetwork({ network: listening, ask });
+  const network = reachingHiddenHosts(listening, { control, relay: config.relay });
   const room: ReceptionRoom = new ReceptionRoom({
     hostName: config.name,
     paths,
@@ -181,6 +183,7 @@ async function openHost(config: NodeConfig): Promise<HostDeps> {
       for (const watcher of watchers) watcher(domain);
     },
     network,
+    meetings: listening.meetings,
     sign: hostSigner(privateKey),
     forecasts: new Forecasts({
       self: hostId,
@@ -304,6 +307,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
     ...deps.readers.served,
     restores: deps.restores,
     dialBack: (address, nonce) => network.dialBack(address, nonce),
+    meetings: deps.meetings,
     armFault: (spec) => deps.faults.arm(spec),
     stop: async () => {
       for (const stop of stopLooking) stop();

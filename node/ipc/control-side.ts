@@ -6,6 +6,7 @@
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
 import type { HeldPoints } from "./held-points.ts";
+import type { ArrangingSide } from "./meeting-side.ts";
 
 export type ControlSide = {
   /** The host's database. Each of its methods is one call between the two processes. */
@@ -21,6 +22,7 @@ export type ControlSide = {
    * presents it when it connects, so that this host knows which request the connection answers.
    */
   askToDial(host: string, nonce: string): Promise<void>;
+  meetings: ArrangingSide;
   /**
    * Checks that no other host has taken the VM over. If a guest was frozen when the data process started, call this
    * before the guest is resumed. Throws OWNERSHIP_UNCERTAIN.

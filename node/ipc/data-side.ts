@@ -24,6 +24,7 @@ import type {
 } from "../contract/api.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
 import type { HeldPoints } from "./held-points.ts";
+import type { MeetingSide } from "./meeting-side.ts";
 import type { BackupSide, TrialSide } from "./reader-side.ts";
 import type { RestoreSide } from "./restore-side.ts";
 import type { SeedingSide } from "./seeding-side.ts";
@@ -384,6 +385,7 @@ export type DataSide = {
    * request. It tells the other host which of its requests the connection answers.
    */
   dialBack(address: string, nonce: string): Promise<void>;
+  meetings: MeetingSide;
   armFault(spec: string): void;
   stop(): Promise<void>;
 };

@@ -87,7 +87,9 @@ export function countedTcp(options: CountedTcpOptions = {}): (components: TCPCom
     const createListener = transport.createListener.bind(transport);
     transport.dial = async (address, dialOptions) => {
       dialOptions.signal.throwIfAborted();
-      const socket = isNarrow?.(address.toString()) ? smallSegments(address.toString()) : {};
+      // A dial with a connected socket (`shared-port.ts`) needs no new one.
+      const isSmall = !("connected" in dialOptions) && isNarrow?.(address.toString());
+      const socket = isSmall ? smallSegments(address.toString()) : {};
       return dial(address, { ...dialOptions, ...socket, upgrader: counting(dialOptions.upgrader, how) });
     };
     transport.createListener = (listenOptions) =>

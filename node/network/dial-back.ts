@@ -20,6 +20,7 @@ import type { Channel, ChannelHandler, Connection, HostId, Network } from "./net
 
 export const DIAL_BACK_PROTOCOL = "/sojourn/dial-back/1.0.0";
 
+const AT_RELAY = "/meeting/p2p/";
 const NONCE_SIZE = 16;
 export const NONCE_LENGTH = 2 * NONCE_SIZE;
 const DIAL_BACK_TIMEOUT_MS = 15_000;
@@ -30,26 +31,40 @@ export function nowhere(host: HostId): string {
   return `/p2p/${host}`;
 }
 
+/** Returns the placeholder that stands for meeting the host at a relay. */
+export function atRelay(host: HostId): string {
+  return `${AT_RELAY}${host}`;
+}
+
+/** Whether the address is from `nowhere` or `atRelay`. */
+export function isPlaceholder(address: string): boolean {
+  return address.startsWith("/p2p/") || address.startsWith(AT_RELAY);
+}
+
 export type DialBackDeps = {
   network: Network;
   /**
    * Asks `host` to dial this host and to present `nonce`, a random text, there. Rejects when the request is refused.
    */
   ask(host: HostId, nonce: string): Promise<void>;
+  /** Meets `host` at a relay. */
+  meet?(host: HostId, signal: AbortSignal | undefined): Promise<Connection>;
 };
 
 export class DialBackNetwork implements Network {
   readonly #network: Network;
   readonly #ask: DialBackDeps["ask"];
+  readonly #meet: DialBackDeps["meet"];
   readonly #memory = new AddressMemory();
   /**
    * The dial-backs that this host waits for, by peer and nonce. Each value is the function to call with the connection.
    */
   readonly #expected = new Map<string, (connection: Connection) => void>();
 
-  constructor({ network, ask }: DialBackDeps) {
+  constructor({ network, ask, meet }: DialBackDeps) {
     this.#network = network;
     this.#ask = ask;
+    this.#meet = meet;
   }
 
   get self(): HostId {
@@ -79,13 +94,25 @@ export class DialBackNetwork implements Network {
     return this.#network.stop();
   }
 
-  /** Connects to a host. `address` may be several addresses, separated by commas, best first. */
+  /**
+   * Connects to a host. `address` may be several addresses, separated by commas, best first. A meeting always comes
+   * last, even if the others have failed lately.
+   */
   async dial(address: string, signal?: AbortSignal): Promise<Connection> {
     const dialOne = (each: string): Promise<Connection> => {
       const host = /^\/p2p\/([^/]+)$/.exec(each)?.[1];
       return host === undefined ? this.#network.dial(each, signal) : this.#await(host, signal);
     };
-    return this.#memory.dialAny(address.split(","), dialOne, { signal });
+    const all = address.split(",");
+    const host = all.find((each) => each.startsWith(AT_RELAY))?.slice(AT_RELAY.length);
+    const direct = all.filter((each) => !each.startsWith(AT_RELAY));
+    if (host === undefined) return this.#memory.dialAny(direct, dialOne, { signal });
+    if (direct.length === 0) return this.#met(host, signal);
+    return this.#memory.dialAny(direct, dialOne, { signal }).catch((error: unknown) => {
+      signal?.throwIfAborted();
+      // If the meeting fails, too, the direct failure says more: the control connection shows that a dial should work.
+      return this.#met(host, signal).catch(() => Promise.reject(signal?.reason ?? error));
+    });
   }
 
   /**
@@ -102,6 +129,17 @@ export class DialBackNetwork implements Network {
     } catch (error) {
       await connection.close();
       throw error;
+    }
+  }
+
+  async #met(host: HostId, signal: AbortSignal | undefined): Promise<Connection> {
+    try {
+      if (this.#meet === undefined) throw new Error("this network meets no hosts");
+      return await this.#meet(host, signal);
+    } catch (cause) {
+      if (signal?.aborted) throw signal.reason;
+      const reason = messageOf(cause);
+      throw new NetworkError({ code: "NETWORK_UNREACHABLE", address: nowhere(host), reason }, { cause });
     }
   }
 

@@ -8,12 +8,13 @@ import { StreamChannel, type StreamChannelOptions } from "./channel.ts";
 import { socketOf } from "./counted-tcp.ts";
 import type { EarlyOptions } from "./early-streams.ts";
 import { NetworkError } from "./errors.ts";
-import type { Channel, Connection, HostId, Pace } from "./network.ts";
+import type { Channel, Connection, HostId, Pace, Way } from "./network.ts";
 import { paceOf } from "./pace.ts";
 import { watchQueue } from "./queue-watch.ts";
 import { roundTrip } from "./round-trip.ts";
 import { tcpInfo } from "./socket-options.ts";
 import { sendSteadily } from "./steady-sending.ts";
+import { wayOf } from "./ways.ts";
 
 /** Maximum number of channels of one protocol on one connection, in each direction. libp2p's own limits are 32 and 64. */
 export const CHANNELS_MAX = 4096;
@@ -80,6 +81,10 @@ export class Libp2pConnection implements Connection {
     return plainIp(this.#socket.remoteAddress);
   }
 
+  get way(): Way {
+    return wayOf(this.#socket).way;
+  }
+
   async open(protocol: string, signal?: AbortSignal): Promise<Channel> {
     return this.adopt(await this.#newStream(protocol, signal));
   }
@@ -127,7 +132,12 @@ export class Libp2pConnection implements Connection {
   }
 
   pace(): Pace | undefined {
-    return paceOf(tcpInfo(this.#socket));
+    const pace = paceOf(tcpInfo(this.#socket));
+    // The kernel measures only the path to a relay, not the relay's limit.
+    const { bytesPerSecondMax } = wayOf(this.#socket);
+    if (bytesPerSecondMax === undefined || bytesPerSecondMax > (pace?.bytesPerSecond ?? Infinity))
+      return pace;
+    return { bytesPerSecond: bytesPerSecondMax };
   }
 
   bytesSent(): number {

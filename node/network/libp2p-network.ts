@@ -5,6 +5,7 @@
  * below change the defaults that would break that, and this folder's tests cover each of them.
  */
 
+import type { Socket } from "node:net";
 import { type Identify, identify } from "@libp2p/identify";
 import type { Connection as Libp2pStreams, PrivateKey, Stream } from "@libp2p/interface";
 import { mdns } from "@libp2p/mdns";
@@ -23,15 +24,18 @@ import { dialFailure } from "./dial-failure.ts";
 import { NetworkError } from "./errors.ts";
 import { GOSSIP_ADMISSION, type Gossip } from "./gossip.ts";
 import { type GossipOptions, type GossipsubDeps, GossipsubGossip } from "./gossipsub.ts";
-import { HandshakeRooms } from "./handshake-rooms.ts";
+import { HandshakeRooms, sourceOf } from "./handshake-rooms.ts";
 import type { AdmissionKey, KeyedNetwork, KeyRing } from "./key-ring.ts";
 import { keyOf } from "./keyed-admission.ts";
 import { CHANNELS_MAX, Libp2pConnection } from "./libp2p-connection.ts";
+import { MeetingPoint } from "./meeting/meeting-point.ts";
+import { parseSeatAddress } from "./meeting/seat-address.ts";
 import { NarrowPaths } from "./narrow-paths.ts";
 import type { ChannelHandler, Connection, HostId, Network } from "./network.ts";
 import type { NetworkLog } from "./network-log.ts";
 import { ipOf, type OuterAddress, OwnAddresses } from "./own-addresses.ts";
 import { isFar } from "./pace.ts";
+import { SharedPort } from "./shared-port.ts";
 import { tcpInfo } from "./socket-options.ts";
 
 /**
@@ -94,6 +98,7 @@ type Services = { identify: Identify; ping: Ping };
 
 export class Libp2pNetwork implements KeyedNetwork {
   readonly self: HostId;
+  readonly meetings: MeetingPoint;
 
   readonly #privateKey: PrivateKey;
   readonly #log: NetworkLog;
@@ -112,6 +117,7 @@ export class Libp2pNetwork implements KeyedNetwork {
   readonly #ownAddresses: OwnAddresses;
   readonly #onAddresses = new Set<(addresses: readonly string[]) => void>();
   readonly #addressWatch: AddressWatch;
+  readonly #port = new SharedPort((socket, hello) => this.meetings.arrived(socket, hello));
   #node: Libp2p<Services> | undefined;
   #stopping: Promise<void> | undefined;
 
@@ -141,6 +147,16 @@ export class Libp2pNetwork implements KeyedNetwork {
         log.info("this host's addresses changed", { role: options.role, addresses });
         for (const listener of this.#onAddresses) listener(addresses);
       },
+    });
+    this.meetings = new MeetingPoint({
+      role: options.role,
+      log,
+      connections: () => this.#connections.values(),
+      isMember: (host) => options.keys === undefined || options.keys.offer(host).length > 0,
+      isNarrow: (ip) => this.#isNarrow(ip),
+      suspectNarrow: (ip) => this.#paths.stalled(ip),
+      dialOver: (socket, peer, signal) => this.#dialOnce(addressOf(socket, peer), signal, socket),
+      accept: (socket) => this.#port.accept(socket),
     });
   }
 
@@ -180,6 +196,7 @@ export class Libp2pNetwork implements KeyedNetwork {
       const reason = this.#admission.refusal(streams);
       if (reason !== undefined) this.#cut(connection, reason);
     }
+    this.meetings.recheck();
   }
 
   async start(): Promise<void> {
@@ -190,10 +207,20 @@ export class Libp2pNetwork implements KeyedNetwork {
       const connection = this.#connectionOf(detail);
       if (this.#isMember(detail)) this.#handshakes.sawMember(socketOf(detail).remoteAddress);
       else this.#boundGuest(connection);
+      if (this.#passesRouter(connection, socketOf(detail))) this.meetings.watch(connection, socketOf(detail));
       this.#gossip?.opened(detail);
       for (const listener of this.#onConnection) listener(connection);
     });
-    node.addEventListener("transport:listening", ({ detail }) => this.#ownAddresses.listening(detail));
+    node.addEventListener("transport:listening", ({ detail }) => {
+      this.#ownAddresses.listening(detail);
+      this.#port.listening(detail);
+    });
+    node.addEventListener("peer:identify", ({ detail: { connection: streams, observedAddr } }) => {
+      const connection = this.#connections.get(streams);
+      if (observedAddr === undefined || connection?.direction !== "outbound") return;
+      if (connection.way.kind === "direct")
+        this.meetings.seenAt(observedAddr.toString(), connection, socketOf(streams));
+    });
     node.addEventListener("peer:discovery", ({ detail: { id, multiaddrs } }) => {
       this.#options.mdns?.onFound(id.toString(), multiaddrs.map(String));
     });
@@ -223,6 +250,8 @@ export class Libp2pNetwork implements KeyedNetwork {
   }
 
   async dial(address: string, signal?: AbortSignal): Promise<Connection> {
+    const seat = parseSeatAddress(address);
+    if (seat !== undefined) return this.meetings.dialSeat(address, seat, signal);
     const target = parse(address);
     const key = peerIn(target) ?? address;
     // Dial the same peer only once at a time: libp2p would merge simultaneous dials into one connection, even
@@ -232,19 +261,25 @@ export class Libp2pNetwork implements KeyedNetwork {
     return turns.run(() => this.#dialOnce(target, signal), signal);
   }
 
-  async #dialOnce(target: Multiaddr, signal: AbortSignal | undefined): Promise<Connection> {
+  /** `met`: the socket from a meeting, which is connected already. */
+  async #dialOnce(target: Multiaddr, signal: AbortSignal | undefined, met?: Socket): Promise<Connection> {
     signal?.throwIfAborted();
     const node = this.#node;
     if (node === undefined || this.#stopping !== undefined) {
       throw new NetworkError({ code: "NETWORK_CLOSED", peer: this.self, what: "network" });
     }
     const address = target.toString();
-    const ip = ipOf(address);
+    // A probe for large packets could not dial the address of a meeting.
+    const ip = met === undefined ? ipOf(address) : undefined;
     const wasNarrow = this.#paths.isNarrow(ip);
     const timeout = AbortSignal.timeout(this.#dialTimeoutMs);
     const bounded = signal === undefined ? timeout : AbortSignal.any([signal, timeout]);
     try {
-      const connection = this.#connectionOf(await node.dial(target, { force: true, signal: bounded }));
+      const dialling =
+        met === undefined
+          ? node.dial(target, { force: true, signal: bounded })
+          : this.#port.dial(met, target, bounded);
+      const connection = this.#connectionOf(await dialling);
       await this.#admitted(connection, address, bounded);
       void this.#paths.worked(ip ?? "", address);
       return connection;
@@ -303,6 +338,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     this.#gossip?.stop();
     this.#addressWatch.stop();
     await Promise.all([...this.#connections.values()].map((connection) => connection.close()));
+    await this.meetings.stop();
     await this.#node?.stop();
     this.#log.info("network stopped", { role: this.#options.role });
   }
@@ -361,9 +397,42 @@ export class Libp2pNetwork implements KeyedNetwork {
     return this.#admission.refusal(streams, GOSSIP_ADMISSION) === undefined;
   }
 
+  /** Whether the connection comes from a meeting, or from an address that no member announces, as from behind a NAT. */
+  #passesRouter({ way, direction }: Libp2pConnection, { remoteAddress = "" }: Socket): boolean {
+    if (way.kind !== "direct") return true;
+    if (direction === "outbound" || /^(?:127\.|::1$)/.test(remoteAddress)) return false;
+    return this.#options.keys?.isMemberAt?.(sourceOf(remoteAddress)) === false;
+  }
+
+  /** The control network sends little data, so it always uses small segments. */
+  #isNarrow(ip: string | undefined): boolean {
+    const { hasLargeSegments, role } = this.#options;
+    return hasLargeSegments !== true && (role === "control" || this.#paths.isNarrow(ip));
+  }
+
   #cut(connection: Libp2pConnection, reason: string): void {
     this.#admission.log({ peer: connection.peer, reason });
     connection.abort(new Error(`no longer admitted: ${reason}`));
+  }
+
+  #tcp(): ReturnType<typeof countedTcp> {
+    return countedTcp({
+      ...TCP,
+      isUrgent: this.#options.role === "control",
+      isNarrow: (address) => this.#isNarrow(ipOf(address)),
+      onUpgradeFailed: (raw, error) => {
+        const failure = this.#admission.outboundFailure(raw, error);
+        if (isAbort(failure.cause)) this.#paths.stalled(ipOf(raw.remoteAddr.toString()));
+        return failure;
+      },
+      onInbound: (raw, socket) => {
+        this.#port.divert(raw, socket);
+        return this.#handshakes.enter(raw, socket);
+      },
+      onInboundFailed: (raw, error) => {
+        if (!this.#port.isTaken(raw)) this.#admission.inboundFailed(raw, error);
+      },
+    });
   }
 
   #createNode(): Promise<Libp2p<Services>> {
@@ -373,23 +442,7 @@ export class Libp2pNetwork implements KeyedNetwork {
       start: false,
       privateKey: this.#privateKey,
       addresses: { listen: [...listen], announce: [...announce] },
-      transports: [
-        countedTcp({
-          ...TCP,
-          isUrgent: this.#options.role === "control",
-          // The control network sends little data, so it always uses small segments.
-          isNarrow: (address) =>
-            this.#options.hasLargeSegments !== true &&
-            (this.#options.role === "control" || this.#paths.isNarrow(ipOf(address))),
-          onUpgradeFailed: (raw, error) => {
-            const failure = this.#admission.outboundFailure(raw, error);
-            if (isAbort(failure.cause)) this.#paths.stalled(ipOf(raw.remoteAddr.toString()));
-            return failure;
-          },
-          onInbound: (raw, socket) => this.#handshakes.enter(raw, socket),
-          onInboundFailed: (raw, error) => this.#admission.inboundFailed(raw, error),
-        }),
-      ],
+      transports: [this.#port.transport(this.#tcp())],
       connectionEncrypters: this.#admission.encrypters(),
       streamMuxers: [boundedYamux(YAMUX, YAMUX_BOUNDS)],
       connectionGater: this.#admission.gater(() => this.#stopping !== undefined),
@@ -484,6 +537,10 @@ function parse(address: string): Multiaddr {
   } catch (error) {
     throw new NetworkError({ code: "NETWORK_BAD_ADDRESS", address }, { cause: error });
   }
+}
+
+function addressOf({ remoteFamily, remoteAddress, remotePort }: Socket, peer: HostId): Multiaddr {
+  return parse(`/${remoteFamily === "IPv6" ? "ip6" : "ip4"}/${remoteAddress}/tcp/${remotePort}/p2p/${peer}`);
 }
 
 function peerIn(address: Multiaddr): HostId | undefined {

@@ -45,12 +45,20 @@ export type FrameSource =
  */
 export type Pace = { bytesPerSecond: number; isAssumed?: boolean; isAtLeast?: boolean; isNear?: boolean };
 
+/**
+ * How a connection reaches its peer. `direct`: one of the hosts has dialled the other. `punched`: they have met at a
+ * relay, and opened a hole through their routers. `relayed`: the relay copies their bytes.
+ */
+export type Way = { kind: "direct" } | { kind: "punched" } | { kind: "relayed"; relay: HostId };
+
 /** A connection with one other host, which carries any number of channels. */
 export interface Connection {
   readonly peer: HostId;
   readonly direction: "inbound" | "outbound";
   /** The peer's IP address, as this host sees it; undefined if the connection has ended, or has none. */
   readonly remoteIp?: string | undefined;
+  /** If this is absent, the connection is direct. If it is relayed, `remoteIp` is the relay's. */
+  readonly way?: Way;
   open(protocol: string, signal?: AbortSignal): Promise<Channel>;
   /**
    * Like `open`, but does not wait for the peer, which saves a round trip. If the peer does not speak the protocol, the

@@ -123,6 +123,12 @@ export function presentAddresses(): ReadonlySet<string> {
   );
 }
 
+/** The usable IPv6 addresses of this host's interfaces, best first. */
+export function ownIpv6Addresses(): string[] {
+  const usable = [...ranksNow()].filter(([ip, [way]]) => !isIPv4(ip) && way !== WAY.none);
+  return usable.sort(([, one], [, other]) => compare(one, other)).map(([ip]) => ip);
+}
+
 function ranksNow(): Ranks {
   const known = Object.entries(networkInterfaces()).flatMap(([interfaceName, list = []]) =>
     list.map(({ address, family, internal: isInternal }, index): Known => {

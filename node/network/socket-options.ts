@@ -72,14 +72,23 @@ export type TcpInfo = {
   isRateAtLeast: boolean;
 };
 
+/** For relayed sockets: the round trip from the relay to the peer, in microseconds. */
+const beyondUs = new WeakMap<Socket, number>();
+
+/** Has `tcpInfo` add the rest of the path to its round trips. The kernel sees only the part up to the relay. */
+export function setRoundTripBeyond(socket: Socket, roundTripMs: number): void {
+  beyondUs.set(socket, roundTripMs * 1000);
+}
+
 /** Returns the kernel's measurements for a connection; undefined if the system does not offer them. */
 export function tcpInfo(socket: Socket): TcpInfo | undefined {
   const info = option(socket, { name: TCP_INFO, sizeBytes: INFO_BYTES });
   if (info === undefined || info.length < MIN_RTT_OFFSET + 4) return undefined;
   const hasRate = info.length >= DELIVERY_RATE_OFFSET + 8;
+  const restUs = beyondUs.get(socket) ?? 0;
   return {
-    minRttUs: info.readUInt32LE(MIN_RTT_OFFSET),
-    rttUs: info.readUInt32LE(RTT_OFFSET),
+    minRttUs: info.readUInt32LE(MIN_RTT_OFFSET) + restUs,
+    rttUs: info.readUInt32LE(RTT_OFFSET) + restUs,
     inFlightBytes: info.readUInt32LE(UNACKED_SEGMENTS_OFFSET) * info.readUInt32LE(SEGMENT_BYTES_OFFSET),
     bytesAcked: Number(info.readBigUInt64LE(BYTES_ACKED_OFFSET)),
     timeouts: info[TIMEOUTS_OFFSET]!,

@@ -67,6 +67,7 @@ export class Metrics {
       ),
       counter("offences", "what members sent and should not have", byLabel("kind", offenceCounts())),
       ...this.#links(peers),
+      ...relayFamilies(this.#deps.reach.usage),
       ...domainFamilies(domains),
       ...(await takeoverFamilies(this.#deps, { domains, tried: this.#tried, failovers: this.#failovers })),
       ...this.#migrations.families(running),
@@ -152,6 +153,17 @@ function occupied(path: string): number {
   } catch {
     return 0;
   }
+}
+
+function relayFamilies({ totals, monthBytes }: ApiDeps["reach"]["usage"]): MetricFamily[] {
+  return [
+    counter("relayed_bytes", "what this host has relayed between other hosts", byLabel("traffic", totals)),
+    gauge(
+      "relayed_month_bytes",
+      "the same in this calendar month, also before the daemon's start",
+      monthBytes,
+    ),
+  ];
 }
 
 const STATES = ["alive", "suspect", "dead", "left", "unknown", "revoked"] as const;

@@ -15,6 +15,7 @@
 
 import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { isPlaceholder } from "../../network/dial-back.ts";
 import type { DialBack, HostAnswers } from "./host-requests.ts";
 import type { Links, Summon } from "./links.ts";
 import type { Peers } from "./peers.ts";
@@ -101,8 +102,8 @@ export class HostDialBack {
 
   async #dialBulk(to: string, nonce: string): Promise<void> {
     const { peers, dialBulk } = this.#deps;
-    // Leave out the placeholder that means "ask the host to dial": then both hosts would only ask each other.
-    const addresses = (await peers.dataAddressOf(to)).split(",").filter((each) => !each.startsWith("/p2p/"));
+    // Leave out the placeholders, such as "ask the host to dial": then both hosts would only ask each other.
+    const addresses = (await peers.dataAddressOf(to)).split(",").filter((each) => !isPlaceholder(each));
     if (addresses.length === 0) throw neither(peers.nameOf(to));
     await dialBulk(addresses.join(","), nonce);
   }

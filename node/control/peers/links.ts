@@ -4,10 +4,11 @@
  *
  * A connection is made when this host has something to send, and again after it was lost. Only one dial per host runs
  * at a time, with a growing back-off while the host does not answer. A host without any address is "summoned": a member
- * that is connected to it asks it to dial this host.
+ * that is connected to it asks it to dial this host. Hosts that cannot dial each other meet at a relay (`reach/`).
  */
 
 import { backOffMs } from "../../../protocol/back-off.ts";
+import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import { AddressMemory } from "../../network/address-memory.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
@@ -34,6 +35,19 @@ const HINTS_MAX = 8;
  */
 export type Summon = (host: string, signal: AbortSignal) => Promise<void>;
 
+/**
+ * Whether a data connection with a host is made by a meeting. `last`: only if no dial works. `unknown`: the first
+ * control connection will show it.
+ */
+export type MeetingNeed = "always" | "last" | "unknown" | "never";
+
+/** Other ways to a host than a dial. */
+export type Detours = {
+  /** Makes a connection by `dialDirectly`, or by a meeting. */
+  reach(host: string): Promise<Connection>;
+  needOf(host: string): MeetingNeed;
+};
+
 type Link = {
   addresses: readonly string[];
   /**
@@ -57,6 +71,7 @@ export class Links {
   /** For each host that was asked to dial this one: the function to call when its connection arrives. */
   readonly #arrivals = new Map<string, (connection: Connection) => void>();
   #summon: Summon | undefined;
+  #detours: Detours | undefined;
 
   constructor({ network, clock }: { network: KeyedNetwork; clock: Clock }, options: LinkOptions) {
     this.#network = network;
@@ -76,6 +91,14 @@ export class Links {
 
   summonBy(summon: Summon): void {
     this.#summon = summon;
+  }
+
+  detourBy(detours: Detours): void {
+    this.#detours = detours;
+  }
+
+  meetingNeedOf(host: string): MeetingNeed {
+    return this.#detours?.needOf(host) ?? "never";
   }
 
   /**
@@ -111,14 +134,23 @@ export class Links {
    * has died or lost its address, and this host has not noticed yet.
    */
   existing(host: string, protocol: string): Connection | undefined {
-    return this.#network
-      .connections()
-      .findLast(
-        (connection) =>
-          connection.peer === host &&
-          !this.#dropped.has(connection) &&
-          (this.#network.keyOf(connection)?.allows(protocol) ?? true),
-      );
+    return this.#usable(host, protocol).at(-1);
+  }
+
+  /** Returns the newest open connection with the member that does not come from a meeting. */
+  direct(host: string): Connection | undefined {
+    return this.#usable(host, HOSTS_PROTOCOL).findLast(isDirect);
+  }
+
+  /** Like `direct`, but only a connection whose `remoteIp` this host can probably dial. */
+  dialable(host: string): Connection | undefined {
+    const isAnnounced = (ip: string | undefined): boolean => this.addressesOf(host).map(ipOf).includes(ip);
+    return this.#usable(host, HOSTS_PROTOCOL).findLast(
+      (each) =>
+        isDirect(each) &&
+        each.remoteIp !== undefined &&
+        (each.direction === "outbound" || isAnnounced(each.remoteIp)),
+    );
   }
 
   /**
@@ -126,7 +158,7 @@ export class Links {
    * probably not be dialled then.
    */
   isHidden(host: string): boolean {
-    const connections = this.#network.connections().filter(({ peer }) => peer === host);
+    const connections = this.#network.connections().filter((each) => each.peer === host && isDirect(each));
     const announced = this.addressesOf(host).map(ipOf);
     return (
       connections.length > 0 &&
@@ -180,6 +212,27 @@ export class Links {
     for (const connection of this.#network.connections()) if (connection.peer === host) this.#cut(connection);
   }
 
+  /** Dials the host's addresses, or summons a host that has none. */
+  dialDirectly(host: string): Promise<Connection> {
+    const { dialTimeoutMs: timeoutMs } = this.#options;
+    const addresses = this.addressesOf(host);
+    if (addresses.length === 0) return this.#arrival(host, AbortSignal.timeout(2 * timeoutMs));
+    const dial = (address: string, signal?: AbortSignal): Promise<Connection> =>
+      this.#network.dial(address, signal);
+    return this.#memory.dialAny(addresses, dial, { timeoutMs });
+  }
+
+  #usable(host: string, protocol: string): Connection[] {
+    return this.#network
+      .connections()
+      .filter(
+        (connection) =>
+          connection.peer === host &&
+          !this.#dropped.has(connection) &&
+          (this.#network.keyOf(connection)?.allows(protocol) ?? true),
+      );
+  }
+
   #cut(connection: Connection): void {
     this.#dropped.add(connection);
     void connection.close().catch(() => undefined);
@@ -195,7 +248,7 @@ export class Links {
 
   async #dial(host: string, link: Link): Promise<Connection> {
     try {
-      const connection = await this.#reach(host);
+      const connection = await (this.#detours?.reach(host) ?? this.dialDirectly(host));
       this.#reset(link);
       return connection;
     } catch (error) {
@@ -205,15 +258,6 @@ export class Links {
       link.retryAtMs = this.#clock.nowMs() + delayMs * (0.5 + Math.random());
       throw error;
     }
-  }
-
-  #reach(host: string): Promise<Connection> {
-    const { dialTimeoutMs: timeoutMs } = this.#options;
-    const addresses = this.addressesOf(host);
-    if (addresses.length === 0) return this.#arrival(host, AbortSignal.timeout(2 * timeoutMs));
-    const dial = (address: string, signal?: AbortSignal): Promise<Connection> =>
-      this.#network.dial(address, signal);
-    return this.#memory.dialAny(addresses, dial, { timeoutMs });
   }
 
   async #arrival(host: string, signal: AbortSignal): Promise<Connection> {
@@ -244,4 +288,8 @@ export class Links {
     link.failures = 0;
     link.retryAtMs = 0;
   }
+}
+
+export function isDirect({ way }: Connection): boolean {
+  return way === undefined || way.kind === "direct";
 }

@@ -8,7 +8,7 @@ import { hostNameOrId } from "../../../protocol/names.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
-import { nowhere } from "../../network/dial-back.ts";
+import { atRelay, nowhere } from "../../network/dial-back.ts";
 import { ipOf, portOf } from "../../network/own-addresses.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
@@ -123,8 +123,8 @@ export class Peers {
 
   /**
    * The addresses at which the host takes disk and memory data, best first, separated by commas. A placeholder
-   * (`nowhere`) stands for asking the host to dial this one. Known addresses are returned at once and refreshed in the
-   * background, unless the host has moved. Throws HOST_UNKNOWN.
+   * (`nowhere`) stands for asking the host to dial this one, another (`atRelay`) for a meeting. Known addresses are
+   * returned at once and refreshed in the background, unless the host has moved. Throws HOST_UNKNOWN.
    */
   async dataAddressOf(host: string): Promise<string> {
     const peer = this.#peers.get(host);
@@ -133,9 +133,12 @@ export class Peers {
       const asked = this.ask(host).catch((error: unknown) => {
         this.#log.debug("peer does not answer", { peer: host, reason: messageOf(error) });
       });
-      if (peer.hasMoved) await asked;
+      if (peer.hasMoved || this.#links.meetingNeedOf(host) === "unknown") await asked;
     }
-    return waysToData(peer, { isHidden: this.#links.isHidden(host) }).join(",");
+    const need = this.#links.meetingNeedOf(host);
+    if (need === "always") return atRelay(host);
+    const direct = waysToData(peer, { isHidden: this.#links.isHidden(host) });
+    return [...direct, ...(need === "never" ? [] : [atRelay(host)])].join(",");
   }
 
   /**

@@ -16,6 +16,8 @@ export type RedialDeps = {
   active(): readonly string[];
   /** All members but this host. */
   members(): readonly string[];
+  /** `isHidden`: hosts of other sites cannot dial this one. `hasMet`: the member can be reached only by a meeting. */
+  reach?: { isHidden(): boolean; hasMet(host: string): boolean };
 };
 
 export type RedialOptions = {
@@ -67,9 +69,12 @@ export class Redial {
   }
 
   #round(): void {
-    const { active, members, network } = this.#deps;
+    const { active, members, network, reach } = this.#deps;
     if (this.#isAlone()) this.#dial(some([...this.#seeds, ...members()]));
-    // Other hosts cannot dial a host without an address, such as one behind a NAT. So it has to dial all of them.
+    // Other hosts cannot dial a host behind a NAT, so it has to dial all of them. That includes the dead ones that it
+    // could dial: such a member may be a relay, and cannot tell this host that it is back.
+    else if (reach?.isHidden())
+      this.#dial([...some(active()), ...some(members().filter((host) => !reach.hasMet(host)))]);
     else if (network.addresses().length === 0) this.#dial(active());
   }
 
@@ -80,7 +85,7 @@ export class Redial {
 
   #dial(hosts: readonly string[]): void {
     const { network, links, isMember } = this.#deps;
-    const due = hosts.filter(
+    const due = [...new Set(hosts)].filter(
       (host) =>
         host !== network.self &&
         isMember(host) &&

@@ -1,0 +1,76 @@
+/** Leaves seats for this host's invitations at its relays, if joining hosts cannot dial this one (`seat-address.ts`). */
+
+import { seatTicket } from "../../network/meeting/seat-address.ts";
+import type { Connection } from "../../network/network.ts";
+import { ipOf } from "../../network/own-addresses.ts";
+import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
+import type { Relays } from "./relays.ts";
+import { askOver } from "./requests.ts";
+
+const RELAYS_MAX = 16;
+
+export type OpenInvitation = { secret: Uint8Array; expiresAtMs: number };
+
+/** A relay that keeps the seats, with its multiaddrs, best first and without its id. */
+export type SeatKeeper = { host: string; addresses: string[] };
+
+export class InvitationSeats {
+  readonly #deps: ReachDeps & { relays: Relays; isHidden(): boolean };
+  readonly #options: ReachOptions;
+  #invitations: readonly OpenInvitation[] = [];
+  /** The connections over which the present invitations were told. A relay that has restarted has a new one. */
+  #told = new WeakSet<Connection>();
+  /** The relays that may still have seats of this host. */
+  readonly #keepers = new Set<string>();
+
+  constructor(deps: ReachDeps & { relays: Relays; isHidden(): boolean }, options: ReachOptions) {
+    this.#deps = deps;
+    this.#options = options;
+  }
+
+  /** Replaces the seats by those of these invitations. Returns the relays that have taken them, best first. */
+  leave(invitations: readonly OpenInvitation[]): Promise<SeatKeeper[]> {
+    this.#invitations = invitations;
+    this.#told = new WeakSet();
+    return this.renew();
+  }
+
+  /** Tells the relays that do not know the present invitations. Call it regularly. Never rejects. */
+  async renew(): Promise<SeatKeeper[]> {
+    const { relays, isHidden, clock } = this.#deps;
+    const open = this.#invitations.filter(({ expiresAtMs }) => clock.wallMs() < expiresAtMs);
+    const isNeeded = open.length > 0 && isHidden();
+    if (!isNeeded && this.#keepers.size === 0) return [];
+    const due = relays
+      .candidates()
+      .filter(({ peer }, index) => this.#keepers.has(peer) || (isNeeded && index < RELAYS_MAX))
+      .filter((connection) => !this.#told.has(connection));
+    return (await Promise.all(due.map((connection) => this.#tell(connection, open)))).flat();
+  }
+
+  async #tell(connection: Connection, open: readonly OpenInvitation[]): Promise<SeatKeeper[]> {
+    const { clock, links } = this.#deps;
+    const { peer: host, remoteIp } = connection;
+    const seats = open.map(({ secret, expiresAtMs }) => ({
+      ticket: seatTicket(secret),
+      validMs: Math.max(0, expiresAtMs - clock.wallMs()),
+    }));
+    const told = this.#told.add(connection);
+    const signal = AbortSignal.timeout(this.#options.askTimeoutMs);
+    try {
+      await askOver(connection, { ask: "seats", seats }, signal);
+    } catch {
+      // A refusal would only be repeated.
+      if (signal.aborted) told.delete(connection);
+      return [];
+    }
+    if (seats.length === 0) {
+      this.#keepers.delete(host);
+      return [];
+    }
+    this.#keepers.add(host);
+    const addresses = links.addressesOf(host).map((address) => address.split("/p2p/")[0]!);
+    addresses.sort((one, other) => Number(ipOf(other) === remoteIp) - Number(ipOf(one) === remoteIp));
+    return [{ host, addresses }];
+  }
+}

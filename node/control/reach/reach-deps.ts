@@ -1,0 +1,38 @@
+/** What the files of this folder need from the rest of the control process. */
+
+import type { MemberStatus } from "../../../protocol/membership/messages.ts";
+import type { NodeConfig } from "../../config/config.ts";
+import type { MeetingSide } from "../../ipc/meeting-side.ts";
+import type { KeyedNetwork } from "../../network/key-ring.ts";
+import type { MeetingPoint } from "../../network/meeting/meeting-point.ts";
+import type { Clock } from "../../system/clock.ts";
+import type { Log } from "../../system/log.ts";
+import type { Links } from "../peers/links.ts";
+
+export type MeetingNetwork = KeyedNetwork & { readonly meetings: MeetingPoint };
+
+export type ReachDeps = {
+  network: MeetingNetwork;
+  links: Links;
+  clock: Clock;
+  log: Log;
+  /** The meetings of the data process. */
+  data(): MeetingSide;
+  /** The multiaddrs at which other hosts reach the data process. */
+  dataAddresses(): readonly string[];
+  /** All members but this host. */
+  members(): readonly string[];
+  nameOf(host: string): string;
+  /** What membership knows of the host; undefined if it has not heard of it. */
+  viewOf(host: string): { status: MemberStatus; rttMs: number | undefined } | undefined;
+};
+
+export type ReachOptions = {
+  relay: NodeConfig["relay"];
+  /** The file with the count of relayed bytes. */
+  usageFile: string;
+  /** How long one address may take to answer. */
+  dialTimeoutMs: number;
+  /** How long a host may take to answer a request about a meeting. */
+  askTimeoutMs: number;
+};

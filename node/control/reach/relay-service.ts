@@ -1,0 +1,110 @@
+/** Answers the members that ask this host to be their relay. `network/meeting/relay.ts` then holds the meeting. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import { reset } from "../../network/meeting/sockets.ts";
+import type { Arrival } from "../../network/meeting/tickets.ts";
+import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
+import type { RelayUsage } from "./relay-usage.ts";
+import {
+  type Arrange,
+  type Arranged,
+  askOver,
+  type Come,
+  isEarlierVersion,
+  SEAT_ADDRESSES_MAX,
+  type Terms,
+} from "./requests.ts";
+
+export class RelayService {
+  readonly #deps: ReachDeps;
+  readonly #options: ReachOptions;
+  readonly #usage: RelayUsage;
+  /** By inviter: the tickets of its invitations' seats, and when each expires. */
+  readonly #seats = new Map<string, ReadonlyMap<string, number>>();
+
+  constructor(deps: ReachDeps, options: ReachOptions, usage: RelayUsage) {
+    this.#deps = deps;
+    this.#options = options;
+    this.#usage = usage;
+    deps.network.meetings.onUnknownTicket((arrival) => this.#seatGuest(arrival));
+  }
+
+  terms(other: string | undefined): Terms {
+    const { carries, bandwidthMaxBytesPerSecond } = this.#options.relay;
+    const isConnected = other !== undefined && this.#deps.links.direct(other) !== undefined;
+    return {
+      carriesData: this.#whyNoData() === undefined,
+      bytesPerSecondMax: bandwidthMaxBytesPerSecond,
+      reaches: carries !== "nothing" && isConnected,
+    };
+  }
+
+  async arrange(asker: string, { with: other, lane, punches, mayRelay, id }: Arrange): Promise<Arranged> {
+    const { network, links, data, dataAddresses, nameOf } = this.#deps;
+    const { relay, askTimeoutMs } = this.#options;
+    if (relay.carries === "nothing")
+      return { obstacle: "no-relay", reason: "relay.carries is nothing there" };
+    const connection = other === asker ? undefined : links.direct(other);
+    if (connection === undefined) {
+      return { obstacle: "no-relay", reason: `it has no direct connection with ${nameOf(other)}` };
+    }
+    const isControl = lane === "control";
+    const whyNot = isControl ? undefined : this.#whyNoData();
+    if (!punches && whyNot !== undefined) return { obstacle: "not-carried", reason: whyNot };
+    const signal = AbortSignal.timeout(askTimeoutMs);
+    const order = { between: [asker, other], punches, carries: mayRelay && whyNot === undefined } as const;
+    const tickets = await untilAborted((isControl ? network.meetings : data()).reserve(order), signal);
+    const addresses = (isControl ? network.addresses() : dataAddresses()).slice(0, SEAT_ADDRESSES_MAX);
+    const bytesPerSecondMax = isControl ? undefined : relay.bandwidthMaxBytesPerSecond;
+    const seat = { ticket: tickets[1], addresses };
+    try {
+      await askOver(
+        connection,
+        { ask: "come", with: asker, lane, punches, id, seat, bytesPerSecondMax },
+        signal,
+      );
+    } catch (error) {
+      if (isEarlierVersion(error)) {
+        return { obstacle: "earlier-version", reason: `${nameOf(other)} runs an earlier version` };
+      }
+      return { obstacle: "unreachable", reason: `${nameOf(other)} does not come: ${messageOf(error)}` };
+    }
+    return { seat: { ticket: tickets[0], addresses }, bytesPerSecondMax };
+  }
+
+  /** Replaces the seats of an inviter. Throws if this host relays nothing. */
+  keepSeats(inviter: string, seats: readonly { ticket: string; validMs: number }[]): void {
+    if (this.#options.relay.carries === "nothing") throw new Error("relay.carries is nothing there");
+    const nowMs = this.#deps.clock.nowMs();
+    this.#seats.set(inviter, new Map(seats.map(({ ticket, validMs }) => [ticket, nowMs + validMs])));
+  }
+
+  /** Calls the inviter to a host that has presented one of its seats. Returns false if there is no such seat. */
+  #seatGuest(guest: Arrival): boolean {
+    const { network, links, clock, log } = this.#deps;
+    const nowMs = clock.nowMs();
+    const [inviter] =
+      [...this.#seats].find(([, seats]) => nowMs < (seats.get(guest.hello.ticket) ?? 0)) ?? [];
+    // A revoked inviter has no connection.
+    const connection = inviter === undefined ? undefined : links.direct(inviter);
+    if (connection === undefined) return false;
+    const call = async (): Promise<void> => {
+      const ticket = network.meetings.relay.reserveForGuest(guest, connection.peer);
+      const seat = { ticket, addresses: network.addresses().slice(0, SEAT_ADDRESSES_MAX) };
+      const come: Come = { ask: "come", with: "a joining host", lane: "control", punches: false, seat };
+      await askOver(connection, come, AbortSignal.timeout(this.#options.askTimeoutMs));
+    };
+    call().catch((error: unknown) => {
+      log.warn("a joining host was not passed to its inviter", { inviter, reason: messageOf(error) });
+      reset(guest.socket);
+    });
+    return true;
+  }
+
+  #whyNoData(): string | undefined {
+    const { carries } = this.#options.relay;
+    if (carries !== "all") return `relay.carries is ${carries} there`;
+    return this.#usage.leftBytes > 0 ? undefined : "it has relayed relay.bytesPerMonthMax in this month";
+  }
+}

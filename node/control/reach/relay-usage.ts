@@ -1,0 +1,95 @@
+/** Counts the bytes that this host relays. The count of each calendar month (UTC) is kept across restarts. */
+
+import { readFile } from "node:fs/promises";
+import { z } from "zod";
+import { Turns } from "../../../storage/turns.ts";
+import type { Log } from "../../system/log.ts";
+import { replaceFile } from "../../system/replace-file.ts";
+
+/** A crash forgets at most the bytes of `SAVE_SOON_MS`, or `UNSAVED_BYTES_MAX`. Gossip alone causes few writes. */
+const UNSAVED_BYTES_MAX = 1 << 20;
+const SAVE_SOON_MS = 2_000;
+/** Several months are kept, so that a clock which is wrong for a while does not reset the count. */
+const MONTHS_MAX = 12;
+
+const Stored = z.object({ bytesByMonth: z.record(z.string(), z.number().min(0)) });
+
+export type Traffic = "control" | "data";
+
+export type RelayUsageDeps = { file: string; log: Log; wallMs(): number };
+
+export class RelayUsage {
+  /** The bytes since the daemon's start. */
+  readonly totals: Record<Traffic, number> = { control: 0, data: 0 };
+  readonly #deps: RelayUsageDeps;
+  readonly #bytesMax: number;
+  readonly #turns = new Turns();
+  /** The month that was counted last is the last entry. */
+  #months = new Map<string, number>();
+  #unsavedBytes = 0;
+  #timer: NodeJS.Timeout | undefined;
+
+  constructor(deps: RelayUsageDeps, bytesPerMonthMax: number | undefined) {
+    this.#deps = deps;
+    this.#bytesMax = bytesPerMonthMax ?? Number.POSITIVE_INFINITY;
+  }
+
+  async load(): Promise<void> {
+    const { file, log } = this.#deps;
+    try {
+      const { bytesByMonth } = Stored.parse(JSON.parse(await readFile(file, "utf8")));
+      this.#months = new Map(Object.entries(bytesByMonth));
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code === "ENOENT") return;
+      log.warn("the count of relayed bytes cannot be read, and begins at 0", { file, error });
+    }
+  }
+
+  get monthBytes(): number {
+    return this.#months.get(this.#month()) ?? 0;
+  }
+
+  /** How many more bytes of data this host may relay in this month. */
+  get leftBytes(): number {
+    return Math.max(0, this.#bytesMax - this.monthBytes);
+  }
+
+  add(traffic: Traffic, bytes: number): void {
+    if (bytes === 0) return;
+    const [month, before] = [this.#month(), this.monthBytes];
+    this.totals[traffic] += bytes;
+    this.#months.delete(month);
+    this.#months.set(month, before + bytes);
+    this.#unsavedBytes += bytes;
+    const isLimitReached = before < this.#bytesMax && this.leftBytes === 0;
+    if (isLimitReached) {
+      const fields = { month, bytesPerMonthMax: this.#bytesMax };
+      this.#deps.log.warn("this host relays only control messages for the rest of the month", fields);
+      void this.save();
+    } else if (this.#unsavedBytes >= UNSAVED_BYTES_MAX) {
+      this.#timer ??= setTimeout(() => void this.save(), SAVE_SOON_MS).unref();
+    }
+  }
+
+  /** Writes the counts, if they have changed. Never rejects. */
+  save(): Promise<void> {
+    const { file, log } = this.#deps;
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+    return this.#turns.run(async () => {
+      const bytes = this.#unsavedBytes;
+      if (bytes === 0) return;
+      const bytesByMonth = Object.fromEntries([...this.#months].slice(-MONTHS_MAX));
+      try {
+        await replaceFile(file, `${JSON.stringify({ bytesByMonth })}\n`);
+        this.#unsavedBytes -= bytes;
+      } catch (error) {
+        log.warn("the count of relayed bytes was not written", { file, error });
+      }
+    });
+  }
+
+  #month(): string {
+    return new Date(this.#deps.wallMs()).toISOString().slice(0, "2000-01".length);
+  }
+}

@@ -1,0 +1,76 @@
+/**
+ * The requests about meetings (CLUSTER.md §17.4). They have a protocol of their own, which hosts of earlier versions do
+ * not speak. Unknown fields are ignored, so that later versions can add some.
+ */
+
+import { z } from "zod";
+import { MEETING_PROTOCOL } from "../../../protocol/limits.ts";
+import { NetworkError } from "../../network/errors.ts";
+import type { Connection } from "../../network/network.ts";
+import { askHost, IdText } from "../peers/request.ts";
+
+export const SEAT_ADDRESSES_MAX = 32;
+/** As many as a host may have open invitations. */
+const SEATS_MAX = 1024;
+
+export const Hex16 = z.string().regex(/^[0-9a-f]{32}$/);
+export const Addresses = z.array(z.string().max(512)).max(SEAT_ADDRESSES_MAX);
+
+/**
+ * What a meeting is for. `control` and `data`: a connection of that network. `socket`: a plain socket for the control
+ * process (`plain-sockets.ts`), which the relay treats like data.
+ */
+const Lane = z.enum(["control", "data", "socket"]);
+export type Lane = z.infer<typeof Lane>;
+
+/** A ticket, and the multiaddrs that the host announces for the port at which it counts. */
+export const NamedSeat = z.object({ ticket: Hex16, addresses: Addresses });
+export type NamedSeat = z.infer<typeof NamedSeat>;
+
+const Rate = z.number().positive().optional();
+/** `id` names the plain socket that the meeting is for. */
+const about = { with: IdText, lane: Lane, punches: z.boolean(), id: Hex16.optional() };
+
+const Arrange = z.object({ ask: z.literal("arrange"), ...about, mayRelay: z.boolean() });
+export type Arrange = z.infer<typeof Arrange>;
+
+const Come = z.object({ ask: z.literal("come"), ...about, seat: NamedSeat, bytesPerSecondMax: Rate });
+export type Come = z.infer<typeof Come>;
+
+export const Request = z.discriminatedUnion("ask", [
+  Arrange,
+  Come,
+  z.object({ ask: z.literal("terms"), with: IdText.optional() }),
+  z.object({
+    ask: z.literal("seats"),
+    seats: z.array(z.object({ ticket: Hex16, validMs: z.number().min(0) })).max(SEATS_MAX),
+  }),
+]);
+export type Request = z.infer<typeof Request>;
+
+/**
+ * Why two hosts have no way to each other. `no-relay`: no member that both can dial is willing. `earlier-version`: the
+ * other host cannot meet. `not-carried`: there is no hole, and no relay carries such data. `unreachable`: anything else.
+ */
+export const Obstacle = z.enum(["no-relay", "earlier-version", "not-carried", "unreachable"]);
+export type Obstacle = z.infer<typeof Obstacle>;
+
+export const Arranged = z.union([
+  z.object({ seat: NamedSeat, bytesPerSecondMax: Rate }),
+  z.object({ obstacle: Obstacle.catch("unreachable"), reason: z.string().max(4096) }),
+]);
+export type Arranged = z.infer<typeof Arranged>;
+
+/** `reaches`: the relay is willing to arrange meetings with the host that the request names, and has a direct connection with it. */
+export const Terms = z.object({ carriesData: z.boolean(), bytesPerSecondMax: Rate, reaches: z.boolean() });
+export type Terms = z.infer<typeof Terms>;
+
+/** Sends a request over exactly this connection. A dial could lead to another meeting. */
+export function askOver(connection: Connection, request: Request, signal: AbortSignal): Promise<unknown> {
+  const to = { host: connection.peer, protocol: MEETING_PROTOCOL };
+  return askHost({ connect: async () => connection }, to, request, signal);
+}
+
+export function isEarlierVersion(error: unknown): boolean {
+  return error instanceof NetworkError && error.code === "NETWORK_NO_PROTOCOL";
+}

@@ -1,0 +1,218 @@
+/**
+ * The meetings of one network: it attends them, holds them as a relay, and watches the connections that pass NAT routers
+ * and relays. The control process arranges meetings (`control/reach/`).
+ */
+
+import type { Socket } from "node:net";
+import { messageOf } from "../../../protocol/errors.ts";
+import { NetworkError } from "../errors.ts";
+import type { Libp2pConnection } from "../libp2p-connection.ts";
+import type { Connection, HostId, Way } from "../network.ts";
+import type { NetworkLog } from "../network-log.ts";
+import { ipOf } from "../own-addresses.ts";
+import { setWay } from "../ways.ts";
+import { type Appointment, MeetingFailure } from "./appointments.ts";
+import { attend, knock, type Seat } from "./attend.ts";
+import { PathWatch } from "./path-watch.ts";
+import { type MeetingOrder, Relay } from "./relay.ts";
+import { type IsNarrow, reset } from "./sockets.ts";
+import { canonicalIp } from "./targets.ts";
+import { type Arrival, TICKET_MS, Tickets } from "./tickets.ts";
+import { decodeHello } from "./wire.ts";
+
+/** A control connection is replaced before it is cut, so a wrong suspicion costs little. A data connection is cut first. */
+const TIMEOUTS_MAX = { control: 3, data: 4 };
+/** A connection through a suspect relay has this long to show that it works. */
+const DOUBT_MS = 1_500;
+/** Less than this is no progress: the kernel of a hung relay still acknowledges a ping. */
+const PROGRESS_BYTES_MIN = 4096;
+/** If a connection stalls before this much has arrived, its path may lose large packets. */
+const LARGE_BYTES = 64 << 10;
+
+export type MeetingPointDeps = {
+  role: "control" | "data";
+  log: NetworkLog;
+  connections(): Iterable<Libp2pConnection>;
+  isMember(host: HostId): boolean;
+  isNarrow: IsNarrow;
+  suspectNarrow(ip: string | undefined): void;
+  /** Makes the usual handshake over the socket, as the host that dials. */
+  dialOver(socket: Socket, peer: HostId, signal: AbortSignal | undefined): Promise<Connection>;
+  /** Treats the socket like one that the listener has accepted. */
+  accept(socket: Socket): void;
+};
+
+export type Met = { socket: Socket; way: Way };
+
+export class MeetingPoint {
+  readonly relay: Relay;
+  readonly #deps: MeetingPointDeps;
+  readonly #tickets = new Tickets();
+  readonly #paths = new PathWatch();
+  readonly #stopped = new AbortController();
+  /** By member: the address from which it has last seen this host come, if a NAT router had translated it. */
+  readonly #outerIps = new Map<HostId, string>();
+  #onStalled: (connection: Libp2pConnection) => void = (connection) => this.#abort(connection);
+  #onUnknownTicket: (arrival: Arrival) => boolean = () => false;
+
+  constructor(deps: MeetingPointDeps) {
+    this.#deps = deps;
+    this.relay = new Relay({ role: deps.role, log: deps.log, tickets: this.#tickets, paths: this.#paths });
+  }
+
+  /** Calls `listener` again and again while a connection is stalled. Without a listener, the connection is cut. */
+  onStalled(listener: (connection: Connection) => void): void {
+    this.#onStalled = listener;
+  }
+
+  /** `listener` returns whether it has taken the socket. */
+  onUnknownTicket(listener: (arrival: Arrival) => boolean): void {
+    this.#onUnknownTicket = listener;
+  }
+
+  /** The addresses of the NAT routers behind which the members see this host. */
+  outerIps(): string[] {
+    return [...new Set(this.#outerIps.values())].sort();
+  }
+
+  /** Prepares a meeting of two other hosts at this network's port. Returns a ticket for each. */
+  reserve(order: MeetingOrder): Promise<[string, string]> {
+    return this.relay.reserve(order);
+  }
+
+  /** Attends a meeting, and returns its plain socket. Throws MeetingFailure. */
+  async meet(appointment: Appointment, signal?: AbortSignal): Promise<Met> {
+    const { peer, relay, bytesPerSecondMax } = appointment;
+    const startMs = performance.now();
+    const attended = await attend(appointment, this.#how(signal)).catch((cause: unknown) => {
+      throw new MeetingFailure("failed", messageOf(cause), { cause });
+    });
+    if (attended === undefined) throw new MeetingFailure("no-hole", "hole punching failed");
+    const { socket, isPunched } = attended;
+    const way: Way = isPunched ? { kind: "punched" } : { kind: "relayed", relay };
+    setWay(socket, { way, bytesPerSecondMax: isPunched ? undefined : bytesPerSecondMax });
+    const tookMs = Math.round(performance.now() - startMs);
+    this.#deps.log.info("met a host", { role: this.#deps.role, peer, relay, way: way.kind, tookMs });
+    return { socket, way };
+  }
+
+  /** Attends a meeting that this host has asked for, and makes the handshake there. Throws MeetingFailure. */
+  async dial(appointment: Appointment, signal?: AbortSignal): Promise<Connection> {
+    const { socket, way } = await this.meet(appointment, signal);
+    try {
+      return await this.#deps.dialOver(socket, appointment.peer, signal);
+    } catch (cause) {
+      socket.destroy();
+      throw new MeetingFailure(way.kind === "punched" ? "no-hole" : "failed", messageOf(cause), { cause });
+    }
+  }
+
+  /** Begins to attend a meeting that another host has asked for. That host then begins the handshake. */
+  join(appointment: Appointment): void {
+    this.meet(appointment).then(
+      ({ socket }) => this.#deps.accept(socket),
+      (error: unknown) =>
+        this.#deps.log.debug("a meeting failed", { peer: appointment.peer, reason: messageOf(error) }),
+    );
+  }
+
+  /** Reaches an inviter through the seat that it has left at a relay (`seat-address.ts`). Throws NetworkError. */
+  async dialSeat(address: string, seat: Seat & { peer: HostId }, signal?: AbortSignal): Promise<Connection> {
+    const unreachable = (reason: string): NetworkError =>
+      new NetworkError({ code: "NETWORK_UNREACHABLE", address: address.split("/seat/")[0]!, reason });
+    const attended = await attend(seat, this.#how(signal)).catch((error: unknown) => {
+      if (signal?.aborted) throw signal.reason;
+      throw unreachable(messageOf(error));
+    });
+    if (attended === undefined) throw unreachable("it relays nothing");
+    return this.#deps.dialOver(attended.socket, seat.peer, signal).catch((error: unknown) => {
+      attended.socket.destroy();
+      throw error;
+    });
+  }
+
+  /** Gives a member a ticket for a plain socket to this host itself. */
+  expect(member: HostId): { ticket: string; socket: Promise<Socket> } {
+    const { ticket, arrival } = this.#tickets.issue(member);
+    const socket = arrival.then(async (arrived) => {
+      await new Promise((sent) => arrived.socket.write(Uint8Array.of(1), sent));
+      return arrived.socket;
+    });
+    socket.catch(() => undefined);
+    return { ticket, socket };
+  }
+
+  /** Uses a ticket from another host's `expect`. */
+  knock(seat: Seat, signal?: AbortSignal): Promise<Socket> {
+    return knock(seat, this.#how(signal));
+  }
+
+  /** Takes a connection that has begun with a meeting's hello. Returns false, and resets it, if its ticket is unknown. */
+  arrived(socket: Socket, hello: Buffer): boolean {
+    const arrival = { socket, hello: decodeHello(hello) };
+    const isTaken = this.#tickets.redeem(arrival) || this.#onUnknownTicket(arrival);
+    if (!isTaken) reset(socket);
+    return isTaken;
+  }
+
+  /** Watches a connection that passes a NAT router or a relay. */
+  watch(connection: Libp2pConnection, socket: Socket): void {
+    const timeoutsMax = TIMEOUTS_MAX[this.#deps.role];
+    this.#paths.watch(socket, { timeoutsMax, onStalled: () => this.#onStalled(connection) });
+  }
+
+  /** Call this with the multiaddr from which a member has seen this host come, on a connection that this host dialled. */
+  seenAt(observed: string, connection: Libp2pConnection, socket: Socket): void {
+    const [outer, own] = [canonicalIp(ipOf(observed)), canonicalIp(connection.localIp)];
+    if (outer === undefined || own === undefined) return;
+    // A member that sees a loopback address is reached through a tunnel, which says nothing about this host's network.
+    if (outer === own || /^(?:127\.|::1$)/.test(outer)) return void this.#outerIps.delete(connection.peer);
+    this.#outerIps.set(connection.peer, outer);
+    this.watch(connection, socket);
+  }
+
+  /** Tests the connections that `relay` carries, and treats those without progress as stalled. */
+  async doubt(relay: HostId): Promise<void> {
+    const carried = [...this.#deps.connections()].filter(({ way }) => isRelayedBy(way, relay));
+    const tests = carried.map(async (connection) => {
+      const [received, arrived] = [connection.bytesReceived(), connection.bytesArrived()];
+      await connection.ping(AbortSignal.timeout(DOUBT_MS)).catch(() => undefined);
+      const isTaking = connection.bytesArrived() - arrived >= PROGRESS_BYTES_MIN;
+      if (connection.bytesReceived() === received && !isTaking) this.#onStalled(connection);
+    });
+    await Promise.all(tests);
+  }
+
+  /** Cuts what this host relays for hosts that are no members any more, and what those relay for this host. */
+  recheck(): void {
+    const { isMember, connections } = this.#deps;
+    this.relay.cut((host) => !isMember(host));
+    for (const host of this.#outerIps.keys()) if (!isMember(host)) this.#outerIps.delete(host);
+    for (const connection of [...connections()]) {
+      const { way } = connection;
+      if (way.kind === "relayed" && !isMember(way.relay))
+        connection.abort(new Error("its relay was revoked"));
+    }
+  }
+
+  async stop(): Promise<void> {
+    this.#stopped.abort(new Error("this host stops"));
+    this.relay.cut(() => true);
+    this.#tickets.withdrawAll();
+    await this.relay.meter.settle();
+  }
+
+  #abort(connection: Libp2pConnection): void {
+    if (connection.bytesArrived() < LARGE_BYTES) this.#deps.suspectNarrow(connection.remoteIp);
+    connection.abort(new Error("the path through a router or a relay has broken"));
+  }
+
+  #how(signal: AbortSignal | undefined): { isNarrow: IsNarrow; signal: AbortSignal } {
+    const limits = [this.#stopped.signal, AbortSignal.timeout(TICKET_MS), ...(signal ? [signal] : [])];
+    return { isNarrow: this.#deps.isNarrow, signal: AbortSignal.any(limits) };
+  }
+}
+
+function isRelayedBy(way: Way, relay: HostId): boolean {
+  return way.kind === "relayed" && way.relay === relay;
+}

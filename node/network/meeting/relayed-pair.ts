@@ -1,0 +1,71 @@
+/** Copies bytes between two sockets, in both directions. An orderly end is passed on as such, a failure as a reset. */
+
+import type { Socket } from "node:net";
+import type { RelayMeter } from "./relay-meter.ts";
+import { renewed, reset } from "./sockets.ts";
+
+export type PairOptions = {
+  /** Each direction has one buffer of this size, and reads again when the other socket has taken it. */
+  bufferBytes: number;
+  meter: RelayMeter;
+  /** Called when the month's bytes are used up. */
+  onUsedUp(): void;
+};
+
+export class RelayedPair {
+  readonly sockets: readonly [Socket, Socket];
+  /** Resolves when both sockets are closed. */
+  readonly closed: Promise<unknown>;
+  readonly #options: PairOptions;
+
+  /** Takes the connections out of the two sockets, which must have no unread bytes. Throws if one has ended. */
+  constructor(one: Socket, other: Socket, options: PairOptions) {
+    this.#options = options;
+    if (one.destroyed || other.destroyed) throw new Error("the meeting was ended");
+    this.sockets = [this.#reading(one, 0), this.#reading(other, 1)];
+    this.closed = Promise.all(this.sockets.map((socket) => new Promise((end) => socket.once("close", end))));
+  }
+
+  /** Sends `first` to both hosts, and begins to copy. */
+  start(first: Uint8Array): void {
+    for (const [index, from] of this.sockets.entries()) {
+      const to = this.sockets[1 - index]!;
+      from.once("end", () => to.end());
+      from.once("close", (hasFailed) => {
+        if (hasFailed) reset(to);
+      });
+      from.write(first);
+      from.resume();
+    }
+  }
+
+  cut(): void {
+    for (const socket of this.sockets) reset(socket);
+  }
+
+  /** Reuses one buffer, because `pipe` allocates one for each read, which costs more than the copying. */
+  #reading(socket: Socket, index: 0 | 1): Socket {
+    const buffer = Buffer.allocUnsafeSlow(this.#options.bufferBytes);
+    const callback = (size: number): boolean => this.#pass(index, buffer.subarray(0, size));
+    return renewed(socket, { allowHalfOpen: true, onread: { buffer, callback } });
+  }
+
+  /** Returns whether the socket may read on at once. Otherwise resumes it later. */
+  #pass(index: 0 | 1, bytes: Buffer): boolean {
+    const { meter, onUsedUp } = this.#options;
+    const [from, to] = [this.sockets[index], this.sockets[1 - index]!];
+    const waitMs = meter.spend(bytes.length);
+    const resumeAtMs = performance.now() + waitMs;
+    let isPaused = false;
+    to.write(bytes, (error) => {
+      if (!isPaused || error) return;
+      const leftMs = resumeAtMs - performance.now();
+      if (leftMs > 0) setTimeout(() => from.resume(), leftMs);
+      else from.resume();
+    });
+    // Node calls the function above only after this one has returned, even if the kernel took all bytes at once.
+    isPaused = waitMs > 0 || to.writableLength > 0;
+    if (meter.isUsedUp) onUsedUp();
+    return !isPaused;
+  }
+}

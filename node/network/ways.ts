@@ -1,0 +1,18 @@
+/** Records by which way each socket reaches its peer. */
+
+import type { Socket } from "node:net";
+import type { Way } from "./network.ts";
+
+/** `bytesPerSecondMax`: the relay's limit. */
+export type SocketWay = { way: Way; bytesPerSecondMax?: number | undefined };
+
+const DIRECT: SocketWay = { way: { kind: "direct" } };
+const ways = new WeakMap<Socket, SocketWay>();
+
+export function setWay(socket: Socket, way: SocketWay): void {
+  ways.set(socket, way);
+}
+
+export function wayOf(socket: Socket): SocketWay {
+  return ways.get(socket) ?? DIRECT;
+}

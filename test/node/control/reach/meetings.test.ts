@@ -1,0 +1,204 @@
+/** Tests how hosts that cannot dial each other meet at a relay, and the relay's limits. */
+
+import { randomBytes } from "node:crypto";
+import { once } from "node:events";
+import { connect } from "node:net";
+import { generateKeyPair } from "@libp2p/crypto/keys";
+import { afterEach, expect, it } from "vitest";
+import type { PlainSocket } from "../../../../node/control/reach/plain-sockets.ts";
+import { keyIdOf } from "../../../../node/network/key-ring.ts";
+import { dialOnlyNetwork } from "../../../../node/network/libp2p-network.ts";
+import { seatAddress } from "../../../../node/network/meeting/seat-address.ts";
+import { endpointOf } from "../../../../node/network/meeting/targets.ts";
+import { OPEN_TICKETS_MAX } from "../../../../node/network/meeting/tickets.ts";
+import { encodeHello, INTRODUCTION_SIZE, readExactly } from "../../../../node/network/meeting/wire.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
+import { closeOf, echo, type ReachHost, ReachHosts } from "./reach-hosts.ts";
+
+const HIDDEN = { isHidden: true } as const;
+const hosts = new ReachHosts();
+afterEach(() => hosts.stop());
+
+function randomFrames(count: number): Buffer[] {
+  return Array.from({ length: count }, () => randomBytes(64 << 10));
+}
+
+it("two hidden hosts are relayed on both ports, the bytes arrive unchanged, and the relay counts them", async () => {
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {} });
+  await (await alpha.connect(beta)).ping();
+  const relayed = { kind: "relayed", relay: hub.id };
+  expect([alpha.reach.wayTo(beta.id), beta.reach.wayTo(alpha.id)]).toEqual([relayed, relayed]);
+  expect(alpha.reach.wayTo(hub.id)).toEqual({ kind: "direct" });
+  expect(await alpha.reach.relaysTo(beta.id)).toEqual([hub.id]);
+
+  const connection = await beta.dialData(alpha);
+  expect({ peer: connection.peer, way: connection.way }).toEqual({ peer: alpha.id, way: relayed });
+  const frames = randomFrames(128);
+  expect((await echo(connection, frames)).equals(Buffer.concat(frames))).toBe(true);
+  await connection.close();
+  await Promise.all([hub.bulk, hub.control].map(({ meetings }) => meetings.relay.meter.settle()));
+  const { data, control } = hub.reach.usage.totals;
+  expect(data / (2 * 128 * (64 << 10))).toBeCloseTo(1, 1);
+  expect(hub.reach.usage.monthBytes).toBe(data + control);
+  expect(control).toBeGreaterThan(0);
+});
+
+it("a relay that carries only control messages leaves data to another one, or says why it has no way", async () => {
+  const { alpha, beta, metered, hub } = await hosts.start({
+    alpha: HIDDEN,
+    beta: HIDDEN,
+    metered: { relay: { carries: "control" } },
+    hub: {},
+  });
+  alpha.statuses.set(hub.id, "suspect");
+  expect((await alpha.connect(beta)).way).toEqual({ kind: "relayed", relay: metered.id });
+  expect(await alpha.reach.termsOf(metered.id)).toMatchObject({ carriesData: false });
+  expect((await alpha.dialData(beta)).way).toEqual({ kind: "relayed", relay: hub.id });
+  await hub.stop();
+  await expect(alpha.dialData(beta)).rejects.toThrow(
+    "hole punching failed, and no relay carries data (metered: relay.carries is control there)",
+  );
+});
+
+it.each([
+  [{ hub: { relay: { carries: "nothing" } } }, "no-relay", "hub: relay.carries is nothing there"],
+  [{ hub: { isEarlierVersion: true } }, "no-relay", "hub: it runs an earlier version"],
+  [{ beta: { ...HIDDEN, isEarlierVersion: true } }, "earlier-version", "beta runs an earlier version"],
+] as const)("with %j two hidden hosts have no way, and know why", async (odd, obstacle, reason) => {
+  const { alpha, beta } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {}, ...odd });
+  await expect(alpha.connect(beta)).rejects.toThrow(reason);
+  expect(alpha.reach.wayTo(beta.id)).toMatchObject({ kind: "none", obstacle });
+});
+
+it("when the month's bytes are used up, data is cut and refused until the next month, and control goes on", async () => {
+  const limitBytes = 1 << 20;
+  const relay = { bytesPerMonthMax: limitBytes };
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: { relay } });
+  const control = await alpha.connect(beta);
+  await expect(echo(await alpha.dialData(beta), randomFrames(64))).rejects.toThrow("connection was lost");
+  await hub.bulk.meetings.relay.meter.settle();
+  expect(hub.reach.usage.monthBytes).toBeGreaterThanOrEqual(limitBytes);
+  expect(hub.reach.usage.monthBytes).toBeLessThan(1.3 * limitBytes);
+  await expect(alpha.dialData(beta)).rejects.toThrow("relay.bytesPerMonthMax");
+  await control.ping();
+  hub.aheadMs = 32 * 24 * 60 * 60_000;
+  expect(await echo(await alpha.dialData(beta), [Buffer.from("again")])).toEqual(Buffer.from("again"));
+});
+
+it("a relay's rate is shared by its connections, and the sender knows it", async () => {
+  const bytesPerSecond = 4 << 20;
+  const relay = { bandwidthMaxBytesPerSecond: bytesPerSecond };
+  const { alpha, beta } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: { relay } });
+  await alpha.connect(beta);
+  const connections = [await alpha.dialData(beta), await beta.dialData(alpha)];
+  const frames = randomFrames(8);
+  const startMs = performance.now();
+  for (const back of await Promise.all(connections.map((each) => echo(each, frames))))
+    expect(back.equals(Buffer.concat(frames))).toBe(true);
+  // 2 MiB take 500 ms, less the burst and one buffer for each direction of each connection. Load only makes it longer.
+  expect(performance.now() - startMs).toBeGreaterThan(250);
+  expect(connections[0]!.pace()?.bytesPerSecond).toBeLessThanOrEqual(bytesPerSecond);
+});
+
+it.each(["hub", "alpha"] as const)(
+  "a revocation that only %s knows of cuts relayed connections",
+  async (who) => {
+    const all = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {} });
+    const { alpha, beta, hub } = all;
+    const connections = [await alpha.connect(beta), await alpha.dialData(beta)];
+    // The relay learns that beta is revoked, or alpha learns that the relay is.
+    all[who].admit(who === "hub" ? [alpha, hub] : [alpha, beta]);
+    await Promise.all(connections.map(closeOf));
+    await expect(alpha.connect(beta)).rejects.toThrow(
+      who === "hub" ? "no direct connection" : "no member that",
+    );
+  },
+);
+
+it("a ticket counts once, and a member gets only so many", async () => {
+  const { hub } = await hosts.start({ hub: {} });
+  const order = { between: ["one", "other"], punches: false, carries: true } as const;
+  const present = (ticket: string): Promise<Buffer> => {
+    const socket = connect(endpointOf(hub.bulk.addresses()[0]!)!).on("error", () => undefined);
+    socket.write(encodeHello({ ticket, ipv6: undefined }));
+    return readExactly(socket, INTRODUCTION_SIZE, AbortSignal.timeout(20_000));
+  };
+  const tickets = await hub.bulk.meetings.reserve(order);
+  await Promise.all(tickets.map(present));
+  for (const ticket of [tickets[0], "0".repeat(32)]) await expect(present(ticket)).rejects.toThrow("ended");
+  for (let count = 0; count < OPEN_TICKETS_MAX / 2; count++) await hub.bulk.meetings.reserve(order);
+  await expect(hub.bulk.meetings.reserve(order)).rejects.toThrow("too many meetings");
+  await hub.bulk.meetings.reserve({ ...order, between: ["other", "one"] });
+});
+
+it("a host that holds an invitation reaches a hidden inviter at its seat, until the seat is withdrawn", async () => {
+  const { alpha, hub } = await hosts.start({ alpha: HIDDEN, hub: {} });
+  const secret = randomBytes(32);
+  alpha.invitations = [{ secret, expiresAtMs: Date.now() + 600_000, usesLeft: 1 }];
+  alpha.admit([alpha, hub]);
+  expect(await hub.reach.leaveSeats(alpha.invitations)).toEqual([]);
+  const [keeper] = await alpha.reach.leaveSeats(alpha.invitations);
+  expect(keeper?.host).toBe(hub.id);
+  const key = { id: keyIdOf(secret), secret, allows: () => true };
+  const ring = { offer: () => [key], find: () => undefined, refusal: () => undefined };
+  const joiner = dialOnlyNetwork({ privateKey: await generateKeyPair("Ed25519"), log: NO_LOG }, ring);
+  await joiner.start();
+  try {
+    const address = seatAddress(keeper!.addresses[0]!, { secret, inviter: alpha.id });
+    expect((await joiner.dial(address)).peer).toBe(alpha.id);
+    hub.aheadMs = 600_000;
+    await expect(joiner.dial(address)).rejects.toThrow("no host answers");
+    hub.aheadMs = 0;
+    await alpha.reach.leaveSeats([]);
+    await expect(joiner.dial(address)).rejects.toThrow("no host answers");
+  } finally {
+    await joiner.stop();
+  }
+});
+
+it("plain sockets take each way, with one key at both ends, and nothing is read ahead", async () => {
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {} });
+  const pairs: [ReachHost, ReachHost, string][] = [
+    [alpha, hub, "direct"],
+    [hub, alpha, "direct"],
+    [alpha, beta, "relayed"],
+  ];
+  for (const [from, to, kind] of pairs) {
+    let taken: PlainSocket | undefined;
+    const take = (plain: PlainSocket): void => {
+      taken = plain;
+      plain.socket.write("first");
+    };
+    to.reach.sockets.accept("test", { take });
+    const { socket, key, way } = await from.reach.sockets.open(to.id, { purpose: "test", note: "office" });
+    expect(taken).toMatchObject({ peer: from.id, key, note: "office", way });
+    expect([way.kind, socket.readableLength]).toEqual([kind, 0]);
+    socket.end("second");
+    expect(String(await once(socket.resume(), "data"))).toBe("first");
+    expect(Buffer.concat(await taken!.socket.toArray()).toString()).toBe("second");
+  }
+  await expect(alpha.reach.sockets.open(hub.id, { purpose: "other" })).rejects.toThrow(
+    "no sockets for other",
+  );
+});
+
+it("a host that others can dial asks for no meeting unless a member that is alive stays out of reach", async () => {
+  const { alpha, beta, hub } = await hosts.start({ alpha: {}, beta: {}, hub: {} });
+  const connection = await alpha.connect(beta);
+  await Promise.all([alpha.connect(hub), beta.connect(hub)]);
+  expect(await alpha.peers.dataAddressOf(beta.id)).toBe(beta.bulk.addresses().join());
+  // An address that is not loopback, and that fails without a packet.
+  alpha.links.setAddresses(beta.id, [`/ip4/192.0.2.1/udp/1/p2p/${beta.id}`]);
+  await connection.close();
+  await expect(alpha.connect(beta)).rejects.not.toThrow("relay");
+  alpha.aheadMs = 20_000;
+  await expect(alpha.connect(beta)).rejects.not.toThrow("relay");
+  alpha.aheadMs = 31_000;
+  alpha.statuses.set(beta.id, "suspect");
+  await expect(alpha.connect(beta)).rejects.not.toThrow("relay");
+  alpha.statuses.clear();
+  expect((await alpha.connect(beta)).way).toEqual({ kind: "relayed", relay: hub.id });
+  // The host that was met tries to dial, which works in this direction.
+  await new Promise((resolve) => alpha.control.onConnection(resolve));
+  expect(alpha.reach.wayTo(beta.id)).toEqual({ kind: "direct" });
+});
