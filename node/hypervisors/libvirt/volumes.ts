@@ -6,7 +6,6 @@
  *     <disk type='volume'><source pool='p' volume='v'/>   ⇄   <disk type='file'><source file='/p/v' pool='p' volume='v'/>
  */
 
-import type { Libvirt } from "./libvirt.ts";
 import {
   attributeAt,
   changedAt,
@@ -19,7 +18,12 @@ import {
   type XmlTree,
 } from "./xml.ts";
 
-type Volumes = Pick<Libvirt, "volume" | "volumeAt" | "capabilities">;
+/** The methods of `Libvirt` that are needed here. */
+type Volumes = {
+  volume(pool: string, name: string): Promise<{ path: string; isDevice: boolean } | undefined>;
+  volumeAt(path: string): Promise<{ pool: string; volume: string } | undefined>;
+  capabilities(): Promise<string>;
+};
 
 /**
  * Adds the paths of volumes to XML that this host's libvirt has printed. Each element stays in its line. A volume stays
