@@ -52,6 +52,7 @@ import { type HostAnswers, serveRequests } from "./control/peers/host-requests.t
 import { OffenceLog } from "./control/peers/offence-log.ts";
 import { takeOverFolder } from "./control/recovery/new-key.ts";
 import { Recovery } from "./control/recovery/recovery.ts";
+import { HostLinks } from "./control/switch/host-links.ts";
 import { nodeErrorOf } from "./errors/told-errors.ts";
 import type { MeetingSide } from "./ipc/meeting-side.ts";
 import { type Identity, loadOrCreateIdentity } from "./network/identity.ts";
@@ -94,6 +95,7 @@ type DaemonDeps = {
   /** Undefined unless the setting `router.openPorts` asks for it. */
   ports: OpenPorts | undefined;
   gossip: ClusterView;
+  links: HostLinks;
   data: DataProcess;
   recovery: Recovery;
   guards: Failover;
@@ -176,12 +178,14 @@ function buildDeps(host: Host): DaemonDeps {
   const eventLog = new EventLog({ ...known, peers, placements, membership, migrations, now });
   events.follow(eventLog);
   network.onAddresses(() => tellAddresses(cluster, gossip));
+  const links = buildLinks(host, gossip);
   const data = new DataProcess(
     {
       log,
       metadata,
       admission: () => cluster.snapshot(),
       peers,
+      links,
       askToDial: (host, nonce) => gossip.dialBack.askForBulk(host, nonce),
       meetings: gossip.reach.forData,
       mayRun: (domain) => recovery.mayRun(domain),
@@ -194,6 +198,7 @@ function buildDeps(host: Host): DaemonDeps {
         placements.update(domain).catch((error) => log.error("placement", { domain, error }));
         moves.changed(domain).catch((error) => log.error("audit of a move", { domain, error }));
         guards.changed(domain);
+        links.changed(domain);
         void membership.announce();
       },
       onProgress: (domain, progress) => {
@@ -223,7 +228,7 @@ function buildDeps(host: Host): DaemonDeps {
   });
   const counts = { freeBytes, domainCount };
   const far = { commands, reader, recovery, guards };
-  return { network, ports, gossip, data, ...far, moves, watchers, migrations, eventLog, ...counts };
+  return { network, ports, gossip, links, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
 /**
@@ -247,6 +252,12 @@ function openPorts({ config, log }: Host, onChange: () => void): OpenPorts | und
   if (!config.router.openPorts) return undefined;
   const listen = { control: parseListen(config.control.listen)!, data: parseListen(config.data.listen)! };
   return new OpenPorts({ log, onChange }, { listen });
+}
+
+function buildLinks({ config, identity, metadata, log }: Host, { peers, reach }: ClusterView): HostLinks {
+  const nameOf = (member: string): string => peers.nameOf(member);
+  const { dataDir } = config;
+  return new HostLinks({ self: identity.hostId, dataDir, metadata, log, nameOf, sockets: reach.sockets });
 }
 
 /** Tells the other hosts that this host's addresses have changed. */
@@ -419,6 +430,8 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
       stop: () => recovery.stop().then(() => cluster.stop()),
     },
     { start: () => network.start(), stop: () => network.stop() },
+    // `set` starts the links. They stop before the network, which would fail their attempts.
+    { start: async () => undefined, stop: async () => deps.links.stop() },
     {
       start: async () => {
         await serveRequests(network, buildAnswers(host, deps));

@@ -34,6 +34,7 @@ import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
 import { BackupMarks } from "./backup/backup-marks.ts";
+import { claiming } from "./domains/claiming-hypervisor.ts";
 import { noteEnd, watchGuestEnds } from "./domains/guest-end.ts";
 import { watchGuestStarts } from "./domains/guest-start.ts";
 import { refuseGuestsLeftBehind } from "./domains/guests-left-behind.ts";
@@ -234,7 +235,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     outgoing: (domain) => migrations.outgoing(domain),
     ended: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
   });
-  const { hypervisors } = leases;
+  const hypervisors = claiming(leases.hypervisors, host);
   const refuseBusy: HostDomainsDeps["refuseBusy"] = (domain) => migrations.refuseBusy(domain);
   const domains = new HostDomains({ ...host, hypervisors, attach, exports, isMoving, refuseBusy });
   const peers = {

@@ -12,7 +12,8 @@ import { parseXenConfig } from "./xen/config.ts";
 /** `network` has the form of `migration.networksAllowed`, such as `bridge:br0` or `network:default`. */
 export type NetworkCard = { mac: string; network: string };
 
-const MAC = /^[\da-f]{2}(:[\da-f]{2}){5}$/;
+/** An odd first byte would mark a group address, from which no frame may come. */
+const MAC = /^[\da-f][02468ace](:[\da-f]{2}){5}$/;
 
 const CARDS: Readonly<Record<HypervisorKind, (config: string) => NetworkCard[]>> = {
   qemu: (config) =>

@@ -6,6 +6,7 @@
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
 import type { HeldPoints } from "./held-points.ts";
+import type { LinkSide } from "./link-side.ts";
 import type { ArrangingSide } from "./meeting-side.ts";
 
 export type ControlSide = {
@@ -38,6 +39,7 @@ export type ControlSide = {
    * VM is frozen. Rejects unless the destination now runs the VM only with a lease.
    */
   lendLease(domain: string, destination: string): Promise<void>;
+  links: LinkSide;
   /** Returns which hosts may connect to the data process now. Later changes are sent as `admission` notices. */
   admission(): AdmissionSnapshot | Promise<AdmissionSnapshot>;
 };

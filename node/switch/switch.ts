@@ -9,6 +9,7 @@
 import { once } from "node:events";
 import { close, fstatSync, openSync, rmSync, writeFileSync } from "node:fs";
 import { createServer, type Socket } from "node:net";
+import { setPriority } from "node:os";
 import { join } from "node:path";
 import { messageOf } from "../../protocol/errors.ts";
 import { descriptorCalls } from "../system/descriptors.ts";
@@ -34,6 +35,7 @@ const LOCK_EX_NB = 2 | 4;
 const PR_SET_NO_NEW_PRIVS = 38;
 /** The user and the group `nobody`. */
 const NOBODY = 65_534;
+const NICENESS = -10;
 const REPORT_EVERY_TICKS = 2;
 /** A switch process without links waits this long for a daemon. */
 const LINGER_TICKS = 10;
@@ -125,6 +127,15 @@ function tick(): void {
   if (idleTicks >= LINGER_TICKS || fstatSync(folderFd).nlink === 0) process.exit(0);
 }
 
+/** Every frame waits for this process, so it should not wait for busy guests. */
+function raisePriority(): void {
+  try {
+    setPriority(NICENESS);
+  } catch {
+    // A container may forbid this. The links work all the same.
+  }
+}
+
 /** This process reads what other hosts send, and needs no right of root. */
 function dropPrivileges(): void {
   prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
@@ -143,5 +154,6 @@ const servers = [
 // Load these calls now: `nobody` may be unable to read the program's files.
 descriptorCalls();
 await Promise.all(servers.map((server) => once(server, "listening")));
+raisePriority();
 dropPrivileges();
 setInterval(tick, TICK_MS);

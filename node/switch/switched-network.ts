@@ -45,9 +45,10 @@ export class SwitchedNetwork implements LinkEvents {
     if (!isSamePlace) this.close("this host's bridge or its tie to the LAN has changed");
     for (const link of [...this.#links.values()])
       if (!order.admitted.includes(link.peer)) link.close("the other host is no longer in the network");
-    const claimed = new Set(order.claims.map(({ mac }) => mac));
+    // If two guests of this host have one address, one claim stands for both.
+    const claimed = new Map(order.claims.map((claim) => [claim.mac, claim]));
     for (const mac of this.#claims.addressesOf(HERE)) if (!claimed.has(mac)) this.onRelease(HERE, mac);
-    for (const claim of order.claims) {
+    for (const claim of claimed.values()) {
       if (isSame(claim, this.#claims.claimOf(HERE, claim.mac))) continue;
       this.#claims.add(HERE, claim);
       this.#publish(claim.mac);

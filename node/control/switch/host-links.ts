@@ -5,13 +5,13 @@
  */
 
 import { EventEmitter, once } from "node:events";
-import type { Socket } from "node:net";
 import { z } from "zod";
 import { backOffMs } from "../../../protocol/back-off.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { LinkSide } from "../../ipc/link-side.ts";
-import type { LinkEnd, LinkReport, LinkWay, NetworkOrder } from "../../switch/orders.ts";
+import type { LinkEnd, LinkReport, NetworkOrder } from "../../switch/orders.ts";
 import { IdText } from "../peers/request.ts";
+import type { PlainSocket, PlainSockets } from "../reach/plain-sockets.ts";
 import { type DomainSettings, GuestCards, type GuestCardsDeps } from "./guest-cards.ts";
 import type { LinkPlan, LinkState, NetworkLinks } from "./link-plan.ts";
 import { SwitchClient } from "./switch-client.ts";
@@ -27,24 +27,10 @@ const BOTH_ASK = "the other host is making this link itself";
 /** What the host that asks for a link says about it. */
 const Request = z.object({ network: IdText, isTied: z.boolean() });
 
-type PlainSocket = {
-  socket: Socket;
-  peer: string;
-  way: { kind: LinkWay["kind"]; relay?: string };
-  key: Buffer;
-  note: string;
-};
-
 export type HostLinksDeps = GuestCardsDeps & {
   dataDir: string;
   nameOf(host: string): string;
-  sockets: {
-    open(host: string, options: { purpose: string; note: string; signal: AbortSignal }): Promise<PlainSocket>;
-    accept(
-      purpose: string,
-      taker: { check(peer: string, note: string): Promise<void>; take(plain: PlainSocket): void },
-    ): void;
-  };
+  sockets: Pick<PlainSockets, "open" | "accept">;
 };
 
 /** This host's efforts to have one link. */
@@ -82,7 +68,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
       onEnd: (end) => this.#ended(end),
     });
     deps.sockets.accept(PURPOSE, {
-      check: async (peer, note) => this.#check(peer, note),
+      check: (peer, note) => this.#check(peer, note),
       take: (plain) => void this.#accept(plain),
     });
   }
@@ -285,7 +271,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
   async #link(plan: LinkPlan, plain: PlainSocket, isClient: boolean): Promise<void> {
     const { network, bridge, isTied } = plan;
     const { peer, socket } = plain;
-    const way = { kind: plain.way.kind, by: plain.way.relay };
+    const way = { kind: plain.way.kind, by: plain.way.kind === "relayed" ? plain.way.relay : undefined };
     const key = plain.key.toString("hex");
     await this.#switch.handOver({ network, bridge, isTied, peer, isClient, key, way }, socket);
     Object.assign(this.#effortOf(network, peer), { failures: 0, reason: undefined });

@@ -83,6 +83,7 @@ export class SwitchClient {
   async start(): Promise<void> {
     await this.find();
     if (this.#session !== undefined) return;
+    if (this.#orders?.length === 0) throw new Error("this host is in no network");
     this.#starting ??= this.#launch().finally(() => {
       this.#starting = undefined;
     });

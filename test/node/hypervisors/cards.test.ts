@@ -4,10 +4,11 @@ import { cardsOf } from "../../../node/hypervisors/cards.ts";
 const MAC = "52:54:00:ab:00:01";
 
 describe("the network cards of a VM", () => {
-  it("QEMU: only those on a bridge", () => {
+  it("QEMU: only those on a bridge, and none with a group address", () => {
     const nics = [
       { mac: "52-54-00-AB-00-01", backend: { type: "bridge", bridge: "office" } },
       { mac: "52:54:00:ab:00:02", backend: { type: "user" } },
+      { mac: "53:54:00:ab:00:03", backend: { type: "bridge", bridge: "office" } },
     ];
     const config = JSON.stringify({ nics });
     expect(cardsOf({ hypervisor: "qemu", config })).toEqual([{ mac: MAC, network: "bridge:office" }]);

@@ -3,7 +3,7 @@
 import { execFile, execFileSync } from "node:child_process";
 import { createHash, randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { closeSync, existsSync, read, readFileSync, rmSync, writeSync } from "node:fs";
+import { closeSync, read, readFileSync, rmSync, writeSync } from "node:fs";
 import { connect, createServer } from "node:net";
 import { promisify } from "node:util";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
@@ -16,14 +16,14 @@ import { BRIDGE, claimOf, type LabGuest, LinkLab } from "../../../testnet/links/
 import { UdpProbe } from "../../../testnet/links/udp-probe.ts";
 import { isRunning } from "../../../testnet/processes.ts";
 import { openTap } from "../../../testnet/wan/far-link.ts";
-import { mayNamespaces } from "../../privileges.ts";
+import { maySites } from "../../privileges.ts";
 
 const EVERYONE = "192.168.1.255";
 const HOSTS = ["alpha", "beta", "gamma", "delta"];
 
 type Guest = LabGuest & { probe: UdpProbe };
 
-describe.runIf(mayNamespaces() && existsSync("/dev/net/tun"))("the links of a network", () => {
+describe.runIf(maySites())("the links of a network", () => {
   let lab: LinkLab;
   let client: { ip: string; probe: UdpProbe };
   /** `web` is on gamma, and claimed. `nested` is on gamma, and `db` on delta; no host claims them. */
