@@ -1,9 +1,11 @@
 /** `npm run bench -- NAME [options]`: compares two or more ways of doing the same thing, in one run on one machine. */
 
 import { runDirtyRate } from "./bench/dirty-rate.ts";
+import { runLinks } from "./bench/links.ts";
 import { runMigrate } from "./bench/migrate.ts";
 import { runNbd } from "./bench/nbd.ts";
 import { runPivots } from "./bench/pivots.ts";
+import { runSilence } from "./bench/silence.ts";
 import { runSteady } from "./bench/steady.ts";
 import { runStream } from "./bench/stream.ts";
 import { runThinLine } from "./bench/thin-line.ts";
@@ -13,9 +15,11 @@ import { runXenTracker } from "./bench/xen-tracker.ts";
 
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   "dirty-rate": runDirtyRate,
+  links: runLinks,
   migrate: runMigrate,
   nbd: runNbd,
   pivots: runPivots,
+  silence: runSilence,
   steady: runSteady,
   stream: runStream,
   "thin-line": runThinLine,

@@ -157,18 +157,8 @@ export class LinkLab {
 
   async #addHost(name: string): Promise<void> {
     const isTied = TIED.includes(name);
-    const { ip } = this.sites.place(name);
-    this.sites.ip(name, [
-      `link add ${BRIDGE} address 02:00:00:00:00:0${this.#hosts.size + 1} up type bridge`,
-    ]);
-    if (isTied) {
-      this.sites.ip(name, [
-        "addr flush dev eth0",
-        `link set eth0 master ${BRIDGE}`,
-        `addr add ${ip}/24 dev ${BRIDGE}`,
-        "route add default via 192.168.1.1",
-      ]);
-    }
+    if (isTied) bridgeToLan(this.sites, name, BRIDGE);
+    else this.sites.ip(name, [`link add ${BRIDGE} up type bridge`]);
     const dataDir = join(this.#folder, name);
     mkdirSync(dataDir);
     const client = new SwitchClient({
@@ -185,4 +175,15 @@ export class LinkLab {
 
 export function claimOf({ mac, ip }: LabGuest, generation: number): Claim {
   return { mac: Number.parseInt(mac.replaceAll(":", ""), 16), domain: `vm-${ip}`, generation };
+}
+
+/** Moves a host's card and its address into a new bridge, as on a host that runs VMs in its LAN. */
+export function bridgeToLan(sites: Sites, host: string, bridge: string): void {
+  sites.ip(host, [
+    `link add ${bridge} up type bridge`,
+    "addr flush dev eth0",
+    `link set eth0 master ${bridge}`,
+    `addr add ${sites.place(host).ip}/24 dev ${bridge}`,
+    "route add default via 192.168.1.1",
+  ]);
 }

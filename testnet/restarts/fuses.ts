@@ -3,6 +3,7 @@
 import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { startTimeOf } from "../../node/hypervisors/domain-folder.ts";
+import { switchFolder } from "../../node/switch/switch-folder.ts";
 import { until } from "../waiting.ts";
 
 /** Returns the process ids of the fuses that have this folder as their argument. */
@@ -33,7 +34,9 @@ export async function removeFuse(folder: string): Promise<void> {
   rmSync(folder, { recursive: true, force: true });
 }
 
-/** Removes what the ended fuse of a host has left outside the host's data folder. */
+/** Removes what a host's ended fuse and switch process have left outside its data folder. */
 export function removeDeadlines(dataDir: string): void {
-  if (existsSync(dataDir)) rmSync(fencingFolder(dataDir), { recursive: true, force: true });
+  if (!existsSync(dataDir)) return;
+  for (const folder of [fencingFolder(dataDir), switchFolder(dataDir)])
+    rmSync(folder, { recursive: true, force: true });
 }
