@@ -17,6 +17,9 @@ export const MIGRATION_PROTOCOL = "/sojourn/migrate/1.0.0";
 /** The libp2p protocol id of a migration's memory stream, on a connection of its own. */
 export const MEMORY_PROTOCOL = "/sojourn/memory/1.0.0";
 
+/** The libp2p protocol id on which a VM's layers travel: its base images, CDs and kernels. */
+export const LAYERS_PROTOCOL = "/sojourn/layers/1.0.0";
+
 /** The libp2p protocol id on which a host measures how fast it can send to another. */
 export const MEASURE_PROTOCOL = "/sojourn/measure/1.0.0";
 

@@ -240,6 +240,7 @@ export type Ability =
   | "sparse-sums"
   | "off-domains"
   | "schedules"
+  | "layers"
   | "qcow2";
 
 export type DestinationMessage =

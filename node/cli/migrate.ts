@@ -200,6 +200,11 @@ export function formatReport(report: HopReport): string {
       `${formatSent(report.diskBytesSent, report.diskContentBytes)} for ${formatCount(report.blocksChanged, "changed block")} in ` +
         `${formatCount(report.iterations, "iteration")}${found}${resent}`,
     ],
+    [
+      "layers",
+      report.layers &&
+        `${formatSent(report.layers.bytesSent)} first, in ${formatDuration(report.layers.durationMs)}`,
+    ],
     ["writes", report.writeShare < 1 ? `slowed to ${Math.round(report.writeShare * 100)} %` : undefined],
     ...(report.wasOff === true ? OFF_FIELDS : guestFields()),
     ["total", `${formatDuration(report.totalMs)}${foretold("total")}`],

@@ -88,6 +88,12 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
   const columns = [...COLUMNS, ...(hasSeveral ? VBD_COLUMNS : []), WHY];
   const notes = [
     ...rows.flatMap(({ protection }) => (protection ? [`protected by ${formatProtection(protection)}`] : [])),
+    ...rows.flatMap(({ hostName, layers = [] }) =>
+      layers.map(
+        ({ use, bytes }) =>
+          `${hostName}: lacks ${use} (${formatSize(bytes)}), which is sent first, and only once`,
+      ),
+    ),
     ...rows.flatMap(({ hostName, differences = [] }) => differenceLines(hostName, differences)),
     ...rows.flatMap(({ hostName, protectionLost }) =>
       protectionLost ? [`${hostName}: the protection would end: ${lostProtection(hostName)}`] : [],

@@ -35,12 +35,12 @@ export function formatProgress(progress: Progress): string {
   const total = totalBytes === undefined ? "" : ` of ${formatSize(totalBytes)}`;
   return [
     `${phase}${iteration > 1 ? ` #${iteration}` : ""}${formatShare(progress)}`,
-    `disk ${formatSize(sentBytes)}${total}`,
+    `${phase === "layers" ? "" : "disk "}${formatSize(sentBytes)}${total}`,
     ...(memoryBytes > 0 ? [`memory ${formatSize(memoryBytes)}`] : []),
     ...(progress.connected
       ? [
           `${formatSize(progress.rateBytesPerSecond)}/s`,
-          `dirty ${formatSize(progress.dirtyRateBytesPerSecond)}/s`,
+          ...(phase === "layers" ? [] : [`dirty ${formatSize(progress.dirtyRateBytesPerSecond)}/s`]),
           ...(leftSeconds === undefined ? [] : [`ETA ${formatDuration(leftSeconds * 1000)}`]),
         ]
       : ["link down, waiting for the peer"]),

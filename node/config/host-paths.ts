@@ -22,6 +22,8 @@ export type HostPaths = {
   readonly guestSockets: string;
   /** Kernels and initial ramdisks of VMs without a boot loader. */
   readonly kernels: string;
+  /** The kernels and CDs that have come with Xen's VMs from other hosts. */
+  readonly layers: string;
   /** The programs that the operator wants to be run at certain events: see `node/data/hooks/`. */
   readonly hooks: string;
   /** The file that lists the VMs which `drain` has stopped. */
@@ -62,6 +64,7 @@ export function hostPaths(dataDir: string): HostPaths {
     runDir: join(dataDir, "run"),
     guestSockets: join(dataDir, "run", "guests"),
     kernels: join(dataDir, "kernels"),
+    layers: join(vbds, "layers"),
     hooks: join(dataDir, "hooks"),
     drained: join(dataDir, "drained.json"),
     audit: join(dataDir, "audit"),

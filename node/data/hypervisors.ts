@@ -184,7 +184,11 @@ async function acquireHere(
 function xenEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry {
   const { config, paths, log, window, onEnd } = deps;
   const { runDir } = paths;
-  const host = { ...config.xen, kernelFolder: config.xen.kernelFolder ?? paths.kernels };
+  const host = {
+    ...config.xen,
+    kernelFolder: config.xen.kernelFolder ?? paths.kernels,
+    layerFolder: paths.layers,
+  };
   const mayJoin = (network: string): boolean => isNetworkAllowed(network, config.migration.networksAllowed);
   return {
     isAvailable: () => xenRole() === "dom0",

@@ -47,6 +47,7 @@ import { answerMeasurements, measureLink } from "./forecast/link-measurement.ts"
 import { reachingHiddenHosts } from "./hidden-hosts.ts";
 import { Hooks } from "./hooks/hooks.ts";
 import { hypervisorsOf } from "./hypervisors.ts";
+import { receiveLayers } from "./layers/incoming-layers.ts";
 import { hostLeases } from "./leases/host-leases.ts";
 import type { Leases } from "./leases/leases.ts";
 import { Migrations } from "./migration/migrations.ts";
@@ -128,7 +129,7 @@ async function main(): Promise<void> {
   served.service = buildService(config, { ...host, ...deps });
   await exported.listen({ unixPath: host.paths.nbdSocket });
   await listenForGuests(exported, host.paths);
-  await startDomains({ ...host, ...deps });
+  await startDomains({ ...host, ...deps }, config.migration);
   rpc.notify("ready", { addresses: host.network.addresses() } satisfies DataReady);
   // Do this last: it loads the C library, and the start need not wait for that.
   keepFreedBuffers();
@@ -333,7 +334,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
  * Starts the data network, opens the disks of the running guests, and continues the migrations. The order matters:
  * guests wait for their exports, restored migrations need the network, and other hosts wait for both.
  */
-async function startDomains(deps: HostDeps & DomainDeps): Promise<void> {
+async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migration"]): Promise<void> {
   const { network, domains, migrations, protections, points, keptMemory } = deps;
   await keptMemory.shrink();
   await refuseGuestsLeftBehind(deps);
@@ -341,6 +342,7 @@ async function startDomains(deps: HostDeps & DomainDeps): Promise<void> {
   await points.serve(network);
   await deps.restores.start();
   await answerMeasurements(network);
+  await receiveLayers(network, { ...deps, link });
   await network.start();
   await domains.openOwned();
   await migrations.start();

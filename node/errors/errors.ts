@@ -7,6 +7,7 @@ import { ApiError } from "./control-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
 import { FAILOVER_ERRORS } from "./failover-errors.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
+import { LAYER_ERRORS } from "./layer-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
 import { MIGRATION_ERRORS } from "./migration-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
@@ -398,6 +399,7 @@ export const NODE_ERRORS = {
   ...HOST_ERRORS,
   ...TRIAL_ERRORS,
   ...LEASE_ERRORS,
+  ...LAYER_ERRORS,
 } as const;
 
 export type NodeErrorCode = keyof typeof NODE_ERRORS;

@@ -7,6 +7,8 @@
  */
 
 import type { HostDifference } from "../ipc/data-side.ts";
+import type { LowerFile } from "./backing-chain.ts";
+import type { ManagedOverlays, ReadOnlyFiles } from "./layer-support.ts";
 import type { ExtentFinder } from "./memory-extents.ts";
 import type { MemoryPass } from "./memory-passes.ts";
 
@@ -26,6 +28,8 @@ export type VbdAttachment = {
   path?: string;
   /** The disk is the file of a qcow2 image, and `sizeBytes` is the size to which the file may grow. */
   isQcow2?: true;
+  /** The read-only files below a qcow2 image, from the top. */
+  layers?: readonly LowerFile[];
 };
 
 export type DomainSpec = {
@@ -220,6 +224,7 @@ export interface Adoption {
 export interface Manager {
   /** Keeps the manager from starting a VM that moves while it is off. */
   readonly resting: RestingDomains;
+  readonly overlays: ManagedOverlays;
   /** Returns the UUID by which the manager knows the VM. */
   uuidOf(config: string): string;
   /** Returns the memory that these settings give a VM. The manager can change it. */
@@ -314,6 +319,8 @@ export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration 
   readonly adoption: Adoption | undefined;
   /** Undefined if Sojourn manages the VMs. */
   readonly manager: Manager | undefined;
+  /** Undefined if no CDs or kernels travel with the VMs. */
+  readonly files: ReadOnlyFiles | undefined;
   /** Undefined for real machines. */
   readonly selfCheck: SelfCheck | undefined;
   /**

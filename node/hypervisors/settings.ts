@@ -6,7 +6,8 @@
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
-import { NAME_LENGTH_MAX, VBDS_MAX } from "../../protocol/limits.ts";
+import { LAYERS_MAX } from "../../protocol/layers.ts";
+import { NAME_LENGTH_MAX, VBD_SIZE_BYTES_MAX, VBDS_MAX } from "../../protocol/limits.ts";
 import { plainMac } from "../system/mac-address.ts";
 import { mistakes } from "./allowed-values.ts";
 import { badSpec, HypervisorError } from "./errors.ts";
@@ -33,6 +34,23 @@ export const Qcow2Names = z
   .max(VBDS_MAX)
   .optional()
   .describe("the disks that are qcow2 images; `create` and `set` fill this in");
+
+const Layer = {
+  sha256: z.string().regex(/^[0-9a-f]{64}$/, "64 hexadecimal digits"),
+  sizeBytes: z.int().min(0).max(VBD_SIZE_BYTES_MAX),
+};
+
+/** The VM's base images, CDs and kernels: see `protocol/layers.ts`. */
+export const Layers = z
+  .array(
+    z.union([
+      z.strictObject({ disk: z.string().max(NAME_LENGTH_MAX), ...Layer, format: z.enum(["raw", "qcow2"]) }),
+      z.strictObject({ file: z.string().max(TEXT_MAX), ...Layer, format: z.literal("raw") }),
+    ]),
+  )
+  .max(LAYERS_MAX)
+  .optional()
+  .describe("the read-only files that travel with the VM, by their SHA-256; Sojourn fills this in");
 
 /** A file in this host's kernel folder. A peer must not be able to name any other file. */
 export const KernelName = z

@@ -6,7 +6,7 @@
  */
 
 import type { VbdAttachment } from "./hypervisor.ts";
-import { formatOptions, ownQcow2Nodes } from "./qmp/qcow2-nodes.ts";
+import { formatOptions, layerOptions, ownQcow2Nodes } from "./qmp/qcow2-nodes.ts";
 import type { QmpClient } from "./qmp/qmp-client.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "./qmp/vbd-nodes.ts";
 
@@ -33,17 +33,28 @@ export async function leavePlaceholders(
   await Promise.all(pairs.map(({ vbd, child }) => client.execute("blockdev-add", exportOptions(child, vbd))));
   const options = await Promise.all(
     pairs.map(async ({ vbd, node, child }, index) =>
-      upperOptions(node, vbd.isQcow2 ? await openQcow2(client, index, child) : child),
+      upperOptions(node, vbd.isQcow2 ? await openQcow2(client, { vbd, index, child }) : child),
     ),
   );
   if (options.length > 0) await client.execute("blockdev-reopen", { options });
 }
 
 /** Opens the qcow2 image on the block node `child`, and returns the name of the new format node. */
-async function openQcow2(client: QmpClient, index: number, child: string): Promise<string> {
-  const nodes = ownQcow2Nodes(index);
-  // Ignore the error: the node exists only if an earlier attempt was interrupted.
-  const removed = client.execute("blockdev-del", { "node-name": nodes.format }).catch(() => undefined);
-  await Promise.all([removed, client.execute("blockdev-add", formatOptions(nodes, child))]);
+async function openQcow2(
+  client: QmpClient,
+  { vbd: { layers = [] }, index, child }: { vbd: VbdAttachment; index: number; child: string },
+): Promise<string> {
+  const nodes = ownQcow2Nodes(index, layers.length > 0);
+  const added = [
+    ...(nodes.backing ? [layerOptions(nodes.backing, layers)] : []),
+    formatOptions(nodes, child),
+  ];
+  // Ignore the errors: the nodes exist only if an earlier attempt was interrupted.
+  const removed = added
+    .toReversed()
+    .map(({ "node-name": name = "" }) =>
+      client.execute("blockdev-del", { "node-name": name }).catch(() => undefined),
+    );
+  await Promise.all([...removed, ...added.map((options) => client.execute("blockdev-add", options))]);
   return nodes.format;
 }

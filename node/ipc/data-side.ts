@@ -39,7 +39,13 @@ export type Candidate = { domain: DomainDescription; generation: number; bytesNe
  * A host's answer to a request that asks whether it would accept a VM: which copies of the VM's disks it already has,
  * or the reason why it refuses.
  */
-export type Probe = { copies: readonly CopyAtDestination[] } | { refusal: string };
+export type Probe =
+  | {
+      copies: readonly CopyAtDestination[];
+      /** The SHA-256 of each layer that the host lacks; missing if it lacks none. */
+      layers?: readonly string[];
+    }
+  | { refusal: string };
 
 /**
  * A host's answer to a probe. `exact` is set if that host's copy is identical to a recovery point (snapshot) of the VM.

@@ -3,7 +3,8 @@
  * file is usually shorter: the rest reads as zeroes, and a write there makes the file longer.
  *
  * A write is refused if it would put a backing file or a data file into the image's header. Blocks come from other
- * hosts, and QEMU and libvirt would open any file of this host that the header names.
+ * hosts, and QEMU and libvirt would open any file of this host that the header names. The one exception is the
+ * disk's layer.
  */
 
 import { closeSync, fstatSync } from "node:fs";
@@ -11,16 +12,29 @@ import { StorageError } from "../errors.ts";
 import { openFile } from "../files/byte-file.ts";
 import { type Completion, checkRange } from "./block-store.ts";
 import { FileBlockStore } from "./file-block-store.ts";
+import { layerIn } from "./qcow2-backing.ts";
 import { HEAD_BYTES, headOf, otherFileIn } from "./qcow2-layout.ts";
 
 export class Qcow2FileStore extends FileBlockStore {
-  /** Opens an existing file. Throws `STORAGE_NOT_FOUND` if there is none. */
-  static override open(path: string, options: { sizeBytes: number; readOnly?: boolean }): Qcow2FileStore {
+  #layer: string | undefined;
+
+  /**
+   * Opens an existing file. `layer`: the name of the backing file that the VM's settings give the image. Throws
+   * `STORAGE_NOT_FOUND` if there is no file.
+   */
+  static override open(
+    path: string,
+    options: { sizeBytes: number; readOnly?: boolean; layer?: string | undefined },
+  ): Qcow2FileStore {
     const { sizeBytes, readOnly = false } = options;
     const fd = openFile(path, readOnly ? "r" : "r+");
-    if (fstatSync(fd).isFile()) return new Qcow2FileStore(path, { fd, sizeBytes, readOnly });
-    closeSync(fd);
-    throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "not a file" });
+    if (!fstatSync(fd).isFile()) {
+      closeSync(fd);
+      throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "not a file" });
+    }
+    const store = new Qcow2FileStore(path, { fd, sizeBytes, readOnly });
+    store.#layer = options.layer;
+    return store;
   }
 
   override read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
@@ -33,8 +47,10 @@ export class Qcow2FileStore extends FileBlockStore {
     checkRange(offset, data.length, this.sizeBytes);
     if (offset < HEAD_BYTES) {
       const head = headOf(this.openFd("write"));
+      // An old copy may name an earlier layer until its first block is replaced.
+      const earlier = layerIn(head);
       head.set(data.subarray(0, HEAD_BYTES - offset), offset);
-      const other = otherFileIn(head);
+      const other = otherFileIn(head, layerIn(head) === earlier ? earlier : this.#layer);
       if (other !== undefined) {
         const reason = `the qcow2 image would name a ${other}, which QEMU would open on this host`;
         throw new StorageError({ code: "STORAGE_BAD_ARRIVAL", reason });

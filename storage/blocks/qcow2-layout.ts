@@ -14,6 +14,7 @@ import { open } from "node:fs/promises";
 import { openFile, readFully } from "../files/byte-file.ts";
 import { linuxCalls } from "../files/linux.ts";
 import type { ByteRange } from "./fd-block-store.ts";
+import { layerIn } from "./qcow2-backing.ts";
 
 /** libvirt and QEMU find the names of other files in this many bytes at the beginning of an image. */
 export const HEAD_BYTES = 64 << 10;
@@ -70,17 +71,26 @@ export async function readDiskBytes(path: string): Promise<number | undefined> {
   }
 }
 
-/** Says which other file QEMU or libvirt would open for this image; undefined if there is none. */
-export function otherFileOf(path: string): "backing file" | "data file" | undefined {
-  return withFile(path, "r", (fd) => otherFileIn(headOf(fd)));
+/**
+ * Says which other file QEMU or libvirt would open for this image; undefined if there is none. `layer`: the name of the one
+ * backing file that the image may have.
+ */
+export function otherFileOf(path: string, layer?: string): "backing file" | "data file" | undefined {
+  return otherFileIn(readHead(path), layer);
+}
+
+/** Returns the file's first `HEAD_BYTES`. */
+export function readHead(path: string): Buffer {
+  return withFile(path, "r", headOf);
 }
 
 /**
  * Like `otherFileOf`, for a file's first `HEAD_BYTES`. Also checks bytes without qcow2's magic number: a sender could write
  * a backing file's name first, and the magic number afterwards.
  */
-export function otherFileIn(head: Buffer): "backing file" | "data file" | undefined {
-  if (head.readBigUInt64BE(8) !== 0n) return "backing file";
+export function otherFileIn(head: Buffer, layer?: string): "backing file" | "data file" | undefined {
+  if (head.readBigUInt64BE(8) !== 0n && (layer === undefined || layerIn(head) !== layer))
+    return "backing file";
   const isV2 = head.readUInt32BE(4) === 2;
   if (!isV2 && (head.readBigUInt64BE(72) & FEATURE_DATA_FILE) !== 0n) return "data file";
   for (let at = isV2 ? V2_HEADER_BYTES : head.readUInt32BE(100); at > 0 && at + 8 <= head.length; ) {

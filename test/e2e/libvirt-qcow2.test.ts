@@ -10,6 +10,7 @@ import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { commandLine } from "../../testnet/executable.ts";
+import { IMAGES } from "../../testnet/libvirt/install.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../testnet/waiting.ts";
 import { HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
@@ -75,15 +76,15 @@ describe.skipIf(LACK !== undefined)(
       /\/\S+/.exec(await virsh(host, "domblklist", "vm"))![0];
 
     /** Waits until the guest uses its file directly, and has made three rounds without an error. */
-    async function works(host: ClusterHost): Promise<void> {
+    async function works(host: ClusterHost, domain = "vm"): Promise<void> {
       await until(`the vbd is native on ${host.name}`, async () => {
-        const { vbdFiles } = await host.call("show", { domain: "vm" });
+        const { vbdFiles } = await host.call("show", { domain });
         return vbdFiles?.[0]?.attachment === "qmp, native" ? true : undefined;
       });
       const console = spawn("sh", [
         "-c",
         'stty -F "$0" raw -echo; exec cat "$0"',
-        await virsh(host, "ttyconsole", "vm"),
+        await virsh(host, "ttyconsole", domain),
       ]);
       let said = "";
       console.stdout.on("data", (data) => (said += data));
@@ -102,13 +103,58 @@ describe.skipIf(LACK !== undefined)(
     }
 
     it(
-      "is refused above a backing file, with the command that mends it",
+      "is taken over above an external snapshot, and `release` leaves that as it was",
       async () => {
         await virsh(alpha, "snapshot-create-as", "vm", "outer", "--disk-only", "--no-metadata");
-        await expect(takeOver()).rejects.toThrow("virsh blockpull DOMAIN vda");
+        await takeOver();
+        await works(alpha);
+        expect((await alpha.call("release", { domain: "vm" })).lines.join()).toContain(`${DISK} again`);
         await virsh(alpha, "blockcommit", "vm", "vda", "--active", "--pivot");
         await takeOver();
         await works(alpha);
+      },
+      PATIENCE_MS,
+    );
+
+    it(
+      "takes along the base image of two disks, and a CD whose file is deleted",
+      async () => {
+        const [base, one, two, cd] = [`${IMAGES}/base`, `${IMAGES}/one`, `${IMAGES}/two`, `${IMAGES}/cd`];
+        const run = (...words: string[]): Promise<string> => libvirt.run("alpha", ...words);
+        await run("cp", join(folder, "vm.qcow2"), base);
+        for (const path of [one, two])
+          await run("qemu-img", "create", "-f", "qcow2", "-b", base, "-F", "qcow2", path);
+        await writeFile(libvirt.path("alpha", cd), Buffer.alloc(1 << 16).fill("\x01CD001", 0x8000));
+        const drive = "<disk type='file' device='cdrom'><driver type='raw'/><target dev='hdc'/></disk>";
+        const xml = XML.replace("<name>vm", "<name>cloud")
+          .replace(DISK, one)
+          .replace("<serial", `${drive}<serial`);
+        await writeFile(join(folder, "cloud.xml"), xml);
+        const second = `attach-disk cloud ${two} vdb --subdriver qcow2 --config`;
+        await virsh(
+          alpha,
+          `define ${folder}/cloud.xml; ${second}; start cloud; change-media cloud hdc ${cd} --live`,
+        );
+        await run("rm", cd);
+        await sojourn(alpha, "create", "--from-libvirt", "cloud", "--address", alpha.socketPath);
+        const layersOn = async ({ name }: ClusterHost): Promise<string[]> =>
+          (await libvirt.run(name, "ls", IMAGES)).match(/sojourn-layer-\S+/g) ?? [];
+
+        expect((await alpha.call("migrate", { domain: "cloud", to: "beta" })).layers).toBeDefined();
+        await works(beta, "cloud");
+        const layers = await layersOn(beta);
+        expect(layers).toHaveLength(2);
+        for (const name of layers) expect(await virsh(beta, "dumpxml", "cloud")).toContain(name);
+        expect(await beta.call("migrate", { domain: "cloud", to: "alpha" })).toMatchObject({
+          rung: "bitmaps",
+        });
+        await works(alpha, "cloud");
+
+        await alpha.call("destroy", { domain: "cloud" });
+        await beta.call("purge", { domain: "cloud" });
+        await alpha.call("release", { domain: "cloud" });
+        expect([await layersOn(alpha), await layersOn(beta)]).toEqual([[], []]);
+        expect(await run("qemu-img", "info", two)).toContain(`backing file: ${base}\n`);
       },
       PATIENCE_MS,
     );

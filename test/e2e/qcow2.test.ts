@@ -72,12 +72,12 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     expect(statSync(fileOn(host)).size).toBeLessThan(DISK_BYTES);
   }
 
-  test("is refused if it needs another file, and nothing is created", async () => {
+  test("is refused if it needs a server or a data file, and nothing is created", async () => {
     const [top, split] = [join(folder, "top.qcow2"), join(folder, "split.qcow2")];
-    await qemuImg("create", "-f", "qcow2", "-b", image, "-F", "qcow2", top);
+    await qemuImg("create", "-f", "qcow2", "-u", "-b", "nbd://server/base", "-F", "raw", top, "1M");
     await qemuImg("create", "-f", "qcow2", "-o", `data_file=${split}.data`, split, "1M");
-    expect(await refusal(alpha, create("top", top), "FILE_UNUSABLE")).toMatchObject({
-      message: expect.stringContaining("needs its backing file"),
+    expect(await refusal(alpha, create("top", top), "DOMAIN_IMMOVABLE")).toMatchObject({
+      message: expect.stringContaining("is no file of this host"),
       remedy: expect.stringContaining(`qemu-img rebase -f qcow2 -b '' ${top}`),
     });
     expect((await refusal(alpha, create("split", split), "FILE_UNUSABLE")).message).toContain("data file");

@@ -24,7 +24,7 @@ const LOAD =
   "work.memory_mib=8 work.pages_per_s=500 work.blocks_per_s=100 work.files_per_s=10 work.beat_ms=0";
 const BOOT_LOADER = "/usr/lib/systemd/boot/efi/systemd-bootx64.efi";
 /** The boot loader is not signed. */
-const UEFI = "uefi,firmware.feature0.name=secure-boot,firmware.feature0.enabled=no";
+export const UEFI = "uefi,firmware.feature0.name=secure-boot,firmware.feature0.enabled=no";
 
 /** Gives the host what a new installation of libvirt has: a network and a pool that are called `default`. And the CD. */
 export async function furnish(hosts: LibvirtHosts, host: string): Promise<void> {
@@ -74,7 +74,7 @@ export async function install(hosts: LibvirtHosts, host: string, what: Installat
   await hosts.virsh(host, "define /var/tmp/domain.xml; pool-refresh default");
 }
 
-async function makeBootDisk(
+export async function makeBootDisk(
   hosts: LibvirtHosts,
   host: string,
   { path, image }: { path: string; image: GuestImage },

@@ -12,6 +12,7 @@ import { complain } from "../complaints.ts";
 import { guestParts } from "../qemu/qemu-cluster.ts";
 import { median } from "../statistics.ts";
 import { breakAll, FAULT_NAMES, type FaultName, STEPS } from "./breaks.ts";
+import { cloudThereAndBack, startCloudGuests } from "./cloud-guests.ts";
 import { RELEASES, type Release, unpackLibvirt } from "./host-root.ts";
 import { afterLoss, byVirsh, byVotes, type Say, thereAndBack, whileOff } from "./journeys.ts";
 import { libvirtLacks } from "./libvirt-hosts.ts";
@@ -21,6 +22,7 @@ type Options = {
   debian: Release;
   hops: number;
   format: "raw" | "qcow2";
+  cloud?: boolean;
   iothread?: boolean;
   besideVirsh?: boolean;
   off?: boolean;
@@ -37,6 +39,10 @@ function parseOptions(): Options {
     .option("--hops <n>", "how often the running domain moves", integer({ min: 0, max: 10_000 }), 2)
     .addOption(
       new Option("--format <format>", "of its second disk").choices(["raw", "qcow2"]).default("qcow2"),
+    )
+    .option(
+      "--cloud",
+      "instead, move three guests of `virt-install --cloud-init` that share their base images",
     )
     .option("--iothread", "give its disks a thread of their own")
     .option("--beside-virsh", "first move it as often by `virsh migrate`, and compare the pauses")
@@ -94,9 +100,10 @@ async function main(): Promise<void> {
   const stage = await LibvirtStage.start(options.debian, what, {
     hasLinks: options.break !== undefined,
     hasWitness: options.restart === true,
+    ...(options.cloud && { startGuests: startCloudGuests }),
   });
   try {
-    await travel(stage, options, say);
+    await (options.cloud ? cloudThereAndBack(stage, say) : travel(stage, options, say));
     say("All checks passed.");
   } catch (error) {
     await complain(stage.cluster);

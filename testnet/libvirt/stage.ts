@@ -20,6 +20,11 @@ export const WITNESS = "witness";
 /** Each look starts programs, which take the processors from the guest. */
 const POLL_EVERY_MS = 500;
 
+async function startInstalled(libvirt: LibvirtHosts, host: string, what: Installation): Promise<void> {
+  await install(libvirt, host, what);
+  await libvirt.virsh(host, `autostart ${what.name}; start ${what.name}`);
+}
+
 export class LibvirtStage {
   readonly libvirt: LibvirtHosts;
   readonly cluster: Cluster;
@@ -29,26 +34,30 @@ export class LibvirtStage {
   at: ClusterHost;
   #uptimeMs = 0;
 
-  private constructor(libvirt: LibvirtHosts, cluster: Cluster, name: string) {
+  private constructor(libvirt: LibvirtHosts, cluster: Cluster, name: string, watch?: RunWatch) {
     this.libvirt = libvirt;
     this.cluster = cluster;
     this.name = name;
     this.at = cluster.hosts[0]!;
-    this.watch = new RunWatch(libvirt);
-    for (const host of NAMES) this.watch.listen(host);
+    this.watch = watch ?? new RunWatch(libvirt);
+    if (watch === undefined) for (const host of NAMES) this.watch.listen(host);
+  }
+
+  /** Returns the stage of another guest on the same hosts. `hop` works only for a guest that is alone. */
+  beside(name: string): LibvirtStage {
+    return new LibvirtStage(this.libvirt, this.cluster, name, this.watch);
   }
 
   /** Resolves when libvirt has started the guest on the first host. Sojourn does not have it yet. */
   static async start(
     release: Release,
     what: Installation,
-    { hasLinks = false, hasWitness = false } = {},
+    { hasLinks = false, hasWitness = false, startGuests = startInstalled } = {},
   ): Promise<LibvirtStage> {
     const libvirt = await LibvirtHosts.start(NAMES, release);
     const installing = async (): Promise<void> => {
       await Promise.all(NAMES.map((host) => furnish(libvirt, host)));
-      await install(libvirt, NAMES[0], what);
-      await libvirt.virsh(NAMES[0], `autostart ${what.name}; start ${what.name}`);
+      await startGuests(libvirt, NAMES[0], what);
     };
     const env = { SOJOURN_LOG: process.env.SOJOURN_LOG ?? "info" };
     const place = (name: string): ReturnType<LibvirtHosts["place"]> =>
@@ -162,10 +171,14 @@ export class LibvirtStage {
         : pause(POLL_EVERY_MS).then(() => undefined),
     );
     const xml = await this.virsh(this.at, "dumpxml");
-    const [root, second] = readDomain(xml).disks;
-    const { clean, output } = await checkFileSystem(this.libvirt.path(this.at.name, root!.path));
+    const { disks } = readDomain(xml);
+    const qemuImg = (...words: string[]): Promise<string> =>
+      this.libvirt.run(this.at.name, "qemu-img", ...words);
+    for (const { path } of disks.filter(({ isQcow2 }) => isQcow2)) await qemuImg("check", path);
+    const root = disks[0]!.isQcow2 ? "/var/tmp/root.raw" : disks[0]!.path;
+    if (disks[0]!.isQcow2) await qemuImg("convert", "-O", "raw", disks[0]!.path, root);
+    const { clean, output } = await checkFileSystem(this.libvirt.path(this.at.name, root));
     if (!clean) throw new Error(`e2fsck: ${output}`);
-    if (xml.includes("type='qcow2'")) await this.libvirt.run(this.at.name, "qemu-img", "check", second!.path);
   }
 
   /**

@@ -3,6 +3,7 @@
  * is copied.
  */
 
+import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -30,7 +31,12 @@ export async function differencesOf(
     try {
       const asker = await asked;
       const domain = { id, name, hypervisor, memoryBytes, config, vbds };
-      return await asker.differences({ domain, needs }, AbortSignal.timeout(ANSWER_MS));
+      const signal = AbortSignal.timeout(ANSWER_MS);
+      return await asker.differences({ domain, needs }, signal).catch((error: unknown) => {
+        if (layersOf(domain).length === 0) throw error;
+        // A host of an earlier version gets the VM without the layers of its CDs and kernels.
+        return asker.differences({ domain: withoutFileLayers(domain), needs }, signal);
+      });
     } catch {
       return [];
     }

@@ -4,6 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { diskLayersOf, layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
@@ -13,13 +14,14 @@ import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import { HostRefusal } from "../../control/peers/request.ts";
-import { TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../errors/peer-words.ts";
+import { TAKES_NO_LAYERS, TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../errors/peer-words.ts";
 import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { filesOf } from "../domains/domain-detail.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
 import { protectionOf } from "../replication/replication-methods.ts";
 import { differencesOf } from "./host-differences.ts";
+import { asWholeDisk, lackedLayers } from "./lacked-layers.ts";
 import { likelyFirst } from "./likely-hosts.ts";
 
 type Answer = {
@@ -32,6 +34,7 @@ type Answer = {
 
 /** Matches the error with which earlier versions refuse the `qcow2` setting of a VM. */
 const UNKNOWN_QCOW2 = /unrecognized key[^;]*qcow2/i;
+const UNKNOWN_LAYERS = /unrecognized key[^;]*layers/i;
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
 
@@ -75,24 +78,27 @@ export async function plan(
     id,
     answers.map(({ probe }) => probe),
   );
+  const lacked = answers.map(({ probe }) => lackedLayers(config, probe));
   const unmeasured = measure ? await measureLinks(deps, answers) : new Map<string, string>();
   const foretold = await deps.data().plans.forecast(
     id,
     answers.map(({ host }, index) => {
       const roundTripMs = membership.view(host)?.rttMs;
-      return { host, vbds: plans[index]!, ...(roundTripMs !== undefined && { roundTripMs }) };
+      const vbds = [...plans[index]!, ...lacked[index]!.map(asWholeDisk)];
+      return { host, vbds, ...(roundTripMs !== undefined && { roundTripMs }) };
     }),
   );
   const fresh = protections.length === 0 ? [] : await protectionOf(deps, id);
   return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
-    const rows = plans[index]!;
+    const [rows, layers] = [plans[index]!, lacked[index]!];
     const protection = fresh.find((copy) => copy.host === host);
     return {
       host,
       hostName,
       reachable,
       vbds: rows,
-      bytes: rows.reduce((sum, { bytes }) => sum + bytes, 0),
+      ...(layers.length > 0 && { layers }),
+      bytes: [...rows, ...layers].reduce((sum, { bytes }) => sum + bytes, 0),
       ...("refusal" in probe
         ? { refusal: probe.refusal }
         : withReason(foretold[index]!, unmeasured.get(host))),
@@ -155,12 +161,28 @@ async function ask(
 ): Promise<Answer> {
   try {
     const asker = await asked;
-    const [probe] = await Promise.all([probeOf(asker, request), learnMoves(deps, asker)]);
+    const [probe] = await Promise.all([probeWithLayers(asker, request), learnMoves(deps, asker)]);
     const told = "refusal" in probe ? { refusal: wordsOf(hostName, probe.refusal) } : probe;
     return { host, hostName, probe: told, reachable: true };
   } catch (error) {
     return { host, hostName, probe: { refusal: messageOf(error) }, reachable: false };
   }
+}
+
+/** Like `probeOf`. Earlier versions take no base images, and need their own copies of CDs and kernels. */
+async function probeWithLayers(
+  asker: Pick<HostAsker, "probe">,
+  request: { candidate: Candidate; state: string },
+): Promise<Probe> {
+  const { candidate } = request;
+  const answer = await probeOf(asker, request);
+  if (layersOf(candidate.domain).length === 0 || "copies" in answer) return answer;
+  if (!UNKNOWN_LAYERS.test(answer.refusal)) return answer;
+  if (diskLayersOf(candidate.domain).length > 0) return { refusal: TAKES_NO_LAYERS };
+  return probeOf(asker, {
+    ...request,
+    candidate: { ...candidate, domain: withoutFileLayers(candidate.domain) },
+  });
 }
 
 /**

@@ -129,6 +129,10 @@ export const HopReport = z.strictObject({
       "true if the VM was protected, and the destination runs a version that does not go on with that",
     )
     .exactOptional(),
+  layers: z
+    .strictObject({ bytesSent: Bytes, durationMs: Milliseconds })
+    .describe("base images, CDs and kernels that were sent first; the other figures do not include them")
+    .exactOptional(),
   wasOff: z
     .boolean()
     .describe("true if the VM was off: only its disks and its definition moved, and it stays off")
@@ -172,6 +176,11 @@ export const PlanRow = z.strictObject({
   hostName: z.string(),
   reachable: z.boolean(),
   vbds: z.array(PlanVbd).readonly(),
+  layers: z
+    .array(z.strictObject({ name: z.string(), use: z.string(), bytes: Bytes }))
+    .readonly()
+    .describe("base images, CDs and kernels that the host lacks; `bytes` includes them")
+    .exactOptional(),
   bytes: Bytes,
   memoryBytes: Bytes.describe(
     "memory that would be sent, without what the guest changes meanwhile",

@@ -4,6 +4,7 @@
  */
 
 import { z } from "zod";
+import { LAYERS_MAX } from "../../../protocol/layers.ts";
 import { HOSTS_PROTOCOL, NAME_LENGTH_MAX, PROTOCOL_VERSION, VBDS_MAX } from "../../../protocol/limits.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
 import { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
@@ -98,6 +99,7 @@ const ProbeAnswer = z.union([
         ]),
       )
       .max(VBDS_MAX),
+    layers: z.array(z.string().max(64)).max(LAYERS_MAX).exactOptional(),
   }),
 ]);
 

@@ -17,8 +17,11 @@ import { writeBlocks } from "../transfer/copy.ts";
 import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
 
-/** `isQcow2`: the file is a qcow2 image, and may be shorter than `sizeBytes`. `withFormats` sets this flag. */
-export type CopyFile = { path: string; sizeBytes: number; isQcow2?: true };
+/**
+ * `isQcow2`: the file is a qcow2 image, and may be shorter than `sizeBytes`. `layer`: the name of its backing file.
+ * `withFormats` sets both.
+ */
+export type CopyFile = { path: string; sizeBytes: number; isQcow2?: true; layer?: string };
 /**
  * Called before received blocks are written, with their size in bytes. If the promise rejects, the blocks are not
  * written.
@@ -26,8 +29,11 @@ export type CopyFile = { path: string; sizeBytes: number; isQcow2?: true };
 type Arriving = (bytes: number) => Promise<void>;
 
 /** Opens the file or device at `path`. Fails if its size differs from `sizeBytes`. */
-export function openCopy({ path, sizeBytes, isQcow2 }: CopyFile, { readOnly = false } = {}): FdBlockStore {
-  if (isQcow2) return Qcow2FileStore.open(path, { sizeBytes, readOnly });
+export function openCopy(
+  { path, sizeBytes, isQcow2, layer }: CopyFile,
+  { readOnly = false } = {},
+): FdBlockStore {
+  if (isQcow2) return Qcow2FileStore.open(path, { sizeBytes, readOnly, layer });
   const Store = statSync(path).isBlockDevice() ? DeviceBlockStore : FileBlockStore;
   return Store.open(path, { sizeBytes, readOnly });
 }

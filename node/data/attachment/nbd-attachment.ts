@@ -47,6 +47,8 @@ export type NbdVbd = {
   sizeBytes: number;
   /** The file is a qcow2 image, and may be shorter than the disk. */
   isQcow2?: true;
+  /** The name of the image's backing file. */
+  layer?: string;
   exportName: string;
   dirtyLogPath: string;
   presenceLogPath: string;

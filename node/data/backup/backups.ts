@@ -23,6 +23,7 @@ import type { BackupRequest, BackupSide, ServedPoint } from "../../ipc/reader-si
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
+import { notYetWithLayers } from "../layers/not-yet.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
@@ -76,7 +77,13 @@ export class Backups implements BackupSide {
       const changed =
         instant.changed ?? instant.vbds.map(({ store }) => BlockBitmap.full(blockCountOf(store.sizeBytes)));
       const socketPath = await this.#serve(backup, instant, changed);
-      const { id: domain, name, hypervisor, memoryBytes, config } = instant.domain;
+      const {
+        id: domain,
+        name,
+        hypervisor,
+        memoryBytes,
+        config,
+      } = notYetWithLayers(instant.domain, "`backup`");
       return {
         domain,
         name,

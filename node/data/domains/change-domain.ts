@@ -11,6 +11,7 @@ import { existsSync } from "node:fs";
 import { copyFile, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { layersOf, type UsedLayer, withLayers } from "../../../protocol/layers.ts";
 import { qcow2Names, withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
@@ -26,7 +27,8 @@ import type { ChangedDomain } from "../../ipc/data-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { isTheirs } from "./boot.ts";
 import type { HostDomains } from "./host-domains.ts";
-import { newVbds, qcow2Among } from "./new-vbd.ts";
+import { layersIn } from "./layers/host-layers.ts";
+import { imagesAmong, newVbds, qcow2Among } from "./new-vbd.ts";
 import { freePlace, nameAlso, releasedPlace } from "./released-files.ts";
 import { enlargeVbds } from "./resize-vbd.ts";
 import { sparingConfig } from "./sparing-config.ts";
@@ -133,22 +135,31 @@ async function changeMachine(
     ...qcow2Among(changes.added, { hypervisor, config: record.config }),
   ];
   const settings = configAfter({ ...record, name, memoryBytes }, { hypervisor, machine, changes, note });
-  const config = withQcow2Names(settings, qcow2);
+  const overlays = await domains.layers.examine(record, imagesAmong(changes.added, qcow2));
+  const layers = layersOf(record).flatMap((layer): UsedLayer[] => {
+    if ("file" in layer) return [layer];
+    return changes.kept.flatMap((kept) =>
+      kept.vbd.name === layer.disk ? { ...layer, disk: kept.name } : [],
+    );
+  });
+  const config = withLayers(withQcow2Names(settings, qcow2), [...layers, ...layersIn(overlays)]);
   hypervisor.check({ memoryBytes, config });
   const { after, removed } = await storeNew(deps, id, changes, async () => {
-    const made = await newVbds(changes.added, { domain: id, paths, mayBeOpen: false, qcow2, note });
+    const made = await newVbds(changes.added, { domain: id, paths, mayBeOpen: false, qcow2, overlays, note });
     refuseSameFile(vbds, made);
     // Do this for one VM at a time: two could want the same file.
     return domains.locks.newVbds.run(async () => {
       await refuseOtherDomains(metadata, made);
       await enlargeVbds(metadata, changes.grown);
       const next = { ...(await domains.fit(record)), name, memoryBytes, config };
-      return storeVbds(deps, next, { changes, made });
+      const taken = await domains.layers.takeOver(id, { overlays, vbds: made, note });
+      return storeVbds(deps, next, { changes, made: taken });
     });
   });
   for (const vbd of removed) {
     const isOurs = vbd.path !== vbds.find((each) => each.name === vbd.name)?.path;
     const isDeleted = machine.deletesFiles === true && isOurs;
+    if (!isDeleted) (await domains.layers.release(record, [vbd], { isAll: false })).forEach(note);
     if (isDeleted) await rm(vbd.path, { force: true });
     // Remove the folder only if nothing else is in it.
     if (isDeleted) await rmdir(dirname(vbd.path)).catch(() => undefined);

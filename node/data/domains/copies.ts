@@ -176,7 +176,7 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
 const VBD_NAME = /^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$/;
 
 /** Ids and names become parts of paths, so a peer must not be able to choose any path. Throws PEER_MISBEHAVED. */
-function refuseUnsafeNames({
+export function refuseUnsafeNames({
   id,
   name: called,
   vbds,

@@ -8,9 +8,10 @@
  */
 
 import { randomUUID } from "node:crypto";
-import { rmSync } from "node:fs";
+import { existsSync, rmSync } from "node:fs";
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { diskLayersOf, withLayers } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
@@ -26,7 +27,8 @@ import { DrainNotes } from "./drain-notes.ts";
 import { refuseFullDisks, unlessFull } from "./full-disks.ts";
 import { HostLocks } from "./host-locks.ts";
 import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./host-vbds.ts";
-import { newVbds, qcow2Among } from "./new-vbd.ts";
+import { HostLayers, type HostLayersDeps, layersIn } from "./layers/host-layers.ts";
+import { imagesAmong, newVbds, qcow2Among } from "./new-vbd.ts";
 import { refuseUnlessOff, removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 import { sparingConfig } from "./sparing-config.ts";
@@ -35,14 +37,15 @@ import { sharedFiles, twinsOf } from "./twins.ts";
 import { fitRecord } from "./vbd-growth.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
-export type HostDomainsDeps = HostVbdsDeps & {
-  /** Called when a VM's record has changed, so that watchers read it again. */
-  changed(domain: string): void;
-  /** True while the VM migrates. Its disks must not be changed then. */
-  isMoving(domain: string): boolean;
-  /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
-  refuseBusy(domain: DomainRecord): void;
-};
+export type HostDomainsDeps = HostVbdsDeps &
+  Pick<HostLayersDeps, "room"> & {
+    /** Called when a VM's record has changed, so that watchers read it again. */
+    changed(domain: string): void;
+    /** True while the VM migrates. Its disks must not be changed then. */
+    isMoving(domain: string): boolean;
+    /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
+    refuseBusy(domain: DomainRecord): void;
+  };
 
 /** Per disk: the blocks that were written, and why their list cannot be trusted; undefined if it can. */
 type Writes = { written: readonly BlockBitmap[]; untrusted: readonly (string | undefined)[] };
@@ -59,6 +62,7 @@ export class HostDomains {
   readonly #drained: DrainNotes;
   readonly #shutdowns = new Shutdowns();
   readonly vbds: HostVbds;
+  readonly layers: HostLayers;
   readonly locks = new HostLocks();
   readonly startUp: StartUpChecks;
   /** By VM: a restore whose disks are in use, while the VM's manager may still have the state from before. */
@@ -66,6 +70,7 @@ export class HostDomains {
 
   constructor(deps: HostDomainsDeps) {
     this.vbds = new HostVbds(deps);
+    this.layers = new HostLayers(deps);
     this.#deps = deps;
     this.#drained = new DrainNotes(deps.paths.drained, deps.log);
     this.startUp = new StartUpChecks(this, deps);
@@ -188,11 +193,14 @@ export class HostDomains {
   ): Promise<DomainRecord> {
     const { metadata, paths, self, clock } = this.#deps;
     makeDomainFolder(paths, id);
+    let renamed: { name: string; path: string }[] = [];
     try {
       const mayBeOpen = hypervisor.adoption?.adopts(params.config) ?? false;
       const qcow2 = qcow2Among(params.vbds, { hypervisor, config: params.config });
       const knowsFormats = hypervisor.manager !== undefined;
-      const vbds = await newVbds(params.vbds, { domain: id, paths, mayBeOpen, knowsFormats, qcow2, note });
+      const overlays = await this.layers.examine(params, imagesAmong(params.vbds, qcow2));
+      const made = { domain: id, paths, mayBeOpen, knowsFormats, qcow2, overlays, note };
+      let vbds = await newVbds(params.vbds, made);
       const settings = withQcow2Names(sparingConfig(params, { hypervisor, note }), qcow2);
       const requested: DomainRecord = {
         id,
@@ -209,12 +217,16 @@ export class HostDomains {
       const config = mayBeOpen
         ? await hypervisor.compatibility?.survey(this.vbds.spec(requested, vbds))
         : undefined;
-      const record = config === undefined ? requested : withSurvey(hypervisor, requested, config);
+      const surveyed = config === undefined ? requested : withSurvey(hypervisor, requested, config);
+      const layers = [...layersIn(overlays), ...(mayBeOpen ? await this.layers.fileLayers(surveyed) : [])];
+      const record = { ...surveyed, config: withLayers(surveyed.config, layers) };
       await this.vbds.startGeneration(record, vbds);
       // Store the record first: a running VM without a record could be started twice. Create one VM at a time: two
       // could want the same file.
       await this.locks.newVbds.run(async () => {
         await refuseOtherDomains(metadata, vbds);
+        renamed = vbds;
+        vbds = await this.layers.takeOver(id, { overlays, vbds, note });
         await metadata.journal.commit({ domain: record, vbds });
       });
       const spec = this.vbds.spec(record, vbds);
@@ -235,26 +247,49 @@ export class HostDomains {
       // The folder was created just now for this VM, so nothing else is in it.
       rmSync(paths.domainFolder(id), { recursive: true, force: true });
       await metadata.domains.remove(id, { sync: true });
+      await this.layers.giveBack(params, renamed);
+      await this.layers.forget(id);
       throw error;
     }
   }
 
   /**
    * Checks a VM before a migration copies anything. Throws HYPERVISOR_IMMOVABLE if it could not run at another host. A
-   * VM that is off is checked only if another program can change it.
+   * VM that is off is checked only if another program can change it. Also checks its layers: throws LAYER_CHANGED,
+   * LAYER_MISSING.
    */
   async survey(record: DomainRecord): Promise<DomainRecord> {
     this.refuseHalfRestored(record);
+    const surveyed = { ...record, config: await this.#surveyedSettings(record) };
+    const disks = diskLayersOf({ config: await this.layers.checked(record) });
+    const layers = [...disks, ...(await this.layers.fileLayers(surveyed))];
+    return this.#withSettings(record, withLayers(surveyed.config, layers));
+  }
+
+  /** Stores the VM's settings if they have changed, and returns its record with them. */
+  async #withSettings(record: DomainRecord, config: string): Promise<DomainRecord> {
+    if (config === record.config) return record;
+    const { metadata } = this.#deps;
     const hypervisor = this.hypervisor(record.hypervisor);
-    if (hypervisor.compatibility === undefined) return record;
-    if (hypervisor.manager === undefined && isOff((await hypervisor.status(record.id)).state)) return record;
+    // `plan` does not hold the VM's lock, and hashing a CD takes a while. Undo no change that was stored meanwhile.
+    const stored = await metadata.domains.get(record.id);
+    if (
+      stored?.generation === record.generation &&
+      stored.owner === record.owner &&
+      stored.config === record.config
+    )
+      await metadata.journal.commit({ domain: withSurvey(hypervisor, stored, config) });
+    return withSurvey(hypervisor, record, config);
+  }
+
+  async #surveyedSettings(record: DomainRecord): Promise<string> {
+    const hypervisor = this.hypervisor(record.hypervisor);
+    if (hypervisor.compatibility === undefined) return record.config;
+    if (hypervisor.manager === undefined && isOff((await hypervisor.status(record.id)).state))
+      return record.config;
     const spec = this.vbds.spec(record, await this.vbds.vbdsOf(record));
     try {
-      const config = await hypervisor.compatibility.survey(spec);
-      if (config === record.config) return record;
-      const completed = withSurvey(hypervisor, record, config);
-      await this.#deps.metadata.journal.commit({ domain: completed });
-      return completed;
+      return await hypervisor.compatibility.survey(spec);
     } catch (error) {
       // This host cannot check whether the VM can migrate, but the destination may be able to: let the migration go on.
       if (!(error instanceof HypervisorError) || error.code !== "HYPERVISOR_PROCESS_FAILED") throw error;
@@ -262,7 +297,7 @@ export class HostDomains {
         domain: record.id,
         reason: error.message,
       });
-      return record;
+      return record.config;
     }
   }
 
@@ -292,7 +327,10 @@ export class HostDomains {
    */
   async boot(known: DomainRecord): Promise<void> {
     this.refuseHalfRestored(known);
-    const record = await this.fit(known);
+    const fitting = await this.fit(known);
+    const record = await this.#withSettings(fitting, await this.layers.checked(fitting));
+    // Disks that a guest has left open would still name a layer that they no longer have.
+    if (record !== fitting) await this.closeLeft(record);
     const hypervisor = this.hypervisor(record.hypervisor);
     const vbds = await this.vbds.vbdsOf(record);
     // Refuse files that another process has open: we could not track its writes.
@@ -400,10 +438,12 @@ export class HostDomains {
     if (shared === undefined) await hypervisor.destroy(record.id);
     await this.vbds.close(record.id);
     await this.#drained.remove(record.id);
+    if (shared === undefined) await this.layers.giveBack(record, await metadata.vbds.list(record.id));
     await hypervisor.manager?.forget(record.id, shared && { files: shared });
     const left = await removeDomain(this.#deps, record.id, [...spared, ...(shared ?? [])]);
+    await this.layers.forget(record.id);
     this.#deps.changed(record.id);
-    return left;
+    return left.filter((path) => existsSync(path));
   }
 
   /**

@@ -5,7 +5,9 @@
  */
 
 import { existsSync } from "node:fs";
+import { dirname, join } from "node:path";
 import { assert, messageOf } from "../../../protocol/errors.ts";
+import { diskLayersOf, layerName } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
@@ -17,6 +19,7 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { LowerFile } from "../../hypervisors/backing-chain.ts";
 import { type DomainSpec, type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
@@ -284,6 +287,7 @@ export class HostVbds {
       config,
       vbds: withFormats(domain, vbds).map((vbd) => ({
         ...(vbd.isQcow2 && { isQcow2: true }),
+        ...(vbd.layer !== undefined && { layers: layerFilesOf(domain, vbd) }),
         name: vbd.name,
         sizeBytes: vbd.sizeBytes,
         path: vbd.path,
@@ -297,6 +301,7 @@ export class HostVbds {
     const { paths } = this.#deps;
     return {
       ...(vbd.isQcow2 && { isQcow2: true }),
+      ...(vbd.layer !== undefined && { layer: vbd.layer }),
       name: vbd.name,
       path: vbd.path,
       sizeBytes: vbd.sizeBytes,
@@ -317,6 +322,13 @@ export function hypervisorOf({ hypervisors, hostName }: HostVbdsDeps, kind: stri
   if (hypervisor === undefined)
     throw new NodeError("HYPERVISOR_UNSUPPORTED", { host: hostName, hypervisor: kind });
   return hypervisor;
+}
+
+/** Returns the files below a qcow2 image, from the top. They lie beside it. */
+function layerFilesOf(domain: { config: string }, { name, path }: VbdRecord): LowerFile[] {
+  return diskLayersOf(domain, name).map((layer) => {
+    return { path: join(dirname(path), layerName(layer)), format: layer.format };
+  });
 }
 
 function exportNameOf({ name, exportToken }: VbdRecord, generation: number): string {

@@ -18,7 +18,8 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { isVbdName } from "./copies.ts";
-import { qcow2SizeOf } from "./qcow2-vbds.ts";
+import type { NewOverlay } from "./layers/host-layers.ts";
+import { overlaySizeOf, qcow2SizeOf } from "./qcow2-vbds.ts";
 import { identified } from "./vbd-identity.ts";
 import { copyImage, refuseImage } from "./vbd-image.ts";
 import { hasWholeSectors, refuseOddSize, wholeBlocks } from "./vbd-size.ts";
@@ -33,6 +34,8 @@ export type NewVbdDeps = {
   knowsFormats?: boolean;
   /** The disks whose existing files are used as qcow2 images: see `qcow2Among`. */
   qcow2?: readonly string[];
+  /** Those of them whose backing files become layers. */
+  overlays?: readonly NewOverlay[];
   /** Tells the user how the result differs from the request. */
   note?(text: string): void;
 };
@@ -47,6 +50,16 @@ export function qcow2Among(
   if (hypervisor.manager !== undefined) return [...qcow2Names({ config })];
   const isQcow2 = (path = ""): boolean => existsSync(path) && readQcow2Header(path) !== undefined;
   return requests.filter(({ path }) => isQcow2(path)).map(({ name }) => name);
+}
+
+/** Returns the requested disks that `qcow2` names, with their files. */
+export function imagesAmong(
+  requests: readonly VbdRequest[],
+  qcow2: readonly string[],
+): { name: string; path: string }[] {
+  return requests.flatMap(({ name, path = "" }) =>
+    qcow2.includes(name) && isAbsolute(path) ? { name, path } : [],
+  );
 }
 
 /**
@@ -66,7 +79,7 @@ export async function newVbds(requests: readonly VbdRequest[], deps: NewVbdDeps)
 
 async function newVbd(
   { name, sizeBytes: wantedBytes, path, image, flatten = false }: VbdRequest,
-  { domain, paths, mayBeOpen, knowsFormats, qcow2 = [], note }: NewVbdDeps,
+  { domain, paths, mayBeOpen, knowsFormats, qcow2 = [], overlays = [], note }: NewVbdDeps,
 ): Promise<VbdRecord> {
   if (!isVbdName(name)) {
     throw usage(`"${name}" cannot be a vbd's name: letters, digits, ".", "_" and "-", at most 64`);
@@ -77,7 +90,8 @@ async function newVbd(
     if (!isAbsolute(path)) throw usage(`${path} has to be an absolute path`);
     if (!existsSync(path)) throw usage(`there is no ${path}`);
     if (!mayBeOpen) await refuseOpenElsewhere(path, { isNew: true });
-    if (qcow2.includes(name)) return recordOf({ domain, name, path, sizeBytes: qcow2SizeOf(path) });
+    const sizeOf = overlays.some(({ image }) => image.disk === name) ? overlaySizeOf : qcow2SizeOf;
+    if (qcow2.includes(name)) return recordOf({ domain, name, path, sizeBytes: sizeOf(path) });
     if (!knowsFormats) refuseImage(path, name);
     refuseOddSize(path);
   } else if (image !== undefined) {

@@ -7,6 +7,7 @@
 import { statSync } from "node:fs";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { toType } from "../../../protocol/command-text.ts";
+import { diskLayersOf, layerName } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { readQcow2Header } from "../../../storage/blocks/qcow2-header.ts";
@@ -21,21 +22,34 @@ import { findOpenElsewhere } from "../../../storage/files/file-identity.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { CopyFile } from "../attachment/copy-attachment.ts";
 
-/** Marks the VM's qcow2 images among `vbds`, so that `openCopy` can open them. Do not store the result as records. */
+/**
+ * Marks the VM's qcow2 images among `vbds`, and names their layers, so that `openCopy` can open them. Do not store the
+ * result as records.
+ */
 export function withFormats<Vbd extends { name: string }>(
   domain: { config: string },
   vbds: readonly Vbd[],
-): (Vbd & { isQcow2?: true })[] {
+): (Vbd & { isQcow2?: true; layer?: string })[] {
   const names = qcow2Names(domain);
-  return vbds.map((vbd) => (names.includes(vbd.name) ? { ...vbd, isQcow2: true } : vbd));
+  return vbds.map((vbd) => {
+    const [layer] = diskLayersOf(domain, vbd.name);
+    return names.includes(vbd.name)
+      ? { ...vbd, isQcow2: true, ...(layer && { layer: layerName(layer) }) }
+      : vbd;
+  });
 }
 
 /**
  * Returns the recorded disk size that this image needs now: at least `sizeBytes`, its present one. Throws FILE_UNUSABLE
- * if the file is no qcow2 image that can move.
+ * if the file is no qcow2 image that can move. `layer`: the backing file that it may name.
  */
-export function qcow2SizeOf(path: string, sizeBytes = 0): number {
-  refuseOtherFile(path);
+export function qcow2SizeOf(path: string, sizeBytes = 0, layer?: string): number {
+  refuseOtherFile(path, layer);
+  return overlaySizeOf(path, sizeBytes);
+}
+
+/** Like `qcow2SizeOf`, for an image whose backing file is about to become a layer. */
+export function overlaySizeOf(path: string, sizeBytes = 0): number {
   const image = readQcow2Header(path);
   const roomBytes = roomOf(path, sizeBytes);
   const refuse = (reason: string, remedy: string): never => {
@@ -47,16 +61,23 @@ export function qcow2SizeOf(path: string, sizeBytes = 0): number {
   if (!statSync(path).isFile()) refuse("it is a device with a qcow2 image, which cannot grow", convert);
   if (image.isEncrypted)
     refuse("it is an encrypted qcow2 image", "encrypt the disk within the guest instead");
+  if (image.hasDataFile) refuse("this qcow2 image needs its data file", convert);
   return roomBytes;
 }
 
 /**
- * Throws FILE_UNUSABLE if the image names another file. That file would not migrate, and on another host its name could
- * mean any file.
+ * Throws FILE_UNUSABLE if the image names another file than its `layer`. That file would not migrate, and on another host
+ * its name could mean any file.
  */
-export function refuseOtherFile(path: string): void {
-  const other = otherFileOf(path);
-  if (other === undefined || readQcow2Header(path) === undefined) return;
+export function refuseOtherFile(path: string, layer?: string): void {
+  const other = otherFileOf(path, layer);
+  const image = other && readQcow2Header(path);
+  if (image === undefined) return;
+  if (other === "backing file" && layer !== undefined) {
+    const reason = `its backing file is ${image.backing} now, and no longer ${layer}`;
+    const remedy = "if you have changed that, `sojourn release` and `sojourn create` take the VM over anew";
+    throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
+  }
   const remedy =
     other === "backing file"
       ? `${toType`qemu-img rebase -f qcow2 -b ${""} ${path}`} makes it one file, while its guest is off`

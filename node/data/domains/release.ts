@@ -13,14 +13,15 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { isOff, type Release } from "../../hypervisors/hypervisor.ts";
+import { readChain } from "../../hypervisors/backing-chain.ts";
+import { type DomainSpec, isOff, type Release } from "../../hypervisors/hypervisor.ts";
 import type { ReleasedHere } from "../../ipc/data-side.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { HostDomains } from "./host-domains.ts";
 import { nameAlso, releasedPlace } from "./released-files.ts";
 
 type ReleaseDeps = {
-  domains: Pick<HostDomains, "endWindow" | "hypervisor" | "purge" | "vbds">;
+  domains: Pick<HostDomains, "endWindow" | "hypervisor" | "layers" | "purge" | "vbds">;
   metadata: Pick<Metadata, "journal">;
   paths: Pick<HostPaths, "vbds" | "domainFolder">;
 };
@@ -44,11 +45,14 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "shutoff" });
   const vbds = await domains.vbds.vbdsOf(record);
   const places = vbds.map((vbd) => ({ ...vbd, path: releasedPlace(vbd, { ...deps, record }) }));
-  const { file, lines } = hypervisor.release(domains.vbds.spec(record, places));
+  const { file } = hypervisor.release(domains.vbds.spec(record, places));
   if (file !== undefined) refuseOther(file, name);
   await hypervisor.destroy(id);
   await domains.vbds.close(id);
   for (const [index, place] of places.entries()) await nameAlso(vbds[index]!.path, place.path);
+  const layerLines = await domains.layers.release(record, places);
+  // The command to type names the backing files that the disks have now.
+  const { lines } = hypervisor.release(withPresentChains(domains.vbds.spec(record, places)));
   await metadata.journal.commit({ vbds: places });
   if (file !== undefined) await replaceFile(file.path, file.text);
   await removeFormerNames(deps.paths.domainFolder(id), places);
@@ -56,8 +60,16 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   return {
     vbds: places.map(({ name: vbd, path }) => ({ name: vbd, path })),
     ...(file && { file: file.path }),
-    lines: [...lines, ...left.map((path) => `${path} is an older copy, which nothing needs`)],
+    lines: [...lines, ...layerLines, ...left.map((path) => `${path} is an older copy, which nothing needs`)],
   };
+}
+
+/** Returns the VM with the files that the headers of its overlays name, in place of their layers. */
+function withPresentChains(spec: DomainSpec): DomainSpec {
+  const vbds = spec.vbds.map((vbd) =>
+    vbd.layers === undefined ? vbd : { ...vbd, layers: readChain(vbd.path!) },
+  );
+  return { ...spec, vbds };
 }
 
 /** Forgets a VM that another program manages, and that may run on. Its disks stay where they are. */
@@ -80,11 +92,12 @@ async function releaseTheirs({ domains }: ReleaseDeps, record: DomainRecord): Pr
   }
   await domains.vbds.close(id);
   await hypervisor.adoption?.disown(id);
+  const layerLines = await domains.layers.release(record, vbds);
   const disks = vbds.map(({ path }) => path);
   await domains.purge(record, disks);
   return {
     vbds: vbds.map(({ name: vbd, path }) => ({ name: vbd, path })),
-    lines: isRunning ? ["it runs on"] : [],
+    lines: [...(isRunning ? ["it runs on"] : []), ...layerLines],
   };
 }
 

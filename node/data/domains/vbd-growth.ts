@@ -82,9 +82,9 @@ export async function tellSizes(host: Host, record: DomainRecord, vbds: readonly
  * The present size of each disk's file or device. Throws VBD_RESIZED if one has become smaller, before anything is
  * written to it.
  */
-function measured(vbds: readonly (VbdRecord & { isQcow2?: true })[]): number[] {
-  return vbds.map(({ name, path, sizeBytes, isQcow2 }) => {
-    const foundBytes = isQcow2 ? qcow2SizeOf(path, sizeBytes) : sizeOfPath(path);
+function measured(vbds: readonly (VbdRecord & { isQcow2?: true; layer?: string })[]): number[] {
+  return vbds.map(({ name, path, sizeBytes, isQcow2, layer }) => {
+    const foundBytes = isQcow2 ? qcow2SizeOf(path, sizeBytes, layer) : sizeOfPath(path);
     if (foundBytes < sizeBytes)
       throw new NodeError("VBD_RESIZED", { vbd: `${name} (${path})`, sizeBytes, foundBytes });
     if (foundBytes <= VBD_SIZE_BYTES_MAX) return foundBytes;

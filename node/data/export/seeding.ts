@@ -14,6 +14,7 @@ import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { changeOf } from "../domains/vbd-identity.ts";
+import { notYetWithLayers } from "../layers/not-yet.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
@@ -108,7 +109,8 @@ export class Seeding implements SeedingSide {
   ): Promise<Exported> {
     const { domains, metadata, freezer, self, hostName } = this.#deps;
     const { domain, isRunning } = await domains.promptly(known, async () => {
-      const domain = await domains.survey(await domains.fit(await domains.mine(known.id)));
+      const surveyed = await domains.survey(await domains.fit(await domains.mine(known.id)));
+      const domain = notYetWithLayers(surveyed, "`export`");
       await domains.closeLeft(domain);
       return {
         domain,

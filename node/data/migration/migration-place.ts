@@ -16,6 +16,9 @@ export class MigrationPlace {
   isHeld = false;
   /** The error with which the migration was taken off the queue; undefined if it was not. */
   offWith: Error | undefined;
+  /** True while the migration sends layers, and its link is lost. Other migrations may go first then. */
+  isResting = false;
+  readonly #off = new AbortController();
   readonly #result = Promise.withResolvers<HopReport>();
   readonly #listeners = new Set<() => void>();
 
@@ -30,8 +33,14 @@ export class MigrationPlace {
     return this.#result.promise;
   }
 
+  /** Fires when the migration is taken off the queue. */
+  get signal(): AbortSignal {
+    return this.#off.signal;
+  }
+
   takeOff(error: Error): void {
     this.offWith = error;
+    this.#off.abort(error);
     this.#result.reject(error);
   }
 

@@ -186,8 +186,9 @@ export class MigrationQueue {
    */
   look(): void {
     while (!this.#isStopped) {
-      const begun = this.#deps.begun();
-      const busy = begun.filter(({ isResting }) => !isResting).length + this.#beginning.size;
+      const beginning = [...this.#beginning].map(({ record, isResting }) => ({ ...record, isResting }));
+      const begun = [...this.#deps.begun(), ...beginning];
+      const busy = begun.filter(({ isResting }) => !isResting).length;
       if (busy >= this.#deps.atOnceMax) return;
       const silent = new Set(
         begun.filter(({ isResting }) => isResting).map(({ destination }) => destination),

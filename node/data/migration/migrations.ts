@@ -5,6 +5,7 @@
  */
 
 import { messageOf, toError } from "../../../protocol/errors.ts";
+import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { MEMORY_PROTOCOL, MIGRATION_PROTOCOL } from "../../../protocol/limits.ts";
 import * as source from "../../../protocol/source.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
@@ -21,6 +22,7 @@ import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-mi
 import { noteFailure } from "./failures.ts";
 import type { MigrationPlace } from "./migration-place.ts";
 import { MigrationQueue } from "./migration-queue.ts";
+import { LayersFirst, type LayersFirstDeps } from "./source/layers-first.ts";
 import { movable } from "./source/movable-domain.ts";
 import { checkStayed, hadNoRoom, reportOf } from "./source/outcome.ts";
 import { type OutgoingDeps, outgoingContext, type SharedTurns } from "./source/outgoing-deps.ts";
@@ -31,6 +33,7 @@ import { Turn } from "./turn.ts";
 export type MigrationsDeps = CopiesDeps &
   IncomingDomainDeps &
   OutgoingDeps &
+  LayersFirstDeps &
   ThawDeps & {
     network: Network;
     limits: { atOnceMax: number };
@@ -50,6 +53,8 @@ export class Migrations {
   readonly #outgoing = new Map<string, OutgoingMigration>();
   /** Outgoing migrations that were given up, but still have to tell their destination. */
   readonly #leaving = new Set<OutgoingMigration>();
+  /** By VM: a migration that sends its layers, and has not begun otherwise. */
+  readonly #layers = new Map<string, LayersFirst>();
   readonly #incoming: IncomingMigrations;
   /**
    * For each VM that is frozen after a restart: resolves when no other host can have taken it over, so that its guest
@@ -109,6 +114,7 @@ export class Migrations {
 
   async stop(): Promise<void> {
     this.#queue.stop();
+    for (const layers of this.#layers.values()) layers.stop();
     const all = [...this.#outgoing.values(), ...this.#leaving, ...this.#incoming.all()];
     await Promise.all(all.map((migration) => migration.stop()));
   }
@@ -128,6 +134,8 @@ export class Migrations {
     const { id, name } = known;
     if (to.host === self) throw new NodeError("MIGRATION_TO_SELF", { domain: name, host: hostName });
     const record = await domains.promptly(known, () => this.#movable(id));
+    const sending = this.#layers.get(id)?.summary().migration;
+    if (sending !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration: sending });
     const place = await this.#queue.enter(record, to, { first, options });
     this.#noteIfItFails(place);
     const stopListening = place.onProgress(onProgress);
@@ -158,6 +166,7 @@ export class Migrations {
   /** Limits the rate of the VM's migration, also of one that waits. Returns its id; undefined if there is none. */
   async limitBandwidth(domain: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
     const outgoing = this.outgoing(domain);
+    this.#layers.get(domain)?.limitBandwidth(rules);
     if (outgoing === undefined) return this.#queue.limitBandwidth(domain, rules);
     outgoing.limitBandwidth(rules);
     return outgoing.context.migration;
@@ -171,13 +180,14 @@ export class Migrations {
   /** Returns the summary of the VM's outgoing migration; undefined if it neither migrates nor waits for its turn. */
   summary(domain: string): MigrationSummary | undefined {
     const outgoing = this.outgoing(domain);
-    return outgoing === undefined ? this.#queue.summary(domain) : outgoing.summary();
+    if (outgoing !== undefined) return outgoing.summary();
+    return this.#layers.get(domain)?.summary() ?? this.#queue.summary(domain);
   }
 
   /** VMs that are leaving this host or wait for their turn to leave. */
   get moving(): readonly string[] {
     const begun = [...this.#outgoing.keys()].filter((domain) => this.outgoing(domain) !== undefined);
-    return [...begun, ...this.#queue.domains];
+    return [...begun, ...this.#layers.keys(), ...this.#queue.domains];
   }
 
   incoming(domain: string): ReturnType<IncomingMigrations["state"]> {
@@ -201,7 +211,7 @@ export class Migrations {
    * longer begin.
    */
   async recheck(domain: string): Promise<void> {
-    const waiting = this.#queue.placeOf(domain);
+    const waiting = this.#queue.placeOf(domain) ?? this.#layers.get(domain);
     const obstacle = waiting && (await this.#obstacle(waiting.place));
     if (obstacle !== undefined) await this.#queue.takeOff(domain, () => obstacle);
   }
@@ -290,10 +300,11 @@ export class Migrations {
   async #begin(place: MigrationPlace): Promise<void> {
     const { domains, withoutPoints, freezer, hostName: host } = this.#deps;
     const { domain } = place.record;
+    const layers = await this.#sendLayers(place);
     const depart = async (): Promise<OutgoingMigration> => {
       const obstacle = await this.#obstacle(place);
       if (obstacle !== undefined) throw obstacle;
-      return this.#depart(place, await this.#movable(domain));
+      return this.#depart(place, await this.#movable(domain), layers);
     };
     const outgoing = await withoutPoints(domain, async () => {
       // Wait until the guest's file systems are thawed: the destination would not know that it has to thaw them.
@@ -309,7 +320,30 @@ export class Migrations {
     });
   }
 
-  async #depart(place: MigrationPlace, domain: DomainRecord): Promise<OutgoingMigration> {
+  /** Sends the layers that the destination lacks. Returns undefined for a VM without layers. */
+  async #sendLayers(place: MigrationPlace): Promise<LayersFirst | undefined> {
+    const { domains, metadata } = this.#deps;
+    const { domain } = place.record;
+    if (layersOf((await metadata.domains.get(domain)) ?? { config: "" }).length === 0) return undefined;
+    const layers = new LayersFirst(this.#deps, place);
+    this.#layers.set(domain, layers);
+    try {
+      const obstacle = await this.#obstacle(place);
+      if (obstacle !== undefined) throw obstacle;
+      await layers.send(await domains.exclusive(domain, () => this.#movable(domain)), () =>
+        this.#queue.look(),
+      );
+      return layers;
+    } finally {
+      this.#layers.delete(domain);
+    }
+  }
+
+  async #depart(
+    place: MigrationPlace,
+    domain: DomainRecord,
+    layers?: LayersFirst,
+  ): Promise<OutgoingMigration> {
     const { domains, metadata, self } = this.#deps;
     const { migration, destination } = place.record;
     const { dropPoints, ...options } = place.record.options;
@@ -317,7 +351,7 @@ export class Migrations {
     if ((await metadata.domains.get(domain.id))?.state !== domain.state)
       await metadata.journal.commit({ domain });
     const replicas = await metadata.replicas.list(domain.id);
-    const context = outgoingContext(domain, {
+    const context = outgoingContext(layers?.isTooOld ? withoutFileLayers(domain) : domain, {
       migration,
       destination,
       dataBytes: sum((await domains.vbds.vbdsOf(domain)).map(({ path }) => occupiedBytes(path))),
@@ -336,6 +370,7 @@ export class Migrations {
       state,
     );
     outgoing.mayDropPoints = dropPoints === 1;
+    outgoing.layersSent = layers?.report;
     if (place.record.bandwidth !== undefined) outgoing.limitBandwidth(place.record.bandwidth);
     this.#outgoing.set(domain.id, outgoing);
     void outgoing.ended.then(() => this.#left(outgoing));

@@ -66,7 +66,7 @@ export async function own(
   const next: DomainRecord = isFrozen ? { ...rest, guestGeneration: known ?? names } : rest;
   const files = await domains.vbds.vbdsOf(next);
   // Points come from another host, and QEMU would open any file that their images name.
-  for (const { path, isQcow2 } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path);
+  for (const { path, isQcow2, layer } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path, layer);
   await domains.vbds.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(deps, next);
   const reason = "the domain runs on it";

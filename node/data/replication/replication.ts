@@ -16,6 +16,7 @@ import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { ReplicaStatus, ReplicationRequest } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { notYetWithLayers } from "../layers/not-yet.ts";
 import type { Disks } from "../snapshot/disks.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
@@ -484,7 +485,9 @@ export class Replication {
   /** Returns the VM's record with all that another host needs to start it. */
   #described(id: string): Promise<DomainRecord> {
     const { domains } = this.#deps;
-    return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
+    return domains.exclusive(id, async () =>
+      notYetWithLayers(await domains.survey(await domains.fit(await domains.mine(id))), "replication"),
+    );
   }
 
   /** Returns a number that no point or export of the VM has used. */

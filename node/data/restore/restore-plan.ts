@@ -18,6 +18,7 @@ import { formatSize } from "../../system/sizes.ts";
 import { isTheirs } from "../domains/boot.ts";
 import { isVbdName, newFileOf } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { notYetWithLayers } from "../layers/not-yet.ts";
 import { restoredSettings } from "./restored-settings.ts";
 
 export type PlanDeps = {
@@ -72,7 +73,7 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
     "domain" in target
       ? await planOver(deps, { state, stamp, isPoint, id: target.domain })
       : await planNew(deps, { state, stamp, isPoint, ...target });
-  deps.domains.hypervisorFor(plan.record);
+  deps.domains.hypervisorFor(notYetWithLayers(plan.record, "`restore`"));
   const images = plan.disks.filter(({ format }) => format === "qcow2").map(({ name }) => name);
   if (images.toSorted().join() !== qcow2Names(plan.record).toSorted().join())
     refuse(

@@ -1,3 +1,4 @@
+import { existsSync } from "node:fs";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -127,6 +128,7 @@ export class DomainService implements DomainSide {
     return [
       ...(await leftOverOf(this.#deps)),
       ...(await points.leftOver()),
+      ...(await this.#deps.domains.layers.leftOver()),
       ...(await replacedStates(paths)),
     ];
   }
@@ -142,7 +144,9 @@ export class DomainService implements DomainSide {
       if (record !== undefined) migrations.refuseBusy(record);
       await removeReplacedStates(this.#deps.paths, id);
       const left = await this.#deps.points.removeLeftOver(id);
-      return [...left, ...(await domains.locks.files.run(id, () => removeLeftOver(this.#deps, id)))];
+      const files = await domains.locks.files.run(id, () => removeLeftOver(this.#deps, id));
+      await domains.layers.removeLeftOver(id);
+      return [...left, ...files.filter((path) => existsSync(path))];
     });
   }
 

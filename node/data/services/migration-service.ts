@@ -63,7 +63,8 @@ export class MigrationService implements MigrationSide {
       const request = { ...candidate, domain, isOff: isOffState(state), hypervisor };
       await this.#deps.points.refuseToLose(domain);
       const { copies } = await examineCopies(this.#deps, request);
-      return { copies };
+      const layers = (await this.#deps.domains.layers.lackedBy(domain)).map(({ sha256 }) => sha256);
+      return { copies, ...(layers.length > 0 && { layers }) };
     } catch (error) {
       return { refusal: refusalOf(error).reason };
     }

@@ -1,7 +1,7 @@
 /** The settings of a libvirt VM. They travel with the VM, so another host may have written them. */
 
 import { z } from "zod";
-import { parseSettings, Qcow2Names } from "../settings.ts";
+import { Layers, parseSettings, Qcow2Names } from "../settings.ts";
 
 const XML_MAX = 256 << 10;
 /** Maximum size of a VM's snapshot records: half of the 1 MiB that all its settings together may have. */
@@ -18,6 +18,7 @@ export type FirmwareState = z.infer<typeof FirmwareState>;
 
 export const LibvirtConfig = z.strictObject({
   qcow2: Qcow2Names,
+  layers: Layers,
   snapshots: z
     .array(z.strictObject({ xml: z.string().max(XML_MAX), isCurrent: z.boolean() }))
     .optional()

@@ -9,6 +9,7 @@ import type { EarlierStays } from "./earlier-stays.ts";
 import { firmwareOf, withNvram } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { forThisHost } from "./host-parts.ts";
+import { cdsHere } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import { refuseOtherDefinition } from "./namesakes.ts";
@@ -21,6 +22,7 @@ export type DefinitionsDeps = {
   libvirt: Libvirt;
   states: FirmwareStates;
   stays: EarlierStays;
+  host: { imageFolder: string };
   /** The folder under which the host's paths are looked up; `/` except in tests. */
   root?: string;
   log?: Pick<Log, "warn">;
@@ -30,13 +32,15 @@ export class Definitions {
   readonly #libvirt: Libvirt;
   readonly #states: FirmwareStates;
   readonly #stays: EarlierStays;
+  readonly #imageFolder: string;
   readonly #root: string | undefined;
   readonly #log: Pick<Log, "warn"> | undefined;
 
-  constructor({ libvirt, states, stays, root, log }: DefinitionsDeps) {
+  constructor({ libvirt, states, stays, host, root, log }: DefinitionsDeps) {
     this.#libvirt = libvirt;
     this.#states = states;
     this.#stays = stays;
+    this.#imageFolder = host.imageFolder;
     this.#root = root;
     this.#log = log;
   }
@@ -53,7 +57,7 @@ export class Definitions {
    */
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
-    const { here, nvram, own } = this.#placeOf(spec);
+    const { here, nvram, own } = await this.#placeOf(spec);
     const placed = here(config[machine]);
     // A guest that is being received opens its disks by their paths, so that it does not depend on a pool.
     const xml = machine === "xml" ? withoutVolumes(placed) : await withVolumes(this.#libvirt, placed, own);
@@ -65,13 +69,18 @@ export class Definitions {
    * `here` checks a machine's XML, and writes it anew with this host's own settings (host-parts.ts) and paths. `nvram`:
    * its UEFI variables. `own`: its definition when it left this host.
    */
-  #placeOf(spec: DomainSpec): { here(machine: string): string; nvram: string; own: XmlTree | undefined } {
+  async #placeOf(
+    spec: DomainSpec,
+  ): Promise<{ here(machine: string): string; nvram: string; own: XmlTree | undefined }> {
     const { uuid } = parseLibvirtConfig(spec.config);
     const own = this.#stays.definitionOf(uuid, spec);
     const nvram = this.#states.nvramOf(uuid, own && firmwareOf(own));
     const paths = new Map(spec.vbds.map(({ name, path = "" }) => [name, path]));
     const host = { own, root: this.#root };
-    return { nvram, own, here: (machine) => withNvram(withPaths(forThisHost(machine, host), paths), nvram) };
+    const withCds = await cdsHere(spec.config, { imageFolder: this.#imageFolder, root: this.#root });
+    const here = (machine: string): string =>
+      withCds(withNvram(withPaths(forThisHost(machine, host), paths), nvram));
+    return { nvram, own, here };
   }
 
   /**
@@ -85,7 +94,7 @@ export class Definitions {
     await refreshPools(this.#libvirt, spec);
     await this.#libvirt.define(await this.settle(spec, "definition"));
     await this.#libvirt.setAutostart(uuid, autostart);
-    const { here } = this.#placeOf(spec);
+    const { here } = await this.#placeOf(spec);
     for (const reason of await giveSnapshots(this.#libvirt, spec.config, (xml) => withoutVolumes(here(xml))))
       this.#log?.warn("libvirt refuses its record of a snapshot", { domain: spec.id, reason });
   }

@@ -3,7 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { badSpec } from "../errors.ts";
 import type { FormatOptions } from "../qmp/libvirt-disks.ts";
-import { immovable, type Obstacle, TAKE_OUT } from "./obstacle.ts";
+import { type Obstacle, TAKE_OUT } from "./obstacle.ts";
 import { attributeAt, elementsAt, parseXml, textAt, type XmlElement } from "./xml.ts";
 
 /** `name`: the device's name, such as `vda`. Sojourn uses the same name for the disk. */
@@ -57,24 +57,23 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
     yield { element, why: `a disk that is "${element.name}" does not move yet`, remedy: TAKE_OUT };
 }
 
-/**
- * Throws HYPERVISOR_IMMOVABLE if a disk consists of several files, such as an image and its backing file. Only the XML
- * of a running VM is sure to list them.
- */
-export function refuseChains(xml: string): void {
-  for (const { element } of disksOf(parseXml(xml)))
-    for (const obstacle of otherFilesOf(element)) throw immovable(obstacle);
-}
-
 function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {
   const target = attributeAt(disk, "dev", "target");
   const pull = toType`virsh blockpull DOMAIN ${target} --wait`;
-  for (const element of elementsAt(disk, "backingStore").filter(({ children }) => children.length > 0))
+  for (
+    let [element] = elementsAt(disk, "backingStore");
+    element;
+    [element] = elementsAt(element, "backingStore")
+  ) {
+    const { type = "file" } = element.attributes;
+    const format = attributeAt(element, "type", "format") || "raw";
+    if (type === "file" && (format === "raw" || format === "qcow2")) continue;
     yield {
       element,
-      why: "the disk is a snapshot above another file",
+      why: `its backing file has the type "${type}" and the format ${format}, and only raw and qcow2 files move`,
       remedy: `${pull} makes it one file while the guest runs, and leaves the lower files as they are`,
     };
+  }
   for (const element of elementsAt(disk, "source").flatMap(({ children }) => children)) {
     if (element.name === "seclabel") continue;
     const why =

@@ -84,7 +84,11 @@ export function withPaths(xml: string, paths: ReadonlyMap<string, string>, isDev
     if (path === undefined)
       throw immovable({ element: disk.element, why: "no vbd has its name", remedy: TAKE_OUT });
     const [type, key] = isDevice(path) ? ["block", "dev"] : ["file", "file"];
-    const typed = treeOf("disk", { ...element.attributes, type }, element.children);
+    // The files below an image are those of another host or another time. libvirt finds the layers by the image's header.
+    const kept = element.children.filter(
+      ({ name, children }) => name !== "backingStore" || children.length === 0,
+    );
+    const typed = treeOf("disk", { ...element.attributes, type }, kept);
     return changedAt(typed, ["source"], ({ attributes, children }) => {
       const { file: _file, dev: _dev, index: _index, ...others } = attributes;
       return treeOf("source", { [key]: path, ...others }, children);

@@ -1,5 +1,5 @@
 /**
- * The CD drives of a libvirt VM. A drive moves with the VM, but its image does not, so the next host needs the same
+ * The CD drives of a libvirt VM. A drive's image travels as a layer (layers.ts), unless the next host has the same
  * image at the same path. A peer could name any file of this host as the image. So the peer must also send the file's
  * fingerprint, and only CD images have one.
  */

@@ -6,14 +6,15 @@ import { z } from "zod";
 import { toType } from "../../../protocol/command-text.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import { badSpec } from "../errors.ts";
-import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
+import { parseLibvirtConfig } from "./config.ts";
 import { checkedCpu, type LibvirtDomain, readDomain } from "./domain-xml.ts";
-import { ejection, fingerprintOf } from "./drives.ts";
+import { ejection } from "./drives.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import { checkState } from "./firmware-state.ts";
 import { changesHere, emulatorHere, forOtherHosts } from "./host-parts.ts";
 import { memoryLacks, processorLacks, Resources, resourcesOf } from "./host-resources.ts";
+import { lacksCd } from "./layers.ts";
 import type { Libvirt, MachineKind } from "./libvirt.ts";
 import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts";
 import { refuseNamesakes } from "./namesakes.ts";
@@ -53,7 +54,7 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   if (config.state !== undefined) checkState(config.state);
   const machines = [...new Set([config.xml, config.definition])].filter((xml) => xml !== "").map(readDomain);
   await refuseNamesakes(host.libvirt, machines[0]!, host.elsewhere.oldDisksOf(config.uuid));
-  const lacks = await Promise.all(machines.map((machine) => lacksFor(host, machine, config)));
+  const lacks = await Promise.all(machines.map((machine) => lacksFor(host, machine, text)));
   const all = new Set([...lacks.flat(), ...(await snapshotLacks(text, host.root))]);
   if (!existsSync(join(host.root ?? "/", host.imageFolder)))
     all.add(
@@ -71,11 +72,7 @@ function kindHere(
   return { type, machine, ...(arch !== "" && { arch }), ...(emulator !== undefined && { emulator }) };
 }
 
-async function lacksFor(
-  host: CheckedHost,
-  domain: LibvirtDomain,
-  { media }: LibvirtConfig,
-): Promise<string[]> {
+async function lacksFor(host: CheckedHost, domain: LibvirtDomain, config: string): Promise<string[]> {
   const { libvirt, root = "/" } = host;
   const lacks = await machineLacks(host, domain);
   for (const [kind, name = ""] of domain.networks.map((network) => network.split(/:(.*)/))) {
@@ -102,8 +99,7 @@ async function lacksFor(
   if (secret !== "" && !(await libvirt.hasSecret(secret)))
     lacks.push(`libvirt's secret ${secret}, which encrypts its TPM`);
   for (const { drive, path } of domain.media) {
-    const found = await fingerprintOf(join(root, path));
-    if (found === undefined || found !== media?.[path])
+    if (await lacksCd(config, path, root))
       lacks.push(`the CD ${path} (copy it to this path, or at the source ${ejection(domain.name, drive)})`);
   }
   return lacks;

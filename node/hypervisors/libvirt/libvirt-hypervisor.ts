@@ -46,6 +46,7 @@ import { FrozenGuests } from "./frozen-guests.ts";
 import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
 import { resourcesOf } from "./host-resources.ts";
 import { LibvirtTaker } from "./incoming-memory.ts";
+import { LibvirtLayers } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
@@ -113,11 +114,15 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly #frozen: FrozenGuests;
   readonly #arrivals: Arrivals;
   readonly resting: RestingDomains;
+  readonly files: LibvirtLayers;
+  readonly overlays: LibvirtLayers;
 
   constructor(deps: LibvirtHypervisorOptions) {
     this.#deps = deps;
     const folderOf = (id: string): DomainFolder => this.#folder(id);
     this.#definitions = new Definitions(deps);
+    this.files = new LibvirtLayers(deps);
+    this.overlays = this.files;
     this.#host = { ...deps, imageFolder: deps.host.imageFolder };
     this.#frozen = new FrozenGuests(deps);
     void this.#frozen.watchLeft();

@@ -9,14 +9,16 @@ import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { readQcow2Header } from "../../../storage/blocks/qcow2-header.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { readChain } from "../backing-chain.ts";
 import { HypervisorError } from "../errors.ts";
 import { type DomainSpec, hasEnded } from "../hypervisor.ts";
 import type { LibvirtConfig } from "./config.ts";
-import { refuseChains, type XmlDisk } from "./disks.ts";
+import type { XmlDisk } from "./disks.ts";
 import { askStatus } from "./domain-state.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { ejection, fingerprintOf } from "./drives.ts";
 import { refuseExternalSnapshot } from "./external-snapshots.ts";
+import { listedChains, readableCd } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { immovable as immovableAt } from "./obstacle.ts";
 import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
@@ -49,10 +51,13 @@ export async function examineDomain(
   const [now, next] = [readDomain(xml), readDomain(definition)];
   if (registered !== undefined) for (const each of [now, next]) refuseOtherDisks(registered, each);
   refusePendingChanges(now, next);
-  if (!isOff && now.disks.some(({ isQcow2 }) => isQcow2)) refuseChains(await libvirt.xml(uuid));
   // A registered VM may lack a disk: `restore` then still needs its settings.
   for (const disk of now.disks)
-    if (registered === undefined || existsSync(disk.path)) refuseImage(now.name, disk, isOff);
+    if (registered === undefined || existsSync(disk.path)) refuseImage(now.name, disk);
+  // The layer store checks the files below the disks of a registered VM.
+  const overlays = registered === undefined ? now.disks.filter(({ isQcow2 }) => isQcow2) : [];
+  const listed = overlays.length === 0 ? undefined : listedChains(await libvirt.xml(uuid));
+  for (const { name, path } of overlays) readChain(path, listed?.get(name));
   if (await libvirt.hasManagedSave(uuid)) {
     const remedy = `${toType`virsh start ${now.name}`} goes on with it, ${toType`virsh managedsave-remove ${now.name}`} drops it`;
     throw immovable("libvirt has saved its memory to a file, which does not move", remedy);
@@ -69,7 +74,7 @@ export function isForbidden(error: unknown): boolean {
 }
 
 /** Checks the disk's file. Its header tells what the XML of a VM that is off leaves out. */
-function refuseImage(domain: string, { name, path, isQcow2, element }: XmlDisk, isOff: boolean): void {
+function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk): void {
   const refuse = (why: string, remedy: string): never => {
     throw immovableAt({ element, why, remedy });
   };
@@ -89,21 +94,13 @@ function refuseImage(domain: string, { name, path, isQcow2, element }: XmlDisk, 
     refuse(`${path} is not a qcow2 image`, `${toType`qemu-img info ${path}`} says what it is`);
   if (image?.isEncrypted) refuse(`${path} is encrypted`, "encrypt the disk within the guest instead");
   if (image?.hasDataFile) refuse(`${path} has its data in another file`, convert);
-  if (image?.backing === undefined) return;
-  const pull = isOff
-    ? toType`qemu-img rebase -f qcow2 -b ${""} ${path}`
-    : toType`virsh blockpull ${domain} ${name} --wait`;
-  refuse(
-    `${path} needs its backing file`,
-    `${pull} makes it one file, and leaves the lower files as they are`,
-  );
 }
 
 async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
   const found: Record<string, string> = {};
-  for (const { name, media } of machines) {
+  for (const { name, uuid, media } of machines) {
     for (const { drive, path } of media) {
-      const fingerprint = found[path] ?? (await fingerprintOf(path));
+      const fingerprint = found[path] ?? (await fingerprintOf(readableCd(uuid, path)));
       if (fingerprint === undefined)
         throw immovable(`${path} in its drive is gone, or is not the image of a CD`, ejection(name, drive));
       found[path] = fingerprint;

@@ -4,7 +4,6 @@
  * host, so it is checked like the VM's own XML.
  */
 
-import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
@@ -14,6 +13,7 @@ import { SNAPSHOT } from "./domain-rules.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { fingerprintOf } from "./drives.ts";
 import { forOtherHosts } from "./host-parts.ts";
+import { lacksCd, readableCd } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal } from "./libvirt-error.ts";
 import { quoted } from "./obstacle.ts";
@@ -67,10 +67,10 @@ async function whyImmovable(xml: string, present: readonly XmlDisk[]): Promise<s
       ({ name, path, isQcow2 }) => name === disk.name && path === disk.path && isQcow2 === disk.isQcow2,
     );
   try {
-    for (const { disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {
+    for (const { uuid, disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {
       if (!disks.every(isVbd)) return "the domain had other disks then";
       for (const { path } of media)
-        if ((await fingerprintOf(path)) === undefined) return `its CD ${path} is gone`;
+        if ((await fingerprintOf(readableCd(uuid, path))) === undefined) return `its CD ${path} is gone`;
     }
     return undefined;
   } catch (error) {
@@ -86,12 +86,11 @@ export function snapshotMachines(config: string): string[] {
 
 /** Says which CDs of the VM's snapshots this host lacks. `root`: the folder with the host's files. */
 export async function snapshotLacks(config: string, root = "/"): Promise<string[]> {
-  const { media, snapshots = [] } = parseLibvirtConfig(config);
+  const { snapshots = [] } = parseLibvirtConfig(config);
   const lacks: string[] = [];
   for (const { xml } of snapshots) {
     for (const { path } of machinesIn(xml).flatMap((machine) => readDomain(machine).media)) {
-      const found = await fingerprintOf(join(root, path));
-      if (found === undefined || found !== media?.[path])
+      if (await lacksCd(config, path, root))
         lacks.push(
           `the CD ${path} of a snapshot (copy it to this path, or at the source ${forgetting(xml)})`,
         );

@@ -4,12 +4,13 @@
  * versions.
  */
 
+import { CHAIN_LENGTH_MAX } from "../../../protocol/layers.ts";
 import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
 import type { DomainFolder } from "../domain-folder.ts";
 import { badSpec } from "../errors.ts";
 import type { DomainSpec, VbdAttachment } from "../hypervisor.ts";
 import type { BlockdevOptions } from "../qmp/commands.ts";
-import { formatOptions, ownQcow2Nodes } from "../qmp/qcow2-nodes.ts";
+import { formatOptions, layerOptions, ownQcow2Nodes } from "../qmp/qcow2-nodes.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "../qmp/vbd-nodes.ts";
 import { kernelFile } from "../settings.ts";
 import { placeholderNode } from "../vbd-switch.ts";
@@ -23,6 +24,7 @@ const PC_PLACES = 30;
 /** QEMU keeps the descriptors that it inherits in sets, which have these numbers. It opens a set like a file. */
 const CONSOLE_SET = 1;
 const KVM_SET = 2;
+const FIRST_LAYER_SET = 1000;
 
 export type LaunchMode = "boot" | "incoming";
 
@@ -35,6 +37,8 @@ export type OpenedNames = {
   kvm?: number;
   kernel?: string;
   initrd?: string;
+  /** For each disk: its layers, from the top. */
+  layers?: readonly (readonly number[])[];
   /** For each network card: the value of QEMU's option `-netdev`, without the card's id. */
   netdevs: readonly string[];
 };
@@ -76,6 +80,7 @@ export function qemuArguments(
     ...(opened === undefined ? socketArguments(folder) : openedSocketArguments(opened, folder)),
     ...["-serial", "chardev:serial0"],
     ...bootArguments(config, host, opened),
+    ...layerArguments(opened),
     ...spec.vbds.flatMap((vbd, index) => vbdArguments(vbd, { index, mode })),
     ...config.nics.flatMap((nic, index) =>
       nicArguments(nic, { index, netdev: opened?.netdevs[index] ?? netdevOf(nic.backend) }),
@@ -158,6 +163,17 @@ function bootArguments(
   ];
 }
 
+/** Returns the set in which a QEMU in a sandbox finds the descriptor of a disk's layer. */
+export function layerSet(disk: number, depth: number): number {
+  return FIRST_LAYER_SET + disk * CHAIN_LENGTH_MAX + depth;
+}
+
+function layerArguments(opened: OpenedNames | undefined): string[] {
+  return (opened?.layers ?? []).flatMap((fds, disk) =>
+    fds.flatMap((fd, depth) => ["-add-fd", `fd=${fd},set=${layerSet(disk, depth)}`]),
+  );
+}
+
 function vbdArguments(vbd: VbdAttachment, { index, mode }: { index: number; mode: LaunchMode }): string[] {
   const node = vbdNode(index);
   const child = mode === "boot" ? childNode(node) : placeholderNode(index);
@@ -168,8 +184,16 @@ function vbdArguments(vbd: VbdAttachment, { index, mode }: { index: number; mode
     // boot indexes begin at 1, because 0 is for a kernel.
     ...["write-cache=on", "werror=stop", "rerror=stop", `bootindex=${index + 1}`],
   ];
-  const format = vbd.isQcow2 && mode === "boot" ? formatOptions(ownQcow2Nodes(index), child) : undefined;
-  const nodes = [lower, ...(format ? [format] : []), upperOptions(node, format?.["node-name"] ?? child)];
+  const { layers = [] } = vbd;
+  const qcow2 = vbd.isQcow2 && mode === "boot" ? ownQcow2Nodes(index, layers.length > 0) : undefined;
+  const format = qcow2 && formatOptions(qcow2, child);
+  const backing = qcow2?.backing === undefined ? [] : [layerOptions(qcow2.backing, layers)];
+  const nodes = [
+    lower,
+    ...backing,
+    ...(format ? [format] : []),
+    upperOptions(node, format?.["node-name"] ?? child),
+  ];
   return [...nodes.flatMap((options) => ["-blockdev", JSON.stringify(options)]), "-device", device.join(",")];
 }
 

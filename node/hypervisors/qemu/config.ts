@@ -7,6 +7,7 @@ import { z } from "zod";
 import {
   CPUS_MAX,
   KernelName,
+  Layers,
   MacAddress,
   NICS_MAX,
   parseSettings,
@@ -88,6 +89,7 @@ export const QemuConfig = z.strictObject({
     .optional()
     .describe("with qmp: the raw block nodes of the disks, in their order, where they are not vbd0, vbd1, …"),
   qcow2: Qcow2Names,
+  layers: Layers,
 });
 export type QemuConfig = z.infer<typeof QemuConfig>;
 

@@ -8,7 +8,7 @@ import type { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec, VbdAttachment } from "../hypervisor.ts";
 import { guestSocketPath } from "../qmp/guest-sockets.ts";
 import type { QmpConnections, QmpLease } from "../qmp/qmp-connections.ts";
-import { type LaunchMode, qemuArguments } from "./command-line.ts";
+import { type LaunchMode, layerSet, qemuArguments } from "./command-line.ts";
 import type { QemuConfig, QemuHostOptions } from "./config.ts";
 import { kvmAccess } from "./kvm-access.ts";
 import { limitQemu } from "./limits.ts";
@@ -44,7 +44,7 @@ export async function launchDomain(
   if (guestSockets === undefined || guard === undefined)
     return launchQemu(folder, { executable, args, qmp, onExit, secondsMax });
   const kvm = await kvmAccess(host);
-  const options = { config, host, guestSockets, passesKvm: kvm.isPassed };
+  const options = { config, vbds: spec.vbds, host, guestSockets, passesKvm: kvm.isPassed };
   const opened = await openParts(folder, options).catch(async (error: unknown) => {
     // Remove the folder: a VM without a folder counts as off, and not as crashed.
     await folder.remove();
@@ -77,9 +77,15 @@ export async function launchDomain(
   }
 }
 
-/** Returns the disks with the path by which a sandboxed QEMU reaches their socket. */
+/** Returns the disks with the paths by which a sandboxed QEMU reaches their socket and their layers. */
 export function asGuestsSee(vbds: readonly VbdAttachment[]): VbdAttachment[] {
-  return vbds.map((vbd) => ({ ...vbd, socketPath: guestSocketPath(vbd.socketPath) }));
+  return vbds.map((vbd, disk) => {
+    const layers = vbd.layers?.map(({ format }, depth) => ({
+      format,
+      path: `/dev/fdset/${layerSet(disk, depth)}`,
+    }));
+    return { ...vbd, socketPath: guestSocketPath(vbd.socketPath), ...(layers && { layers }) };
+  });
 }
 
 async function sandboxFor({ spec, config, host, log }: LaunchDeps): Promise<Guard | undefined> {

@@ -9,6 +9,7 @@ import { copyFile } from "node:fs/promises";
 import { join } from "node:path";
 import { descriptorCalls } from "../../system/descriptors.ts";
 import type { DomainFolder } from "../domain-folder.ts";
+import type { VbdAttachment } from "../hypervisor.ts";
 import { GUEST_SOCKETS_FD } from "../qmp/guest-sockets.ts";
 import { kernelFile } from "../settings.ts";
 import { agentSocketOf } from "./agent-channel.ts";
@@ -30,10 +31,17 @@ export async function openParts(
   folder: DomainFolder,
   {
     config,
+    vbds = [],
     host,
     guestSockets,
     passesKvm,
-  }: { config: QemuConfig; host: QemuHostOptions; guestSockets: string; passesKvm: boolean },
+  }: {
+    config: QemuConfig;
+    vbds?: readonly VbdAttachment[];
+    host: QemuHostOptions;
+    guestSockets: string;
+    passesKvm: boolean;
+  },
 ): Promise<Inherited & { names: OpenedNames }> {
   const fds: number[] = [];
   const close = (): void => {
@@ -57,6 +65,7 @@ export async function openParts(
       ...(passesKvm && { kvm: add(openSync(KVM, "r+")) }),
       ...(config.kernel !== undefined && { kernel: await addKernel(config.kernel) }),
       ...(config.initrd !== undefined && { initrd: await addKernel(config.initrd) }),
+      layers: vbds.map(({ layers = [] }) => layers.map(({ path }) => add(openSync(path, "r")))),
       netdevs: [],
     };
     const netdevs: string[] = [];

@@ -76,6 +76,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly compatibility: Compatibility = this;
   readonly adoption: Adoption = this;
   readonly manager = undefined;
+  readonly files = undefined;
   readonly selfCheck = undefined;
   readonly freeMemoryBytes = undefined;
   readonly resizeVbds = undefined;

@@ -22,6 +22,8 @@ export type BlockNodeInfo = {
   file: string;
   ro: boolean;
   detect_zeroes: string;
+  /** The `file` of the node that holds the image's backing file. */
+  backing_file?: string;
   /** False for a node of a received VM that does not run yet. QEMU before version 10 leaves this field out. */
   active?: boolean;
   cache: { writeback: boolean; direct: boolean; "no-flush": boolean };
@@ -131,6 +133,21 @@ export type QmpCommands = {
     sync: "full" | "incremental";
     bitmap?: string;
   }>;
+  "block-stream": Command<{
+    "job-id": string;
+    device: string;
+    "base-node": string;
+    "backing-file": string;
+    "backing-mask-protocol"?: boolean;
+  }>;
+  "query-jobs": Command<undefined, readonly { id: string }[]>;
+  "x-debug-query-block-graph": Command<
+    undefined,
+    {
+      nodes: readonly { id: number; name: string }[];
+      edges: readonly { parent: number; child: number; name: string }[];
+    }
+  >;
   block_resize: Command<{ "node-name": string; size: number }>;
 
   "block-dirty-bitmap-add": Command<

@@ -11,6 +11,7 @@
  *     device ── libvirt-1-format (qcow2) ──▶ libvirt-1-storage   ⇄   our NBD export
  */
 
+import { formatOfLayerName } from "../../../protocol/layers.ts";
 import type { BlockdevOptions, BlockNodeInfo } from "./commands.ts";
 import { formatOptions, type Qcow2Nodes } from "./qcow2-nodes.ts";
 import type { QmpClient } from "./qmp-client.ts";
@@ -27,6 +28,8 @@ export type LibvirtDisk = {
   isOnUpper: boolean;
   /** For a qcow2 image: libvirt's node for the format, which the device uses. `node` is the one for the file. */
   format?: BlockNodeInfo & { "node-name": string };
+  /** For a qcow2 image on a layer: the name of libvirt's node for that. */
+  backing?: string;
 };
 
 type Vbd = { name: string; path?: string; exportName: string; isQcow2?: true };
@@ -42,16 +45,16 @@ export async function libvirtDisks(qmp: QmpClient, vbds: readonly Vbd[]): Promis
     qmp.execute("query-named-block-nodes", { flat: true }),
     qmp.execute("query-block"),
   ]);
-  return vbds.map(({ path, isQcow2 = false }, index) => {
+  const disks = vbds.map(async ({ path, isQcow2 = false }, index) => {
     const theirs = nodes.filter(
       ({ "node-name": name = "", image }) => LIBVIRTS.test(name) && image.filename === path,
     );
     const storage = theirs.find((one) => one["node-name"]!.endsWith("storage"));
-    const above = storage?.["node-name"]?.replace(/storage$/, "format");
-    const format = nodes.find((one) => one["node-name"] === above && one.drv === "qcow2");
+    const format = formatNodeOf(nodes, path);
     if (storage !== undefined && isQcow2 !== (format !== undefined))
       throw new Error(`the domain's QEMU uses ${path} in another format than before`);
-    if (storage !== undefined && format !== undefined) return qcow2Disk(storage, format);
+    if (storage !== undefined && format !== undefined)
+      return qcow2Disk(storage, format, await backingNodeOf(qmp, nodes, format));
     // Older versions of libvirt have a node for the format above the one for the file. The guest then uses that.
     const node = theirs.find((one) => one["node-name"]!.endsWith("format")) ?? theirs[0];
     const upper = nodes.find((one) => one["node-name"] === vbdNode(index));
@@ -67,16 +70,53 @@ export async function libvirtDisks(qmp: QmpClient, vbds: readonly Vbd[]): Promis
       isOnUpper: onUpper !== undefined,
     };
   });
+  return Promise.all(disks);
 }
 
-function qcow2Disk(storage: BlockNodeInfo, format: BlockNodeInfo): LibvirtDisk {
-  // Refuse a chain of files: `formatOptions` would detach the backing file, or make a snapshot's base image writable.
-  if (format.ro || format.image["backing-filename"] !== undefined)
+/** Returns libvirt's node for the format of the qcow2 image at `path`; undefined if QEMU has no such image open. */
+export function formatNodeOf(
+  nodes: readonly BlockNodeInfo[],
+  path: string | undefined,
+): BlockNodeInfo | undefined {
+  const storage = nodes.find(
+    ({ "node-name": name = "", image }) => /^libvirt-\d+-storage$/.test(name) && image.filename === path,
+  );
+  const above = storage?.["node-name"]?.replace(/storage$/, "format");
+  return nodes.find((one) => one["node-name"] === above && one.drv === "qcow2");
+}
+
+/** Returns the name of the node that holds the backing file of a qcow2 image; undefined if it has none. */
+export async function backingNodeOf(
+  qmp: QmpClient,
+  nodes: readonly BlockNodeInfo[],
+  format: BlockNodeInfo,
+): Promise<string | undefined> {
+  if (format.backing_file === undefined) return undefined;
+  const names = nodes
+    .filter(({ file }) => file === format.backing_file)
+    .map((node) => node["node-name"] ?? "");
+  const uppers = names.filter(
+    (name) => !name.endsWith("storage") || !names.includes(name.replace(/storage$/, "format")),
+  );
+  if (uppers.length === 1) return uppers[0];
+  // Several disks lie on the same file. Only QEMU's graph tells which node belongs to this one.
+  const graph = await qmp.execute("x-debug-query-block-graph");
+  const ids = graph.nodes.filter(({ name }) => name === format["node-name"]).map(({ id }) => id);
+  const edge = graph.edges.find(({ parent, name }) => ids.includes(parent) && name === "backing");
+  return graph.nodes.find(({ id }) => id === edge?.child)?.name;
+}
+
+function qcow2Disk(storage: BlockNodeInfo, format: BlockNodeInfo, backing: string | undefined): LibvirtDisk {
+  const named = format.image["backing-filename"];
+  const isOnLayer = backing !== undefined && formatOfLayerName(named ?? "") !== undefined;
+  // Refuse any other backing file, which would not move. `formatOptions` would make a snapshot's base image writable.
+  if (format.ro || (!isOnLayer && (named ?? backing) !== undefined))
     throw new Error(`${storage.image.filename} is one of several files of a disk`);
   return {
     device: "",
     upper: undefined,
     isOnUpper: false,
+    ...(backing !== undefined && { backing }),
     node: { ...storage, "node-name": storage["node-name"]! },
     format: { ...format, "node-name": format["node-name"]! },
   };
@@ -88,14 +128,14 @@ export function qcow2NodesOf(
   vbds: readonly Vbd[],
   formats: FormatOptions,
 ): (Qcow2Nodes | undefined)[] {
-  return disks.map(({ node, format }, index) => {
+  return disks.map(({ node, format, backing }, index) => {
     if (format === undefined) return undefined;
     const options = {
       ...formats.get(vbds[index]!.name),
       cache: { direct: format.cache.direct, "no-flush": format.cache["no-flush"] },
       "detect-zeroes": format.detect_zeroes,
     };
-    return { format: format["node-name"], storage: node["node-name"], options };
+    return { format: format["node-name"], storage: node["node-name"], backing, options };
   });
 }
 

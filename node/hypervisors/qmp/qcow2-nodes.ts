@@ -7,21 +7,53 @@
  * The storage node has the dirty bitmaps, so it stays at least until they have been read.
  */
 
+import type { LowerFile } from "../backing-chain.ts";
 import type { BlockdevOptions } from "./commands.ts";
 import { vbdNode } from "./vbd-nodes.ts";
 
-/** `options`: all options of the format node that `blockdev-reopen` would otherwise reset. */
-export type Qcow2Nodes = { format: string; storage: string; options: Readonly<Record<string, unknown>> };
+/**
+ * `backing`: the node of the image's first layer. `options`: all options of the format node that `blockdev-reopen` would
+ * otherwise reset.
+ */
+export type Qcow2Nodes = {
+  format: string;
+  storage: string;
+  backing?: string | undefined;
+  options: Readonly<Record<string, unknown>>;
+};
 
 /** Returns the block nodes of the disk with this index in a QEMU that Sojourn has started. */
-export function ownQcow2Nodes(index: number): Qcow2Nodes {
+export function ownQcow2Nodes(index: number, hasLayers = false): Qcow2Nodes {
   const node = vbdNode(index);
   // No lazy refcounts: they leave an image inconsistent until QEMU closes it, and we kill QEMU after its guest powers off.
   const options = { discard: "unmap", "lazy-refcounts": false, cache: { direct: false, "no-flush": false } };
-  return { format: `${node}-qcow2`, storage: `${node}-file`, options };
+  return {
+    format: `${node}-qcow2`,
+    storage: `${node}-file`,
+    ...(hasLayers && { backing: `${node}-layer` }),
+    options,
+  };
 }
 
-/** Options of the format node above `child`. With `backing: null`, QEMU opens no backing file, whatever the image says. */
-export function formatOptions({ format, options }: Qcow2Nodes, child: string): BlockdevOptions {
-  return { ...options, driver: "qcow2", "node-name": format, file: child, backing: null, "read-only": false };
+/** Options of the node `name` for the layers below an image, of which there is at least one. QEMU only reads them. */
+export function layerOptions(name: string, layers: readonly LowerFile[]): BlockdevOptions {
+  const nodeOf = ([layer, ...lower]: readonly LowerFile[]): BlockdevOptions => ({
+    driver: layer!.format,
+    "read-only": true,
+    file: { driver: "file", filename: layer!.path, "read-only": true },
+    ...(layer!.format === "qcow2" && { backing: lower.length === 0 ? null : nodeOf(lower) }),
+  });
+  return { ...nodeOf(layers), "node-name": name };
+}
+
+/** Options of the format node above `child`. They always state `backing`, so QEMU opens no file that the image names. */
+export function formatOptions({ format, backing, options }: Qcow2Nodes, child: string): BlockdevOptions {
+  return {
+    ...options,
+    driver: "qcow2",
+    "node-name": format,
+    file: child,
+    backing: backing ?? null,
+    "read-only": false,
+  };
 }

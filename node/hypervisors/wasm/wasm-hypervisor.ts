@@ -47,6 +47,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
   readonly compatibility = undefined;
   readonly adoption = undefined;
   readonly manager: Manager | undefined = undefined;
+  readonly files = undefined;
   readonly release = undefined;
   readonly freeMemoryBytes = undefined;
   readonly rename = undefined;

@@ -4,7 +4,16 @@
  */
 
 import { z } from "zod";
-import { CPUS_MAX, KernelName, MacAddress, NICS_MAX, parseSettings, TEXT_MAX, Word } from "../settings.ts";
+import {
+  CPUS_MAX,
+  KernelName,
+  Layers,
+  MacAddress,
+  NICS_MAX,
+  parseSettings,
+  TEXT_MAX,
+  Word,
+} from "../settings.ts";
 import { XenOptions } from "./options.ts";
 
 export const DEFAULT_BRIDGE = "xenbr0";
@@ -72,7 +81,7 @@ const Settings = z.strictObject({
     .array(z.strictObject({ vdev: Vdev, image: KernelName.exactOptional() }))
     .max(4)
     .exactOptional()
-    .describe("drives of an HVM guest; each is empty on a host whose folder of kernels lacks the image"),
+    .describe("drives of an HVM guest; `image` is a file of the folder of kernels, and travels with the VM"),
   backend: z
     .enum(["phy", "qdisk"])
     .default("phy")
@@ -86,6 +95,7 @@ const Settings = z.strictObject({
     .enum(["default", "always_emulate", "native"])
     .default("default")
     .describe("tsc_mode of xl.cfg: default, always_emulate or native"),
+  layers: Layers,
 });
 
 export const XenConfig = Settings.refine(({ type, backend }) => type !== "hvm" || backend !== "qdisk", {
@@ -101,6 +111,8 @@ export type XenHostOptions = {
   /** The command `xl`. */
   xl: string;
   kernelFolder: string;
+  /** The folder with the kernels and CDs that have come with VMs from other hosts. */
+  layerFolder?: string;
   /** The folder in which the configurations of this host's VMs are shown. */
   configFolder: string;
   /** How many processors this host has. If undefined, settings that name processors by number are not checked. */

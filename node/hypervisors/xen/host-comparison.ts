@@ -82,12 +82,17 @@ function bridgesMissing({ vifs }: XenConfig, folder: string): HostDifference[] {
 }
 
 /**
- * Finds a kernel, an initrd and CD-ROM images that this host does not have. These are only warnings: the running
- * guest does not need the files, but its next boot does.
+ * Finds a kernel, an initrd and CD-ROM images that neither this host has nor come as layers. These are only
+ * warnings: the running guest does not need the files, but its next boot does.
  */
-function filesMissing({ kernel, initrd, cdroms = [] }: XenConfig, host: XenHostOptions): HostDifference[] {
+function filesMissing(
+  { kernel, initrd, cdroms = [], layers = [] }: XenConfig,
+  host: XenHostOptions,
+): HostDifference[] {
   const isMissing = (name: string | undefined): name is string =>
-    name !== undefined && !existsSync(join(host.kernelFolder, name));
+    name !== undefined &&
+    !existsSync(join(host.kernelFolder, name)) &&
+    !layers.some((layer) => "file" in layer && layer.file === name);
   return [
     ...[kernel, initrd]
       .filter(isMissing)

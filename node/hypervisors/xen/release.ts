@@ -6,6 +6,7 @@
 import { dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainSpec, Release } from "../hypervisor.ts";
+import { bootFile } from "./boot-files.ts";
 import { parseXenConfig, type XenHostOptions } from "./config.ts";
 import { plainConfig } from "./xl-config.ts";
 
@@ -18,7 +19,7 @@ export function releaseToXl(spec: DomainSpec, host: XenHostOptions): Release {
     file: { path, text: plainConfig(spec, config, host) },
     lines: [
       `${toType`xl create ${path}`} boots it; with ${toType`ln -s ${path} ${join(folder, "auto")}/`}, so does every start of this host`,
-      ...files.map((name) => `it boots from ${join(host.kernelFolder, name)}, which is Sojourn's folder`),
+      ...files.map((name) => `it boots from ${bootFile(name, config, host)}, which is Sojourn's folder`),
     ],
   };
 }

@@ -23,10 +23,12 @@ import {
   type Release,
 } from "../hypervisor.ts";
 import { KnownEnds } from "../known-ends.ts";
+import type { ReadOnlyFiles } from "../layer-support.ts";
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
 import { Arrivals } from "./arrivals.ts";
 import { preferBackEnds } from "./back-end-threads.ts";
 import { installBlockScript } from "./block-script.ts";
+import { xenFiles } from "./boot-files.ts";
 import { changedXenSettings } from "./changed-settings.ts";
 import { largestBytes, parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
 import { removeConfig, showConfig } from "./config-file.ts";
@@ -83,6 +85,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly compatibility: Compatibility = this;
   readonly adoption = undefined;
   readonly manager = undefined;
+  readonly files: ReadOnlyFiles | undefined;
   readonly selfCheck = undefined;
   readonly resizeVbds = undefined;
   readonly newSettings = (config: string): string => config;
@@ -115,6 +118,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
 
   constructor({ runDir, host, qmp, window, mayJoin, log, onEnd }: XenHypervisorOptions) {
     this.#runDir = runDir;
+    this.files = xenFiles(host);
     this.#host = host;
     this.#disks = new KnownDisks(qmp);
     this.#window = window;

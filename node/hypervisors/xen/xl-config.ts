@@ -1,11 +1,11 @@
 /** Builds xl's configuration file from a VM's specification. */
 
 import { existsSync } from "node:fs";
-import { join } from "node:path";
 import { badSpec } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { kernelFile } from "../settings.ts";
 import { BLOCK_SCRIPT } from "./block-script.ts";
+import { bootFile } from "./boot-files.ts";
 import { vdevOf, type XenConfig, type XenHostOptions } from "./config.ts";
 import { fitPinning } from "./pinning.ts";
 import { qdiskTarget, qmpArguments } from "./xen-qdisks.ts";
@@ -37,7 +37,10 @@ export function xlConfig(
 ): string {
   checkXenSpec(spec);
   const places = spec.vbds.map(({ name }) => placeOf({ id: spec.id, name }, config));
-  const pathOf = (name: string): string => (running ? join(host.kernelFolder, name) : kernelFile(name, host));
+  const pathOf = (name: string): string => {
+    const path = bootFile(name, config, host);
+    return running || existsSync(path) ? path : kernelFile(name, host);
+  };
   return textOf(spec, config, {
     host,
     places,
@@ -53,7 +56,7 @@ export function plainConfig(spec: DomainSpec, config: XenConfig, host: XenHostOp
   const places = spec.vbds.map(({ path = "" }): Place => {
     return { ...(config.backend === "qdisk" && { backend: "qdisk" }), target: path };
   });
-  return textOf(spec, config, { host, places, pathOf: (name) => join(host.kernelFolder, name), more: [] });
+  return textOf(spec, config, { host, places, pathOf: (name) => bootFile(name, config, host), more: [] });
 }
 
 function textOf(
@@ -72,7 +75,7 @@ function textOf(
   const { on_crash: onCrash = "preserve", ...options } = fitPinning(config.options, host.processors);
   const disks = [
     ...places.map((place, index) => diskOf(place, vdevOf(config, index), config)),
-    ...(config.cdroms ?? []).map((drive) => cdromOf(drive, host)),
+    ...(config.cdroms ?? []).map((drive) => cdromOf(drive, config, host)),
   ];
   return [
     `name = "${spec.name}"`,
@@ -136,8 +139,12 @@ export function placeOf(
 }
 
 /** A drive is empty if this host does not have its image: the guest boots and runs without it. */
-function cdromOf({ vdev, image }: NonNullable<XenConfig["cdroms"]>[number], host: XenHostOptions): string {
-  const path = image === undefined ? "" : join(host.kernelFolder, image);
+function cdromOf(
+  { vdev, image }: NonNullable<XenConfig["cdroms"]>[number],
+  config: Settings,
+  host: XenHostOptions,
+): string {
+  const path = image === undefined ? "" : bootFile(image, config, host);
   return `vdev=${vdev}, devtype=cdrom, access=ro, target=${existsSync(path) ? path : ""}`;
 }
 

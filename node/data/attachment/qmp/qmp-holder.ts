@@ -79,7 +79,9 @@ export class QmpHolder implements VbdHolder {
     this.#qmp = qmp;
     this.#options = options;
     this.#nodes = upperNodes(options);
-    this.#qcow2 = options.qcow2 ?? options.vbds.map(({ isQcow2 }, vbd) => isQcow2 && ownQcow2Nodes(vbd));
+    this.#qcow2 =
+      options.qcow2 ??
+      options.vbds.map(({ isQcow2, layer }, vbd) => isQcow2 && ownQcow2Nodes(vbd, layer !== undefined));
   }
 
   async isSettled(): Promise<boolean> {

@@ -242,7 +242,9 @@ export class DomainReception {
     const spec = domains.vbds.spec({ ...domain, generation: generation + 1 }, await this.#vbds());
     // Refuse an image that names another file. Arriving blocks are checked for that, but blocks of the old copy were
     // not.
-    for (const { path = "", isQcow2 } of spec.vbds) if (isQcow2) refuseOtherFile(path);
+    for (const { path, isQcow2, layer } of withFormats(domain, await this.#vbds()))
+      if (isQcow2) refuseOtherFile(path, layer);
+    await domains.layers.place(domain);
     if (this.#isOff) {
       await domains.hypervisor(domain.hypervisor).manager?.resting.leaves(spec);
       return NO_MEMORY;

@@ -6,10 +6,17 @@
 
 import { backOffMs } from "../../../../protocol/back-off.ts";
 import { messageOf, toError } from "../../../../protocol/errors.ts";
+import { diskLayersOf } from "../../../../protocol/layers.ts";
 import { MIGRATION_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { Ability, DestinationMessage } from "../../../../protocol/messages.ts";
 import { hasEnded, isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
-import { TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../../errors/peer-words.ts";
+import { unpacked } from "../../../../protocol/travelling-state.ts";
+import {
+  TAKES_NO_LAYERS,
+  TAKES_NO_OFF_DOMAINS,
+  TAKES_NO_QCOW2,
+  wordsOf,
+} from "../../../errors/peer-words.ts";
 import type { Connection, Pace } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { wait, watchForStall } from "../../transfer/stall-watch.ts";
@@ -30,6 +37,7 @@ export class DestinationLink {
   readonly #hooks: LinkHooks;
   readonly #firstContact: FirstContact;
   readonly #renewal: ConnectionRenewal;
+  readonly #hasLayers: boolean;
   #session: Session<DestinationMessage> | undefined;
   #connection: Connection | undefined;
   #abilities: readonly string[] = [];
@@ -38,6 +46,7 @@ export class DestinationLink {
   constructor(run: SourceRun, hooks: LinkHooks) {
     this.#run = run;
     this.#hooks = hooks;
+    this.#hasLayers = diskLayersOf(unpacked(run.context.domain).domain).length > 0;
     this.#firstContact = new FirstContact(run.deps.clock, run.options.stallTimeoutMs);
     this.#renewal = new ConnectionRenewal(run.options.connectionBytesMax, (reason) =>
       this.end(new Error(reason)),
@@ -96,6 +105,7 @@ export class DestinationLink {
   #whyTooOld(): string | undefined {
     const { isOff, openingBlocks } = this.#run.deps;
     if (openingBlocks !== undefined && !this.has("qcow2")) return TAKES_NO_QCOW2;
+    if (this.#hasLayers && !this.has("layers")) return TAKES_NO_LAYERS;
     return isOff && !this.has("off-domains") ? TAKES_NO_OFF_DOMAINS : undefined;
   }
 

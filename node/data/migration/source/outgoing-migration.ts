@@ -39,6 +39,8 @@ const PROGRESS_EVERY_MS = 250;
 export class OutgoingMigration {
   /** Set this before `start` if the destination may delete its older recovery points. */
   mayDropPoints = false;
+  /** Set this before `start` if layers were sent for this migration. */
+  layersSent: HopReport["layers"];
   readonly context: SourceContext;
   /** Resolves when it is known where the VM is. The caller of the migration waits for it. */
   readonly settled: Promise<Outcome>;
@@ -448,6 +450,7 @@ export class OutgoingMigration {
       generation: context.generation + 1,
       ...this.#driver!.meter.report(),
       ...(this.isOff && { wasOff: true }),
+      ...(this.layersSent && { layers: this.layersSent }),
       ...(this.#driver!.protection.isLost && { protectionLost: true }),
       ...this.#foretold.inReport,
     };

@@ -30,6 +30,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
     "off-domains",
     "schedules",
     "qcow2",
+    "layers",
     ...(HAS_ZSTD ? (["zstd", "zstd-stream"] as const) : []),
     ...(HAS_ZSTD && hasMemoryForLong(freeBytes) ? (["zstd-long"] as const) : []),
     ...(hasMemoryForLong(freeBytes) ? (["page-changes"] as const) : []),

@@ -59,8 +59,8 @@ describe("the XML of a libvirt domain", () => {
     ["a disk in VMDK", XML.replace("type='raw'", "type='vmdk'"), "format vmdk"],
     ["a disk whose format libvirt guesses", XML.replace(" type='raw'", ""), "only raw and qcow2"],
     [
-      "a snapshot",
-      XML.replace("<backingStore/>", "<backingStore type='file'><source file='/b'/></backingStore>"),
+      "a backing file on a server",
+      XML.replace("<backingStore/>", "<backingStore type='network'><source name='b'/></backingStore>"),
       "virsh blockpull DOMAIN vda",
     ],
     ["a disk on a server", XML.replace("<disk type='file'", "<disk type='network'"), 'type \\"network\\"'],

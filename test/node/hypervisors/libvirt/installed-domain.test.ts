@@ -62,7 +62,7 @@ function survey(host = here): Promise<string> {
 }
 
 function definitionsOf(host: RecordedHost): Definitions {
-  return new Definitions(host);
+  return new Definitions({ ...host, host });
 }
 
 function stateOf(host: RecordedHost): string[] {

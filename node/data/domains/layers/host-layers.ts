@@ -1,0 +1,408 @@
+/**
+ * The layers of this host's VMs (protocol/layers.ts): makes them from a user's files, checks them before they are used,
+ * and deletes them when nothing names them.
+ */
+
+import { existsSync, lstatSync, statSync } from "node:fs";
+import { rm, rmdir } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { toType } from "../../../../protocol/command-text.ts";
+import {
+  type DiskLayer,
+  diskLayersOf,
+  type FileLayer,
+  layerName,
+  layersOf,
+  type UsedLayer,
+  useOf,
+  withLayers,
+} from "../../../../protocol/layers.ts";
+import type { DomainDescription } from "../../../../protocol/messages.ts";
+import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../../config/host-paths.ts";
+import { NodeError } from "../../../errors/errors.ts";
+import { backingOf, readChain } from "../../../hypervisors/backing-chain.ts";
+import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+import type { LeftOver } from "../../../ipc/data-side.ts";
+import type { Log } from "../../../system/log.ts";
+import type { ReceptionRoom } from "../../transfer/reception-room.ts";
+import { isVbdName, newFileOf } from "../copies.ts";
+import { identified } from "../vbd-identity.ts";
+import { hasWholeSectors } from "../vbd-size.ts";
+import { partOf } from "./layer-file.ts";
+import { LayerNotes } from "./layer-notes.ts";
+import { LayerStore, type Placed } from "./layer-store.ts";
+import { type Image, type Lower, Overlays } from "./overlays.ts";
+import { unnamedAmong } from "./unused-layers.ts";
+
+export type HostLayersDeps = {
+  self: string;
+  paths: HostPaths;
+  metadata: Pick<Metadata, "domains" | "vbds">;
+  hypervisors: ReadonlyMap<string, Hypervisor>;
+  log: Log;
+  /** Without it, a local copy of a layer may use all free space. */
+  room?: Pick<ReceptionRoom, "demand">;
+};
+
+export type LayeredDomain = Pick<DomainDescription, "id" | "name" | "hypervisor" | "config">;
+
+/** The file of a VM's disk on this host. */
+type DiskFile = { name: string; path: string };
+
+/** A new disk that is an overlay, and the files below it, from the top. */
+export type NewOverlay = { image: Image; lowers: readonly Lower[] };
+
+type PlacedLayer = Placed & { layer: UsedLayer };
+
+export class HostLayers {
+  readonly store: LayerStore;
+  readonly #deps: HostLayersDeps;
+  readonly #notes: LayerNotes;
+  readonly #overlays: Overlays;
+  /** The ids of the VMs whose layers are being received, once for each session. */
+  readonly #arriving: string[] = [];
+
+  constructor(deps: HostLayersDeps) {
+    this.#deps = deps;
+    this.#notes = new LayerNotes(deps.paths.dataDir, deps.log);
+    this.store = new LayerStore(this.#notes, deps.room);
+    this.#overlays = new Overlays(this.store, this.#notes);
+  }
+
+  // The next methods make layers from a user's files.
+
+  /**
+   * Finds the overlays among the qcow2 images that a VM is to get as disks, and hashes the files below them. Writes to no
+   * file of the user's. Throws HYPERVISOR_IMMOVABLE, VBD_BUSY, FILE_UNUSABLE.
+   */
+  async examine(domain: Omit<LayeredDomain, "id">, images: readonly DiskFile[]): Promise<NewOverlay[]> {
+    const overlays: NewOverlay[] = [];
+    for (const image of images.map((disk) => this.#imageOf(domain, disk))) {
+      const lowers = existsSync(image.path) ? await this.#overlays.examine(image) : [];
+      if (image.hypervisor.manager === undefined) await this.#refuseNoBase(image, lowers);
+      if (lowers.length > 0) overlays.push({ image, lowers });
+    }
+    return overlays;
+  }
+
+  /**
+   * Puts the layers beside the overlays, and makes the overlays name them. `giveBack` undoes that. Returns `vbds`, the VM's
+   * new disks, with the identities that their files have afterwards.
+   */
+  async takeOver(
+    id: string,
+    {
+      overlays,
+      vbds,
+      note,
+    }: { overlays: readonly NewOverlay[]; vbds: VbdRecord[]; note(text: string): void },
+  ): Promise<VbdRecord[]> {
+    for (const { image, lowers } of overlays) {
+      const chain = chainAt(
+        image.path,
+        lowers.map(({ layer }) => layer),
+      );
+      await this.claim(id, chain);
+      for (const [index, placed] of [...chain.entries()].reverse()) {
+        const { source } = lowers[index]!;
+        if (await this.store.exclusive(placed.path, () => this.store.put(placed, source))) continue;
+        const remedy = "try again when no program writes to it any more";
+        throw new NodeError("FILE_UNUSABLE", { path: source.path, reason: "it has just changed", remedy });
+      }
+      const before = await this.#overlays.takeOver(image, lowers[0]!);
+      if (before !== undefined)
+        note(
+          `${image.path} now names its backing file ${before} as ${chain[0]!.path}; \`release\` undoes that`,
+        );
+    }
+    return overlays.length === 0 ? vbds : Promise.all(vbds.map(identified));
+  }
+
+  /** Gives the disks' headers the backing files that they named before `takeOver`. Returns lines for the user. */
+  async giveBack(domain: Omit<LayeredDomain, "id">, disks: readonly DiskFile[]): Promise<string[]> {
+    const lines: string[] = [];
+    for (const disk of disks) {
+      const line = await this.#overlays.giveBack(this.#imageOf(domain, disk));
+      if (line !== undefined) lines.push(line);
+    }
+    return lines;
+  }
+
+  /** Returns the layers of the CDs and kernels that the VM's settings name, with the contents that they have now. */
+  async fileLayers({ hypervisor, config }: Omit<LayeredDomain, "id">): Promise<FileLayer[]> {
+    const layers: FileLayer[] = [];
+    for (const { file, path } of (await this.#hypervisor(hypervisor).files?.list(config)) ?? []) {
+      const sha256 = await this.store.sha256Of({ path });
+      layers.push({ file, sha256, sizeBytes: statSync(path).size, format: "raw" });
+    }
+    return layers;
+  }
+
+  // The next methods check layers before they are used.
+
+  /**
+   * Returns the settings of a VM of this host without the layers of disks that no longer have a backing file, as after
+   * `virsh blockpull`. Throws LAYER_CHANGED or LAYER_MISSING for one of the others.
+   */
+  async checked(domain: LayeredDomain): Promise<string> {
+    if (diskLayersOf(domain).length === 0) return domain.config;
+    const disks = await this.#deps.metadata.vbds.list(domain.id);
+    const overlays = disks.filter(
+      ({ name, path }) => diskLayersOf(domain, name).length > 0 && (!existsSync(path) || backingOf(path)),
+    );
+    const isUsed = (layer: UsedLayer): boolean =>
+      "file" in layer || overlays.some(({ name }) => name === layer.disk);
+    for (const disk of overlays) {
+      const layers = diskLayersOf(domain, disk.name);
+      await this.#put(domain, chainAt(disk.path, layers).toReversed());
+      await this.#refuseOtherChain(domain, disk, layers);
+    }
+    return withLayers(domain.config, layersOf(domain).filter(isUsed));
+  }
+
+  /**
+   * Makes sure that the VM's layers lie where its hypervisor looks for them, with the right contents. `disks`: its files,
+   * if they are not those of its records. Throws LAYER_MISSING, LAYER_CHANGED.
+   */
+  async place(domain: LayeredDomain, disks?: readonly DiskFile[]): Promise<void> {
+    await this.#put(domain, await this.neededBy(domain, disks));
+  }
+
+  /**
+   * Returns where this host needs the layers of a VM, which need not have arrived yet. Each comes after the layers below
+   * it. Leaves out CDs and kernels that this host has itself.
+   */
+  async neededBy(domain: LayeredDomain, disks?: readonly DiskFile[]): Promise<PlacedLayer[]> {
+    const needed: PlacedLayer[] = [];
+    for (const placed of await this.#placesOf(domain, disks)) {
+      const { layer } = placed;
+      const { files } = this.#hypervisor(domain.hypervisor);
+      const isOwn =
+        "file" in layer && !existsSync(placed.path) && (await files?.hasOwn(domain.config, layer.file));
+      if (isOwn !== true) needed.unshift(placed);
+    }
+    return needed;
+  }
+
+  /** Returns the layers that another host would have to send for the VM, each once. Changes nothing. */
+  async lackedBy(domain: LayeredDomain): Promise<UsedLayer[]> {
+    const lacked = new Map<string, UsedLayer>();
+    for (const placed of await this.neededBy(domain)) {
+      const isHere = (await this.store.has(placed)) || (await this.store.find(placed.layer)) !== undefined;
+      if (!isHere) lacked.set(placed.layer.sha256, placed.layer);
+    }
+    return [...lacked.values()];
+  }
+
+  // The next methods keep layers, and delete them.
+
+  /** Keeps the layers until the VM is purged from this host. */
+  async claim(id: string, layers: readonly PlacedLayer[]): Promise<void> {
+    if (layers.length === 0) return;
+    await this.#notes.change(({ claims }) => {
+      for (const { layer, path } of layers) claims[id] = { ...claims[id], [path]: "disk" in layer };
+    });
+  }
+
+  /** Runs `receive`. Meanwhile the VM's layers do not count as left over. */
+  async whileArriving(id: string, receive: () => Promise<void>): Promise<void> {
+    this.#arriving.push(id);
+    try {
+      await receive();
+    } finally {
+      this.#arriving.splice(this.#arriving.indexOf(id), 1);
+    }
+  }
+
+  /**
+   * Prepares the layers of `disks` for their life without Sojourn, at the paths that they will have. `isAll`: the VM itself
+   * is released, with its CDs and kernels. Returns lines for the user.
+   */
+  async release(domain: LayeredDomain, disks: readonly DiskFile[], { isAll = true } = {}): Promise<string[]> {
+    if (layersOf(domain).length === 0) return [];
+    const lines = await this.giveBack(domain, disks);
+    const kept: string[] = [];
+    for (const placed of await this.neededBy(domain, disks)) {
+      const { layer, path } = placed;
+      const disk = "disk" in layer ? disks.find(({ name }) => name === layer.disk) : undefined;
+      const isUsed =
+        "disk" in layer ? disk !== undefined && namesTop(domain, disk) : isAll && existsSync(path);
+      if (isUsed && (await this.store.exclusive(path, () => this.store.put(placed)))) kept.push(path);
+    }
+    await this.#notes.change((notes) => {
+      notes.released = [...new Set([...notes.released, ...kept])];
+    });
+    return [...lines, ...[...new Set(kept)].map((path) => `it needs ${path}, which Sojourn will not delete`)];
+  }
+
+  /** Call this when the VM's record and its own files are gone. Deletes its layers, unless something else names them. */
+  async forget(id: string): Promise<void> {
+    await this.#drop(id, Object.keys(this.#notes.now.claims[id] ?? {}));
+  }
+
+  /** Lists the layers of VMs that have never arrived, and CDs and kernels that a VM of this host no longer has. */
+  async leftOver(): Promise<LeftOver[]> {
+    const found = new Map<string, LeftOver>();
+    for (const domain of Object.keys(this.#notes.now.claims)) {
+      const { paths, reason } = await this.#spareClaims(domain);
+      const files = (await this.#unused(domain, paths)).flatMap((path) => [path, partOf(path)]);
+      for (const path of files.filter((file) => existsSync(file)))
+        found.set(path, { domain, path, bytes: lstatSync(path).blocks * 512, generation: 0, reason });
+    }
+    return [...found.values()];
+  }
+
+  /** Deletes what `leftOver` lists of the VM. */
+  async removeLeftOver(id: string): Promise<void> {
+    await this.#drop(id, (await this.#spareClaims(id)).paths);
+  }
+
+  async #spareClaims(id: string): Promise<{ paths: string[]; reason: string }> {
+    const { metadata, self } = this.#deps;
+    const claims = Object.entries(this.#notes.now.claims[id] ?? {});
+    const record = await metadata.domains.get(id);
+    if (record === undefined) {
+      // While the VM has files here, it may be arriving. Otherwise they are left over, and the layers go with them.
+      const mayArrive = this.#arriving.includes(id) || (await metadata.vbds.list(id)).length > 0;
+      const paths = mayArrive ? [] : claims.map(([path]) => path);
+      return { paths, reason: "a layer of a VM that has not arrived on this host" };
+    }
+    const files = record.owner === self ? claims.filter(([, isBase]) => !isBase) : [];
+    const names = layersOf(record).map(layerName);
+    const paths = files.map(([path]) => path).filter((path) => !names.some((name) => path.endsWith(name)));
+    return { paths, reason: `a CD or a kernel that ${record.name} no longer has` };
+  }
+
+  /** Ends the VM's claims to these layers, and deletes those that nothing else names. */
+  async #drop(id: string, paths: readonly string[]): Promise<void> {
+    if (paths.length === 0) return;
+    for (const path of await this.#unused(id, paths)) {
+      await this.store.exclusive(path, async () => {
+        // Another VM may have claimed the layer since.
+        if (!this.#isClaimed(path, id))
+          for (const file of [path, partOf(path)]) await rm(file, { force: true });
+      });
+    }
+    // Only the layers may have kept the folder of a VM that is gone. Ignore the error: it is missing, or not empty.
+    if ((await this.#deps.metadata.vbds.list(id)).length === 0)
+      await rmdir(this.#deps.paths.domainFolder(id)).catch(() => undefined);
+    await this.#notes.change(({ claims }) => {
+      for (const path of paths) delete claims[id]?.[path];
+      if (Object.keys(claims[id] ?? {}).length === 0) delete claims[id];
+    });
+  }
+
+  /** Returns those of the layers that nothing needs, except for the VM `id`. */
+  async #unused(id: string, paths: readonly string[]): Promise<string[]> {
+    let unused = paths.filter((path) => !this.#isClaimed(path, id));
+    if (unused.length === 0) return [];
+    for (const record of await this.#deps.metadata.domains.list()) {
+      if (record.id === id || !this.#deps.hypervisors.has(record.hypervisor)) continue;
+      const named = (await this.#placesOf(record)).map(({ path }) => path);
+      unused = unused.filter((path) => !named.includes(path));
+    }
+    for (const { manager } of this.#deps.hypervisors.values())
+      unused = (await manager?.overlays.unusedAmong(unused)) ?? unused;
+    return unnamedAmong(unused);
+  }
+
+  /** True if a VM other than `id` has claimed the layer, or a released VM uses it. */
+  #isClaimed(path: string, id: string): boolean {
+    const { claims, released } = this.#notes.now;
+    return (
+      released.includes(path) || Object.keys(claims).some((other) => other !== id && path in claims[other]!)
+    );
+  }
+
+  async #placesOf(domain: LayeredDomain, disks?: readonly DiskFile[]): Promise<PlacedLayer[]> {
+    const layers = layersOf(domain);
+    if (layers.length === 0) return [];
+    const { metadata, paths } = this.#deps;
+    const hypervisor = this.#hypervisor(domain.hypervisor);
+    const files = disks ?? (await metadata.vbds.list(domain.id));
+    const chains = [...new Set(diskLayersOf(domain).map(({ disk }) => disk))].flatMap((disk) => {
+      // The settings may come from another host, and the name becomes part of a path.
+      if (!isVbdName(disk))
+        throw new NodeError("PEER_MISBEHAVED", { reason: `"${disk}" cannot be a disk's name` });
+      const path = files.find(({ name }) => name === disk)?.path;
+      return chainAt(path ?? newFileOf({ hypervisor, paths }, domain, disk), diskLayersOf(domain, disk));
+    });
+    const folder = hypervisor.files?.folder;
+    const others = folder === undefined ? [] : layers.filter((layer) => "file" in layer);
+    return [...chains, ...others.map((layer) => ({ layer, path: join(folder!, layerName(layer)) }))];
+  }
+
+  async #put({ id, name: domain }: LayeredDomain, layers: readonly PlacedLayer[]): Promise<void> {
+    await this.claim(id, layers);
+    for (const placed of layers) {
+      const { path, layer } = placed;
+      if (await this.store.exclusive(path, () => this.store.put(placed))) continue;
+      const facts = { domain, path, use: useOf(layer) };
+      throw new NodeError(existsSync(path) ? "LAYER_CHANGED" : "LAYER_MISSING", facts);
+    }
+  }
+
+  /**
+   * Nobody has vouched for an image that no other program runs: it may be a download, or a raw disk whose guest has written
+   * a qcow2 header. So its guest must not get to read another VM's disk, or a file that is no disk image.
+   */
+  async #refuseNoBase(image: Image, lowers: readonly Lower[]): Promise<void> {
+    const disks = lowers.length === 0 ? [] : await this.#deps.metadata.vbds.list();
+    for (const { layer, source } of lowers) {
+      const isDisk = disks.some(({ path }) => nodeOfPath(path) === nodeOfPath(source.path));
+      if (!isDisk && (layer.format === "qcow2" || hasWholeSectors(layer.sizeBytes))) continue;
+      const reason = `its backing file ${source.path} is ${isDisk ? "the disk of a VM" : "no disk image"}`;
+      const remedy = `${toType`qemu-img info --backing-chain ${image.path}`} shows what it would read`;
+      throw new NodeError("FILE_UNUSABLE", { path: image.path, reason, remedy });
+    }
+  }
+
+  /** libvirt's XML may list the user's own files below a disk. libvirt then opens those, whatever the header names. */
+  async #refuseOtherChain(
+    domain: LayeredDomain,
+    disk: DiskFile,
+    layers: readonly DiskLayer[],
+  ): Promise<void> {
+    const guest = await this.#hypervisor(domain.hypervisor).manager?.overlays.chainOf(
+      domain.config,
+      disk.name,
+    );
+    const files = guest?.listed.files ?? [];
+    // A running guest goes on reading a file that has been replaced.
+    if (files.length === 0 || files.some(({ path }) => guest?.hasOpen?.(path) === false)) return;
+    const [top] = await this.#overlays.layersFor(disk.name, readChain(disk.path, guest!.listed));
+    if (top?.layer.sha256 === layers[0]!.sha256) return;
+    const reason = `libvirt's XML lists it below the disk ${disk.name}, and it or a file below it has other contents now`;
+    const remedy = `take <backingStore> out with ${toType`virsh edit ${domain.name}`} and start the guest again: it then reads the layers, which have the old contents`;
+    throw new NodeError("FILE_UNUSABLE", { path: files[0]!.path, reason, remedy });
+  }
+
+  #imageOf({ hypervisor, config }: Omit<LayeredDomain, "id">, { name, path }: DiskFile): Image {
+    return { hypervisor: this.#hypervisor(hypervisor), config, disk: name, path };
+  }
+
+  #hypervisor(kind: string): Hypervisor {
+    return this.#deps.hypervisors.get(kind)!;
+  }
+}
+
+/** Returns the layers of new overlays, as the VM's settings list them. */
+export function layersIn(overlays: readonly NewOverlay[]): DiskLayer[] {
+  return overlays.flatMap(({ lowers }) => lowers.map(({ layer }) => layer));
+}
+
+/** Returns the places of a disk's layers, from the top, if the disk's file is `image`. */
+function chainAt(image: string, layers: readonly DiskLayer[]): PlacedLayer[] {
+  return layers.map((layer, index) => {
+    const next = layers[index + 1];
+    return { layer, path: join(dirname(image), layerName(layer)), below: next && layerName(next) };
+  });
+}
+
+/** True if the disk's header names the first of its layers. */
+function namesTop(domain: LayeredDomain, { name, path }: DiskFile): boolean {
+  return existsSync(path) && backingOf(path)?.name === layerName(diskLayersOf(domain, name)[0]!);
+}

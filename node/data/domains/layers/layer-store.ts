@@ -1,0 +1,167 @@
+/**
+ * The layers on this host. The store has no folder of its own: a base image lies beside each disk that names it, so that
+ * QEMU, libvirt and `qemu-img` find it by its relative name. Folders share a layer by hard links.
+ */
+
+import { existsSync, realpathSync, statSync } from "node:fs";
+import { link, mkdir, rm, symlink } from "node:fs/promises";
+import { basename, dirname } from "node:path";
+import { formatOfLayerName, type Layer } from "../../../../protocol/layers.ts";
+import { layerIn } from "../../../../storage/blocks/qcow2-backing.ts";
+import { otherFileOf } from "../../../../storage/blocks/qcow2-layout.ts";
+import { occupiedBytes } from "../../../../storage/files/path-size.ts";
+import { KeyedLock } from "../../../../storage/turns.ts";
+import { NodeError } from "../../../errors/errors.ts";
+import type { ReceptionRoom } from "../../transfer/reception-room.ts";
+import {
+  hashOf,
+  identityOf,
+  type LayerSource,
+  LayerWriter,
+  piecesOf,
+  syncPath,
+  WrongLayer,
+} from "./layer-file.ts";
+import type { LayerNotes } from "./layer-notes.ts";
+
+/** A layer, and where this host needs it. `below`: the name of the next layer in its disk's chain. */
+export type Placed = { layer: Layer; path: string; below?: string | undefined };
+
+export class LayerStore {
+  readonly #notes: LayerNotes;
+  readonly #room: Pick<ReceptionRoom, "demand"> | undefined;
+  readonly #hashing = new KeyedLock();
+  readonly #writing = new KeyedLock();
+
+  constructor(notes: LayerNotes, room: Pick<ReceptionRoom, "demand"> | undefined) {
+    this.#notes = notes;
+    this.#room = room;
+  }
+
+  /**
+   * Returns the SHA-256 of the source. Reads the file only if it has changed since the last call. Throws FILE_UNUSABLE if
+   * it changes meanwhile.
+   */
+  sha256Of(source: LayerSource): Promise<string> {
+    const { path, head } = source;
+    const over = head && layerIn(head);
+    return this.#hashing.run(path, async () => {
+      const identity = identityOf(path);
+      const hashes = Object.entries(this.#notes.now.hashes);
+      // Another name of the same file will do.
+      const [knownPath, known] =
+        hashes.find(([other, note]) => {
+          return note.identity === identity && note.over === over && isSameFile(other, path);
+        }) ?? [];
+      if (known !== undefined && knownPath === path) return known.sha256;
+      const sha256 = known?.sha256 ?? (await hashOf(source)).digest("hex");
+      if (identityOf(path) !== identity) {
+        const remedy = "try again when no program writes to it any more";
+        throw new NodeError("FILE_UNUSABLE", { path, reason: "it changed while it was read", remedy });
+      }
+      await this.#remember(path, { sha256, over });
+      return sha256;
+    });
+  }
+
+  /** True if the file at `path` has the layer's contents. */
+  async has({ layer, path }: Placed): Promise<boolean> {
+    const facts = statSync(path, { throwIfNoEntry: false });
+    if (facts === undefined) return false;
+    return facts.size === layer.sizeBytes && (await this.sha256Of({ path })) === layer.sha256;
+  }
+
+  /** Returns a file of this host that has the layer's contents, under any name; undefined if none is known. */
+  async find(layer: Layer): Promise<string | undefined> {
+    for (const [path, { sha256, over }] of Object.entries(this.#notes.now.hashes)) {
+      if (sha256 === layer.sha256 && over === undefined && (await this.has({ layer, path }))) return path;
+    }
+    return undefined;
+  }
+
+  /** Runs `work` while nothing else writes or deletes the layer at `path`. */
+  exclusive<T>(path: string, work: () => Promise<T>): Promise<T> {
+    return this.#writing.run(path, work);
+  }
+
+  /**
+   * Puts the layer in its place, from `source` or from any file of this host with its contents. Returns false if there is
+   * none. The caller holds `exclusive`. Throws DESTINATION_FULL, `WrongLayer`.
+   */
+  async put(placed: Placed, source?: LayerSource): Promise<boolean> {
+    const { layer, path } = placed;
+    if (await this.has(placed)) {
+      refuseOtherFiles(placed);
+      return true;
+    }
+    const from = source ?? { path: await this.find(layer) };
+    if (from.path === undefined) return false;
+    if (source?.head === undefined) refuseOtherFiles({ ...placed, path: from.path });
+    await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+    // A file with this name and other contents was written to. Its other name, if it has one, stays.
+    await rm(path, { force: true });
+    if (source?.head === undefined && (await isLinked(from.path, path))) return this.has(placed);
+    await this.#room?.demand(occupiedBytes(from.path), { folder: dirname(path) });
+    await this.write(placed, async (writer) => {
+      const pieces = piecesOf({ path: from.path!, head: source?.head }, { offset: writer.offset });
+      for await (const piece of pieces) await writer.write(piece);
+    });
+    return true;
+  }
+
+  /**
+   * Lets `fill` write the rest of the layer, checks it, and gives it its name. If `fill` throws, what it has written is
+   * kept for the next call. The caller holds `exclusive`. Throws `WrongLayer`.
+   */
+  async write({ layer, path, below }: Placed, fill: (writer: LayerWriter) => Promise<void>): Promise<void> {
+    await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+    const writer = await LayerWriter.open(path, layer);
+    try {
+      await fill(writer);
+      await writer.finish(below);
+    } finally {
+      await writer.close();
+    }
+    await this.#remember(path, { sha256: layer.sha256, over: undefined });
+  }
+
+  #remember(path: string, { sha256, over }: { sha256: string; over: string | undefined }): Promise<void> {
+    const identity = identityOf(path) ?? "";
+    return this.#notes.change(({ hashes }) => {
+      for (const other of Object.keys(hashes)) if (!existsSync(other)) delete hashes[other];
+      hashes[path] = { identity, sha256, ...(over !== undefined && { over }) };
+    });
+  }
+}
+
+/**
+ * Throws `WrongLayer` if the file, as this layer, would name another file than the next layer. The right contents do not
+ * rule that out: another host may send an image as a raw layer, and then ask for it as a qcow2 layer.
+ */
+function refuseOtherFiles({ layer, below, path }: Placed): void {
+  const other = layer.format === "qcow2" ? otherFileOf(path, below) : undefined;
+  if (other !== undefined) throw new WrongLayer(`it names a ${other} that is none of the VM's layers`);
+}
+
+function isSameFile(one: string, other: string): boolean {
+  const [first, second] = [one, other].map((path) => statSync(path, { bigint: true, throwIfNoEntry: false }));
+  return first !== undefined && first.dev === second?.dev && first.ino === second.ino;
+}
+
+/**
+ * Gives the file a second name, and changes neither its mode nor its owner. Across file systems, only a user's file gets a
+ * symbolic link: a layer in another folder may be deleted with its VMs. Returns false if the file has to be copied.
+ */
+async function isLinked(from: string, to: string): Promise<boolean> {
+  // A deleted file that a guest still has open.
+  if (statSync(from).nlink === 0) return false;
+  const real = realpathSync(from);
+  try {
+    await link(real, to);
+  } catch {
+    if (formatOfLayerName(basename(real)) !== undefined) return false;
+    await symlink(real, to);
+  }
+  await syncPath(dirname(to));
+  return true;
+}

@@ -1,0 +1,158 @@
+/**
+ * Turns the files below a user's qcow2 image (an overlay) into layers, and undoes that. The overlay's header is the only
+ * thing of the user's that is written.
+ *
+ *     web.qcow2 ─▶ box.qcow2 ─▶ base.img          web.qcow2 ─▶ sojourn-layer-1….qcow2 ─▶ sojourn-layer-2….raw
+ *
+ * The lowest file gets a link. A file in the middle names the next one by a path of this host, so its layer is a copy
+ * with another header. A layer's name therefore stands for all the contents below it.
+ */
+
+import { execFile } from "node:child_process";
+import { statSync } from "node:fs";
+import { dirname, join } from "node:path";
+import { promisify } from "node:util";
+import { toType } from "../../../../protocol/command-text.ts";
+import { messageOf } from "../../../../protocol/errors.ts";
+import { type DiskLayer, layerName } from "../../../../protocol/layers.ts";
+import { layerIn, withLayerIn } from "../../../../storage/blocks/qcow2-backing.ts";
+import { readHead } from "../../../../storage/blocks/qcow2-layout.ts";
+import { NodeError } from "../../../errors/errors.ts";
+import { backingOf, type LowerFile, readChain } from "../../../hypervisors/backing-chain.ts";
+import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+import { refuseOpenElsewhere } from "../vbd-users.ts";
+import { type LayerSource, syncPath } from "./layer-file.ts";
+import type { LayerNotes } from "./layer-notes.ts";
+import type { LayerStore } from "./layer-store.ts";
+
+/** A VM's disk that is a qcow2 image. `config`: the VM's settings. */
+export type Image = { hypervisor: Hypervisor; config: string; disk: string; path: string };
+
+/** A file below an image, and the layer that it is or becomes. */
+export type Lower = { layer: DiskLayer; source: LayerSource };
+
+export class Overlays {
+  readonly #store: LayerStore;
+  readonly #notes: LayerNotes;
+
+  constructor(store: LayerStore, notes: LayerNotes) {
+    this.#store = store;
+    this.#notes = notes;
+  }
+
+  /**
+   * Returns the files below the image, from the top. Writes to none of them. Throws HYPERVISOR_IMMOVABLE, VBD_BUSY,
+   * FILE_UNUSABLE.
+   */
+  async examine({ hypervisor, config, disk, path }: Image): Promise<Lower[]> {
+    if (backingOf(path) === undefined) return [];
+    const guest = await hypervisor.manager?.overlays.chainOf(config, disk);
+    const chain = readChain(path, guest?.listed);
+    for (const lower of chain) {
+      await refuseOpenElsewhere(lower.path, { vbd: `${lower.path}, a backing file of ${path},` });
+      if (guest?.hasOpen?.(lower.path) !== false) continue;
+      const reason =
+        "it has been replaced since the guest was started, and the guest still reads the old file";
+      const remedy = `put the old file back, or copy its contents into the disk with ${toType`virsh blockpull DOMAIN ${disk} --wait`}`;
+      throw new NodeError("FILE_UNUSABLE", { path: lower.path, reason, remedy });
+    }
+    return this.layersFor(disk, chain);
+  }
+
+  /** Returns the layers that the files of a chain are or become. */
+  async layersFor(disk: string, chain: readonly LowerFile[]): Promise<Lower[]> {
+    const lowers: Lower[] = [];
+    for (const { path, format } of chain.toReversed()) {
+      const source = { path, head: lowers[0] && headFor(path, layerName(lowers[0].layer)) };
+      const sha256 = await this.#store.sha256Of(source);
+      lowers.unshift({ layer: { disk, sha256, sizeBytes: statSync(path).size, format }, source });
+    }
+    return lowers;
+  }
+
+  /**
+   * Makes the image's header name the first of its layers, which lie beside it already. Returns the name that the header
+   * had; undefined if it has not changed.
+   */
+  async takeOver(image: Image, top: Lower): Promise<string | undefined> {
+    const layer = layerName(top.layer);
+    if (layerIn(readHead(image.path)) === layer) return undefined;
+    const { name } = backingOf(image.path)!;
+    // Note the old name first, so that no crash loses it.
+    await this.#notes.change(({ headers }) => {
+      headers[image.path] = { name, format: top.layer.format, layer };
+    });
+    await this.#name(image, { name: layer, format: top.layer.format });
+    return name;
+  }
+
+  /**
+   * Gives the image's header its old backing file again, if `takeOver` has changed it. Returns a line for the user;
+   * undefined if there was nothing to do. If that file has other contents now, or is gone, the layer stays.
+   */
+  async giveBack(image: Image): Promise<string | undefined> {
+    const { path } = image;
+    const before = this.#notes.now.headers[path];
+    if (before === undefined) return undefined;
+    let line: string | undefined;
+    if (statSync(path, { throwIfNoEntry: false }) && layerIn(readHead(path)) === before.layer) {
+      try {
+        await this.#restore(image, before);
+        line = `${path} names its backing file ${before.name} again`;
+      } catch (error) {
+        const reason = (error as { detail?: { reason?: string } }).detail?.reason ?? messageOf(error);
+        line = `${path} still needs ${join(dirname(path), before.layer)} in place of ${before.name}: ${reason}`;
+      }
+    }
+    await this.#notes.change(({ headers }) => delete headers[path]);
+    return line;
+  }
+
+  async #restore(
+    image: Image,
+    { name, format, layer }: { name: string; format: string; layer: string },
+  ): Promise<void> {
+    const path = name.startsWith("/") ? name : `${dirname(image.path)}/${name}`;
+    const chain = readChain(image.path, { files: [{ path, format }], isComplete: false });
+    const [top] = await this.layersFor(image.disk, chain);
+    if (layerName(top!.layer) !== layer) throw new Error("that has other contents now");
+    await this.#name(image, { name, format });
+  }
+
+  /** Changes the backing file in the image's header. QEMU does that while a guest has the image open. */
+  async #name(image: Image, backing: { name: string; format: string }): Promise<void> {
+    const { hypervisor, config, path } = image;
+    const isDone = await hypervisor.manager?.overlays.nameBacking(config, { path, backing: backing.name });
+    if (isDone !== true) await rebase(path, backing);
+    await syncPath(path);
+    const found = backingOf(path);
+    if (found?.name === backing.name && found.format === backing.format) return;
+    const reason = `QEMU has not written the name ${backing.name} into its header`;
+    throw new NodeError("FILE_UNUSABLE", { path, reason, remedy: "shut the guest down, and try again" });
+  }
+}
+
+/** Returns the first bytes with which the file names `below`; undefined if it does so already. */
+function headFor(path: string, below: string): Buffer | undefined {
+  const head = readHead(path);
+  if (layerIn(head) === below) return undefined;
+  const changed = withLayerIn(head, below);
+  if (changed !== undefined) return changed;
+  const remedy = `${toType`qemu-img convert -O qcow2 ${path} FILE`} makes one file of it and its backing file`;
+  throw new NodeError("FILE_UNUSABLE", { path, reason: "its header has no room for a layer's name", remedy });
+}
+
+/** `qemu-img` takes QEMU's lock on the image, so it fails if a guest has been started meanwhile. */
+async function rebase(path: string, { name, format }: { name: string; format: string }): Promise<void> {
+  try {
+    await promisify(execFile)("qemu-img", ["rebase", "-u", "-f", "qcow2", "-F", format, "-b", name, path]);
+  } catch (cause) {
+    const { code, stderr = "" } = cause as { code?: unknown; stderr?: string };
+    const [why, remedy] =
+      code === "ENOENT"
+        ? ["qemu-img is not installed", "install the package qemu-utils"]
+        : [stderr.trim().slice(0, 500), `${toType`qemu-img check ${path}`} says whether the image is sound`];
+    const reason = `the name of its backing file cannot be changed: ${why}`;
+    throw new NodeError("FILE_UNUSABLE", { path, reason, remedy }, { cause });
+  }
+}

@@ -1,0 +1,190 @@
+/** Receives the layers that this host lacks for another host's VM: see layer-wire.ts. */
+
+import { existsSync } from "node:fs";
+import { dirname } from "node:path";
+import { badField } from "../../../protocol/bytes.ts";
+import { diskLayersOf, type Layer, layerName } from "../../../protocol/layers.ts";
+import { LAYERS_PROTOCOL } from "../../../protocol/limits.ts";
+import type { DomainDescription } from "../../../protocol/messages.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { refusalOf } from "../../errors/peer-words.ts";
+import type { Channel, Connection, Network } from "../../network/network.ts";
+import type { Log } from "../../system/log.ts";
+import { type CopiesDeps, examineCopies, refuseUnsafeNames } from "../domains/copies.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { type LayerWriter, partOf, WrongLayer } from "../domains/layers/layer-file.ts";
+import type { Placed } from "../domains/layers/layer-store.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { watchForStall } from "../transfer/stall-watch.ts";
+import { type Answer, decodeJson, decodePiece, encodeJson, Offer } from "./layer-wire.ts";
+
+export type IncomingLayersDeps = Omit<CopiesDeps, "room"> & {
+  domains: Pick<HostDomains, "layers" | "hypervisorFor">;
+  room: ReceptionRoom;
+  link: { stallTimeoutMs: number };
+  log: Log;
+};
+
+/** At most this many senders are served at once. Others lose their connection, and try again. */
+const SESSIONS_MAX = 64;
+const OFFER_TIMEOUT_MS = 60_000;
+
+/** Call this before the network starts. */
+export function receiveLayers(network: Pick<Network, "handle">, deps: IncomingLayersDeps): Promise<void> {
+  let sessions = 0;
+  return network.handle(LAYERS_PROTOCOL, async (channel, connection) => {
+    if (sessions >= SESSIONS_MAX) throw new Error("too many hosts send layers");
+    sessions += 1;
+    try {
+      await new LayerReception(deps, channel).run(connection);
+    } finally {
+      sessions -= 1;
+    }
+  });
+}
+
+class LayerReception {
+  readonly #deps: IncomingLayersDeps;
+  readonly #channel: Channel;
+  readonly #frames: AsyncGenerator<Uint8Array>;
+
+  constructor(deps: IncomingLayersDeps, channel: Channel) {
+    this.#deps = deps;
+    this.#channel = channel;
+    this.#frames = channel.frames();
+  }
+
+  async run(connection: Connection): Promise<void> {
+    const channel = this.#channel;
+    // A session whose link is cut must end, because the next one waits for its layer.
+    const watch = watchForStall(connection, { ...this.#deps.link, onStall: (error) => channel.abort(error) });
+    try {
+      const answer = await this.#receiveAll().then(
+        (): Answer => ({ type: "done" }),
+        (error: unknown): Answer => ({ type: "refuse", ...refusalOf(error) }),
+      );
+      await this.#answer(answer);
+      await channel.close();
+      // Drop the pieces that are on their way: the sender must be able to go on until it has read the answer.
+      for await (const _piece of this.#frames);
+    } finally {
+      await watch.stop();
+    }
+  }
+
+  async #receiveAll(): Promise<void> {
+    const { offer, domain } = await this.#readOffer();
+    await this.#deps.domains.layers.whileArriving(domain.id, () => this.#receiveFor(domain, offer));
+  }
+
+  async #receiveFor(domain: DomainDescription, offer: Offer): Promise<void> {
+    const { layers } = this.#deps.domains;
+    const lacked = await layers.lackedBy(domain);
+    const spaceOf = ({ sha256, sizeBytes }: Layer): number =>
+      Math.min(sizeBytes, offer.spaces.find((space) => space.sha256 === sha256)?.bytes ?? sizeBytes);
+    const needed = await layers.neededBy(domain);
+    const coming = lacked.map((layer) => needed.find((placed) => placed.layer.sha256 === layer.sha256)!);
+    if (coming.length > 0) {
+      const bytes = coming.reduce((sum, placed) => sum + restOf(placed, spaceOf(placed.layer)), 0);
+      await this.#refuseMigration(domain, offer.migration, bytes);
+    }
+    await this.#answer({ type: "lacks", bytes: lacked.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0) });
+    await layers.claim(domain.id, needed);
+    for (const placed of needed) {
+      try {
+        await layers.store.exclusive(placed.path, async () => {
+          if (!(await layers.store.put(placed))) await this.#receive(placed, spaceOf(placed.layer));
+        });
+      } catch (error) {
+        if (!(error instanceof WrongLayer)) throw error;
+        const reason = `${layerName(placed.layer)} is not stored: ${error.message}`;
+        throw new NodeError("PEER_MISBEHAVED", { reason });
+      }
+    }
+  }
+
+  async #readOffer(): Promise<{ offer: Offer; domain: DomainDescription }> {
+    const late = setTimeout(
+      () => this.#channel.abort(new Error("the sender sent no offer")),
+      OFFER_TIMEOUT_MS,
+    );
+    try {
+      const offer = decodeJson(Offer, await this.#next());
+      const domain = { ...offer.domain, config: Buffer.from(await this.#next()).toString() };
+      refuseUnsafeNames(domain);
+      this.#deps.domains.hypervisorFor(domain);
+      // A disk's name decides where its layers are put.
+      const images = domain.vbds.map(({ name }) => name).filter((name) => qcow2Names(domain).includes(name));
+      if (diskLayersOf(domain).some(({ disk }) => !images.includes(disk)))
+        throw new NodeError("PEER_MISBEHAVED", {
+          reason: "a layer belongs to none of the VM's qcow2 images",
+        });
+      return { offer, domain };
+    } finally {
+      clearTimeout(late);
+    }
+  }
+
+  /** Throws if this host would refuse the migration that follows, so that no layer travels in vain. */
+  async #refuseMigration(
+    domain: DomainDescription,
+    migration: Offer["migration"],
+    layerBytes: number,
+  ): Promise<void> {
+    if (migration === undefined) return;
+    await examineCopies(this.#deps, {
+      ...migration,
+      bytesNeeded: migration.bytesNeeded + layerBytes,
+      domain,
+      source: this.#channel.peer,
+      hypervisor: this.#deps.domains.hypervisorFor(domain),
+    });
+  }
+
+  async #receive(placed: Placed, spaceBytes: number): Promise<void> {
+    const { domains, log } = this.#deps;
+    const { path, layer } = placed;
+    const isResumed = existsSync(partOf(path));
+    try {
+      await domains.layers.store.write(placed, (writer) => this.#fill(writer, placed, spaceBytes));
+    } catch (error) {
+      if (!(error instanceof WrongLayer) || !isResumed) throw error;
+      // A loss of power may have damaged the part that an earlier attempt has left.
+      log.warn("a layer that was continued is wrong, and is received again", { path, reason: error.message });
+      await domains.layers.store.write(placed, (writer) => this.#fill(writer, placed, spaceBytes));
+    }
+    log.info("a layer has arrived", { path, sizeBytes: layer.sizeBytes, from: this.#channel.peer });
+  }
+
+  async #fill(writer: LayerWriter, placed: Placed, spaceBytes: number): Promise<void> {
+    const { room } = this.#deps;
+    const folder = dirname(placed.path);
+    await room.demand(restOf(placed, spaceBytes), { folder });
+    // The sender's figure may be wrong, and others use the same file system, so also measure what arrives.
+    const meter = room.meter({ folder });
+    await this.#answer({ type: "want", sha256: placed.layer.sha256, offset: writer.offset });
+    while (!writer.isComplete) {
+      const { bytes, isHole } = await decodePiece(await this.#next());
+      if (!isHole && !meter.take(bytes.length)) await room.demand(bytes.length, { folder });
+      await writer.write(bytes);
+    }
+  }
+
+  async #next(): Promise<Uint8Array> {
+    const { done, value } = await this.#frames.next();
+    if (done) throw badField("layers", "the sender has ended the session too early");
+    return value;
+  }
+
+  #answer(answer: Answer): Promise<void> {
+    return this.#channel.send(encodeJson(answer));
+  }
+}
+
+/** Returns how much more space the layer needs than its temporary file has. */
+function restOf({ path }: Placed, spaceBytes: number): number {
+  const part = partOf(path);
+  return Math.max(0, spaceBytes - (existsSync(part) ? occupiedBytes(part) : 0));
+}

@@ -1,0 +1,208 @@
+/** Makes sure that another host has the layers of a VM, and sends those that it lacks: see layer-wire.ts. */
+
+import { backOffMs } from "../../../protocol/back-off.ts";
+import { badField } from "../../../protocol/bytes.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { layersOf, useOf } from "../../../protocol/layers.ts";
+import { LAYERS_PROTOCOL } from "../../../protocol/limits.ts";
+import type { DomainDescription } from "../../../protocol/messages.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { Channel, Connection, Network } from "../../network/network.ts";
+import type { Clock } from "../../system/clock.ts";
+import type { Log } from "../../system/log.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { PIECE_BYTES, piecesOf } from "../domains/layers/layer-file.ts";
+import { lengthOf } from "../transfer/outbox.ts";
+import { compressionFor } from "../transfer/packing/level.ts";
+import type { RateLimiter } from "../transfer/rate-limiter.ts";
+import { wait, watchForStall } from "../transfer/stall-watch.ts";
+import { Answer, decodeJson, encodeJson, encodePiece, type Offer } from "./layer-wire.ts";
+
+export type OutgoingLayersDeps = {
+  network: Pick<Network, "dial">;
+  addressOf(host: string): Promise<string>;
+  domains: Pick<HostDomains, "layers">;
+  link: { stallTimeoutMs: number };
+  clock: Clock;
+  log: Log;
+};
+
+/**
+ * `totalBytes`: the size of the layers that the host lacks. `doneBytes`: how much of that it has by now. `sentBytes`: what
+ * this has taken on the link, after compression.
+ */
+export type LayerProgress = {
+  totalBytes: number;
+  doneBytes: number;
+  sentBytes: number;
+  isConnected: boolean;
+};
+
+export type LayerRequest = {
+  /** The VM, with the settings that name the layers. This host must have them, but need not own the VM. */
+  domain: DomainDescription;
+  host: string;
+  signal: AbortSignal;
+  limiter: RateLimiter;
+  migration?: Offer["migration"];
+  /** By default, a lost link only pauses the transfer. With this, the transfer fails instead. */
+  failsWithLink?: boolean;
+  onProgress?(progress: LayerProgress): void;
+};
+
+/** `too-old`: the host runs a version without layers. `refused`: `code` is the host's error code. */
+export type LayerOutcome =
+  | { kind: "there"; sentBytes: number }
+  | { kind: "too-old" }
+  | { kind: "refused"; code: string; reason: string };
+
+const RECONNECT_DELAY = { firstMs: 200, maxMs: 5_000 };
+const FASTEST_LEVEL = 1;
+
+/**
+ * Resolves when the host has the VM's layers, checked and on disk, where the VM needs them there. Makes no connection for
+ * a VM without layers. Rejects with the signal's reason, with LAYER_MISSING, and with the network's error if the host has
+ * never answered.
+ */
+export async function sendLayers(deps: OutgoingLayersDeps, request: LayerRequest): Promise<LayerOutcome> {
+  if (layersOf(request.domain).length === 0) return { kind: "there", sentBytes: 0 };
+  const sources = new Map<string, Source>();
+  for (const layer of layersOf(request.domain)) {
+    const path = await deps.domains.layers.store.find(layer);
+    const missing = new NodeError("LAYER_MISSING", { domain: request.domain.name, use: useOf(layer) });
+    sources.set(layer.sha256, { path, sizeBytes: layer.sizeBytes, missing });
+  }
+  return new LayerSending(deps, request, sources).run();
+}
+
+/** `path`: undefined if this host lacks the layer. `missing` is thrown if the other host lacks it, too. */
+type Source = { path: string | undefined; sizeBytes: number; missing: Error };
+
+class LayerSending {
+  readonly #deps: OutgoingLayersDeps;
+  readonly #request: LayerRequest;
+  readonly #sources: ReadonlyMap<string, Source>;
+  #progress: LayerProgress = { totalBytes: 0, doneBytes: 0, sentBytes: 0, isConnected: false };
+  #hasConnected = false;
+
+  constructor(deps: OutgoingLayersDeps, request: LayerRequest, sources: ReadonlyMap<string, Source>) {
+    this.#deps = deps;
+    this.#request = request;
+    this.#sources = sources;
+  }
+
+  async run(): Promise<LayerOutcome> {
+    const { clock, link, log } = this.#deps;
+    const { signal, domain, failsWithLink = false } = this.#request;
+    const beganMs = clock.nowMs();
+    for (let failures = 0; ; failures++) {
+      try {
+        return await this.#session();
+      } catch (error) {
+        signal.throwIfAborted();
+        const { code = "" } = error as { code?: string };
+        if (code === "NETWORK_NO_PROTOCOL") return { kind: "too-old" };
+        const isOfLink = error instanceof LinkLost || code.startsWith("NETWORK_");
+        const isInVain = !this.#hasConnected && clock.nowMs() - beganMs >= link.stallTimeoutMs;
+        if (!isOfLink || isInVain || failsWithLink) throw error;
+        log.info("no link for layers", { domain: domain.id, reason: messageOf(error) });
+        this.#tell({ isConnected: false });
+        await wait(backOffMs(failures, RECONNECT_DELAY), signal);
+      }
+    }
+  }
+
+  async #session(): Promise<LayerOutcome> {
+    const { network, addressOf, link } = this.#deps;
+    const { host } = this.#request;
+    const ended = new AbortController();
+    const signal = AbortSignal.any([this.#request.signal, ended.signal]);
+    const address = await addressOf(host).catch((cause: unknown) => {
+      throw new LinkLost(messageOf(cause), { cause });
+    });
+    const connection = await network.dial(address, signal);
+    const onStall = ({ message }: Error): void => ended.abort(new LinkLost(message));
+    const watch = watchForStall(connection, { ...link, onStall });
+    try {
+      connection.sendSteadily();
+      const channel = await connection.open(LAYERS_PROTOCOL, signal);
+      this.#hasConnected = true;
+      return await untilAborted(this.#talk(channel, connection, signal), signal);
+    } finally {
+      ended.abort(new LinkLost("the session has ended"));
+      await watch.stop();
+      await connection.close().catch(() => undefined);
+    }
+  }
+
+  async #talk(channel: Channel, connection: Connection, signal: AbortSignal): Promise<LayerOutcome> {
+    const {
+      domain: { config, ...domain },
+      migration,
+    } = this.#request;
+    const spaces = [...this.#sources].flatMap(([sha256, { path }]) =>
+      path === undefined ? [] : { sha256, bytes: occupiedBytes(path) },
+    );
+    await channel.send(
+      encodeJson({ domain: { ...domain, vbds: [...domain.vbds] }, spaces, migration }),
+      signal,
+    );
+    await channel.send(Buffer.from(config), signal);
+    let sending: Promise<void> = Promise.resolve();
+    const failed = new AbortController();
+    // Read on while a layer is sent: the host may refuse at any time, for example when its disk is full.
+    for await (const frame of channel.frames(AbortSignal.any([signal, failed.signal]))) {
+      const answer = decodeJson(Answer, frame);
+      if (answer.type === "refuse") return { kind: "refused", code: answer.code, reason: answer.reason };
+      await sending;
+      if (answer.type === "done") return { kind: "there", sentBytes: this.#progress.sentBytes };
+      if (answer.type === "lacks") this.#tell({ totalBytes: answer.bytes, doneBytes: 0, isConnected: true });
+      else
+        sending = this.#send(answer, { channel, connection, signal }).catch((error) => failed.abort(error));
+    }
+    throw new LinkLost("the host has ended the session");
+  }
+
+  async #send(
+    { sha256, offset }: { sha256: string; offset: number },
+    { channel, connection, signal }: { channel: Channel; connection: Connection; signal: AbortSignal },
+  ): Promise<void> {
+    const { limiter } = this.#request;
+    const source = this.#sources.get(sha256);
+    if (source === undefined || offset > source.sizeBytes)
+      throw badField("want", "no part of a layer of the VM");
+    if (source.path === undefined) throw source.missing;
+    const pieceBytes = (): number => Math.min(PIECE_BYTES, limiter.pieceBytesMax);
+    let leftBytes = source.sizeBytes - offset;
+    this.#tell({ doneBytes: this.#progress.doneBytes + offset });
+    for await (const read of piecesOf({ path: source.path }, { offset, pieceBytes })) {
+      if (leftBytes === 0) break;
+      const piece = read.subarray(0, leftBytes);
+      const linkBytesPerSecond = Math.min(
+        connection.pace()?.bytesPerSecond ?? Infinity,
+        limiter.bytesPerSecond,
+      );
+      const level =
+        compressionFor({ linkBytesPerSecond, spareCores: 1, slowness: 1 })?.level ?? FASTEST_LEVEL;
+      const frame = await encodePiece(piece, level);
+      await limiter.take(lengthOf(frame));
+      await channel.send(frame, signal);
+      leftBytes -= piece.length;
+      const { doneBytes, sentBytes } = this.#progress;
+      this.#tell({ doneBytes: doneBytes + piece.length, sentBytes: sentBytes + lengthOf(frame) });
+    }
+    if (leftBytes > 0) throw new Error(`${source.path} became shorter while it was sent`);
+  }
+
+  #tell(change: Partial<LayerProgress>): void {
+    this.#progress = { ...this.#progress, ...change };
+    this.#request.onProgress?.(this.#progress);
+  }
+}
+
+/** The host cannot be reached for now. */
+class LinkLost extends Error {
+  override readonly name = "LinkLost";
+}

@@ -1,0 +1,27 @@
+/** The errors about layers: base images, CDs and kernels. */
+
+import { entry } from "./error-entry.ts";
+
+export const LAYER_ERRORS = {
+  LAYER_CHANGED: entry<{ domain: string; path: string; use: string }>(
+    1,
+    "A base image, CD or kernel has other contents than its name says.",
+    ({ domain, path, use }) =>
+      `${path}, ${use} of ${domain}, has been written to, by this name or by the one that it had before Sojourn`,
+    () =>
+      "put its old contents back, from a backup or from the file of this name on another host: a disk is sound only on the base image on which it was written",
+  ),
+  LAYER_MISSING: entry<{ domain: string; path?: string; use: string }>(
+    1,
+    "A base image, CD or kernel of the VM is not on this host.",
+    ({ domain, path, use }) => `this host lacks ${use} of ${domain}${path === undefined ? "" : `: ${path}`}`,
+    () => "copy the file of this name from a host on which the VM has been, or from a backup",
+  ),
+  LAYERS_UNSUPPORTED: entry<{ domain: string; disk: string; feature: string; remedy: string }>(
+    1,
+    "The command does not work yet for a VM whose disk has a base image.",
+    ({ domain, disk, feature }) =>
+      `${feature} does not work yet for ${domain}: its disk ${disk} has a base image`,
+    ({ remedy }) => remedy,
+  ),
+} as const;

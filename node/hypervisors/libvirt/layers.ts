@@ -1,0 +1,195 @@
+/** The base images and CDs of libvirt's VMs: what the layer store (data/domains/layers) needs of libvirt and its QEMUs. */
+
+import { existsSync, readdirSync, readFileSync, readlinkSync } from "node:fs";
+import { basename, join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import { fileLayerOf, layerName } from "../../../protocol/layers.ts";
+import { nodeOfPath } from "../../../storage/files/file-identity.ts";
+import type { ListedChain } from "../backing-chain.ts";
+import type { GuestChain, ManagedOverlays, ReadOnlyFiles } from "../layer-support.ts";
+import { backingNodeOf, formatNodeOf } from "../qmp/libvirt-disks.ts";
+import type { QmpClient } from "../qmp/qmp-client.ts";
+import { parseLibvirtConfig } from "./config.ts";
+import { isAbsent, type LibvirtConnections } from "./connections.ts";
+import { disksOf } from "./disks.ts";
+import { fingerprintOf, isDrive } from "./drives.ts";
+import type { Libvirt } from "./libvirt.ts";
+import { unlessRefused } from "./libvirt-error.ts";
+import { attributeAt, changedAt, elementsAt, parseXml, treeOf, writeXml, type XmlTree } from "./xml.ts";
+
+export type LibvirtLayersDeps = {
+  libvirt: Libvirt;
+  qmp: LibvirtConnections;
+  host: { imageFolder: string };
+  /** The folder under which the host's paths are looked up; `/` except in tests. */
+  root?: string;
+};
+
+const JOB = "sojourn-layer";
+const JOB_POLL_MS = 20;
+
+export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
+  readonly #deps: LibvirtLayersDeps;
+
+  constructor(deps: LibvirtLayersDeps) {
+    this.#deps = deps;
+  }
+
+  get folder(): string {
+    return this.#deps.host.imageFolder;
+  }
+
+  async list(config: string): Promise<{ file: string; path: string }[]> {
+    const { uuid, media = {} } = parseLibvirtConfig(config);
+    const files = Object.keys(media).map((file) => ({ file, path: readableCd(uuid, file) }));
+    return files.filter(({ path }) => existsSync(path));
+  }
+
+  hasOwn(config: string, file: string): Promise<boolean> {
+    return hasCd(config, file, this.#deps.root);
+  }
+
+  async chainOf(config: string, disk: string): Promise<GuestChain> {
+    const { uuid } = parseLibvirtConfig(config);
+    const xml = await unlessRefused(this.#deps.libvirt.xml(uuid), "noDomain");
+    const listed = (xml === undefined ? undefined : listedChains(xml).get(disk)) ?? {
+      files: [],
+      isComplete: false,
+    };
+    const open = new Set(descriptorsOf(uuid).map((link) => quietly(() => nodeOfPath(link))));
+    return { listed, ...(open.size > 0 && { hasOpen: (path) => open.has(nodeOfPath(path)) }) };
+  }
+
+  async nameBacking(config: string, image: { path: string; backing: string }): Promise<boolean> {
+    const lease = await this.#deps.qmp.acquire(parseLibvirtConfig(config).uuid).catch((error: unknown) => {
+      if (!isAbsent(error)) throw error;
+    });
+    if (lease === undefined) return false;
+    try {
+      await writeBackingName(lease.client, image);
+      return true;
+    } finally {
+      lease.release();
+    }
+  }
+
+  async unusedAmong(layers: readonly string[]): Promise<string[]> {
+    const { libvirt } = this.#deps;
+    if (!layers.some((path) => existsSync(path))) return [...layers];
+    try {
+      let all = "";
+      for (const { uuid } of await libvirt.domains()) {
+        for (const isInactive of [false, true])
+          all += (await unlessRefused(libvirt.xml(uuid, { isInactive }), "noDomain")) ?? "";
+      }
+      return layers.filter((path) => !all.includes(path));
+    } catch {
+      // libvirt does not answer, so any layer in its folder may be in use.
+      return layers.filter((path) => path !== join(this.folder, basename(path)));
+    }
+  }
+}
+
+/**
+ * Lets QEMU write another name for the same backing file into an open image. A stream job down to the backing file copies
+ * nothing, and ends by writing the name. QEMU's `change-backing-file` would record a raw backing file as qcow2.
+ */
+async function writeBackingName(
+  qmp: QmpClient,
+  { path, backing }: { path: string; backing: string },
+): Promise<void> {
+  const nodes = await qmp.execute("query-named-block-nodes", { flat: true });
+  const format = formatNodeOf(nodes, path);
+  const base = format?.ro === false ? await backingNodeOf(qmp, nodes, format) : undefined;
+  if (base === undefined) throw new Error(`the guest does not use ${path} as a disk with a backing file`);
+  await qmp.execute("block-stream", {
+    "job-id": JOB,
+    device: format!["node-name"]!,
+    "base-node": base,
+    "backing-file": backing,
+    // Newer versions of libvirt have no node for the format raw. QEMU would then record the format "file".
+    ...(base.endsWith("storage") && { "backing-mask-protocol": true }),
+  });
+  while ((await qmp.execute("query-jobs")).some(({ id }) => id === JOB)) await pause(JOB_POLL_MS);
+}
+
+/** By disk name: the files that a VM's XML lists below the disk's image. */
+export function listedChains(xml: string): Map<string, ListedChain> {
+  return new Map(disksOf(parseXml(xml)).map(({ name, element }) => [name, listedChain(element)]));
+}
+
+function listedChain(disk: XmlTree): ListedChain {
+  const files: { path: string; format: string }[] = [];
+  for (let [lower] = elementsAt(disk, "backingStore"); lower; [lower] = elementsAt(lower, "backingStore")) {
+    if (lower.children.length === 0) return { files, isComplete: true };
+    const path = attributeAt(lower, "file", "source") || attributeAt(lower, "dev", "source");
+    if (path === "") break;
+    files.push({ path, format: attributeAt(lower, "type", "format") });
+  }
+  return { files, isComplete: false };
+}
+
+/**
+ * Returns a path by which the CD can be read. `virt-install --cloud-init` deletes its CD once the guest has started, but
+ * the guest's QEMU still has it open.
+ */
+export function readableCd(uuid: string, path: string): string {
+  if (existsSync(path)) return path;
+  return (
+    descriptorsOf(uuid).find((link) => quietly(() => readlinkSync(link)) === `${path} (deleted)`) ?? path
+  );
+}
+
+/** True if this host has the VM's CD itself, at the same path as the host that wrote the settings. */
+async function hasCd(config: string, path: string, root = "/"): Promise<boolean> {
+  const found = await fingerprintOf(join(root, path));
+  return found !== undefined && found === parseLibvirtConfig(config).media?.[path];
+}
+
+/** True if the VM's CD neither comes as a layer nor is on this host. */
+export async function lacksCd(config: string, path: string, root = "/"): Promise<boolean> {
+  return fileLayerOf({ config }, path) === undefined && !(await hasCd(config, path, root));
+}
+
+/**
+ * Returns a function that puts the layers of a VM's CDs into the drives of a machine's XML. A path from another host stays
+ * only if this host has that CD there.
+ */
+export async function cdsHere(
+  config: string,
+  { imageFolder, root }: { imageFolder: string; root?: string | undefined },
+): Promise<(xml: string) => string> {
+  const paths = new Map<string, string>();
+  for (const layer of parseLibvirtConfig(config).layers ?? []) {
+    if ("file" in layer && !(await hasCd(config, layer.file, root)))
+      paths.set(layer.file, join(imageFolder, layerName(layer)));
+  }
+  const withLayer = (source: XmlTree): XmlTree => {
+    const file = paths.get(source.attributes.file ?? "");
+    const { pool: _pool, volume: _volume, ...others } = source.attributes;
+    return file === undefined ? source : treeOf("source", { ...others, file }, source.children);
+  };
+  const inDrive = (disk: XmlTree): XmlTree => (isDrive(disk) ? changedAt(disk, ["source"], withLayer) : disk);
+  return (xml) => (paths.size === 0 ? xml : writeXml(changedAt(parseXml(xml), ["devices", "disk"], inDrive)));
+}
+
+/** Returns the paths under /proc of the files that the VM's QEMU has open; none if it has no QEMU that can be seen. */
+function descriptorsOf(uuid: string): string[] {
+  const isQemu = (pid: string): boolean =>
+    quietly(() => readFileSync(`/proc/${pid}/cmdline`, "latin1"))?.includes(`\0-uuid\0${uuid}\0`) ?? false;
+  const folders = readdirSync("/proc")
+    .filter((name) => /^\d+$/.test(name) && isQemu(name))
+    .map((pid) => `/proc/${pid}/fd`);
+  return folders.flatMap((folder) =>
+    (quietly(() => readdirSync(folder)) ?? []).map((fd) => join(folder, fd)),
+  );
+}
+
+/** Ignores errors: a process may end, or close a file, at any time. */
+function quietly<T>(read: () => T): T | undefined {
+  try {
+    return read();
+  } catch {
+    return undefined;
+  }
+}

@@ -1,0 +1,40 @@
+/**
+ * The kernel, the initial ramdisk and the CDs of a Xen VM. The settings name them by their files in the host's folder of
+ * kernels. A host that has no file of that name gets a layer. No other host writes to the folder of kernels.
+ */
+
+import { existsSync } from "node:fs";
+import { join } from "node:path";
+import { layerName } from "../../../protocol/layers.ts";
+import type { ReadOnlyFiles } from "../layer-support.ts";
+import { parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
+
+type Folders = Pick<XenHostOptions, "kernelFolder" | "layerFolder">;
+
+/** Returns where this host has the file, or would have it. */
+export function bootFile(name: string, { layers = [] }: Pick<XenConfig, "layers">, host: Folders): string {
+  const own = join(host.kernelFolder, name);
+  const layer = layers.find((each) => "file" in each && each.file === name);
+  if (existsSync(own) || layer === undefined || host.layerFolder === undefined) return own;
+  return join(host.layerFolder, layerName(layer));
+}
+
+export function xenFiles(host: Folders): ReadOnlyFiles | undefined {
+  if (host.layerFolder === undefined) return undefined;
+  return {
+    folder: host.layerFolder,
+    list: async (text) => {
+      const config = parseXenConfig(text);
+      const names = new Set([
+        config.kernel,
+        config.initrd,
+        ...(config.cdroms ?? []).map(({ image }) => image),
+      ]);
+      return [...names]
+        .filter((name) => name !== undefined)
+        .map((file) => ({ file, path: bootFile(file, config, host) }))
+        .filter(({ path }) => existsSync(path));
+    },
+    hasOwn: async (_config, file) => !file.includes("/") && existsSync(join(host.kernelFolder, file)),
+  };
+}

@@ -1,0 +1,82 @@
+/**
+ * Says which layers a VM has. A layer is a read-only file that is named by its contents: the base image of a qcow2
+ * disk, a CD, or a kernel. It travels to a host once, and all VMs there share it (PROTOCOL.md §10.8).
+ *
+ * A VM's settings list its layers, in `layers`. Earlier versions of Sojourn do not know this setting, so they neither
+ * start nor take such a VM.
+ */
+
+export type LayerFormat = "raw" | "qcow2";
+
+export type Layer = { sha256: string; sizeBytes: number; format: LayerFormat };
+
+/** A base image of the disk `disk`. The settings list a disk's layers from the top of its chain to the bottom. */
+export type DiskLayer = Layer & { disk: string };
+
+/** The contents of a file that the VM's other settings name: a CD by its path, or a kernel by its name. */
+export type FileLayer = Layer & { file: string };
+
+export type UsedLayer = DiskLayer | FileLayer;
+
+/** A VM has at most this many layers, and a disk at most `CHAIN_LENGTH_MAX`. */
+export const LAYERS_MAX = 512;
+export const CHAIN_LENGTH_MAX = 64;
+
+const LAYER_NAME = /^sojourn-layer-[0-9a-f]{64}\.(raw|qcow2)$/;
+
+/** Returns the layer's file name, which is the same on every host. */
+export function layerName({ sha256, format }: Pick<Layer, "sha256" | "format">): string {
+  return `sojourn-layer-${sha256}.${format}`;
+}
+
+/** Returns the format of the layer with this file name; undefined if no layer can have the name. */
+export function formatOfLayerName(name: string): LayerFormat | undefined {
+  return LAYER_NAME.exec(name)?.[1] as LayerFormat | undefined;
+}
+
+/**
+ * Returns the VM's layers. The hypervisor's adapter checks the setting. Entries with a wrong name are left out here all
+ * the same, because names become parts of paths.
+ */
+export function layersOf({ config }: { config: string }): readonly UsedLayer[] {
+  if (!config.includes('"layers"')) return [];
+  try {
+    const { layers } = JSON.parse(config) as { layers: UsedLayer[] };
+    return layers.filter((layer) => LAYER_NAME.test(layerName(layer)));
+  } catch {
+    // The adapter reports what is wrong with the settings.
+    return [];
+  }
+}
+
+/** Returns the base images of all disks, or of one disk. The first layer of a disk is the one that its header names. */
+export function diskLayersOf(domain: { config: string }, disk?: string): DiskLayer[] {
+  return layersOf(domain).filter(
+    (layer): layer is DiskLayer => "disk" in layer && (disk === undefined || layer.disk === disk),
+  );
+}
+
+/** Returns the layer with the contents of a CD or a kernel; undefined if the settings have none for it. */
+export function fileLayerOf(domain: { config: string }, file: string): FileLayer | undefined {
+  return layersOf(domain).find((layer): layer is FileLayer => "file" in layer && layer.file === file);
+}
+
+/** Says what the layer is to its VM, for messages. */
+export function useOf(layer: UsedLayer): string {
+  return "disk" in layer ? `a base image of ${layer.disk}` : layer.file;
+}
+
+/** Returns `config` with its setting `layers` set to `layers`, or removed if there are none. */
+export function withLayers(config: string, layers: readonly UsedLayer[]): string {
+  if (layers.length === 0 && !config.includes('"layers"')) return config;
+  const { layers: _before, ...settings } = JSON.parse(config.trim() || "{}") as Record<string, unknown>;
+  return JSON.stringify(layers.length === 0 ? settings : { ...settings, layers });
+}
+
+/**
+ * Returns the VM as a host of an earlier version takes it, which needs its own copies of CDs and kernels. Base images
+ * stay in the settings, so that such a host refuses them.
+ */
+export function withoutFileLayers<Domain extends { config: string }>(domain: Domain): Domain {
+  return { ...domain, config: withLayers(domain.config, diskLayersOf(domain)) };
+}
