@@ -24,6 +24,7 @@ export function reachingHiddenHosts(
   return new DialBackNetwork({
     network,
     ask: (host, nonce) => control.askToDial(host, nonce),
+    wayTo: (host) => control.meetings.placeholderOf(host),
     meet: (host, signal) => meetAtAnyRelay(arrangerFor(host), (at) => meetings.dial(at, signal), signal),
   });
 }

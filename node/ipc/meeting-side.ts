@@ -17,6 +17,8 @@ export type MeetingSide = {
 export type ArrangingSide = {
   arrange(host: string, tried: readonly Tried[]): Promise<Appointment>;
   report(appointment: Appointment, outcome: Outcome): void | Promise<void>;
+  /** Returns the placeholder for a dial-back or a meeting, if the control connection shows that the host cannot be dialled. */
+  placeholderOf(host: string): Promise<string | undefined>;
   /** Counts bytes that the data process has relayed. Returns how many more it may relay in this month. */
   account(bytes: number): Promise<number>;
 };

@@ -13,6 +13,7 @@
  */
 
 import { randomBytes } from "node:crypto";
+import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../protocol/errors.ts";
 import { AddressMemory } from "./address-memory.ts";
 import { NetworkError } from "./errors.ts";
@@ -25,6 +26,7 @@ const NONCE_SIZE = 16;
 export const NONCE_LENGTH = 2 * NONCE_SIZE;
 const DIAL_BACK_TIMEOUT_MS = 15_000;
 const SAY_TIMEOUT_MS = 5_000;
+const ASK_WAY_EVERY_MS = 500;
 
 /** Returns the placeholder that stands for the address of a host that announces none. */
 export function nowhere(host: HostId): string {
@@ -49,22 +51,26 @@ export type DialBackDeps = {
   ask(host: HostId, nonce: string): Promise<void>;
   /** Meets `host` at a relay. */
   meet?(host: HostId, signal: AbortSignal | undefined): Promise<Connection>;
+  /** Returns a placeholder if the control connection with `host` shows that this host cannot dial it. */
+  wayTo?(host: HostId): Promise<string | undefined>;
 };
 
 export class DialBackNetwork implements Network {
   readonly #network: Network;
   readonly #ask: DialBackDeps["ask"];
   readonly #meet: DialBackDeps["meet"];
+  readonly #wayTo: DialBackDeps["wayTo"];
   readonly #memory = new AddressMemory();
   /**
    * The dial-backs that this host waits for, by peer and nonce. Each value is the function to call with the connection.
    */
   readonly #expected = new Map<string, (connection: Connection) => void>();
 
-  constructor({ network, ask, meet }: DialBackDeps) {
+  constructor({ network, ask, meet, wayTo }: DialBackDeps) {
     this.#network = network;
     this.#ask = ask;
     this.#meet = meet;
+    this.#wayTo = wayTo;
   }
 
   get self(): HostId {
@@ -99,18 +105,17 @@ export class DialBackNetwork implements Network {
    * last, even if the others have failed lately.
    */
   async dial(address: string, signal?: AbortSignal): Promise<Connection> {
-    const dialOne = (each: string): Promise<Connection> => {
-      const host = /^\/p2p\/([^/]+)$/.exec(each)?.[1];
-      return host === undefined ? this.#network.dial(each, signal) : this.#await(host, signal);
-    };
     const all = address.split(",");
     const host = all.find((each) => each.startsWith(AT_RELAY))?.slice(AT_RELAY.length);
-    const direct = all.filter((each) => !each.startsWith(AT_RELAY));
-    if (host === undefined) return this.#memory.dialAny(direct, dialOne, { signal });
-    if (direct.length === 0) return this.#met(host, signal);
-    return this.#memory.dialAny(direct, dialOne, { signal }).catch((error: unknown) => {
+    const others = all.filter((each) => !each.startsWith(AT_RELAY));
+    if (host === undefined)
+      return this.#memory.dialAny(others, (each) => this.#dialOne(each, signal), { signal });
+    if (others.length === 0) return this.#met(host, signal);
+    const dialOne = (each: string): Promise<Connection> =>
+      isPlaceholder(each) ? this.#dialOne(each, signal) : this.#dialDoubting(each, host, signal);
+    return this.#memory.dialAny(others, dialOne, { signal }).catch((error: unknown) => {
       signal?.throwIfAborted();
-      // If the meeting fails, too, the direct failure says more: the control connection shows that a dial should work.
+      // If the meeting fails, too, the first failure says more: the control connection shows that a dial should work.
       return this.#met(host, signal).catch(() => Promise.reject(signal?.reason ?? error));
     });
   }
@@ -129,6 +134,40 @@ export class DialBackNetwork implements Network {
     } catch (error) {
       await connection.close();
       throw error;
+    }
+  }
+
+  #dialOne(address: string, signal: AbortSignal | undefined): Promise<Connection> {
+    if (address.startsWith(AT_RELAY)) return this.#met(address.slice(AT_RELAY.length), signal);
+    const host = /^\/p2p\/([^/]+)$/.exec(address)?.[1];
+    return host === undefined ? this.#network.dial(address, signal) : this.#await(host, signal);
+  }
+
+  /**
+   * Dials an address that may be behind a router, where a dial only times out. A new control connection may show a better
+   * way meanwhile, for example just after the daemon's start. Then that way is tried, too.
+   */
+  async #dialDoubting(address: string, host: HostId, signal: AbortSignal | undefined): Promise<Connection> {
+    const done = new AbortController();
+    const bounded = signal === undefined ? done.signal : AbortSignal.any([signal, done.signal]);
+    const byBetterWay = async (): Promise<Connection> => {
+      for (;;) {
+        await pause(ASK_WAY_EVERY_MS, undefined, { signal: bounded });
+        const placeholder = await this.#wayTo?.(host);
+        if (placeholder !== undefined) return this.#dialOne(placeholder, bounded);
+      }
+    };
+    const [dialling, better] = [this.#network.dial(address, bounded), byBetterWay()];
+    let first: Connection | undefined;
+    try {
+      first = await Promise.race([dialling, better.catch(() => dialling)]);
+      return first;
+    } finally {
+      done.abort(new Error("the dial has ended"));
+      for (const each of [dialling, better])
+        each
+          .then((connection) => (connection === first ? undefined : connection.close()))
+          .catch(() => undefined);
     }
   }
 

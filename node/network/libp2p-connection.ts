@@ -47,6 +47,7 @@ export class Libp2pConnection implements Connection {
   readonly #channels = new Set<StreamChannel>();
   #closing: Promise<void> | undefined;
   #isSteady = false;
+  #outlastsSilence = false;
 
   constructor(streams: Libp2pStreams, options: Libp2pConnectionOptions) {
     this.peer = streams.remotePeer.toString();
@@ -129,6 +130,14 @@ export class Libp2pConnection implements Connection {
     this.#isSteady = true;
     sendSteadily(this.#socket);
     watchQueue(this.#socket);
+  }
+
+  outlastSilence(): void {
+    this.#outlastsSilence = true;
+  }
+
+  get outlastsSilence(): boolean {
+    return this.#outlastsSilence;
   }
 
   pace(): Pace | undefined {

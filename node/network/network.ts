@@ -77,6 +77,11 @@ export interface Connection {
    */
   sendSteadily(): void;
   /**
+   * For users that cannot go on over a new connection. A data connection through a router or a relay is otherwise cut
+   * after a few seconds without an answer (`meeting/path-watch.ts`).
+   */
+  outlastSilence?(): void;
+  /**
    * Returns how fast data from this host reaches the peer; undefined if that is not known yet, or cannot be known. A
    * connection on which little was sent does not count as slow.
    */

@@ -5,6 +5,7 @@
 
 import { MEETING_PROTOCOL } from "../../../protocol/limits.ts";
 import type { ArrangingSide } from "../../ipc/meeting-side.ts";
+import { atRelay, nowhere } from "../../network/dial-back.ts";
 import type { Appointment } from "../../network/meeting/appointments.ts";
 import { endpointsOf } from "../../network/meeting/targets.ts";
 import type { Connection } from "../../network/network.ts";
@@ -54,7 +55,15 @@ export class Reach {
     this.#seats = new InvitationSeats({ ...deps, relays, isHidden: () => this.isHidden() }, options);
     this.sockets = new PlainSockets(deps, relays);
     this.forData = {
-      arrange: (host, tried) => relays.arrange(host, { lane: "data" }, tried),
+      arrange: async (host, tried) => {
+        // The data process may have got its addresses before this one knew that no router is in the way.
+        if (this.#ways.needOf(host) === "never") throw new Error("the host needs no meeting");
+        return relays.arrange(host, { lane: "data" }, tried);
+      },
+      placeholderOf: async (host) => {
+        if (this.#ways.needOf(host) === "always") return atRelay(host);
+        return links.isHidden(host) ? nowhere(host) : undefined;
+      },
       report: (appointment, outcome) => relays.report(appointment, outcome),
       account: async (bytes) => {
         usage.add("data", bytes);

@@ -134,6 +134,7 @@ export class Relays {
   async #ask(connection: Connection, request: Arrange): Promise<Appointment> {
     const { peer: relay, remoteIp = "" } = connection;
     const name = this.#deps.nameOf(relay);
+    this.#deps.log.debug("asks for a meeting", { relay, peer: request.with, lane: request.lane });
     // The relay itself waits for the other host's answer.
     const signal = AbortSignal.timeout(1.5 * this.#options.askTimeoutMs);
     const answer = await askOver(connection, request, signal)

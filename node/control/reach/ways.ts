@@ -33,6 +33,8 @@ export type PeerWay = Way | { kind: "none"; obstacle: Obstacle; reason: string; 
 type Pair = {
   /** How the newest connection was made. */
   last?: "dialled" | "met";
+  /** Whether the peer has come from behind a router. It is remembered for the time between two connections. */
+  isPeerHidden?: boolean;
   /** The dial in progress. It may outlast several meetings. */
   dialling?: Promise<Connection> | undefined;
   /** When the first of the dials began that have failed since the last connection. */
@@ -83,8 +85,10 @@ export class Ways implements Detours {
     const { links } = this.#deps;
     const connection = links.existing(host, HOSTS_PROTOCOL);
     if (connection === undefined ? this.hasMet(host) : !isDirect(connection)) return "always";
-    if (this.#isOnThisMachine(host) || !(this.isHidden() || links.isHidden(host))) return "never";
-    return connection === undefined && this.#pairs.get(host)?.last === undefined ? "unknown" : "last";
+    const pair = this.#pairOf(host);
+    if (connection !== undefined) pair.isPeerHidden = links.isHidden(host);
+    if (this.#isOnThisMachine(host) || !(pair.isPeerHidden || this.isHidden())) return "never";
+    return pair.last === undefined ? "unknown" : "last";
   }
 
   async reach(host: string): Promise<Connection> {

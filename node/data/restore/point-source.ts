@@ -68,8 +68,9 @@ export async function openPoint(
 export function servePoints(
   deps: ReplicaSnapshotDeps & { metadata: Pick<Metadata, "domains">; network: Pick<Network, "handle"> },
 ): Promise<void> {
-  return deps.network.handle(RESTORE_PROTOCOL, (channel) =>
+  return deps.network.handle(RESTORE_PROTOCOL, (channel, connection) =>
     closing(async (later) => {
+      connection.outlastSilence?.();
       let source: RestoreSource | undefined;
       const answer = async (request: Request): Promise<Uint8Array> => {
         if (source !== undefined) return answerFrom(source, request);
@@ -126,6 +127,7 @@ export async function openRemotePoint(
   const signal = AbortSignal.timeout(DIAL_MS);
   const connection = await network.dial(address, signal);
   later({ close: () => connection.close().catch(() => undefined) });
+  connection.outlastSilence?.();
   const channel = await connection.open(RESTORE_PROTOCOL, signal);
   const answers = framesOf(channel);
   const ask = async (request: Request): Promise<Uint8Array> => {

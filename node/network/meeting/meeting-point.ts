@@ -60,7 +60,7 @@ export class MeetingPoint {
     this.relay = new Relay({ role: deps.role, log: deps.log, tickets: this.#tickets, paths: this.#paths });
   }
 
-  /** Calls `listener` again and again while a connection is stalled. Without a listener, the connection is cut. */
+  /** Calls `listener` again and again while a connection is stalled. Without a listener, a data connection is cut. */
   onStalled(listener: (connection: Connection) => void): void {
     this.#onStalled = listener;
   }
@@ -203,6 +203,8 @@ export class MeetingPoint {
   }
 
   #abort(connection: Libp2pConnection): void {
+    // A control network without a listener belongs to a joining host, which cannot use its invitation twice.
+    if (this.#deps.role === "control" || connection.outlastsSilence) return;
     if (connection.bytesArrived() < LARGE_BYTES) this.#deps.suspectNarrow(connection.remoteIp);
     connection.abort(new Error("the path through a router or a relay has broken"));
   }

@@ -60,7 +60,7 @@ export class RelayedPair {
     to.write(bytes, (error) => {
       if (!isPaused || error) return;
       const leftMs = resumeAtMs - performance.now();
-      if (leftMs > 0) setTimeout(() => from.resume(), leftMs);
+      if (leftMs > 0) setTimeout(() => from.resume(), leftMs).unref();
       else from.resume();
     });
     // Node calls the function above only after this one has returned, even if the kernel took all bytes at once.

@@ -2,10 +2,13 @@
 
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { connect } from "node:net";
+import { type AddressInfo, connect, createServer } from "node:net";
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { afterEach, expect, it } from "vitest";
 import type { PlainSocket } from "../../../../node/control/reach/plain-sockets.ts";
+import { CALLS_PER_RELAY } from "../../../../node/control/reach/reach.ts";
+import { askOver } from "../../../../node/control/reach/requests.ts";
+import { atRelay } from "../../../../node/network/dial-back.ts";
 import { keyIdOf } from "../../../../node/network/key-ring.ts";
 import { dialOnlyNetwork } from "../../../../node/network/libp2p-network.ts";
 import { seatAddress } from "../../../../node/network/meeting/seat-address.ts";
@@ -114,6 +117,71 @@ it.each(["hub", "alpha"] as const)(
     );
   },
 );
+
+it("a data dial that gets no answer takes the way that a new control connection shows", async () => {
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {} });
+  const silent = createServer((socket) => socket.on("error", () => undefined).resume()).listen(
+    0,
+    "127.0.0.1",
+  );
+  await once(silent, "listening");
+  const address = `/ip4/127.0.0.1/tcp/${(silent.address() as AddressInfo).port}/p2p/${beta.id}`;
+  const dialling = alpha.data.dial(`${address},${atRelay(beta.id)}`, AbortSignal.timeout(9_000));
+  await alpha.connect(beta);
+  // The dial of the address alone would time out only after 10 s.
+  expect((await dialling).way).toEqual({ kind: "relayed", relay: hub.id });
+  silent.close();
+});
+
+it("connections that work stay when their relay is suspect", async () => {
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {} });
+  await alpha.connect(beta);
+  const connection = await alpha.dialData(beta);
+  await alpha.bulk.meetings.doubt(hub.id);
+  expect(await echo(connection, [Buffer.from("still")])).toEqual(Buffer.from("still"));
+});
+
+it("a data connection without progress is cut when its relay is suspect, unless it must outlast silence", async () => {
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {} });
+  await alpha.connect(beta);
+  const [usual, patient] = [await alpha.dialData(beta), await alpha.dialData(beta)];
+  patient.outlastSilence?.();
+  await Promise.all([usual.ping(), patient.ping()]);
+  // At this rate, each direction of a connection passes one more message, and then waits for hours.
+  hub.bulk.meetings.relay.meter.setLimits({ bytesPerSecondMax: 0.01, account: async () => 1 << 30 });
+  await Promise.allSettled([usual, patient].map((each) => each.ping(AbortSignal.timeout(300))));
+  await alpha.bulk.meetings.doubt(hub.id);
+  await closeOf(usual);
+  expect(alpha.bulk.connections()).toEqual([patient]);
+  hub.admit([hub]);
+  await closeOf(patient);
+});
+
+it("a relay that brings another host to a meeting is found out by the handshake", async () => {
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {} });
+  const [one, other] = await hub.bulk.meetings.reserve({
+    between: [alpha.id, beta.id],
+    punches: false,
+    carries: true,
+  });
+  const at = { relay: hub.id, punches: false, endpoints: [endpointOf(hub.bulk.addresses()[0]!)!] };
+  hub.bulk.meetings.join({ ...at, peer: alpha.id, ticket: other });
+  await expect(alpha.bulk.meetings.dial({ ...at, peer: beta.id, ticket: one })).rejects.toThrow(
+    "another host answers",
+  );
+});
+
+it("a relay can call a host only to so many meetings", async () => {
+  const { alpha, hub } = await hosts.start({ alpha: HIDDEN, hub: {} });
+  const seat = { ticket: "0".repeat(32), addresses: [] };
+  const come = { ask: "come", with: "other", lane: "control", punches: true, seat } as const;
+  const connection = await hub.connect(alpha);
+  const calls = Array.from({ length: 2 * CALLS_PER_RELAY.burst }, () =>
+    askOver(connection, come, AbortSignal.timeout(30_000)),
+  );
+  await expect(Promise.all(calls)).rejects.toThrow("too many meetings");
+  await Promise.allSettled(calls);
+});
 
 it("a ticket counts once, and a member gets only so many", async () => {
   const { hub } = await hosts.start({ hub: {} });
