@@ -4,7 +4,6 @@
  */
 
 import type { Api, DomainRow } from "../../contract/api.ts";
-import { revocationOf } from "../cluster/member-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withRestart } from "./failover-rows.ts";
 
@@ -29,7 +28,8 @@ export async function withToldRestarts<Row extends DomainRow>(
 ): Promise<Row[]> {
   const { self, membership, placements, reader } = deps;
   const isLost = (host: string): boolean =>
-    host !== self && (membership.statusOf(host) !== "alive" || revocationOf(deps, host) !== undefined);
+    host !== self &&
+    (membership.statusOf(host) !== "alive" || deps.cluster.list()?.revoked().has(host) === true);
   const orphans = rows.filter(({ host, restart }) => restart === undefined && isLost(host));
   const asked = [...Map.groupBy(orphans, ({ host }) => host)].flatMap(([owner, ofOwner]) => {
     const replicas = ofOwner.flatMap(({ id }) => placements.view(id)?.claim.replicas ?? []);
