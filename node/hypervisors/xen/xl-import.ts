@@ -328,7 +328,7 @@ function takeCdroms({ name, disks, config, notes }: Draft): void {
   config.cdroms = cdroms.map(({ vdev, path }) => {
     const image = path.startsWith("/dev/") ? undefined : KernelName.safeParse(basename(path)).data;
     if (path !== "") {
-      const where = image === undefined ? "" : ` on a host whose folder of kernels has no ${image}`;
+      const where = image === undefined ? "" : ` while the folder of kernels has no ${image}`;
       notes.push(
         `the CD-ROM drive ${vdev} is empty${where}; ${toType`xl cd-insert ${name} ${vdev} ${path}`} fills it`,
       );
@@ -408,7 +408,7 @@ function isOf(key: string, settings: readonly XlSetting[]): (problem: XlImportPr
 
 function kernelOf(path: string, { notes }: Draft): string {
   const name = basename(path);
-  notes.push(`${path} is taken from the host's folder of kernels, as ${name}, on every host`);
+  notes.push(`${path} is taken from the host's folder of kernels, as ${name}, and travels with the VM`);
   return name;
 }
 
