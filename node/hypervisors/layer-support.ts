@@ -24,6 +24,6 @@ export interface ManagedOverlays {
    * is off.
    */
   nameBacking(config: string, image: { path: string; backing: string }): Promise<boolean>;
-  /** Returns those of the layers that none of the manager's VMs uses, whether Sojourn knows the VM or not. */
+  /** Returns those of the layers that no VM or snapshot of the manager uses, whether Sojourn knows the VM or not. */
   unusedAmong(layers: readonly string[]): Promise<string[]>;
 }

@@ -67,10 +67,18 @@ class LayerReception {
       );
       await this.#answer(answer);
       await channel.close();
-      // Drop the pieces that are on their way: the sender must be able to go on until it has read the answer.
-      for await (const _piece of this.#frames);
+      await this.#untilSenderLeaves();
     } finally {
       await watch.stop();
+    }
+  }
+
+  /** Drops the pieces that are on their way. Ending the session first could lose the last answer. */
+  async #untilSenderLeaves(): Promise<void> {
+    try {
+      for await (const _piece of this.#frames);
+    } catch {
+      // The sender closes the connection when it has read that answer.
     }
   }
 

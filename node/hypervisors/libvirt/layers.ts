@@ -81,6 +81,8 @@ export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
       for (const { uuid } of await libvirt.domains()) {
         for (const isInactive of [false, true])
           all += (await unlessRefused(libvirt.xml(uuid, { isInactive }), "noDomain")) ?? "";
+        for (const name of (await unlessRefused(libvirt.snapshots(uuid), "noDomain")) ?? [])
+          all += await libvirt.snapshotXml(uuid, name);
       }
       return layers.filter((path) => !all.includes(path));
     } catch {

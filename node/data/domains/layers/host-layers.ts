@@ -229,7 +229,9 @@ export class HostLayers {
       const { layer, path } = placed;
       const disk = "disk" in layer ? disks.find(({ name }) => name === layer.disk) : undefined;
       const isUsed =
-        "disk" in layer ? disk !== undefined && namesTop(domain, disk) : isAll && existsSync(path);
+        "disk" in layer
+          ? disk !== undefined && namesTop(domain, disk)
+          : isAll && (await this.#usesFile(domain, path));
       if (isUsed && (await this.store.exclusive(path, () => this.store.put(placed)))) kept.push(path);
     }
     await this.#notes.change((notes) => {
@@ -258,6 +260,13 @@ export class HostLayers {
   /** Deletes what `leftOver` lists of the VM. */
   async removeLeftOver(id: string): Promise<void> {
     await this.#drop(id, (await this.#spareClaims(id)).paths);
+  }
+
+  /** True if the VM uses this layer of a CD or kernel. Its manager may have ejected a CD that its settings still name. */
+  async #usesFile({ hypervisor }: LayeredDomain, path: string): Promise<boolean> {
+    if (!existsSync(path)) return false;
+    const unused = await this.#hypervisor(hypervisor).manager?.overlays.unusedAmong([path]);
+    return (unused ?? []).length === 0;
   }
 
   async #spareClaims(id: string): Promise<{ paths: string[]; reason: string }> {
