@@ -136,6 +136,10 @@ export class Libp2pConnection implements Connection {
     this.#outlastsSilence = true;
   }
 
+  get isClosing(): boolean {
+    return this.#closing !== undefined;
+  }
+
   get outlastsSilence(): boolean {
     return this.#outlastsSilence;
   }

@@ -3,7 +3,7 @@
  * builds the parts of this folder, and is what the rest of the daemon uses.
  */
 
-import { MEETING_PROTOCOL } from "../../../protocol/limits.ts";
+import { HOSTS_PROTOCOL, MEETING_PROTOCOL } from "../../../protocol/limits.ts";
 import type { ArrangingSide } from "../../ipc/meeting-side.ts";
 import { atRelay, nowhere } from "../../network/dial-back.ts";
 import type { Appointment } from "../../network/meeting/appointments.ts";
@@ -21,6 +21,7 @@ import { askOver, type Come, Request, Terms } from "./requests.ts";
 import { type PeerWay, Ways } from "./ways.ts";
 
 const UPKEEP_EVERY_MS = 2_000;
+const PING_TIMEOUT_MS = 1_000;
 /** How many meetings one relay may call this host to. Each may make this host send a few SYNs to two endpoints. */
 export const CALLS_PER_RELAY = { burst: 256, perSecond: 16 };
 
@@ -184,13 +185,19 @@ export class Reach {
     else await (lane === "data" ? data() : network.meetings).join(appointment);
   }
 
-  /** Makes a new connection with the peer, and cuts the stalled one only if that works. */
-  async #replace({ peer }: Connection): Promise<void> {
+  /** Cuts a stalled connection, but only when another one with the peer works. Makes a new one if needed. */
+  async #replace(stalled: Connection): Promise<void> {
     const { links, members } = this.#deps;
-    if (this.#timer === undefined || this.#reviving.has(peer)) return;
-    if (!members().includes(peer) || !links.isDue(peer)) return;
+    const { peer } = stalled;
+    if (this.#timer === undefined || this.#reviving.has(peer) || !members().includes(peer)) return;
     this.#reviving.add(peer);
-    await links.revive(peer, links.watch(peer));
+    const isStalled = links.watch(peer);
+    // The peer may have noticed the break first, and made a new connection already.
+    const newest = links.existing(peer, HOSTS_PROTOCOL);
+    if (newest !== stalled) await newest?.ping(AbortSignal.timeout(PING_TIMEOUT_MS)).catch(() => undefined);
+    const isReplaced = newest !== undefined && !isStalled(newest);
+    if (isReplaced) await links.revive(peer, (each) => each === stalled && isStalled(each));
+    else if (links.isDue(peer)) await links.revive(peer, isStalled);
     this.#reviving.delete(peer);
   }
 

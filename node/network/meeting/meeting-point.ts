@@ -4,6 +4,7 @@
  */
 
 import type { Socket } from "node:net";
+import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import { NetworkError } from "../errors.ts";
 import type { Libp2pConnection } from "../libp2p-connection.ts";
@@ -52,7 +53,7 @@ export class MeetingPoint {
   readonly #stopped = new AbortController();
   /** By member: the address from which it has last seen this host come, if a NAT router had translated it. */
   readonly #outerIps = new Map<HostId, string>();
-  #onStalled: (connection: Libp2pConnection) => void = (connection) => this.#abort(connection);
+  #onStalled: (connection: Connection) => void = () => {};
   #onUnknownTicket: (arrival: Arrival) => boolean = () => false;
 
   constructor(deps: MeetingPointDeps) {
@@ -60,7 +61,7 @@ export class MeetingPoint {
     this.relay = new Relay({ role: deps.role, log: deps.log, tickets: this.#tickets, paths: this.#paths });
   }
 
-  /** Calls `listener` again and again while a connection is stalled. Without a listener, a data connection is cut. */
+  /** Calls `listener` again and again while a control connection is stalled. A stalled data connection is cut. */
   onStalled(listener: (connection: Connection) => void): void {
     this.#onStalled = listener;
   }
@@ -91,6 +92,8 @@ export class MeetingPoint {
     const { socket, isPunched } = attended;
     const way: Way = isPunched ? { kind: "punched" } : { kind: "relayed", relay };
     setWay(socket, { way, bytesPerSecondMax: isPunched ? undefined : bytesPerSecondMax });
+    // A handshake would wait for its own time limit. The connection's watch later replaces this one.
+    this.#paths.watch(socket, { timeoutsMax: TIMEOUTS_MAX.data, onStalled: () => socket.destroy() });
     const tookMs = Math.round(performance.now() - startMs);
     this.#deps.log.info("met a host", { role: this.#deps.role, peer, relay, way: way.kind, tookMs });
     return { socket, way };
@@ -158,7 +161,7 @@ export class MeetingPoint {
   /** Watches a connection that passes a NAT router or a relay. */
   watch(connection: Libp2pConnection, socket: Socket): void {
     const timeoutsMax = TIMEOUTS_MAX[this.#deps.role];
-    this.#paths.watch(socket, { timeoutsMax, onStalled: () => this.#onStalled(connection) });
+    this.#paths.watch(socket, { timeoutsMax, onStalled: () => this.#stalled(connection) });
   }
 
   /** Call this with the multiaddr from which a member has seen this host come, on a connection that this host dialled. */
@@ -176,9 +179,12 @@ export class MeetingPoint {
     const carried = [...this.#deps.connections()].filter(({ way }) => isRelayedBy(way, relay));
     const tests = carried.map(async (connection) => {
       const [received, arrived] = [connection.bytesReceived(), connection.bytesArrived()];
-      await connection.ping(AbortSignal.timeout(DOUBT_MS)).catch(() => undefined);
+      // A connection that is being closed refuses the ping at once, and still gets its time.
+      const timeUp = pause(DOUBT_MS, undefined, { ref: false });
+      await Promise.any([connection.ping(AbortSignal.timeout(DOUBT_MS)), timeUp]);
+      if (![...this.#deps.connections()].includes(connection)) return;
       const isTaking = connection.bytesArrived() - arrived >= PROGRESS_BYTES_MIN;
-      if (connection.bytesReceived() === received && !isTaking) this.#onStalled(connection);
+      if (connection.bytesReceived() === received && !isTaking) this.#stalled(connection);
     });
     await Promise.all(tests);
   }
@@ -202,11 +208,16 @@ export class MeetingPoint {
     await this.relay.meter.settle();
   }
 
-  #abort(connection: Libp2pConnection): void {
-    // A control network without a listener belongs to a joining host, which cannot use its invitation twice.
-    if (this.#deps.role === "control" || connection.outlastsSilence) return;
-    if (connection.bytesArrived() < LARGE_BYTES) this.#deps.suspectNarrow(connection.remoteIp);
-    connection.abort(new Error("the path through a router or a relay has broken"));
+  #stalled(connection: Libp2pConnection): void {
+    const { role, log, suspectNarrow } = this.#deps;
+    const { peer, way, isClosing, outlastsSilence } = connection;
+    // An orderly close needs the peer's answer, so a connection that is being closed is not waited for.
+    if (!isClosing && role === "control") this.#onStalled(connection);
+    else if (isClosing || !outlastsSilence) {
+      log.info("a path through a router or a relay has broken", { role, peer, way: way.kind });
+      if (role === "data" && connection.bytesArrived() < LARGE_BYTES) suspectNarrow(connection.remoteIp);
+      connection.abort(new Error("the path through a router or a relay has broken"));
+    }
   }
 
   #how(signal: AbortSignal | undefined): { isNarrow: IsNarrow; signal: AbortSignal } {

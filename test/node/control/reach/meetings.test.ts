@@ -15,12 +15,18 @@ import { seatAddress } from "../../../../node/network/meeting/seat-address.ts";
 import { endpointOf } from "../../../../node/network/meeting/targets.ts";
 import { OPEN_TICKETS_MAX } from "../../../../node/network/meeting/tickets.ts";
 import { encodeHello, INTRODUCTION_SIZE, readExactly } from "../../../../node/network/meeting/wire.ts";
+import type { Connection } from "../../../../node/network/network.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { until } from "../../../../testnet/waiting.ts";
 import { closeOf, echo, type ReachHost, ReachHosts } from "./reach-hosts.ts";
 
 const HIDDEN = { isHidden: true } as const;
 const hosts = new ReachHosts();
 afterEach(() => hosts.stop());
+
+function isThrough({ id }: ReachHost): (connection: Connection) => boolean {
+  return ({ way }) => way?.kind === "relayed" && way.relay === id;
+}
 
 function randomFrames(count: number): Buffer[] {
   return Array.from({ length: count }, () => randomBytes(64 << 10));
@@ -149,12 +155,41 @@ it("a data connection without progress is cut when its relay is suspect, unless 
   await Promise.all([usual.ping(), patient.ping()]);
   // At this rate, each direction of a connection passes one more message, and then waits for hours.
   hub.bulk.meetings.relay.meter.setLimits({ bytesPerSecondMax: 0.01, account: async () => 1 << 30 });
-  await Promise.allSettled([usual, patient].map((each) => each.ping(AbortSignal.timeout(300))));
-  await alpha.bulk.meetings.doubt(hub.id);
-  await closeOf(usual);
+  await until("the connection is cut", async () => {
+    await alpha.bulk.meetings.doubt(hub.id);
+    return !alpha.bulk.connections().includes(usual) || undefined;
+  });
   expect(alpha.bulk.connections()).toEqual([patient]);
   hub.admit([hub]);
   await closeOf(patient);
+});
+
+it("a stalled control connection is replaced once, through another relay, and the new one stays", async () => {
+  const { alpha, beta, first, second } = await hosts.start({
+    alpha: HIDDEN,
+    beta: HIDDEN,
+    first: {},
+    second: {},
+  });
+  alpha.statuses.set(second.id, "suspect");
+  await alpha.connect(beta);
+  first.control.meetings.relay.meter.setLimits({ bytesPerSecondMax: 0.01, account: async () => 1 << 30 });
+  alpha.statuses.set(first.id, "suspect").delete(second.id);
+  const made: Connection[] = [];
+  beta.control.onConnection((connection) => made.push(connection));
+  await until("a new connection", async () => {
+    if (made.length === 0) await alpha.control.meetings.doubt(first.id);
+    return made[0];
+  });
+  // Each host now finds the old connection stalled, until it is gone.
+  const hasOld = (): boolean =>
+    [alpha, beta].some(({ control }) => control.connections().some(isThrough(first)));
+  await until("the old connection is gone", async () => {
+    await Promise.all([alpha, beta].map(({ control }) => control.meetings.doubt(first.id)));
+    return !hasOld() || undefined;
+  });
+  expect(made.map(({ way }) => way)).toEqual([{ kind: "relayed", relay: second.id }]);
+  await made[0]!.ping();
 });
 
 it("a relay that brings another host to a meeting is found out by the handshake", async () => {
